@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+/// Seeds that differ by a multiple of this have the same setup and faults, but other requests and
+/// delays. They are the best candidates to show a rare failure again after the code has changed.
+const VARIANT: u64 = 1_000_000_000;
+
 /// What random numbers are used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -31,6 +35,10 @@ pub(crate) enum Purpose {
 /// Returns a stream. `part` distinguishes streams with the same purpose.
 #[must_use]
 pub(crate) fn stream(seed: u64, purpose: Purpose, part: u64) -> Rng {
+    let seed = match purpose {
+        Purpose::Setup | Purpose::Faults | Purpose::Fault => seed % VARIANT,
+        _ => seed,
+    };
     // A generator for each step, so that similar numbers have independent streams.
     let mix = |mixed, number| Rng::with_seed(mixed ^ number).u64(..);
     Rng::with_seed([seed, purpose as u64, part].into_iter().fold(0, mix))

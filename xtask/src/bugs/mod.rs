@@ -22,8 +22,12 @@ use crate::sim::Programs;
 
 pub(crate) use self::list::faults;
 
-/// How many seeds to try if the one in the list no longer finds a bug.
+/// How many other seeds to try if the one in the list no longer finds a bug, and how many variants
+/// of that one.
 const SEEDS: u64 = 500;
+
+/// In the simulator, seeds that differ by a multiple of this have the same setup and faults.
+const VARIANT: u64 = 1_000_000_000;
 
 /// Check that the tests find every deliberate bug
 ///
@@ -142,8 +146,10 @@ fn find(programs: &Programs, bug: &Bug) -> Result<Option<u64>> {
         return Ok(None);
     };
     let known = *known.get_ref();
-    // Any change of the code can make a seed miss its bug, while another one finds it.
-    for seed in std::iter::once(known).chain(1..=SEEDS) {
+    // Any change of the code can make a seed miss its bug, while another one finds it. For a rare
+    // bug, a variant of the old seed is about ten times as likely to do so as any other seed.
+    let others = (1..=SEEDS).flat_map(|nth| [nth, known % VARIANT + nth * VARIANT]);
+    for seed in std::iter::once(known).chain(others) {
         if let Some(why) = simulate_with(programs, bug, seed)? {
             println!("{:<26} seed {seed}: {why}", bug.name);
             return Ok((seed != known).then_some(seed));
