@@ -7,15 +7,16 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv::node::{ApplyError, Node, NodeConfig, StateMachine, StateSnapshot};
+use raft_kv::wire::Encoded;
 
 /// Adds up the bytes of all commands.
 #[derive(Default)]
 struct Counter(u64);
 
 impl StateMachine for Counter {
-    type Output = Bytes;
+    type Output = Encoded;
 
-    fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         self.0 += command.iter().map(|&byte| u64::from(byte)).sum::<u64>();
         Ok(self.0.to_string().into())
     }

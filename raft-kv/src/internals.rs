@@ -24,8 +24,7 @@ pub mod disk {
 }
 /// Admission of requests.
 pub mod admission {
-    pub use crate::node::any_machine::MachineKind;
-    pub use crate::node::server::admission::{Admission, Admitted, Observed, decode};
+    pub use crate::node::server::admission::{Admission, Admitted, MachineKind, Observed, decode};
 }
 /// Handshakes with other nodes.
 pub mod handshake {

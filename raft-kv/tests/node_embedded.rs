@@ -21,13 +21,14 @@ use raft_kv::node::{
 
 use crate::free_ports;
 use crate::http::get;
+use raft_kv::wire::Encoded;
 
 /// Adds up the lengths of the commands.
 #[derive(Default)]
 pub(crate) struct Counter(u64);
 
 impl StateMachine for Counter {
-    type Output = Bytes;
+    type Output = Encoded;
 
     fn validate(command: &[u8]) -> Result<(), String> {
         match command {
@@ -36,12 +37,12 @@ impl StateMachine for Counter {
         }
     }
 
-    fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         if command == "unknown" {
             return Err(ApplyError("an unknown command".into()));
         }
         self.0 += command.len() as u64;
-        Ok(Bytes::copy_from_slice(&self.0.to_le_bytes()))
+        Ok(self.0.to_le_bytes().to_vec().into())
     }
 
     fn snapshot(&self) -> StateSnapshot {
@@ -74,7 +75,7 @@ pub(crate) fn configs(home: &std::path::Path, count: u64) -> Vec<NodeConfig> {
 }
 
 /// Starts nodes, and waits until their cluster is ready.
-pub(crate) async fn start<M: StateMachine<Output = Bytes>>(
+pub(crate) async fn start<M: StateMachine<Output = Encoded>>(
     configs: &[NodeConfig],
     machine: impl Fn() -> M,
 ) -> Vec<NodeHandle<M>> {
@@ -88,7 +89,7 @@ pub(crate) async fn start<M: StateMachine<Output = Bytes>>(
     nodes
 }
 
-pub(crate) async fn stop<M: StateMachine<Output = Bytes>>(node: &NodeHandle<M>) {
+pub(crate) async fn stop<M: StateMachine<Output = Encoded>>(node: &NodeHandle<M>) {
     node.stop();
     assert_eq!(node.ended().await, Exit::Stopped);
 }

@@ -17,6 +17,7 @@ use raft_kv::api::NodeStatus;
 use raft_kv::node::{ApplyError, Exit, Node, NodeConfig, NodeHandle, StateMachine, StateSnapshot};
 
 use crate::free_ports;
+use raft_kv::wire::Encoded;
 
 /// Remembers the last commands, and counts all of them.
 #[derive(Default)]
@@ -29,15 +30,15 @@ struct Lines {
 const KEPT: usize = 2000;
 
 impl StateMachine for Lines {
-    type Output = Bytes;
+    type Output = Encoded;
 
-    fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         self.count += 1;
         self.last.push(command.clone());
         if self.last.len() > KEPT {
             self.last.remove(0);
         }
-        Ok(Bytes::new())
+        Ok(Encoded::default())
     }
 
     fn snapshot(&self) -> StateSnapshot {

@@ -15,6 +15,7 @@ use raft_kv::node::{ApplyError, Node, NodeConfig, NodeHandle, StateMachine, Stat
 use raft_kv::release::Release;
 
 use crate::node_embedded::{configs, count, stop};
+use raft_kv::wire::Encoded;
 
 const ADD: Bytes = Bytes::from_static(b"+");
 const DOUBLE: Bytes = Bytes::from_static(b"*");
@@ -39,9 +40,9 @@ impl Counter {
 }
 
 impl StateMachine for Counter {
-    type Output = Bytes;
+    type Output = Encoded;
 
-    fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, _at: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         match **command {
             [b'+'] => self.total += 1,
             [b'*'] if self.version >= 2 => self.total *= 2,
@@ -50,7 +51,7 @@ impl StateMachine for Counter {
             }
             _ => return Err(ApplyError(format!("a newer release wrote {command:?}"))),
         }
-        Ok(Bytes::copy_from_slice(&self.total.to_le_bytes()))
+        Ok(self.total.to_le_bytes().to_vec().into())
     }
 
     fn release(&self) -> Release {

@@ -12,6 +12,7 @@ use raft_core::LogId;
 use raft_kv::node::{ApplyError, Node, StateMachine, StateSnapshot};
 use raft_kv::{NodeConfig, NodeError, Replicated, State};
 use serde::{Deserialize, Serialize};
+use raft_kv::wire::Encoded;
 
 const PAIRS: usize = 13;
 const ROUND: Duration = Duration::from_secs(2);
@@ -36,13 +37,13 @@ impl State for Typed {
 struct Untyped(u64);
 
 impl StateMachine for Untyped {
-    type Output = Bytes;
+    type Output = Encoded;
 
-    fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         let add = command[..].try_into().map(u64::from_le_bytes);
         let add = add.map_err(|_| ApplyError("not a number".into()))?;
         self.0 = self.0.wrapping_add(add);
-        Ok(Bytes::copy_from_slice(&self.0.to_le_bytes()))
+        Ok(self.0.to_le_bytes().to_vec().into())
     }
 
     fn snapshot(&self) -> StateSnapshot {

@@ -17,7 +17,7 @@ use super::writer::directory_of;
 use super::{BUFFER_BYTES, BackupWriteError, BackupWriter, Summary};
 use crate::convert::{self, DiskError};
 use crate::node::FormedDisk;
-use crate::node::any_machine::{AnyStateMachine, NodeMachine};
+use crate::node::NodeMachine;
 use crate::node::snapshot;
 use crate::node::{SessionSettings, Sessions, StateMachine};
 use crate::store::{Settings, Store};
@@ -146,7 +146,7 @@ pub fn recover(dirs: &[PathBuf], out: &Path, force: bool) -> Result<Recovered, R
 ///
 /// # Errors
 /// See [`RecoverError`].
-pub fn recover_state<M: StateMachine<Output: Into<Encoded>>>(
+pub fn recover_state<M: StateMachine<Output = Encoded>>(
     machine: M,
     dirs: &[PathBuf],
     out: &Path,
@@ -182,7 +182,7 @@ pub fn recover_state<M: StateMachine<Output: Into<Encoded>>>(
         snapshot,
     } = verified_dirs.swap_remove(taken);
     let (dir, last) = (candidate.dir, candidate.last);
-    let machine = Sessions::new(AnyStateMachine::new(machine), SessionSettings::default());
+    let machine = Sessions::of_any(machine, SessionSettings::default());
     let machine = rebuild(machine, &dir, &reader, snapshot, last.index)?;
     let head = head(&disk, last).ok_or_else(|| RecoverError::NotFormed(dir.clone()))?;
     let ends = disk.snapshot.as_ref().map(|(file, _)| file.last);

@@ -7,6 +7,7 @@ use raft_core::{Index, LogId};
 
 use crate::node::{ApplyError, SessionSettings, Sessions, StateMachine, StateSnapshot};
 use crate::store::{JumpTooFar, Store};
+use crate::wire::Encoded;
 
 /// The state in a backup.
 #[derive(Clone, Debug)]
@@ -77,9 +78,9 @@ impl BackupState {
 }
 
 impl StateMachine for EncodedState {
-    type Output = Bytes;
+    type Output = Encoded;
 
-    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Encoded, ApplyError> {
         let why = "only the program that created this state can apply commands to it";
         Err(ApplyError(why.into()))
     }

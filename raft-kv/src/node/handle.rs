@@ -17,7 +17,6 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::any_machine::{AnyStateMachine, Change};
 use super::inbox::{Inbox, LocalEvent, Request};
 use super::launch::{Running, launch};
 use super::monitoring::{Liveness, MonitorRequest, NodeState};
@@ -29,6 +28,8 @@ use crate::access::ADMIN;
 use crate::api::{Admin, AdminReply, Custom, LeaderHint, MemberStatus, NodeStatus, RequestError};
 use crate::backup::{BackupWriter, Summary};
 use crate::client::{AdminError, Client, Comparison, Options, Overview, WriteError, WriteRefusal};
+use crate::node::NodeMachine;
+use crate::store::AppliedCommand;
 use crate::wire::Encoded;
 
 /// How long a request may take by default, all attempts together. An election takes one to two
@@ -109,7 +110,7 @@ impl Node {
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
-    pub async fn start<M: StateMachine<Output: Into<Encoded>>>(
+    pub async fn start<M: StateMachine<Output = Encoded>>(
         config: NodeConfig,
         machine: M,
     ) -> Result<NodeHandle<M>, StartError> {
@@ -125,8 +126,7 @@ impl Node {
         let (alive, connections) = mpsc::channel(1);
         let unreachable_after = config.election_timeout * 2;
         let service = Service::new(&config, unreachable_after, &machine, closing_seen, alive);
-        let machine = AnyStateMachine::new(machine);
-        let machine = Sessions::new(machine, SessionSettings::default());
+        let machine = Sessions::of_any(machine, SessionSettings::default());
         let Running {
             inbox,
             liveness,
@@ -292,7 +292,7 @@ impl<M: StateMachine> NodeHandle<M> {
         T: Send + 'static,
         L: FnOnce(&M) -> T + Send + 'static,
     {
-        let look = |machine: &AnyStateMachine| look(state_of(machine));
+        let look = |machine: &NodeMachine| look(state_of(machine));
         self.look(Freshness::LinearizableHere, look).await
     }
 
@@ -309,7 +309,7 @@ impl<M: StateMachine> NodeHandle<M> {
         T: Send + 'static,
         L: FnOnce(&M) -> T + Send + 'static,
     {
-        let look = |machine: &AnyStateMachine| look(state_of(machine));
+        let look = |machine: &NodeMachine| look(state_of(machine));
         self.look(Freshness::Stale, look).await
     }
 
@@ -327,8 +327,8 @@ impl<M: StateMachine> NodeHandle<M> {
         T: Send + 'static,
         L: FnOnce(&M) -> T + Send + 'static,
     {
-        let look = |machine: &AnyStateMachine| {
-            let changes = Changes(Some(machine.changes()));
+        let look = |machine: &NodeMachine| {
+            let changes = Changes(Some(machine.follow()));
             (look(state_of(machine)), changes)
         };
         self.look(Freshness::LinearizableHere, look).await
@@ -338,7 +338,7 @@ impl<M: StateMachine> NodeHandle<M> {
     async fn look<T, L>(&self, freshness: Freshness, mut look: L) -> Result<T, NodeError>
     where
         T: Send + 'static,
-        L: FnOnce(&AnyStateMachine) -> T + Send + 'static,
+        L: FnOnce(&NodeMachine) -> T + Send + 'static,
     {
         let deadline = Instant::now() + self.timeout;
         loop {
@@ -362,7 +362,7 @@ impl<M: StateMachine> NodeHandle<M> {
     async fn try_look<T, L>(&self, freshness: Freshness, look: L) -> Result<T, Option<(L, NotDone)>>
     where
         T: Send + 'static,
-        L: FnOnce(&AnyStateMachine) -> T + Send + 'static,
+        L: FnOnce(&NodeMachine) -> T + Send + 'static,
     {
         let (sender, answer) = oneshot::channel();
         let waiter = ClientRead::Process(Box::new(move |machine| {
@@ -393,19 +393,19 @@ impl<M: StateMachine> NodeHandle<M> {
     }
 }
 
-fn state_of<M: StateMachine>(machine: &AnyStateMachine) -> &M {
+fn state_of<M: StateMachine>(machine: &NodeMachine) -> &M {
     machine.downcast_ref().expect("the node runs an `M`")
 }
 
 /// The commands that a node applies after a read, see [`NodeHandle::follow`].
 #[derive(Debug)]
-pub struct Changes(Option<broadcast::Receiver<Change>>);
+pub struct Changes(Option<broadcast::Receiver<AppliedCommand>>);
 
 impl Changes {
     /// Waits for the next command. Returns none if there may be a gap: the caller took too long for
     /// the last 256 commands, a snapshot has replaced the state, or the node has stopped. Then call
     /// [`NodeHandle::follow`] again.
-    pub async fn next(&mut self) -> Option<Change> {
+    pub async fn next(&mut self) -> Option<AppliedCommand> {
         let change = self.0.as_mut()?.recv().await.ok();
         if change.is_none() {
             self.0 = None;

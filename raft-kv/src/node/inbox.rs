@@ -13,7 +13,6 @@ use raft_core::{Boot, Entry, Envelope, FetchId, JobId, MemberId, NodeId, Status}
 use raft_log::Counters;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::any_machine::NodeMachine;
 use super::bootstrap::BootstrapMessage;
 use super::monitoring::MonitorRequest;
 use super::replica::{NotDone, ReadRequest, Replica, View};
@@ -22,6 +21,7 @@ use super::snapshot::worker::SnapshotResult;
 use super::{StateMachine, StateSnapshot};
 use crate::access::Caller;
 use crate::api::{Activity, RequestError};
+use crate::node::NodeMachine;
 use crate::release::Release;
 use crate::wire::{SnapshotHead, Transfer};
 

@@ -17,7 +17,6 @@ use tokio::task::JoinHandle;
 use tracing::info;
 
 use super::accept::{Connections, accept};
-use super::any_machine::{MachineKind, NodeMachine};
 use super::bootstrap::NodeAddresses;
 use super::config::{NodeConfig, NodeConfigError};
 use super::disk::{self, Directory, DirectoryError, OpenedDirectory};
@@ -35,6 +34,8 @@ use super::restored_state::LoadedState;
 use super::security::{NodeSecurity, check_exposure};
 use super::server::{ClientRead, ClientWrite, LocalClients, Service};
 use super::snapshot::worker::SnapshotThreads;
+use crate::node::NodeMachine;
+use crate::node::server::admission::MachineKind;
 use crate::wire::CLIENT_FRAME_BYTES_MAX;
 
 /// Limit on the HTTP connections that wait to be served.

@@ -7,7 +7,6 @@
 //! outgoing connections), `handshake` (which nodes may connect), `http` (status, health and
 //! metrics, with the feature `http`), and `restored_state` (the initial state of a restored
 //! cluster). [`Node`] starts a node for any state machine, and [`server`] serves its clients.
-//! `any_machine` hides the type of the state machine from the rest of the node.
 //!
 //! The path of a write: [`NodeHandle::propose`] or a client's connection → `inbox` →
 //! [`replica::Replica::write`] → one append to each follower and one job for the log writer, for
@@ -17,7 +16,6 @@
 #![cfg_attr(not(feature = "http"), allow(dead_code))]
 
 pub(crate) mod accept;
-pub(crate) mod any_machine;
 pub mod bootstrap;
 pub(crate) mod config;
 pub(crate) mod disk;
@@ -38,14 +36,17 @@ pub mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 
-pub use any_machine::Change;
 pub use config::{AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError};
 pub use disk::DirectoryError;
 pub use handle::{Changes, ClusterView, Node, NodeError, NodeHandle};
 pub use launch::{Exit, StartError};
 pub use raft_kv_store::{
-    ApplyError, Outcome, SessionReply, SessionSettings, Sessions, StateMachine, StateSnapshot,
+    AppliedCommand, ApplyError, Outcome, SessionReply, SessionSettings, Sessions, StateMachine,
+    StateSnapshot,
 };
 pub use replica::FormedDisk;
+
+/// The replicated state of a node.
+pub(crate) type NodeMachine = Sessions<raft_kv_store::AnyStateMachine>;
 
 raft_kv_client::debug_like_display!(Exit, NodeError, StartError);

@@ -136,7 +136,7 @@ pub(crate) fn of_node<S: StateMachine, W, R>(inspection: &Inspection<'_, S, W, R
 
 /// The answer to a status request. `sessions` are those of the node's state machine, and `store` is
 /// this machine, if it is the key-value store.
-pub fn of_machine<S: StateMachine, W, R, M: StateMachine<Output: Into<Encoded>>>(
+pub fn of_machine<S: StateMachine, W, R, M: StateMachine<Output = Encoded> + ?Sized>(
     inspection: &Inspection<'_, S, W, R>,
     sessions: &Sessions<M>,
     store: Option<&Store>,
@@ -158,7 +158,7 @@ fn millis(ticks: u64) -> u64 {
 }
 
 /// Adds the state machine's part to the status.
-pub(crate) fn add_machine<M: StateMachine<Output: Into<Encoded>>>(
+pub(crate) fn add_machine<M: StateMachine<Output = Encoded> + ?Sized>(
     node: &mut NodeStatus,
     sessions: &Sessions<M>,
     store: Option<&Store>,

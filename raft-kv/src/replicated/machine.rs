@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use super::State;
 use crate::node::{ApplyError, StateMachine, StateSnapshot};
 use crate::release::Release;
+use crate::wire::Encoded;
 
 /// The last byte of a command for the state.
 const COMMAND: u8 = 0;
@@ -104,7 +105,7 @@ impl<T: State> Default for Machine<T> {
 }
 
 impl<T: State> StateMachine for Machine<T> {
-    type Output = Bytes;
+    type Output = Encoded;
 
     fn validate(command: &[u8]) -> Result<(), String> {
         let command = match command.split_last() {
@@ -115,7 +116,7 @@ impl<T: State> StateMachine for Machine<T> {
         decoded.map(drop).map_err(|error| error.to_string())
     }
 
-    fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         let failed = |error: StateError| {
             ApplyError(format!(
                 "{error}; was a type changed without a new version?"
@@ -125,7 +126,7 @@ impl<T: State> StateMachine for Machine<T> {
             Some((&COMMAND, command)) => {
                 let command = decode("command", command).map_err(failed)?;
                 let output = self.state.apply(command);
-                encode("output", &output).map(Bytes::from).map_err(failed)
+                encode("output", &output).map(Encoded::from).map_err(failed)
             }
             Some((&RAISE, &[low, high])) => {
                 let version = u16::from_le_bytes([low, high]);
@@ -134,7 +135,7 @@ impl<T: State> StateMachine for Machine<T> {
                 }
                 // Two leaders may have proposed versions. The higher one counts.
                 self.version = self.version.max(version);
-                Ok(Bytes::new())
+                Ok(Encoded::default())
             }
             _ => Err(ApplyError("it was not written by this program".into())),
         }

@@ -48,6 +48,7 @@ pub mod work;
 #[cfg(test)]
 mod tests;
 
+use std::any::Any;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -79,11 +80,13 @@ pub use limits::{
     DELETED_MAX, Limits, at_most, validate_command, validate_numbers, validate_query,
     validate_range,
 };
-pub use sessions::{Outcome, SessionReply, SessionSettings, Sessions, hash_of_snapshot};
+pub use sessions::{
+    AppliedCommand, Outcome, SessionReply, SessionSettings, Sessions, hash_of_snapshot,
+};
 pub use snapshot::{
     STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION, StoreSnapshotError, StoreSnapshotPlace,
 };
-pub use state_machine::{ApplyError, StateMachine, StateSnapshot};
+pub use state_machine::{AnyStateMachine, ApplyError, StateMachine, StateSnapshot};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]
@@ -183,6 +186,18 @@ impl Sessions<Store> {
     }
 }
 
+impl AnyStateMachine {
+    /// The key-value store, if this is one. Only the store has users, queries, leases and watches.
+    pub fn store(&self) -> Option<&Store> {
+        self.downcast_ref()
+    }
+
+    /// See [`store`](Self::store).
+    pub fn store_mut(&mut self) -> Option<&mut Store> {
+        (self as &mut dyn Any).downcast_mut()
+    }
+}
+
 /// Tells the snapshots of the store from those of other state machines.
 const SNAPSHOT_TAG: u8 = 1;
 
@@ -228,7 +243,7 @@ impl StateMachine for Store {
         self.rules.is_closed()
     }
 
-    fn prefetch<'a>(&self, operations: impl Iterator<Item = &'a [u8]>) {
+    fn prefetch(&self, operations: &mut dyn Iterator<Item = &[u8]>) {
         let keys: Vec<&[u8]> = operations.filter_map(wire::key_put).collect();
         // A single command gains nothing, because it waits for memory anyway.
         if keys.len() > 1 {

@@ -1,11 +1,13 @@
 //! The trait for replicated state machines.
 
+use std::any::Any;
 use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::{LogId, Term};
 
 use crate::release::Release;
+use crate::wire::Encoded;
 
 /// A deterministic state machine. All nodes apply the same commands in the same order, and must
 /// reach the same state. So [`apply`](Self::apply) may depend only on the command and the state. It
@@ -17,10 +19,9 @@ use crate::release::Release;
 ///
 /// Most programs implement `raft_kv::State` instead, which needs no code for encodings,
 /// snapshots and versions.
-pub trait StateMachine: Sized + Send + 'static {
-    /// The result of a command, for the caller who proposed it. `raft_kv::node::Node::start`
-    /// needs a type that is or becomes [`Encoded`](crate::wire::Encoded), such as
-    /// [`Bytes`]. The node keeps it for retries.
+pub trait StateMachine: Any + Send {
+    /// The result of a command, for the caller who proposed it. In a node it is [`Encoded`],
+    /// because the node sends it and keeps it for retries. The simulator accepts any type.
     type Output: Send + 'static;
 
     /// Checks a command before the leader writes it to the log. Reject what [`apply`](Self::apply)
@@ -29,7 +30,10 @@ pub trait StateMachine: Sized + Send + 'static {
     ///
     /// # Errors
     /// What is wrong with the command, in words.
-    fn validate(command: &[u8]) -> Result<(), String> {
+    fn validate(command: &[u8]) -> Result<(), String>
+    where
+        Self: Sized,
+    {
         let _ = command;
         Ok(())
     }
@@ -79,7 +83,7 @@ pub trait StateMachine: Sized + Send + 'static {
     /// Announces the commands that are applied next, in this order. Implement this to make
     /// [`apply`](Self::apply) faster, for example by loading the data of all commands at once. It
     /// must not change the state. The default does nothing.
-    fn prefetch<'a>(&self, commands: impl Iterator<Item = &'a [u8]>) {
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
         let _ = commands;
     }
 
@@ -141,7 +145,9 @@ pub trait StateMachine: Sized + Send + 'static {
 
     /// Returns a new state machine with the same settings, which has applied nothing. The node
     /// [restores](Self::restore) a snapshot into it while the current one still answers reads.
-    fn empty(&self) -> Self;
+    fn empty(&self) -> Self
+    where
+        Self: Sized;
 
     /// Reads the state that a [`StateSnapshot`] wrote after the entry `at`. Only called on a state
     /// machine that has applied nothing. It must read exactly the bytes that were written.
@@ -154,6 +160,16 @@ pub trait StateMachine: Sized + Send + 'static {
     /// A number that tells the snapshots of this program from those of others. The default is 0.
     fn snapshot_tag(&self) -> u8 {
         0
+    }
+}
+
+/// A state machine of any type. A node runs this, so that its code is compiled only once.
+pub type AnyStateMachine = dyn StateMachine<Output = Encoded>;
+
+impl AnyStateMachine {
+    /// The state machine, if it has this type.
+    pub fn downcast_ref<M: StateMachine>(&self) -> Option<&M> {
+        (self as &dyn Any).downcast_ref()
     }
 }
 

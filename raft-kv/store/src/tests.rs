@@ -485,7 +485,7 @@ fn prefetching_finds_the_keys_of_puts() {
     // Prefetching must not change the state, and must accept any input.
     let store = run(Settings::default(), &[]);
     let shown = packed::pack_whole(&Operation::Put(put(1, 1), vec![]));
-    store.prefetch([&b""[..], &shown, &shown].into_iter());
+    store.prefetch(&mut [&b""[..], &shown, &shown].into_iter());
     assert_eq!(
         store.state_hash(),
         run(Settings::default(), &[]).state_hash()

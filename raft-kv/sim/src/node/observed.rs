@@ -59,7 +59,7 @@ impl<S: StateMachine> StateMachine for Observed<S> {
         Ok(output)
     }
 
-    fn prefetch<'a>(&self, commands: impl Iterator<Item = &'a [u8]>) {
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
         self.inner.prefetch(commands);
     }
 

@@ -31,7 +31,6 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::any_machine::NodeMachine;
 use super::config::tick_times;
 use super::handle::ClusterView;
 use super::handshake::HandshakePolicy;
@@ -47,6 +46,7 @@ use super::server::{ClientRead, ClientWrite, LongWrites, Service};
 use super::snapshot::worker::SnapshotThreads;
 use super::snapshot::worker::Task;
 use super::{Exit, Outcome};
+use crate::node::NodeMachine;
 use close::CLOSE_MAX;
 use condition::Condition;
 use counts::Counts;

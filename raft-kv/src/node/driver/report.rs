@@ -5,7 +5,7 @@ use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use super::Driver;
 use crate::api::{LeaderHint, days_until};
 use crate::convert;
-use crate::node::any_machine::NodeMachine;
+use crate::node::NodeMachine;
 use crate::node::config::tick_times;
 use crate::node::inbox::Inspection;
 use crate::node::monitoring::{MonitorRequest, NodeMetrics, NodeState, PeerMetrics};

@@ -9,12 +9,13 @@ use raft_core::{Index, LogId};
 use super::*;
 use crate::access::Caller;
 use crate::api::RequestError;
-use crate::node::any_machine::AnyStateMachine;
+use crate::node::NodeMachine;
 use crate::node::launch::launch;
 use crate::node::monitoring::MonitorRequest;
 use crate::node::replica::{Freshness, ReadFailure, ReadRequest};
 use crate::node::server::Look;
 use crate::node::{ApplyError, NodeConfig, SessionSettings, Sessions, StateMachine, StateSnapshot};
+use crate::wire::Encoded;
 use crate::wire::SnapshotHead;
 
 /// It only takes time.
@@ -24,10 +25,10 @@ struct Nothing;
 const SNAPSHOT_TIME: Duration = CLIENTS_TIME;
 
 impl StateMachine for Nothing {
-    type Output = Bytes;
+    type Output = Encoded;
 
-    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Bytes, ApplyError> {
-        Ok(Bytes::new())
+    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Encoded, ApplyError> {
+        Ok(Encoded::default())
     }
 
     fn snapshot(&self) -> StateSnapshot {
@@ -47,7 +48,7 @@ impl StateMachine for Nothing {
 type BackupState = Result<Option<(SnapshotHead, StateSnapshot)>, RequestError>;
 
 /// A read that calls `look` when it is answered.
-fn read(look: impl FnOnce(Result<&AnyStateMachine, ReadFailure>) + Send + 'static) -> Request {
+fn read(look: impl FnOnce(Result<&NodeMachine, ReadFailure>) + Send + 'static) -> Request {
     batch(vec![Box::new(look)])
 }
 
@@ -86,7 +87,7 @@ async fn gives_turns(requests: impl IntoIterator<Item = Request>) -> bool {
     let alive = tokio::sync::mpsc::channel(1).0;
     let second = Duration::from_secs(1);
     let service = Service::new(&config, second, &Nothing, closing, alive);
-    let machine = Sessions::new(AnyStateMachine::new(Nothing), SessionSettings::default());
+    let machine = Sessions::of_any(Nothing, SessionSettings::default());
     let node = launch(config, machine, Arc::new(service)).await.unwrap();
     let (inbox, local) = (&node.inbox.requests, node.inbox.local.clone());
     // Until the cluster is formed.

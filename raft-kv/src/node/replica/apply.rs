@@ -93,11 +93,11 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     fn apply_entries(&mut self, entries: &[Entry], is_over: impl Fn() -> bool) -> usize {
         let (version, mut count) = (self.machine.version(), 0);
         'time: for entries in entries.chunks(PREFETCHED) {
-            let commands = entries.iter().filter_map(|entry| match &entry.payload {
+            let mut commands = entries.iter().filter_map(|entry| match &entry.payload {
                 Payload::Command(command) => Some(&command[..]),
                 Payload::Noop | Payload::Membership(_) => None,
             });
-            self.machine.prefetch(commands);
+            self.machine.prefetch(&mut commands);
             for entry in entries {
                 if let Err(fatal) = self.apply_entry(entry) {
                     self.fail(fatal);

@@ -20,10 +20,11 @@ use crate::access::Caller;
 use crate::access::need::Need;
 use crate::api::{Admin, AdminReply, Command, RequestError};
 use crate::convert;
-use crate::node::any_machine::{AnyStateMachine, MachineKind};
+use crate::node::NodeMachine;
 use crate::node::config::check_address;
 use crate::node::inbox::{ChangeOutcome, Inbox, Request};
 use crate::node::replica::{Freshness, NotDone, ReadRequest, WriteFailure};
+use crate::node::server::admission::MachineKind;
 use crate::node::status;
 use crate::store::AUDIT;
 use crate::wire;
@@ -120,7 +121,7 @@ async fn carry_out(
 pub(super) async fn read<T: Send + 'static>(
     inbox: &Inbox,
     freshness: Freshness,
-    look: impl FnOnce(&AnyStateMachine) -> T + Send + 'static,
+    look: impl FnOnce(&NodeMachine) -> T + Send + 'static,
 ) -> Result<T, RequestError> {
     let (answer, looked) = oneshot::channel();
     let read = ReadRequest {
@@ -137,7 +138,7 @@ pub(super) async fn read<T: Send + 'static>(
 }
 
 /// Checks whether a client may administer the cluster, according to this state.
-pub(crate) fn check(machine: &AnyStateMachine, caller: &Caller) -> Result<(), RequestError> {
+pub(crate) fn check(machine: &NodeMachine, caller: &Caller) -> Result<(), RequestError> {
     // Admission has checked the clients of other state machines.
     if let Some(store) = machine.store() {
         store.rules().admit(caller)?;

@@ -1,6 +1,8 @@
 //! Admission of requests. Checks them before they reach the node loop, so that the loop and all
 //! replicas only see valid requests within the limits.
 
+use std::any::Any;
+
 use bytes::Bytes;
 use raft_core::Index;
 
@@ -9,9 +11,10 @@ use super::response::{REPLY_BYTES_MAX, StoreRead};
 use crate::access::need::{self, Need};
 use crate::access::{Caller, Rules};
 use crate::api::{Admin, Command, Header, Operation, Request, RequestError, Revision, Watch};
-use crate::node::any_machine::MachineKind;
+use crate::node::StateMachine;
 use crate::node::config::COMMAND_BYTES_MAX;
 use crate::node::replica::Freshness;
+use crate::store::Store;
 use crate::store::{
     Limits, at_most, validate_command, validate_numbers, validate_query, validate_range,
 };
@@ -294,4 +297,32 @@ fn check_command(
 
 fn unreadable(error: DecodeError) -> RequestError {
     RequestError::Invalid(format!("cannot decode the request: {error}"))
+}
+
+/// Which requests of clients the state machine supports. Connections check this, because only the
+/// node loop can access the state machine itself.
+#[derive(Clone, Copy, Debug)]
+pub enum MachineKind {
+    /// The key-value store.
+    Store,
+    /// Another state machine. Clients can only send it commands.
+    Custom {
+        /// Checks a command: [`StateMachine::validate`].
+        validate: fn(&[u8]) -> Result<(), String>,
+    },
+}
+
+impl MachineKind {
+    pub(crate) fn of<M: StateMachine>(machine: &M) -> Self {
+        match (machine as &dyn Any).is::<Store>() {
+            true => Self::Store,
+            false => Self::Custom {
+                validate: M::validate,
+            },
+        }
+    }
+
+    pub(crate) fn is_store(self) -> bool {
+        matches!(self, Self::Store)
+    }
 }

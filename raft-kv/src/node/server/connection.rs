@@ -22,9 +22,10 @@ use crate::access::{ADMIN, Caller, Rules, may_monitor};
 use crate::api::{
     Admin, CommandReply, Header, Reply, Request as ClientRequest, RequestError, Response,
 };
-use crate::node::any_machine::{MachineKind, NodeMachine};
+use crate::node::NodeMachine;
 use crate::node::inbox::{Inbox, Inspection, Request};
 use crate::node::replica::ReadRequest;
+use crate::node::server::admission::MachineKind;
 use crate::node::status;
 use crate::store::Store;
 

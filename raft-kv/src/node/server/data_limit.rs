@@ -6,7 +6,7 @@ use raft_core::RoleName;
 use super::response;
 use super::{ClientRead, ClientWrite, Service};
 use crate::api::RequestError;
-use crate::node::any_machine::NodeMachine;
+use crate::node::NodeMachine;
 use crate::node::replica::Replica;
 use crate::store::Store;
 use crate::wire;

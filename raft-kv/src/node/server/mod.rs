@@ -41,7 +41,6 @@ use raft_core::{LogId, Term};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
-use super::any_machine::{AnyStateMachine, MachineKind, NodeMachine};
 use super::config::TICK;
 use super::handle::{Node, NodeHandle};
 use super::inbox::{self, Context, Inbox};
@@ -54,9 +53,10 @@ use super::status::DiskUse;
 use super::{NodeConfig, Outcome, StartError, StateMachine};
 use crate::access::{Caller, Rules};
 use crate::api::{Header, MemberAddresses, Reply, Request, RequestError};
+use crate::node::NodeMachine;
 use crate::store::{CLOCK_STEP_MS, Settings, Store};
 pub(super) use admin::check;
-use admission::{Admission, Observed};
+use admission::{Admission, MachineKind, Observed};
 use backup::Backups;
 use connection::Responder;
 pub(super) use connection::StatusRequest;
@@ -384,7 +384,7 @@ pub(crate) enum ClientWrite {
 }
 
 /// A function that gets the state, or the reason why it cannot be read.
-pub(super) type Look = Box<dyn FnOnce(Result<&AnyStateMachine, ReadFailure>) + Send>;
+pub(super) type Look = Box<dyn FnOnce(Result<&NodeMachine, ReadFailure>) + Send>;
 
 /// Someone who waits for a read.
 #[allow(
@@ -477,7 +477,7 @@ impl ClientRead {
             Self::Client(question) => {
                 question.answer(&context.view, context.machine.store_mut(), result);
             }
-            Self::Process(look) => look(result.map(|()| &**context.machine)),
+            Self::Process(look) => look(result.map(|()| &*context.machine)),
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::access::Caller;
 use crate::api::{
     Header, MemberAddresses, Reply, RequestError, Response, Revision, Watch, WatchReply,
 };
-use crate::node::any_machine::NodeMachine;
+use crate::node::NodeMachine;
 use crate::node::replica::Replica;
 use crate::store::Store;
 use crate::wire::NOT_ASKED;

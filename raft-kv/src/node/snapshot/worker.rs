@@ -13,7 +13,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
 use super::{Receiver, Sender, Written};
-use crate::node::any_machine::NodeMachine;
+use crate::node::NodeMachine;
 use crate::node::inbox::{DiskEvent, LocalEvent};
 use crate::node::replica::SnapshotJob;
 use crate::node::{StateMachine, snapshot};

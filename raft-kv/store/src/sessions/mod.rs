@@ -19,8 +19,9 @@ use std::thread;
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast;
 
-use super::{ApplyError, SNAPSHOT_TAG, StateMachine, StateSnapshot};
+use super::{AnyStateMachine, ApplyError, SNAPSHOT_TAG, StateMachine, StateSnapshot};
 use crate::api::SessionId;
 use crate::hash::{ItemHash, Kind};
 use crate::release::Release;
@@ -32,13 +33,17 @@ use table::{Table, Verdict};
 const RECENT_HASH_INTERVAL: u64 = 256;
 /// How many of these hashes are kept.
 const RECENT_HASHES_MAX: usize = 16;
+/// The most changes that wait for a receiver. One that is slower misses some, and notices it.
+const CHANGES_MAX: usize = 256;
 
 /// A state machine with sessions. It dereferences to the state machine.
 ///
 /// A clone shares nearly all memory with the original, if the state machine's does.
 #[derive(Clone)]
-pub struct Sessions<S> {
-    machine: S,
+pub struct Sessions<S: ?Sized> {
+    machine: Box<S>,
+    /// [`StateMachine::empty`], which a trait object does not have.
+    empty: fn(&S) -> Box<S>,
     table: Table,
     applied: Index,
     /// Hashes of earlier states. They are not part of the state.
@@ -46,6 +51,17 @@ pub struct Sessions<S> {
     /// The hash of the whole state after the last command that asked for it. A thread may still
     /// compute it. Not part of the state.
     compared: Arc<OnceLock<(Index, u64)>>,
+    /// Set by the first call of [`follow`](Self::follow).
+    changes: OnceLock<broadcast::Sender<AppliedCommand>>,
+}
+
+/// A command that the state machine has applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedCommand {
+    /// The command, as the state machine got it.
+    pub command: Bytes,
+    /// Its output.
+    pub output: Bytes,
 }
 
 /// What became of a command.
@@ -111,7 +127,7 @@ impl Default for SessionSettings {
     }
 }
 
-impl<S: fmt::Debug> fmt::Debug for Sessions<S> {
+impl<S: fmt::Debug + ?Sized> fmt::Debug for Sessions<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sessions")
             .field("machine", &self.machine)
@@ -121,7 +137,7 @@ impl<S: fmt::Debug> fmt::Debug for Sessions<S> {
     }
 }
 
-impl<S> Deref for Sessions<S> {
+impl<S: ?Sized> Deref for Sessions<S> {
     type Target = S;
 
     fn deref(&self) -> &S {
@@ -129,23 +145,54 @@ impl<S> Deref for Sessions<S> {
     }
 }
 
-impl<S> DerefMut for Sessions<S> {
+impl<S: ?Sized> DerefMut for Sessions<S> {
     fn deref_mut(&mut self) -> &mut S {
         &mut self.machine
     }
 }
 
-impl<S: StateMachine<Output: Into<Encoded>>> Sessions<S> {
+impl Sessions<AnyStateMachine> {
+    /// Like [`new`](Self::new), but hides the type of the state machine.
+    #[must_use]
+    pub fn of_any<M: StateMachine<Output = Encoded>>(
+        machine: M,
+        settings: SessionSettings,
+    ) -> Self {
+        Self::boxed(Box::new(machine), settings, |machine| {
+            let machine: &M = machine.downcast_ref().expect("the type never changes");
+            Box::new(machine.empty())
+        })
+    }
+}
+
+impl<S: StateMachine<Output = Encoded>> Sessions<S> {
     /// A state machine that has applied nothing, without sessions.
     #[must_use]
     pub fn new(machine: S, settings: SessionSettings) -> Self {
+        Self::boxed(Box::new(machine), settings, |machine| {
+            Box::new(machine.empty())
+        })
+    }
+}
+
+impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
+    fn boxed(machine: Box<S>, settings: SessionSettings, empty: fn(&S) -> Box<S>) -> Self {
         Self {
             machine,
+            empty,
             table: Table::new(settings),
             applied: Index::ZERO,
             recent_hashes: VecDeque::new(),
             compared: Arc::default(),
+            changes: OnceLock::new(),
         }
+    }
+
+    /// Receives the commands that the state machine applies from now on. The channel ends with this
+    /// state machine, so nobody misses that a snapshot has replaced it.
+    pub fn follow(&self) -> broadcast::Receiver<AppliedCommand> {
+        let new = || broadcast::Sender::new(CHANGES_MAX);
+        self.changes.get_or_init(new).subscribe()
     }
 
     /// The last applied entry.
@@ -298,7 +345,13 @@ impl<S: StateMachine<Output: Into<Encoded>>> Sessions<S> {
         if !needed_users && self.machine.needs_users() {
             self.table.end_unowned();
         }
-        Ok(reply.into())
+        if let Some(changes) = self.changes.get()
+            && changes.receiver_count() > 0
+        {
+            let (command, output) = (command.clone(), reply.whole());
+            let _ = changes.send(AppliedCommand { command, output });
+        }
+        Ok(reply)
     }
 
     /// A command that a leader proposes by itself, in no session.
@@ -307,7 +360,7 @@ impl<S: StateMachine<Output: Into<Encoded>>> Sessions<S> {
     }
 }
 
-impl<S: StateMachine<Output: Into<Encoded>>> StateMachine for Sessions<S> {
+impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
     type Output = Outcome;
 
     fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<Outcome, ApplyError> {
@@ -340,9 +393,9 @@ impl<S: StateMachine<Output: Into<Encoded>>> StateMachine for Sessions<S> {
         Ok(outcome)
     }
 
-    fn prefetch<'a>(&self, commands: impl Iterator<Item = &'a [u8]>) {
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
         self.machine
-            .prefetch(commands.filter_map(wire::operation_in));
+            .prefetch(&mut commands.filter_map(wire::operation_in));
     }
 
     fn skip(&mut self, at: LogId) {
@@ -386,7 +439,8 @@ impl<S: StateMachine<Output: Into<Encoded>>> StateMachine for Sessions<S> {
     }
 
     fn empty(&self) -> Self {
-        Self::new(self.machine.empty(), self.table.settings())
+        let machine = (self.empty)(&self.machine);
+        Self::boxed(machine, self.table.settings(), self.empty)
     }
 
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::api::Command;
+use crate::wire::Encoded;
 use crate::wire::Numbers;
 
 /// How many commands it has applied. A reply is the command after that number.
@@ -11,9 +12,9 @@ use crate::wire::Numbers;
 struct Counter(u64);
 
 impl StateMachine for Counter {
-    type Output = Bytes;
+    type Output = Encoded;
 
-    fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         self.0 += 1;
         Ok([&self.0.to_le_bytes()[..], command].concat().into())
     }

@@ -257,6 +257,18 @@ impl From<Bytes> for Encoded {
     }
 }
 
+impl From<Vec<u8>> for Encoded {
+    fn from(bytes: Vec<u8>) -> Self {
+        Bytes::from(bytes).into()
+    }
+}
+
+impl From<String> for Encoded {
+    fn from(text: String) -> Self {
+        Bytes::from(text).into()
+    }
+}
+
 impl From<Vec<Bytes>> for Encoded {
     fn from(mut chunks: Vec<Bytes>) -> Self {
         match chunks.len() {
