@@ -8,7 +8,7 @@ use raft_kv::api::{
     Condition, Denied, DeniedAction, KeyValue, Refusal, RequestError, RevisionError, Token,
 };
 use raft_kv::client::{
-    AdminError, Cause, ConnectError, EndpointAnswer, Failure as ClientFailure, ReadError,
+    AdminError, Cause, ConnectError, EndpointState, Failure as ClientFailure, ReadError,
     WatchError, WriteError, WriteRefusal,
 };
 use serde_json::{Value, json};
@@ -125,7 +125,7 @@ impl Failure {
     /// The cluster did not answer in time, and nothing was changed. The hint depends on what the
     /// endpoints answered.
     pub(crate) fn unavailable(failure: &ClientFailure) -> Failure {
-        let any = |is: fn(&EndpointAnswer) -> bool| {
+        let any = |is: fn(&EndpointState) -> bool| {
             let mut answers = failure.endpoints.iter().map(|report| &report.answer);
             answers.any(is)
         };
@@ -331,7 +331,7 @@ impl From<WriteError> for Failure {
             WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease)) => {
                 Failure::new(Exit::NotFound, message)
             }
-            WriteError::Refused(WriteRefusal::Store(Refusal::AnswerTooLarge)) => {
+            WriteError::Refused(WriteRefusal::Store(Refusal::ReplyTooLarge)) => {
                 Failure::new(Exit::Refused, message)
                     .hint("use fewer keys at a time, or leave out --prev")
             }
@@ -405,54 +405,52 @@ fn denied_hint(denied: &Denied) -> String {
 }
 
 /// Whether this endpoint knows a leader.
-fn knows_leader(answer: &EndpointAnswer) -> bool {
+fn knows_leader(answer: &EndpointState) -> bool {
     matches!(
         answer,
-        EndpointAnswer::Leads | EndpointAnswer::Follows(Some(_))
+        EndpointState::Leads | EndpointState::Follows(Some(_))
     )
 }
 
-fn is_forming(answer: &EndpointAnswer) -> bool {
-    matches!(answer, EndpointAnswer::Error(RequestError::NotFormed(_)))
+fn is_forming(answer: &EndpointState) -> bool {
+    matches!(answer, EndpointState::Error(RequestError::NotFormed(_)))
 }
 
-fn is_disk_full(answer: &EndpointAnswer) -> bool {
-    matches!(answer, EndpointAnswer::Error(RequestError::DiskFull))
+fn is_disk_full(answer: &EndpointState) -> bool {
+    matches!(answer, EndpointState::Error(RequestError::DiskFull))
 }
 
-fn is_about_tls(answer: &EndpointAnswer) -> bool {
-    matches!(answer, EndpointAnswer::TlsMismatch(_))
+fn is_about_tls(answer: &EndpointState) -> bool {
+    matches!(answer, EndpointState::TlsMismatch(_))
 }
 
 /// Whether this endpoint knows anything about the cluster.
-fn has_answered(answer: &EndpointAnswer) -> bool {
+fn has_answered(answer: &EndpointState) -> bool {
     !matches!(
         answer,
-        EndpointAnswer::Unreachable(_)
-            | EndpointAnswer::TlsMismatch(_)
-            | EndpointAnswer::Unidentified(_)
-            | EndpointAnswer::Connecting
-            | EndpointAnswer::NotAsked
-            | EndpointAnswer::Silent
-            | EndpointAnswer::OtherCluster
+        EndpointState::Unreachable(_)
+            | EndpointState::TlsMismatch(_)
+            | EndpointState::Unidentified(_)
+            | EndpointState::Connecting
+            | EndpointState::NotAsked
+            | EndpointState::Silent
+            | EndpointState::OtherCluster
     )
 }
 
 /// What to do if no endpoint has answered. It depends on how the attempts to reach them ended.
-pub(crate) fn no_answer_hint<'a>(
-    answers: impl Iterator<Item = &'a EndpointAnswer>,
-) -> &'static str {
+pub(crate) fn no_answer_hint<'a>(answers: impl Iterator<Item = &'a EndpointState>) -> &'static str {
     let (mut is_silent, mut is_connecting) = (false, false);
     let (mut is_unknown, mut has_tls_problem) = (false, false);
     let mut is_other_cluster = false;
     for answer in answers {
         match answer {
-            EndpointAnswer::Unidentified(_)
-            | EndpointAnswer::Error(RequestError::Unauthenticated) => is_unknown = true,
-            EndpointAnswer::TlsMismatch(_) => has_tls_problem = true,
-            EndpointAnswer::OtherCluster => is_other_cluster = true,
-            EndpointAnswer::Silent => is_silent = true,
-            EndpointAnswer::Connecting => is_connecting = true,
+            EndpointState::Unidentified(_)
+            | EndpointState::Error(RequestError::Unauthenticated) => is_unknown = true,
+            EndpointState::TlsMismatch(_) => has_tls_problem = true,
+            EndpointState::OtherCluster => is_other_cluster = true,
+            EndpointState::Silent => is_silent = true,
+            EndpointState::Connecting => is_connecting = true,
             _ => {}
         }
     }
@@ -593,35 +591,35 @@ mod tests {
     #[test]
     fn the_hint_depends_on_the_answers_of_the_endpoints() {
         let cases = [
-            (EndpointAnswer::Leads, "use a longer --timeout"),
+            (EndpointState::Leads, "use a longer --timeout"),
             (
-                EndpointAnswer::Error(RequestError::DiskFull),
+                EndpointState::Error(RequestError::DiskFull),
                 "free space on the disks",
             ),
             (
-                EndpointAnswer::Error(RequestError::NotFormed(String::new())),
+                EndpointState::Error(RequestError::NotFormed(String::new())),
                 "start all nodes in the --cluster list",
             ),
-            (EndpointAnswer::Follows(None), "start enough members"),
+            (EndpointState::Follows(None), "start enough members"),
             (
-                EndpointAnswer::Unreachable(String::new()),
+                EndpointState::Unreachable(String::new()),
                 "check that the cluster is running there",
             ),
             // A name in the reason does not matter.
             (
-                EndpointAnswer::TlsMismatch("not the certificate of token-1".into()),
+                EndpointState::TlsMismatch("not the certificate of token-1".into()),
                 "if the cluster uses TLS",
             ),
             (
-                EndpointAnswer::Unidentified(String::new()),
+                EndpointState::Unidentified(String::new()),
                 "add --token-file",
             ),
-            (EndpointAnswer::OtherCluster, "restored from a backup"),
-            (EndpointAnswer::Silent, "may be paused"),
-            (EndpointAnswer::Connecting, "no node answered in time"),
+            (EndpointState::OtherCluster, "restored from a backup"),
+            (EndpointState::Silent, "may be paused"),
+            (EndpointState::Connecting, "no node answered in time"),
         ];
         for (answer, hint) in cases {
-            let endpoints = [EndpointAnswer::Unreachable(String::new()), answer]
+            let endpoints = [EndpointState::Unreachable(String::new()), answer]
                 .into_iter()
                 .map(|answer| EndpointReport {
                     address: "a:1".to_owned(),

@@ -545,7 +545,7 @@ fn a_too_large_key_exits_with_9() {
 fn a_write_survives_broken_connections() {
     let world = World::new(3);
     world.cluster.fault([
-        Fault::LoseAnswer,
+        Fault::LoseResponse,
         Fault::AppliedButUnknown,
         Fault::LostAndUnknown,
     ]);

@@ -199,7 +199,7 @@ pub enum ReadError {
 /// process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum AnswerError {
+pub enum CompletionError {
     /// This job was never handed out, or was already reported as durable.
     UnknownJob(JobId),
     /// The core did not ask for this snapshot.
@@ -383,7 +383,7 @@ impl fmt::Display for ReadError {
     }
 }
 
-impl fmt::Display for AnswerError {
+impl fmt::Display for CompletionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::UnknownJob(job) => write!(f, "job {job} was answered, but is not outstanding"),
@@ -406,4 +406,4 @@ impl core::error::Error for ProposeError {}
 impl core::error::Error for ChangeError {}
 impl core::error::Error for TransferError {}
 impl core::error::Error for ReadError {}
-impl core::error::Error for AnswerError {}
+impl core::error::Error for CompletionError {}

@@ -181,7 +181,7 @@ pub use effect::{
 pub use entries::{Entries, EntriesIntoIter};
 pub use entry::{Entry, Payload};
 pub use error::{
-    AnswerError, ChangeError, ProposeError, ReadError, RecoverError, Rejected, StartError,
+    ChangeError, CompletionError, ProposeError, ReadError, RecoverError, Rejected, StartError,
     TransferError,
 };
 pub use membership::{Member, Membership, MembershipError, MembershipParts};

@@ -1,7 +1,7 @@
 //! The newest log entries, in memory.
 //!
-//! They are stored in shared pieces. The appends to all peers, the disk write and the state machine
-//! can then use the same memory. Entries that were appended one by one become a piece when they are
+//! They are stored in shared chunks. The appends to all peers, the disk write and the state machine
+//! can then use the same memory. Entries that were appended one by one become a chunk when they are
 //! first needed.
 
 use alloc::collections::VecDeque;
@@ -13,18 +13,18 @@ use crate::entries::Entries;
 use crate::entry::Entry;
 use crate::types::Index;
 
-/// The largest size of a piece that consists of single appends. This is also the default size of an
-/// append, so that one piece is enough for each.
+/// The largest size of a chunk that consists of single appends. This is also the default size of an
+/// append, so that one chunk is enough for each.
 ///
-/// Memory is freed in whole pieces, so the cache can exceed its limit by this much.
-const PIECE_BYTES_MAX: usize = 1 << 20;
+/// Memory is freed in whole chunks, so the cache can exceed its limit by this much.
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// The number of pieces at the end that are searched one by one.
+/// The number of chunks at the end that are searched one by one.
 const NEAR: usize = 8;
 
 /// Entries that were added together, at least one.
 #[derive(Clone)]
-struct Piece {
+struct Chunk {
     first: Index,
     entries: Entries,
     bytes: usize,
@@ -32,8 +32,8 @@ struct Piece {
 
 #[derive(Clone, Default)]
 pub(crate) struct LogCache {
-    pieces: VecDeque<Piece>,
-    /// The entries after the pieces, which will become the next one.
+    chunks: VecDeque<Chunk>,
+    /// The entries after the chunks, which will become the next one.
     open: Vec<Entry>,
     open_bytes: usize,
     /// The size of all entries.
@@ -44,7 +44,7 @@ fn bytes_of(entries: &[Entry]) -> usize {
     entries.iter().map(Entry::len_bytes).sum()
 }
 
-impl Piece {
+impl Chunk {
     /// The number of its entries before `index`.
     fn count_before(&self, index: Index) -> usize {
         let count = usize::try_from(index.0.saturating_sub(self.first.0));
@@ -82,8 +82,8 @@ impl LogCache {
     /// Adds an entry at the end.
     pub(crate) fn push(&mut self, entry: Entry) {
         let bytes = entry.len_bytes();
-        // Larger pieces would stay in memory for longer than necessary.
-        if self.open_bytes + bytes > PIECE_BYTES_MAX {
+        // Larger chunks would stay in memory for longer than necessary.
+        if self.open_bytes + bytes > CHUNK_BYTES_MAX {
             self.close();
         }
         self.bytes += bytes;
@@ -91,7 +91,7 @@ impl LogCache {
         self.open.push(entry);
     }
 
-    /// Adds entries at the end, as a piece of their own.
+    /// Appends the entries as a separate chunk.
     pub(crate) fn extend(&mut self, entries: Entries) {
         self.close();
         let Some(first) = entries.first() else {
@@ -99,14 +99,14 @@ impl LogCache {
         };
         let (first, bytes) = (first.id.index, bytes_of(&entries));
         self.bytes += bytes;
-        self.pieces.push_back(Piece {
+        self.chunks.push_back(Chunk {
             first,
             entries,
             bytes,
         });
     }
 
-    /// Turns the open entries into a piece.
+    /// Turns the open entries into a chunk.
     #[inline]
     fn close(&mut self) {
         if !self.open.is_empty() {
@@ -125,27 +125,27 @@ impl LogCache {
             Some(entry) => Entries::one(entry),
             None => self.open.drain(..).collect(),
         };
-        self.pieces.push_back(Piece {
+        self.chunks.push_back(Chunk {
             first,
             entries,
             bytes: core::mem::take(&mut self.open_bytes),
         });
     }
 
-    /// The position of the piece that contains `index`.
+    /// The position of the chunk that contains `index`.
     fn position(&self, index: Index) -> Option<usize> {
         // Fast path: usually it is one of the newest.
-        let count = self.pieces.len();
+        let count = self.chunks.len();
         for at in (count.saturating_sub(NEAR)..count).rev() {
-            let piece = self.pieces.get(at)?;
-            if piece.first <= index {
-                return (index < piece.end()).then_some(at);
+            let chunk = self.chunks.get(at)?;
+            if chunk.first <= index {
+                return (index < chunk.end()).then_some(at);
             }
         }
-        (self.pieces.partition_point(|piece| piece.first <= index)).checked_sub(1)
+        (self.chunks.partition_point(|chunk| chunk.first <= index)).checked_sub(1)
     }
 
-    /// See [`Log::slice`](crate::log::Log::slice). If one piece has all the entries, nothing is
+    /// See [`Log::slice`](crate::log::Log::slice). If one chunk has all the entries, nothing is
     /// copied.
     #[inline]
     pub(crate) fn slice(
@@ -155,8 +155,8 @@ impl LogCache {
         bytes_max: usize,
     ) -> Option<(Entries, usize)> {
         self.close();
-        // Fast path: usually it is the newest piece.
-        let newest = self.pieces.back()?;
+        // Fast path: usually it is the newest chunk.
+        let newest = self.chunks.back()?;
         if newest.fits(from, to, bytes_max) {
             return Some((newest.entries.clone(), newest.bytes));
         }
@@ -165,47 +165,47 @@ impl LogCache {
 
     #[inline(never)]
     fn slice_older(&self, from: Index, to: Index, bytes_max: usize) -> Option<(Entries, usize)> {
-        // Often it is the piece before: a follower learns with one append that the last one is
+        // Often it is the chunk before: a follower learns with one append that the last one is
         // committed.
-        let before = self.pieces.get(self.pieces.len().wrapping_sub(2));
-        if let Some(before) = before.filter(|piece| piece.end() > to)
+        let before = self.chunks.get(self.chunks.len().wrapping_sub(2));
+        if let Some(before) = before.filter(|chunk| chunk.end() > to)
             && before.fits(from, to, bytes_max)
         {
             return Some((before.entries.clone(), before.bytes));
         }
         let combined;
-        let piece = match self.single_piece(from, to, bytes_max) {
-            Some(piece) => piece,
+        let chunk = match self.single_chunk(from, to, bytes_max) {
+            Some(chunk) => chunk,
             None => {
                 combined = self.combine(from, to, bytes_max)?;
                 &combined
             }
         };
-        Some((piece.entries.clone(), piece.bytes))
+        Some((chunk.entries.clone(), chunk.bytes))
     }
 
-    /// The piece that is exactly the requested slice, unless it is the newest one.
+    /// The chunk that is exactly the requested slice, unless it is the newest one.
     #[inline(never)]
-    fn single_piece(&self, from: Index, to: Index, bytes_max: usize) -> Option<&Piece> {
+    fn single_chunk(&self, from: Index, to: Index, bytes_max: usize) -> Option<&Chunk> {
         let at = self.position(from)?;
-        let piece = self.pieces.get(at)?;
-        if !piece.fits(from, to, bytes_max) {
+        let chunk = self.chunks.get(at)?;
+        if !chunk.fits(from, to, bytes_max) {
             return None;
         }
-        // The piece ends with `to`, so it is the whole slice.
-        if piece.end() > to {
-            return Some(piece);
+        // The chunk ends with `to`, so it is the whole slice.
+        if chunk.end() > to {
+            return Some(chunk);
         }
         // If the next entry fits too, the slice has to contain it.
-        let next = self.pieces.get(at + 1)?.entries.first()?;
-        (piece.bytes + next.len_bytes() > bytes_max).then_some(piece)
+        let next = self.chunks.get(at + 1)?.entries.first()?;
+        (chunk.bytes + next.len_bytes() > bytes_max).then_some(chunk)
     }
 
-    /// Creates a slice from parts of one or more pieces.
+    /// Creates a slice from parts of one or more chunks.
     #[inline(never)]
-    fn combine(&self, from: Index, to: Index, bytes_max: usize) -> Option<Piece> {
+    fn combine(&self, from: Index, to: Index, bytes_max: usize) -> Option<Chunk> {
         let at = self.position(from).filter(|_| from <= to)?;
-        let piece = self.pieces.get(at)?;
+        let chunk = self.chunks.get(at)?;
         let mut bytes = 0;
         let mut fits = |entry: &&Entry| {
             let sum = bytes + entry.len_bytes();
@@ -213,25 +213,25 @@ impl LogCache {
             bytes = if fits { sum } else { bytes };
             fits
         };
-        let skip = piece.count_before(from);
-        let matching = piece.entries.iter().skip(skip).take_while(&mut fits);
+        let skip = chunk.count_before(from);
+        let matching = chunk.entries.iter().skip(skip).take_while(&mut fits);
         let count = matching.count();
-        let part = piece.entries.clone().skip(skip).take(count);
-        // The slice ends within this piece, so it can share the piece's memory.
-        if skip + count < piece.entries.len() {
-            return Some(Piece {
+        let part = chunk.entries.clone().skip(skip).take(count);
+        // The slice ends within this chunk, so it can share the chunk's memory.
+        if skip + count < chunk.entries.len() {
+            return Some(Chunk {
                 first: from,
                 entries: part,
                 bytes,
             });
         }
-        let after = self.pieces.range(at + 1..).flat_map(|piece| &piece.entries);
+        let after = self.chunks.range(at + 1..).flat_map(|chunk| &chunk.entries);
         let mut after = after.take_while(&mut fits).cloned().peekable();
         let entries = match after.peek() {
             None => part,
             Some(_) => part.into_iter().chain(after).collect::<Vec<Entry>>().into(),
         };
-        Some(Piece {
+        Some(Chunk {
             first: from,
             entries,
             bytes,
@@ -240,10 +240,10 @@ impl LogCache {
 
     pub(crate) fn get(&self, index: Index) -> Option<&Entry> {
         if let Some(at) = self.position(index) {
-            let piece = self.pieces.get(at)?;
-            return piece.entries.get(piece.count_before(index));
+            let chunk = self.chunks.get(at)?;
+            return chunk.entries.get(chunk.count_before(index));
         }
-        // The entry may not belong to a piece yet.
+        // The entry may not belong to a chunk yet.
         let nth = index.0.checked_sub(self.open.first()?.id.index.0)?;
         self.open.get(usize::try_from(nth).ok()?)
     }
@@ -251,13 +251,13 @@ impl LogCache {
     /// The size of the entries after `index`.
     pub(crate) fn bytes_after(&self, index: Index) -> usize {
         let mut bytes = 0;
-        for piece in self.pieces.iter().rev() {
-            if piece.first <= index {
-                let after = piece.entries.get(piece.count_before(index.next())..);
+        for chunk in self.chunks.iter().rev() {
+            if chunk.first <= index {
+                let after = chunk.entries.get(chunk.count_before(index.next())..);
                 bytes += bytes_of(after.unwrap_or_default());
                 break;
             }
-            bytes += piece.bytes;
+            bytes += chunk.bytes;
         }
         let open = self.open.iter().filter(|entry| entry.id.index > index);
         bytes + open.map(Entry::len_bytes).sum::<usize>()
@@ -266,16 +266,16 @@ impl LogCache {
     /// Removes the entries from `from` on.
     pub(crate) fn truncate(&mut self, from: Index) {
         self.close();
-        // First, the pieces that lie completely after the index.
-        while self.pieces.back().is_some_and(|piece| piece.first >= from) {
-            self.bytes -= self.pieces.pop_back().map_or(0, |piece| piece.bytes);
+        // First, the chunks that lie completely after the index.
+        while self.chunks.back().is_some_and(|chunk| chunk.first >= from) {
+            self.bytes -= self.chunks.pop_back().map_or(0, |chunk| chunk.bytes);
         }
-        // The index may be in the middle of the last remaining piece.
-        if let Some(piece) = self.pieces.back_mut() {
-            let kept = piece.count_before(from);
-            let removed = bytes_of(piece.entries.get(kept..).unwrap_or_default());
-            piece.entries = core::mem::take(&mut piece.entries).take(kept);
-            piece.bytes -= removed;
+        // The index may be in the middle of the last remaining chunk.
+        if let Some(chunk) = self.chunks.back_mut() {
+            let kept = chunk.count_before(from);
+            let removed = bytes_of(chunk.entries.get(kept..).unwrap_or_default());
+            chunk.entries = core::mem::take(&mut chunk.entries).take(kept);
+            chunk.bytes -= removed;
             self.bytes -= removed;
         }
     }
@@ -293,17 +293,17 @@ impl LogCache {
         }
         self.close();
         while self.bytes > bytes_max
-            && let Some(oldest) = self.pieces.front_mut()
+            && let Some(oldest) = self.chunks.front_mut()
             && oldest.first <= up_to
         {
-            // Dropping a whole piece is cheaper than counting its entries.
+            // Dropping a whole chunk is cheaper than counting its entries.
             let drops_all = self.bytes - oldest.bytes >= bytes_max || oldest.entries.count() == 1;
             if drops_all && oldest.end() <= up_to.next() {
                 self.bytes -= oldest.bytes;
-                self.pieces.pop_front();
+                self.chunks.pop_front();
                 continue;
             }
-            // Only a part of this piece has to go.
+            // Only a part of this chunk has to go.
             let mut excess = self.bytes - bytes_max;
             let removed = oldest.entries.iter().take_while(|entry| {
                 let remove = excess > 0 && entry.id.index <= up_to;
@@ -312,20 +312,20 @@ impl LogCache {
             });
             let count = removed.count();
             self.bytes -= oldest.skip(count);
-            // The rest of this piece has to stay, and so do all later ones.
+            // The rest of this chunk has to stay, and so do all later ones.
             if !oldest.entries.is_empty() {
                 return;
             }
-            self.pieces.pop_front();
+            self.chunks.pop_front();
         }
     }
 
     fn iter(&self) -> impl Iterator<Item = &Entry> {
-        (self.pieces.iter().flat_map(|piece| &piece.entries)).chain(&self.open)
+        (self.chunks.iter().flat_map(|chunk| &chunk.entries)).chain(&self.open)
     }
 }
 
-/// Compares the entries, not how they are divided into pieces.
+/// Compares the entries, not how they are divided into chunks.
 impl PartialEq for LogCache {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
@@ -364,33 +364,33 @@ mod tests {
         }
     }
 
-    /// A slice of one piece shares its memory. A slice of several pieces is a copy.
+    /// A slice of one chunk shares its memory. A slice of several chunks is a copy.
     #[test]
-    fn a_piece_is_shared() {
+    fn a_chunk_is_shared() {
         let mut tail = LogCache::default();
         (1..=3).for_each(|index| tail.push(entry(index)));
-        let (piece, _) = tail.slice(Index(1), Index(3), usize::MAX).unwrap();
+        let (chunk, _) = tail.slice(Index(1), Index(3), usize::MAX).unwrap();
         let (again, _) = tail.slice(Index(1), Index(9), usize::MAX).unwrap();
         let (part, _) = tail.slice(Index(2), Index(3), usize::MAX).unwrap();
-        assert_eq!(piece.as_ptr(), again.as_ptr());
-        assert_eq!(piece.get(1..).unwrap().as_ptr(), part.as_ptr());
+        assert_eq!(chunk.as_ptr(), again.as_ptr());
+        assert_eq!(chunk.get(1..).unwrap().as_ptr(), part.as_ptr());
         tail.push(entry(4));
         let (all, _) = tail.slice(Index(1), Index(4), usize::MAX).unwrap();
         assert_eq!(all.len(), 4);
-        assert_ne!(all.as_ptr(), piece.as_ptr());
+        assert_ne!(all.as_ptr(), chunk.as_ptr());
     }
 
     #[test]
-    fn a_piece_is_closed_when_it_is_large() {
+    fn a_chunk_is_closed_when_it_is_large() {
         let mut tail = LogCache::default();
         let large = |index| Entry {
             id: LogId::new(index, 1),
-            payload: Payload::Command(Bytes::from(vec![0; PIECE_BYTES_MAX / 2])),
+            payload: Payload::Command(Bytes::from(vec![0; CHUNK_BYTES_MAX / 2])),
         };
         (1..=3).for_each(|index| tail.push(large(index)));
-        assert_eq!(tail.pieces.len(), 2);
-        let (first, bytes) = tail.slice(Index(1), Index(3), PIECE_BYTES_MAX).unwrap();
-        assert_eq!((first.len(), bytes), (1, PIECE_BYTES_MAX / 2 + 32));
+        assert_eq!(tail.chunks.len(), 2);
+        let (first, bytes) = tail.slice(Index(1), Index(3), CHUNK_BYTES_MAX).unwrap();
+        assert_eq!((first.len(), bytes), (1, CHUNK_BYTES_MAX / 2 + 32));
     }
 
     #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use crate::apply::ApplyState;
 use crate::config::Config;
 use crate::effect::{Effect, Event, FetchId, ProposalId, ProposalIds, ReadId};
 use crate::entry::{Entry, Payload};
-use crate::error::{AnswerError, ProposeError, ReadError, Rejected};
+use crate::error::{CompletionError, ProposeError, ReadError, Rejected};
 use crate::follower_read::ForwardedReads;
 use crate::invariants::{self, Checked};
 use crate::log::Log;
@@ -289,11 +289,11 @@ impl Raft {
     ///
     /// # Errors
     /// If this job is not pending. This is a bug in the driver, and nothing has changed.
-    pub fn persisted(&mut self, job: JobId) -> Result<(), AnswerError> {
+    pub fn persisted(&mut self, job: JobId) -> Result<(), CompletionError> {
         // Continuing would be dangerous: the driver may also have reported writes that are not
         // durable.
         if !self.pending_writes.complete(job, self.now) {
-            return Err(AnswerError::UnknownJob(job));
+            return Err(CompletionError::UnknownJob(job));
         }
         self.on_persisted(job);
         self.report_role();
@@ -306,13 +306,13 @@ impl Raft {
     /// # Errors
     /// If that entry was not handed out, or an earlier call reported a later one. This is a bug in
     /// the driver, and nothing has changed.
-    pub fn applied(&mut self, index: Index) -> Result<(), AnswerError> {
+    pub fn applied(&mut self, index: Index) -> Result<(), CompletionError> {
         let possible = self.apply.complete(index);
         invariants::check_applied(self);
         if possible {
             Ok(())
         } else {
-            Err(AnswerError::UnknownApply(index))
+            Err(CompletionError::UnknownApply(index))
         }
     }
 
@@ -333,7 +333,7 @@ impl Raft {
     ///
     /// # Errors
     /// If this snapshot was not requested. This is a bug in the driver, and nothing has changed.
-    pub fn snapshot_taken(&mut self, last: LogId) -> Result<(), AnswerError> {
+    pub fn snapshot_taken(&mut self, last: LogId) -> Result<(), CompletionError> {
         self.step(|raft| raft.on_snapshot_taken(last))
     }
 
@@ -342,7 +342,7 @@ impl Raft {
     ///
     /// # Errors
     /// If this snapshot was not requested. This is a bug in the driver, and nothing has changed.
-    pub fn snapshot_failed(&mut self, last: LogId) -> Result<(), AnswerError> {
+    pub fn snapshot_failed(&mut self, last: LogId) -> Result<(), CompletionError> {
         self.step(|raft| raft.on_snapshot_failed(last))
     }
 
@@ -379,7 +379,7 @@ impl Raft {
     ///
     /// # Errors
     /// If the core did not ask for this. This is a bug in the driver, and nothing has changed.
-    pub fn snapshot_installed(&mut self, last: LogId) -> Result<(), AnswerError> {
+    pub fn snapshot_installed(&mut self, last: LogId) -> Result<(), CompletionError> {
         self.step(|raft| raft.on_snapshot_installed(last))
     }
 

@@ -9,7 +9,7 @@ use alloc::collections::VecDeque;
 
 use crate::config::SnapshotPolicy;
 use crate::effect::{Effect, Event};
-use crate::error::{AnswerError, Rejected};
+use crate::error::{CompletionError, Rejected};
 use crate::log::Log;
 use crate::log_sizes::LogSizes;
 use crate::membership::Membership;
@@ -186,13 +186,13 @@ impl Raft {
     }
 
     /// Ends the snapshot in progress. Returns it, and the part of `bytes_since` that it covers.
-    fn end_taking(&mut self, last: LogId) -> Result<(Snapshot, usize), AnswerError> {
+    fn end_taking(&mut self, last: LogId) -> Result<(Snapshot, usize), CompletionError> {
         let taking = &mut self.snapshots.taking;
         let ended = taking.take_if(|(snapshot, _)| snapshot.last == last);
-        ended.ok_or(AnswerError::UnknownSnapshot(last))
+        ended.ok_or(CompletionError::UnknownSnapshot(last))
     }
 
-    pub(crate) fn on_snapshot_failed(&mut self, last: LogId) -> Result<(), AnswerError> {
+    pub(crate) fn on_snapshot_failed(&mut self, last: LogId) -> Result<(), CompletionError> {
         self.end_taking(last)?;
         // The delay doubles, because a failed attempt can cost the disk as much as a successful
         // one.
@@ -202,7 +202,7 @@ impl Raft {
         Ok(())
     }
 
-    pub(crate) fn on_snapshot_taken(&mut self, last: LogId) -> Result<(), AnswerError> {
+    pub(crate) fn on_snapshot_taken(&mut self, last: LogId) -> Result<(), CompletionError> {
         let (snapshot, bytes) = self.end_taking(last)?;
         self.snapshots.failed = 0;
         // A newer snapshot has arrived from the leader in the meantime. This one replaces nothing.
@@ -346,10 +346,10 @@ impl Raft {
         }
     }
 
-    pub(crate) fn on_snapshot_installed(&mut self, last: LogId) -> Result<(), AnswerError> {
+    pub(crate) fn on_snapshot_installed(&mut self, last: LogId) -> Result<(), CompletionError> {
         // The core did not ask for this snapshot.
         if self.snapshots.installing != Some(last) {
-            return Err(AnswerError::UnknownSnapshot(last));
+            return Err(CompletionError::UnknownSnapshot(last));
         }
         self.snapshots.installing = None;
         self.apply.replaced(last.index);

@@ -36,7 +36,7 @@ pub enum Fault {
     /// No error. Skips a write, so that the next fault applies to a later one.
     Nothing,
     /// The write is applied, but the connection closes before the reply.
-    LoseAnswer,
+    LoseResponse,
     /// The connection closes, and the write is not applied.
     LoseRequest,
     /// The write is applied, but the leader replies that the outcome is unknown.
@@ -430,7 +430,7 @@ impl FakeState {
         };
         match fault {
             None | Some(Fault::Nothing) => Fate::answer(Ok(Reply::Command(self.apply(command)))),
-            Some(Fault::LoseAnswer) => {
+            Some(Fault::LoseResponse) => {
                 self.apply(command);
                 Fate::HangUp
             }

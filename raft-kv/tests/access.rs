@@ -577,8 +577,8 @@ async fn a_token_is_never_written_down() {
     soon(worker.put("/a", "1")).await.unwrap();
     let mut backup = soon(admin.backup()).await.unwrap();
     let mut saved = Vec::new();
-    while let Some(piece) = soon(backup.next()).await.unwrap() {
-        saved.extend_from_slice(&piece);
+    while let Some(chunk) = soon(backup.next()).await.unwrap() {
+        saved.extend_from_slice(&chunk);
     }
     sleep(Duration::from_millis(100)).await;
     node.kill().unwrap();

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 
 use raft_kv::api::KeyRange;
-use raft_kv::client::{Cause, Client, EndpointAnswer, Options, ReadError, WriteError};
+use raft_kv::client::{Cause, Client, EndpointState, Options, ReadError, WriteError};
 use raft_kv::fake::{FakeCluster, Fault};
 use raft_kv::node::Sessions;
 
@@ -117,7 +117,7 @@ async fn a_write_is_applied_once_however_its_answer_is_lost() {
     let client = client(&cluster, 10_000);
     client.put("n", "0").await.unwrap();
     let faults = [
-        Fault::LoseAnswer,
+        Fault::LoseResponse,
         Fault::LoseRequest,
         Fault::AppliedButUnknown,
         Fault::LostAndUnknown,
@@ -249,7 +249,7 @@ async fn the_overview_has_all_members_even_if_one_is_down() {
         ]
     );
     assert_eq!(overview.voters(), Some((3, 1)));
-    assert_eq!(overview.members[2].status, Err(EndpointAnswer::Silent));
+    assert_eq!(overview.members[2].status, Err(EndpointState::Silent));
 }
 
 #[tokio::test]

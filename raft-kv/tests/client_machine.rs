@@ -20,7 +20,7 @@ use raft_kv::client::machine::{
     Ask, Config, ConnectionId, End, Machine, NotSent, Output, RequestKey, Time, WatchKey,
     WatchMessage,
 };
-use raft_kv::client::{Cause, EndpointAnswer, Failure};
+use raft_kv::client::{Cause, EndpointState, Failure};
 
 const CLUSTER: [u8; 16] = [7; 16];
 
@@ -120,7 +120,7 @@ impl Script {
     }
 
     fn refused(&mut self, connection: ConnectionId) {
-        let answer = EndpointAnswer::TlsMismatch("TLS only".into());
+        let answer = EndpointState::TlsMismatch("TLS only".into());
         self.machine.not_connected(self.now, connection, answer);
         self.drain();
     }
@@ -202,7 +202,7 @@ impl Script {
             (77, 1, 1)
         );
         script.answer(connection, id, applied(1));
-        assert!(matches!(script.end(key), End::Answered { .. }));
+        assert!(matches!(script.end(key), End::Replied { .. }));
         (script, connection)
     }
 
@@ -231,7 +231,7 @@ impl Script {
         match self.end(key) {
             End::Unknown(failure) => failure,
             End::NotApplied(failure) => panic!("not applied: {failure}"),
-            End::Answered { .. } => panic!("answered"),
+            End::Replied { .. } => panic!("answered"),
         }
     }
 
@@ -239,7 +239,7 @@ impl Script {
         match self.end(key) {
             End::NotApplied(failure) => failure,
             End::Unknown(failure) => panic!("unknown: {failure}"),
-            End::Answered { .. } => panic!("answered"),
+            End::Replied { .. } => panic!("answered"),
         }
     }
 }
@@ -289,7 +289,7 @@ fn a_follower_is_only_asked_for_the_leader_even_if_that_is_a_new_address() {
     script.answer(c, id, applied(9));
     assert!(matches!(
         script.end(key),
-        End::Answered {
+        End::Replied {
             reply: Reply::Command(CommandReply::Put(PutReply { revision: 9, .. })),
             ..
         }
@@ -433,7 +433,7 @@ fn a_busy_leader_is_asked_again_after_a_pause() {
         "the refused number is used again"
     );
     script.answer(a, id, applied(3));
-    assert!(matches!(script.end(key), End::Answered { .. }));
+    assert!(matches!(script.end(key), End::Replied { .. }));
 }
 
 /// The driver of the machine asks for the next deadline shortly after the last input. If a wait has
@@ -470,7 +470,7 @@ fn a_leader_of_a_later_term_replaces_a_silent_one() {
     let (id, second) = script.take_write(b);
     assert_eq!(first.sequence, second.sequence);
     script.answer(b, id, applied(3));
-    assert!(matches!(script.end(key), End::Answered { .. }));
+    assert!(matches!(script.end(key), End::Replied { .. }));
 }
 
 #[test]
@@ -506,7 +506,7 @@ fn stale_reads_use_any_node_and_never_return_older_data() {
         .take(other, is_read)
         .expect("the other node was not asked");
     script.answer(other, id, Ok(Reply::Query(QueryReply::default())));
-    assert!(matches!(script.end(key), End::Answered { .. }));
+    assert!(matches!(script.end(key), End::Replied { .. }));
 }
 
 #[test]
@@ -523,7 +523,7 @@ fn a_status_request_uses_one_endpoint_and_is_not_repeated() {
     let failure = script.not_applied(unreachable);
     assert_eq!(
         failure.cause,
-        Cause::Endpoint(EndpointAnswer::Unreachable("reset".into()))
+        Cause::Endpoint(EndpointState::Unreachable("reset".into()))
     );
 
     let silent = script.submit(
@@ -536,7 +536,7 @@ fn a_status_request_uses_one_endpoint_and_is_not_repeated() {
     script.advance(1000);
     assert_eq!(
         script.not_applied(silent).cause,
-        Cause::Endpoint(EndpointAnswer::Silent)
+        Cause::Endpoint(EndpointState::Silent)
     );
 }
 
@@ -556,7 +556,7 @@ fn a_read_of_one_node_can_take_any_state() {
         let (id, _) = script.take(b, is_read).expect("the node was not asked");
         let error = RequestError::ReadFailed;
         script.answer(b, id, Err(error.clone()));
-        let cause = Cause::Endpoint(EndpointAnswer::Error(error));
+        let cause = Cause::Endpoint(EndpointState::Error(error));
         assert_eq!(script.not_applied(key).cause, cause);
     }
 }
@@ -571,7 +571,7 @@ fn a_status_request_that_was_not_sent_ends_at_once() {
     let (id, _) = script.take(a, |r| matches!(r, Request::Status)).unwrap();
     script.machine.not_sent(script.now, id, NotSent::Later);
     script.drain();
-    let answer = EndpointAnswer::Lost("the request was not sent".into());
+    let answer = EndpointState::Lost("the request was not sent".into());
     assert_eq!(script.not_applied(unsent).cause, Cause::Endpoint(answer));
 
     // Another cluster runs at the address now.
@@ -585,7 +585,7 @@ fn a_status_request_that_was_not_sent_ends_at_once() {
     let response = Response { header, body };
     script.machine.received(script.now, a, id, response);
     script.drain();
-    let answer = EndpointAnswer::OtherCluster;
+    let answer = EndpointState::OtherCluster;
     assert_eq!(script.not_applied(foreign).cause, Cause::Endpoint(answer));
     assert_eq!(script.disconnects, [a]);
 }
@@ -600,7 +600,7 @@ fn a_node_of_another_cluster_is_disconnected() {
     assert!(script.sent.is_empty());
     assert_eq!(
         script.machine.endpoints()[1].answer,
-        EndpointAnswer::OtherCluster
+        EndpointState::OtherCluster
     );
 }
 

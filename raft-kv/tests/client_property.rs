@@ -416,11 +416,11 @@ impl World {
         }
         for asked in self.asked.values() {
             let end = asked.end.as_ref().expect("it never ended");
-            self.answered += u64::from(matches!(end, End::Answered { .. }));
+            self.answered += u64::from(matches!(end, End::Replied { .. }));
             let Some(key) = &asked.key else { continue };
             let times = self.times_applied(key);
             match end {
-                End::Answered { .. } => assert_eq!(times, 1, "answered {key:?}"),
+                End::Replied { .. } => assert_eq!(times, 1, "answered {key:?}"),
                 End::NotApplied(failure) => {
                     assert_eq!(times, 0, "not applied, it was said, {key:?}: {failure}");
                 }

@@ -26,7 +26,7 @@ struct Lines {
     last: Vec<Bytes>,
 }
 
-/// The number of remembered commands. With 1 KiB each, a snapshot has several pieces.
+/// The number of remembered commands. With 1 KiB each, a snapshot has several chunks.
 const KEPT: usize = 2000;
 
 impl StateMachine for Lines {

@@ -575,12 +575,12 @@ impl State for Pile {
 /// 64 MiB is the documented limit for a typed state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_of_the_largest_state_causes_no_election() {
-    const PIECES: u64 = 64;
+    const CHUNKS: u64 = 64;
     let home = tempfile::tempdir().unwrap();
     let configs: Vec<NodeConfig> = configs(home.path(), 3)
         .into_iter()
         .map(|config| NodeConfig {
-            snapshot_every: PIECES + 10,
+            snapshot_every: CHUNKS + 10,
             snapshot_tail: 1,
             segment_bytes: 16 << 20,
             election_timeout: Duration::from_secs(1),
@@ -590,14 +590,14 @@ async fn a_snapshot_of_the_largest_state_causes_no_election() {
         .collect();
     let nodes = start_all::<Pile>(&configs).await;
     let leader = nodes[leader(&nodes).await].timeout(LONG);
-    for _ in 0..PIECES {
+    for _ in 0..CHUNKS {
         leader.apply(vec![7; 1 << 20].into()).await.unwrap();
     }
     let before = leader.status().await.unwrap();
     // The log is compacted after a snapshot. Every node takes one of the whole state.
     for node in &nodes {
         let has_snapshot = async {
-            while node.status().await.unwrap().first <= PIECES {
+            while node.status().await.unwrap().first <= CHUNKS {
                 leader.apply(Bytes::new()).await.unwrap();
             }
         };

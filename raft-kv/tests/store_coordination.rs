@@ -249,7 +249,7 @@ fn a_transaction_with_a_too_large_reply_changes_nothing() {
         // Compare with a store in which the command is refused before it changes anything.
         let mut twin = client.of(Machine::from(client.store().clone()));
         let all = KeyRange::Prefix(Bytes::new());
-        let refused = CommandReply::Refused(Refusal::AnswerTooLarge);
+        let refused = CommandReply::Refused(Refusal::ReplyTooLarge);
         let delete = Operation::Delete(
             Delete {
                 keys: all,
@@ -405,7 +405,7 @@ fn a_transaction_cannot_copy_or_search_more_than_its_budget() {
         run(vec![keep.clone()]),
         CommandReply::Transaction(_)
     ));
-    let refused = CommandReply::Refused(Refusal::AnswerTooLarge);
+    let refused = CommandReply::Refused(Refusal::ReplyTooLarge);
     assert_eq!(run(vec![keep; 2]), refused);
 
     // 126 queries that sort 80 keys each exceed the limit of 10,000.

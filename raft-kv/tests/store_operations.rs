@@ -482,7 +482,7 @@ fn a_deletion_with_a_too_large_reply_deletes_nothing() {
         client.run(put(key, &"x".repeat(bytes)));
     }
     for from in ["b", "c"] {
-        let refused = CommandReply::Refused(Refusal::AnswerTooLarge);
+        let refused = CommandReply::Refused(Refusal::ReplyTooLarge);
         assert_eq!(client.run(delete(range(from, None))), refused);
     }
     assert_eq!(client.machine.store.revision(), 5);

@@ -16,11 +16,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (log, _) = Log::open(&dir, Options::new("snapshot rate"))?;
     let rate = |begun: Instant| mib as f64 / begun.elapsed().as_secs_f64();
 
-    let piece: Vec<u8> = (0..1 << 20).map(|n: u32| (n % 251) as u8).collect();
+    let chunk: Vec<u8> = (0..1 << 20).map(|n: u32| (n % 251) as u8).collect();
     let begun = Instant::now();
     let mut writer = log.snapshots().create(1, 1)?;
     for _ in 0..mib {
-        writer.write_all(&piece)?;
+        writer.write_all(&chunk)?;
     }
     let finished = writer.finish()?;
     println!("written and durable: {:.0} MiB/s", rate(begun));

@@ -26,7 +26,7 @@ pub enum OpenError {
         dir: PathBuf,
     },
     /// Acknowledged records are damaged or missing.
-    #[error("{}: {place}{at}: {what}; do not use this log: restore the directory from a copy, or start again in an empty one", file.display(), place = Place(what, *offset), at = AtIndex(*index))]
+    #[error("{}: {location}{at}: {what}; do not use this log: restore the directory from a copy, or start again in an empty one", file.display(), location = Location(what, *offset), at = AtIndex(*index))]
     Corrupt {
         /// The damaged or missing file.
         file: PathBuf,
@@ -373,14 +373,14 @@ impl std::fmt::Display for Identity<'_> {
 }
 
 /// Displays where a file is damaged.
-struct Place<'a>(&'a Damage, u64);
+struct Location<'a>(&'a Damage, u64);
 
-impl std::fmt::Display for Place<'_> {
+impl std::fmt::Display for Location<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Place(what, _) if what.is_missing_file() => f.write_str("missing"),
-            Place(what, _) if what.affects_whole_file() => f.write_str("damaged"),
-            Place(_, offset) => write!(f, "damaged at byte {offset}"),
+            Location(what, _) if what.is_missing_file() => f.write_str("missing"),
+            Location(what, _) if what.affects_whole_file() => f.write_str("damaged"),
+            Location(_, offset) => write!(f, "damaged at byte {offset}"),
         }
     }
 }

@@ -83,7 +83,7 @@ struct FoundRecord {
 
 impl Found {
     /// Whether the limit allows another record with this payload.
-    fn has_room(&self, payload_bytes: usize) -> bool {
+    fn has_capacity(&self, payload_bytes: usize) -> bool {
         self.records.is_empty() || self.payloads.len() + payload_bytes <= self.bytes_max
     }
 
@@ -341,7 +341,7 @@ impl Extent {
                 }
                 // An extent can begin before the wanted record.
                 if index >= found.next {
-                    if !found.has_room(header.length as usize) {
+                    if !found.has_capacity(header.length as usize) {
                         return Ok(false);
                     }
                     let start = found.payloads.len();

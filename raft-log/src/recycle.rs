@@ -22,11 +22,11 @@ pub(crate) struct SpareSegments(VecDeque<u64>);
 impl SpareSegments {
     /// Keeps a file, unless there are enough. Returns whether it was kept.
     pub(crate) fn keep(&mut self, number: u64) -> bool {
-        let room = self.0.len() < SPARES_MAX;
-        if room {
+        let fits = self.0.len() < SPARES_MAX;
+        if fits {
             self.0.push_back(number);
         }
-        room
+        fits
     }
 
     /// Keeps a file that has the name of the next segment. It does not count towards the limit.

@@ -67,7 +67,7 @@
 //! # Identity of a snapshot
 //!
 //! The bytes of a file depend only on index, term and payload. They do not say which node wrote the
-//! file, when, or in which pieces. Four numbers identify a snapshot: index, term, length of the
+//! file, when, or in which chunks. Four numbers identify a snapshot: index, term, length of the
 //! file, checksum. Two files with the same four numbers are identical. An interrupted transfer can
 //! therefore continue at the byte where it stopped, from any node that has a snapshot with these
 //! numbers. (Two different payloads of the same length have the same checksum by chance once in

@@ -240,9 +240,9 @@ fn every_byte(subject: &Subject, tally: &mut Tally) {
 fn every_sector_and_page(subject: &Subject, tally: &mut Tally) {
     for file in &subject.files {
         let length = bytes_of(&subject.disk, file).len();
-        for piece in [512, 4096] {
-            for at in (0..length).step_by(piece) {
-                let range = at..(at + piece).min(length);
+        for chunk in [512, 4096] {
+            for at in (0..length).step_by(chunk) {
+                let range = at..(at + chunk).min(length);
                 // Zeros, and what a disk may return for a lost sector.
                 for byte in [0, 0xff] {
                     tally.rot("a lost sector", subject, file, range.clone(), |bytes| {

@@ -67,7 +67,7 @@ impl Model {
 
 /// A batch in the current segment: its place, its records, and the last index before it.
 #[derive(Debug)]
-struct Place {
+struct Location {
     bytes: Range<usize>,
     records: Vec<Range<usize>>,
     last_before: u64,
@@ -82,7 +82,7 @@ struct Original {
     older: Vec<BTreeMap<PathBuf, Vec<u8>>>,
     active: PathBuf,
     /// The batches of the current segment.
-    places: Vec<Place>,
+    places: Vec<Location>,
 }
 
 fn content_of(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -196,9 +196,9 @@ impl Original {
 }
 
 /// The current segment and its batches.
-fn places(dir: &Path) -> (PathBuf, Vec<Place>) {
+fn places(dir: &Path) -> (PathBuf, Vec<Location>) {
     let mut active = PathBuf::new();
-    let mut places: Vec<Place> = Vec::new();
+    let mut places: Vec<Location> = Vec::new();
     let mut begun = true;
     let mut last = 0;
     let inspection = Inspection::open(dir).unwrap();
@@ -211,7 +211,7 @@ fn places(dir: &Path) -> (PathBuf, Vec<Place>) {
             let start = record.position.offset as usize;
             let end = start + (48 + record.length as usize).next_multiple_of(8);
             if begun {
-                places.push(Place {
+                places.push(Location {
                     bytes: start..end,
                     records: Vec::new(),
                     last_before: last,

@@ -1,4 +1,4 @@
-//! Damaged snapshot files, and payloads in pieces of any size. No wrong payload is returned, and
+//! Damaged snapshot files, and payloads in chunks of any size. No wrong payload is returned, and
 //! every error names the place.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
@@ -365,23 +365,23 @@ fn impossible_ids() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(200) })]
 
-    /// The pieces in which a payload is written, read or sent do not matter. Pieces can be lost and
+    /// The chunks in which a payload is written, read or sent do not matter. Chunks can be lost and
     /// sent again, also by another node. F-L26.
     #[test]
-    fn any_pieces(
+    fn any_chunks(
         payload in prop::collection::vec(any::<u8>(), 0..20_000),
-        pieces in prop::collection::vec(1usize..6000, 1..20),
+        chunks in prop::collection::vec(1usize..6000, 1..20),
         lost in prop::collection::vec(any::<bool>(), 1..7),
     ) {
         let (one, two) = (SimDisk::new(), SimDisk::new());
         let (log, _) = Log::open_with(one.clone(), &dir(), options()).unwrap();
         let (other, _) = Log::open_with(two.clone(), &dir(), options()).unwrap();
-        let mut sizes = pieces.iter().copied().cycle();
+        let mut sizes = chunks.iter().copied().cycle();
         let mut writer = log.snapshots().create(3, 2).unwrap();
         let mut rest = &payload[..];
         while !rest.is_empty() {
-            let (piece, behind) = rest.split_at(sizes.next().unwrap().min(rest.len()));
-            writer.write_all(piece).unwrap();
+            let (chunk, behind) = rest.split_at(sizes.next().unwrap().min(rest.len()));
+            writer.write_all(chunk).unwrap();
             rest = behind;
         }
         let id = writer.finish().unwrap().id();
@@ -395,12 +395,12 @@ proptest! {
         let mut reader = log.snapshots().open(&id).unwrap();
         let mut read = Vec::new();
         loop {
-            let mut piece = vec![0; sizes.next().unwrap()];
-            let len = reader.read(&mut piece).unwrap();
+            let mut chunk = vec![0; sizes.next().unwrap()];
+            let len = reader.read(&mut chunk).unwrap();
             if len == 0 {
                 break;
             }
-            read.extend_from_slice(&piece[..len]);
+            read.extend_from_slice(&chunk[..len]);
         }
         prop_assert_eq!(&read, &payload);
 

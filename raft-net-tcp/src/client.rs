@@ -108,7 +108,7 @@ impl Client {
             ..
         } = &*self.connection;
         // Released when this future ends, also if it is dropped.
-        let _turn = in_flight
+        let _permit = in_flight
             .acquire()
             .await
             .expect("the semaphore is never closed");

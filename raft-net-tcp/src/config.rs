@@ -22,11 +22,11 @@ pub struct RoleConfig {
     /// A connection is closed if the other side does not read for this time while frames are
     /// waiting.
     pub stall_timeout: Duration,
-    /// The maximum number of accepted connections with this role. Each role has its own places, so
+    /// The maximum number of accepted connections with this role. Each role has its own slots, so
     /// clients cannot displace nodes.
     ///
-    /// A node needs one place, and a newer connection replaces an earlier one. Nodes that
-    /// [`Policy::knows`](crate::Policy::knows) do not count, and always get a place.
+    /// A node needs one slot, and a newer connection replaces an earlier one. Nodes that
+    /// [`Policy::knows`](crate::Policy::knows) do not count, and always get a slot.
     pub connections_max: usize,
     /// The maximum number of frames in the send queue of a connection.
     pub send_queue_frames: usize,

@@ -235,7 +235,7 @@ impl Connection {
 
     // Input.
 
-    /// Processes received bytes, in pieces of any size.
+    /// Processes received bytes, in chunks of any size.
     pub fn receive(&mut self, mut bytes: &[u8], now: Duration) {
         while !bytes.is_empty() && self.close_reason().is_none() {
             let mut buffer = self.decoder.read_buffer();

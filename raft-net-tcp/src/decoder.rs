@@ -58,15 +58,15 @@ impl Decoder {
                 grown.extend_from_slice(body);
                 *body = grown;
             }
-            let room = missing.min(body.capacity() - body.len());
-            return body.limit(room);
+            let capacity = missing.min(body.capacity() - body.len());
+            return body.limit(capacity);
         }
         // Without a minimum, a nearly full buffer would lead to many small reads.
         if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 4 {
             self.buffer.reserve(self.read_bytes);
         }
-        let room = self.buffer.capacity() - self.buffer.len();
-        (&mut self.buffer).limit(room)
+        let capacity = self.buffer.capacity() - self.buffer.len();
+        (&mut self.buffer).limit(capacity)
     }
 
     /// Reports how many bytes were written to [`Decoder::read_buffer`].

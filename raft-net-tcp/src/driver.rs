@@ -156,7 +156,7 @@ impl Driver {
             }
             // While the caller is slow, nothing is read. TCP then slows the other side down.
             let reading = match delivery {
-                Delivery::Queue(receive_queue) => receive_queue.poll_room(cx).is_ready(),
+                Delivery::Queue(receive_queue) => receive_queue.poll_capacity(cx).is_ready(),
                 Delivery::Requests(_) | Delivery::Discard => true,
             };
             self.connection.set_reading(reading, self.start.elapsed());

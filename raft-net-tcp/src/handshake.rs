@@ -374,7 +374,7 @@ pub trait Policy: Send + Sync + 'static {
         Err(Refusal::WrongCertificate { message })
     }
 
-    /// Whether a node always gets a place for its connection. All others share the places of
+    /// Whether a node always gets a slot for its connection. All others share the slots of
     /// [`RoleConfig::connections_max`](crate::RoleConfig::connections_max). By default, no node is
     /// known.
     fn knows(&self, remote: &Hello) -> bool {

@@ -18,10 +18,10 @@ mod listener;
 mod only_tls;
 mod peer;
 mod peer_log;
-mod places;
 mod receive_queue;
 mod refusal;
 mod send_queue;
+mod slots;
 mod socket;
 mod sync;
 #[cfg(feature = "tls")]

@@ -70,7 +70,7 @@ impl Sender {
         body: impl Into<Body>,
     ) -> Result<(), SendError> {
         self.queue
-            .push_when_room(kind, request_id, body.into())
+            .push_when_ready(kind, request_id, body.into())
             .await
     }
 

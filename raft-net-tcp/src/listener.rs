@@ -2,7 +2,7 @@
 //!
 //! Connections that never finish their handshake cannot keep nodes out: a new one displaces the one
 //! that has been silent the longest. A flood of handshakes from one address delays no other one.
-//! After the handshake, each role has its own places.
+//! After the handshake, each role has its own slots.
 //!
 //! The handshakes run in the runtime that creates the listener, and the connections afterwards in
 //! the one that accepts them. With two runtimes, handshakes delay no connection.
@@ -26,8 +26,8 @@ use crate::driver::Driver;
 use crate::error::{BindError, CloseReason};
 use crate::handshake::{Hello, Local, Policy, Role};
 use crate::link::{self, Link, Opened};
-use crate::places::{Place, Places};
 use crate::refusal::Refusal;
+use crate::slots::{Slot, Slots};
 use crate::socket::{Progress, Socket};
 use crate::sync::lock;
 use crate::transport::{Plain, Secured, Security, Transport, node_name};
@@ -70,7 +70,7 @@ pub struct ListenerStats {
 }
 
 /// A connection after its handshake.
-type Accepted = (Opened, Place);
+type Accepted = (Opened, Slot);
 
 /// A handshake that has not ended.
 struct Pending {
@@ -85,13 +85,13 @@ struct Acceptor {
     local: Box<dyn Fn() -> Local + Send + Sync>,
     policy: Box<dyn Policy>,
     http: Option<mpsc::Sender<Secured>>,
-    places: Places,
+    slots: Slots,
     turns: Turns,
     /// One permit for each accepted connection.
     sockets: Arc<Semaphore>,
     pending: Mutex<BTreeMap<u64, Pending>>,
     /// Notified when a handshake ends.
-    room: Notify,
+    slot_freed: Notify,
     accepted: AtomicU64,
     refused: AtomicU64,
     displaced: AtomicU64,
@@ -103,12 +103,12 @@ impl Acceptor {
     /// Removes a handshake that has ended.
     fn ended(&self, id: u64) {
         lock(&self.pending).remove(&id);
-        self.room.notify_one();
+        self.slot_freed.notify_one();
     }
 
     /// Waits until a further handshake may begin. Aborts one whose other side is silent, if too
     /// many are pending.
-    async fn make_room(&self) {
+    async fn free_a_slot(&self) {
         while lock(&self.pending).len() >= self.config.pending_handshakes_max {
             // First let the handshakes read what has arrived. Otherwise, time that they have waited
             // for this thread would count as silence.
@@ -131,7 +131,11 @@ impl Acceptor {
                 }
                 silence
             };
-            let _ = timeout(SILENCE_MAX.saturating_sub(silence), self.room.notified()).await;
+            let _ = timeout(
+                SILENCE_MAX.saturating_sub(silence),
+                self.slot_freed.notified(),
+            )
+            .await;
         }
     }
 
@@ -200,7 +204,7 @@ impl Listener {
         let sockets_max = config.sockets_max.min(Semaphore::MAX_PERMITS);
         let acceptor = Arc::new(Acceptor {
             sockets: Arc::new(Semaphore::new(sockets_max)),
-            places: Places::new(&config),
+            slots: Slots::new(&config),
             turns: Turns::default(),
             config: Arc::new(config),
             transport,
@@ -208,7 +212,7 @@ impl Listener {
             policy: Box::new(policy),
             http,
             pending: Mutex::default(),
-            room: Notify::new(),
+            slot_freed: Notify::new(),
             accepted: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             displaced: AtomicU64::new(0),
@@ -228,7 +232,7 @@ impl Listener {
     /// Dropping the future loses none.
     pub async fn accept(&mut self) -> Link {
         loop {
-            let Some((mut opened, place)) = self.links.recv().await else {
+            let Some((mut opened, slot)) = self.links.recv().await else {
                 // The task ends only with its runtime, because this process ends.
                 return std::future::pending().await;
             };
@@ -236,7 +240,7 @@ impl Listener {
             match opened.driver.enter_runtime() {
                 Ok(()) => {
                     let limits = self.acceptor.config.role(opened.hello.role);
-                    return link::spawn(opened, limits, place.taken());
+                    return link::spawn(opened, limits, slot.taken());
                 }
                 Err(error) => debug!(%remote, %error, "a connection could not be passed on"),
             }
@@ -272,15 +276,15 @@ impl Drop for Listener {
 async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, socket: TcpListener) {
     for id in 0.. {
         let (stream, remote) = next_connection(&socket).await;
-        let Ok(place) = acceptor.sockets.clone().try_acquire_owned() else {
+        let Ok(slot) = acceptor.sockets.clone().try_acquire_owned() else {
             // Dropping the connection closes it.
             acceptor.refused(remote, &CloseReason::Io(io::ErrorKind::QuotaExceeded));
             continue;
         };
         // Meanwhile, the kernel keeps further connections.
-        acceptor.make_room().await;
+        acceptor.free_a_slot().await;
         let progress = Arc::new(Progress::new());
-        let socket = Socket::accepted(stream, progress.clone(), place);
+        let socket = Socket::accepted(stream, progress.clone(), slot);
         let mut pending = lock(&acceptor.pending);
         // Still under the lock. Otherwise the task could remove itself from the list before it is
         // added.
@@ -366,7 +370,7 @@ async fn greet(
         Err(reason) => Err(reason),
     };
     match outcome {
-        Ok((hello, place)) => {
+        Ok((hello, slot)) => {
             // The other side does not have to wait until the connection is accepted.
             driver.flush().await;
             // Not pending any more, so it cannot be displaced.
@@ -379,7 +383,7 @@ async fn greet(
                 security,
             };
             // If the listener was dropped, this drops the connection, which closes it.
-            let _ = links.send((opened, place)).await;
+            let _ = links.send((opened, slot)).await;
         }
         Err(reason) => {
             acceptor.refused(remote, &reason);
@@ -424,25 +428,25 @@ fn decide(
     acceptor: &Acceptor,
     security: &Security,
     hello: Hello,
-) -> Result<(Hello, Place), CloseReason> {
+) -> Result<(Hello, Slot), CloseReason> {
     let now = driver.now();
     if let Err(refusal) = check_certificate(&hello, security, &*acceptor.policy) {
         driver.connection().refuse(refusal.clone());
         return Err(CloseReason::Refused(refusal));
     }
     let (connection, policy) = (driver.connection(), &acceptor.policy);
-    let mut place = None;
+    let mut slot = None;
     let admit = |hello: &Hello| {
         // First, because a node that is refused must not end the connection of another process.
         policy.admit(hello)?;
         let is_known = policy.knows(hello);
-        place = Some(acceptor.places.take(hello, is_known, &acceptor.config)?);
+        slot = Some(acceptor.slots.take(hello, is_known, &acceptor.config)?);
         Ok(())
     };
     connection.admit(&(acceptor.local)(), admit, now);
-    match (connection.close_reason(), place) {
+    match (connection.close_reason(), slot) {
         (Some(reason), _) => Err(reason.clone()),
-        (None, Some(place)) => Ok((hello, place)),
-        (None, None) => unreachable!("an accepted connection has a place"),
+        (None, Some(slot)) => Ok((hello, slot)),
+        (None, None) => unreachable!("an accepted connection has a slot"),
     }
 }

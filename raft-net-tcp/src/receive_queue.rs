@@ -51,7 +51,7 @@ impl ReceiveQueue {
     }
 
     /// Ready if the queue is not full. Otherwise, the connection's task is woken when it has room.
-    pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         let mut inner = lock(&self.inner);
         if inner.bytes < self.bytes_max {
             return Poll::Ready(());

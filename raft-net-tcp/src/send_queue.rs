@@ -34,7 +34,7 @@ pub(crate) struct QueuedFrame {
 #[derive(Debug)]
 pub(crate) struct SendQueue {
     inner: Mutex<Inner>,
-    room: Notify,
+    drained: Notify,
     overflow: Overflow,
     frames_max: usize,
     bytes_max: usize,
@@ -50,8 +50,8 @@ struct Inner {
     /// The total size of all taken frames.
     drained_bytes: u64,
     driver: WakerSlot,
-    /// The number of callers that wait in [`SendQueue::push_when_room`].
-    waiting_for_room: usize,
+    /// The number of callers that wait in [`SendQueue::push_when_ready`].
+    waiting_for_capacity: usize,
 }
 
 impl SendQueue {
@@ -66,9 +66,9 @@ impl SendQueue {
                 dropped: 0,
                 drained_bytes: 0,
                 driver: WakerSlot::default(),
-                waiting_for_room: 0,
+                waiting_for_capacity: 0,
             }),
-            room: Notify::new(),
+            drained: Notify::new(),
             overflow,
             frames_max: limits.send_queue_frames,
             bytes_max: limits.send_queue_bytes,
@@ -86,7 +86,7 @@ impl SendQueue {
     }
 
     /// Waits while the queue is full.
-    pub(crate) async fn push_when_room(
+    pub(crate) async fn push_when_ready(
         &self,
         kind: u8,
         request_id: u64,
@@ -96,13 +96,13 @@ impl SendQueue {
         let waiting = Waiting::new(self);
         loop {
             // Created before the attempt, so that a notification between the two is not missed.
-            let room = self.room.notified();
+            let drained = self.drained.notified();
             match self.try_push(kind, request_id, body) {
                 Ok(()) => break,
                 Err((SendError::Full, back)) => body = back,
                 Err((error, _)) => return Err(error),
             }
-            room.await;
+            drained.await;
         }
         drop(waiting);
         Ok(())
@@ -176,10 +176,10 @@ impl SendQueue {
         inner.drained_bytes += taken as u64;
         inner.driver.register(cx);
         let closed = inner.closed;
-        let notify = taken > 0 && inner.waiting_for_room > 0;
+        let notify = taken > 0 && inner.waiting_for_capacity > 0;
         drop(inner);
         if notify {
-            self.room.notify_waiters();
+            self.drained.notify_waiters();
         }
         closed
     }
@@ -192,7 +192,7 @@ impl SendQueue {
         drop(inner);
         wake.wake();
         // The callers that wait for room get an error now.
-        self.room.notify_waiters();
+        self.drained.notify_waiters();
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -206,7 +206,7 @@ impl SendQueue {
         inner.frames.clear();
         inner.bytes = 0;
         drop(inner);
-        self.room.notify_waiters();
+        self.drained.notify_waiters();
     }
 
     pub(crate) fn dropped(&self) -> u64 {
@@ -241,14 +241,14 @@ struct Waiting<'a>(&'a SendQueue);
 
 impl<'a> Waiting<'a> {
     fn new(queue: &'a SendQueue) -> Self {
-        lock(&queue.inner).waiting_for_room += 1;
+        lock(&queue.inner).waiting_for_capacity += 1;
         Waiting(queue)
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        lock(&self.0.inner).waiting_for_room -= 1;
+        lock(&self.0.inner).waiting_for_capacity -= 1;
     }
 }
 
@@ -324,14 +324,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiting_for_room() {
+    async fn waiting_for_capacity() {
         let queue = std::sync::Arc::new(queue(Overflow::Reject));
         for id in 0..3 {
             queue.push(1, id, "x".into()).unwrap();
         }
         let waiter = tokio::spawn({
             let queue = queue.clone();
-            async move { queue.push_when_room(1, 3, "x".into()).await }
+            async move { queue.push_when_ready(1, 3, "x".into()).await }
         });
         tokio::task::yield_now().await;
         assert!(!waiter.is_finished());

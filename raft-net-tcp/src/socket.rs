@@ -33,12 +33,12 @@ pub struct Socket {
     progress: Option<Arc<Progress>>,
     /// Whether [`TURN_BYTES_MAX`] does not apply.
     has_long_turns: bool,
-    /// The place of an accepted connection in the limit for all of them.
-    _place: Option<OwnedSemaphorePermit>,
+    /// The slot of an accepted connection in the limit for all of them.
+    _slot: Option<OwnedSemaphorePermit>,
 }
 
 /// When this side last sent something in a handshake. The other side has to answer soon after that.
-/// What it sends does not count: a single byte now and then would keep its place.
+/// What it sends does not count: a single byte now and then would keep its slot.
 #[derive(Debug)]
 pub(crate) struct Progress {
     start: Instant,
@@ -82,13 +82,13 @@ impl Socket {
     pub(crate) fn accepted(
         tcp: TcpStream,
         progress: Arc<Progress>,
-        place: OwnedSemaphorePermit,
+        slot: OwnedSemaphorePermit,
     ) -> Socket {
         Socket {
             tcp: Some(tcp),
             progress: Some(progress),
             has_long_turns: false,
-            _place: Some(place),
+            _slot: Some(slot),
         }
     }
 
@@ -187,7 +187,7 @@ impl From<TcpStream> for Socket {
             tcp: Some(tcp),
             progress: None,
             has_long_turns: false,
-            _place: None,
+            _slot: None,
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::socket::Progress;
 use crate::sync::lock;
 
 /// The wait for the first steps does not count as silence. A handshake with TLS has about three.
-/// Without a limit, a byte now and then would keep its place.
+/// Without a limit, a byte now and then would keep its slot.
 const EXCUSED_STEPS: usize = 8;
 
 /// Held during a step. Waiting handshakes get it in their order.

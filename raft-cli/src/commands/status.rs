@@ -179,7 +179,7 @@ fn wrap(line: &str) -> String {
 #[cfg(test)]
 mod tests {
     use raft_kv::api::{MemberStatus, NodeStatus};
-    use raft_kv::client::EndpointAnswer;
+    use raft_kv::client::EndpointState;
 
     use super::*;
 
@@ -212,7 +212,7 @@ mod tests {
             members: [seen(1, 91), seen(2, 40)].into_iter().flatten().collect(),
             ..NodeStatus::default()
         };
-        let down = Err(EndpointAnswer::Unreachable("connection refused".into()));
+        let down = Err(EndpointState::Unreachable("connection refused".into()));
         Overview {
             members: vec![
                 Member {
@@ -360,7 +360,7 @@ mod tests {
     fn control_characters_of_nodes_are_not_printed() {
         let mut overview = example();
         overview.members[1].address = "\x1b[31m:1".into();
-        overview.members[1].status = Err(EndpointAnswer::Lost("\x07".into()));
+        overview.members[1].status = Err(EndpointState::Lost("\x07".into()));
         assert!(!render(&overview, false).contains(|c: char| c.is_control() && c != '\n'));
     }
 }

@@ -13,11 +13,11 @@ impl Client {
     /// See [`ReadError`].
     pub async fn access(&self) -> Result<AccessReply, ReadError> {
         match self.ask(Ask::Access).await {
-            End::Answered {
+            End::Replied {
                 reply: Reply::Access(reply),
                 ..
             } => Ok(reply),
-            End::Answered { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
+            End::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
             End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),
         }
     }

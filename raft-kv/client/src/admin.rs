@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Client;
-use super::failure::{Cause, EndpointAnswer, EndpointReport, Failure};
+use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 use super::machine::{Ask, End};
 use crate::api::{Admin, AdminReply, Reply, RequestError};
 
@@ -73,7 +73,7 @@ impl Client {
                         // Only the leader gets the request, because the others would refuse it.
                         match self.attempt(deadline, ask(address.clone())).await? {
                             Ok(reply) => return Ok((address, reply)),
-                            Err(EndpointAnswer::Error(error @ RequestError::NotNow(_))) => {
+                            Err(EndpointState::Error(error @ RequestError::NotNow(_))) => {
                                 // Do not start an attempt that the deadline would interrupt: its
                                 // outcome would be unknown.
                                 let next = Instant::now() + PAUSE + 2 * started.elapsed();
@@ -89,7 +89,7 @@ impl Client {
                     Ok(status) => (&status).into(),
                     Err(answer) => answer,
                 };
-                if let EndpointAnswer::Follows(Some(leader)) = &answer
+                if let EndpointState::Follows(Some(leader)) = &answer
                     && !leader.address.is_empty()
                 {
                     to_ask.push_front(leader.address.clone());
@@ -124,17 +124,17 @@ impl Client {
         &self,
         deadline: Instant,
         ask: Ask,
-    ) -> Result<Result<Reply, EndpointAnswer>, AdminError> {
+    ) -> Result<Result<Reply, EndpointState>, AdminError> {
         match self.until(deadline).ask(ask).await {
-            End::Answered { reply, .. } => Ok(Ok(reply)),
+            End::Replied { reply, .. } => Ok(Ok(reply)),
             End::Unknown(failure) => Err(AdminError::Unknown(failure)),
             End::NotApplied(failure) => match failure.cause {
                 // It has lost its leadership since it sent its status.
-                Cause::Endpoint(EndpointAnswer::Error(RequestError::NotLeader { leader })) => {
-                    Ok(Err(EndpointAnswer::Follows(leader)))
+                Cause::Endpoint(EndpointState::Error(RequestError::NotLeader { leader })) => {
+                    Ok(Err(EndpointState::Follows(leader)))
                 }
                 // Every other node would refuse the request for the same reason.
-                Cause::Endpoint(EndpointAnswer::Error(
+                Cause::Endpoint(EndpointState::Error(
                     error @ (RequestError::Invalid(_)
                     | RequestError::TooLarge { .. }
                     | RequestError::Unauthenticated
@@ -152,8 +152,8 @@ fn denied_by_all(reports: &[EndpointReport]) -> Option<RequestError> {
     let mut denial = None;
     for report in reports {
         match &report.answer {
-            EndpointAnswer::Error(error) if error.is_denial() => denial = Some(error.clone()),
-            EndpointAnswer::Follows(_) | EndpointAnswer::Leads | EndpointAnswer::Error(_) => {
+            EndpointState::Error(error) if error.is_denial() => denial = Some(error.clone()),
+            EndpointState::Follows(_) | EndpointState::Leads | EndpointState::Error(_) => {
                 return None;
             }
             // Nodes that have not answered say nothing about the user.

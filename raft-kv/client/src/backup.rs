@@ -1,4 +1,4 @@
-//! Fetches a backup in pieces.
+//! Fetches a backup in chunks.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use tokio::time::{Instant, sleep};
 
 use super::Client;
 use super::admin::AdminError;
-use super::failure::{Cause, EndpointAnswer, Failure};
+use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End};
-use crate::api::{BackupPiece, Reply, RequestError};
+use crate::api::{BackupChunk, Reply, RequestError};
 
-/// The pause before a piece is requested again after an error.
+/// The pause before a chunk is requested again after an error.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a backup failed. Nothing in the cluster has changed.
@@ -47,24 +47,24 @@ pub enum BackupFailure {
 /// (`raft-log/src/snapshot_format.rs`). They are not verified. To do that, write them to a file
 /// with `raft_kv::backup::BackupWriter`.
 ///
-/// The node discards the backup if no piece is requested for 30 seconds.
+/// The node discards the backup if no chunk is requested for 30 seconds.
 #[derive(Debug)]
 pub struct BackupStream {
     client: Client,
-    /// The time limit for each piece.
+    /// The time limit for each chunk.
     silence: Duration,
     address: String,
     id: u64,
     received: u64,
-    /// The piece in the reply to the first request.
-    first: Option<BackupPiece>,
+    /// The chunk in the reply to the first request.
+    first: Option<BackupChunk>,
     ended: bool,
 }
 
 impl Client {
     /// Starts a backup. It contains every write that was acknowledged before this call. The client
     /// fetches it from the node that is the leader now, even if another node becomes the leader
-    /// meanwhile. The client's timeout applies to the start, and again to each piece.
+    /// meanwhile. The client's timeout applies to the start, and again to each chunk.
     ///
     /// # Errors
     /// [`BackupFailure::NotBegun`].
@@ -74,17 +74,17 @@ impl Client {
             id: 0,
             offset: 0,
         };
-        // Each piece may take this time again, however long the whole backup takes.
+        // Each chunk may take this time again, however long the whole backup takes.
         let silence = self.deadline().saturating_duration_since(Instant::now());
         let begun = self.find_and_ask_leader(&ask).await;
         match begun.map_err(BackupFailure::NotBegun)? {
-            (address, Reply::Backup(piece)) if piece.offset == 0 => Ok(BackupStream {
+            (address, Reply::Backup(chunk)) if chunk.offset == 0 => Ok(BackupStream {
                 client: self.clone(),
                 silence,
                 address,
-                id: piece.id,
+                id: chunk.id,
                 received: 0,
-                first: Some(piece),
+                first: Some(chunk),
                 ended: false,
             }),
             _ => {
@@ -117,16 +117,16 @@ impl BackupStream {
         if self.ended {
             return Ok(None);
         }
-        let piece = match self.first.take() {
-            Some(piece) => piece,
+        let chunk = match self.first.take() {
+            Some(chunk) => chunk,
             None => self.fetch().await?,
         };
-        self.received += piece.bytes.len() as u64;
-        self.ended = piece.end;
-        Ok(Some(piece.bytes))
+        self.received += chunk.bytes.len() as u64;
+        self.ended = chunk.end;
+        Ok(Some(chunk.bytes))
     }
 
-    async fn fetch(&self) -> Result<BackupPiece, BackupFailure> {
+    async fn fetch(&self) -> Result<BackupChunk, BackupFailure> {
         let deadline = Instant::now() + self.silence;
         let (address, received) = (self.address.clone(), self.received);
         loop {
@@ -137,14 +137,14 @@ impl BackupStream {
                 offset: received,
             };
             let why = match self.client.until(deadline).ask(ask).await {
-                End::Answered {
-                    reply: Reply::Backup(piece),
+                End::Replied {
+                    reply: Reply::Backup(chunk),
                     ..
-                } if (piece.id, piece.offset) == (self.id, received) => return Ok(piece),
-                End::Answered { .. } => Cause::Protocol.into(),
+                } if (chunk.id, chunk.offset) == (self.id, received) => return Ok(chunk),
+                End::Replied { .. } => Cause::Protocol.into(),
                 // Only a busy node can continue later. After any other error, it never will.
                 End::NotApplied(Failure {
-                    cause: Cause::Endpoint(EndpointAnswer::Error(why)),
+                    cause: Cause::Endpoint(EndpointState::Error(why)),
                     ..
                 }) if why != RequestError::Busy => {
                     return Err(BackupFailure::Refused {

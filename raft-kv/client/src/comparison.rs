@@ -8,7 +8,7 @@ use super::{Client, Overview};
 use crate::api::{Admin, AdminReply, NodeStatus};
 
 /// How long the members may take to answer one request.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the members may take to apply the entry after which they hash their states. A follower
 /// that received a snapshot instead has no hash, so another entry is needed then.
 const APPLY_MAX: Duration = Duration::from_secs(3);
@@ -62,7 +62,7 @@ impl Client {
         let deadline = self.deadline();
         let within = |limit| self.until(deadline.min(Instant::now() + limit));
         loop {
-            let hashing = within(ANSWER_MAX).admin(Admin::HashState).await;
+            let hashing = within(RESPONSE_TIMEOUT).admin(Admin::HashState).await;
             let at = match hashing {
                 Ok(AdminReply::Hashing { at }) => at,
                 // Without a leader, older hashes must do.
@@ -72,7 +72,7 @@ impl Client {
             // The members apply the entry at different times, so ask until all of them have its
             // hash.
             while Instant::now() < applied_by {
-                let overview = within(ANSWER_MAX).overview().await;
+                let overview = within(RESPONSE_TIMEOUT).overview().await;
                 let compared = compare(&overview)?;
                 // If the leader has asked for new hashes, older ones do not count.
                 if let Some(compared) = compared.filter(|compared| compared.at >= at) {

@@ -38,7 +38,7 @@ pub struct Delete {
 
 impl Delete {
     /// Also returns the previous key-values. If they do not fit into one reply (1 MiB), nothing is
-    /// deleted, and the error is [`Refusal::AnswerTooLarge`].
+    /// deleted, and the error is [`Refusal::ReplyTooLarge`].
     pub fn previous(mut self) -> Delete {
         self.delete.want_previous = true;
         self

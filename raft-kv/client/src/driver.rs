@@ -21,7 +21,7 @@ use tokio::task::AbortHandle;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::failure::{Cause, EndpointAnswer};
+use super::failure::{Cause, EndpointState};
 use super::in_process::LocalNode;
 use super::machine::{
     ConnectionId, End, Machine, NotSent, Output, RequestKey, Time, WatchKey, WatchMessage,
@@ -352,7 +352,7 @@ impl Driver {
         let task = self.runtime.spawn(async move {
             let ended = match dial.connect(&address).await {
                 Ok(link) => Ok(receive(connection, link, &driver).await),
-                Err(error) => Err(endpoint_answer(&error, &address)),
+                Err(error) => Err(endpoint_state(&error, &address)),
             };
             if let Some(driver) = driver.upgrade() {
                 let _ = driver.update(|state, now| match ended {
@@ -360,7 +360,7 @@ impl Driver {
                     Err(answer) => {
                         state.connections.remove(&connection);
                         // The nodes may be so far away that a handshake takes longer.
-                        if answer == EndpointAnswer::Silent {
+                        if answer == EndpointState::Silent {
                             state.patience = (2 * state.patience).min(PATIENCE_MAX);
                         }
                         state.machine.not_connected(now, connection, answer);
@@ -457,25 +457,25 @@ impl DriverState {
 }
 
 /// Why a connection could not be opened.
-fn endpoint_answer(error: &ConnectError, address: &str) -> EndpointAnswer {
+fn endpoint_state(error: &ConnectError, address: &str) -> EndpointState {
     let text = error.to_string();
     // Error messages name the endpoint before its answer.
     let why = text.strip_prefix(address);
     let why = why.and_then(|why| why.strip_prefix(": ")).unwrap_or(&text);
     let answer = match error {
-        ConnectError::Silent { .. } => return EndpointAnswer::Silent,
+        ConnectError::Silent { .. } => return EndpointState::Silent,
         ConnectError::Handshake { reason, .. } => match reason {
             CloseReason::Tls(_) | CloseReason::Remote(Refusal::TlsOnly | Refusal::NoTls) => {
-                EndpointAnswer::TlsMismatch
+                EndpointState::TlsMismatch
             }
             CloseReason::Remote(Refusal::WrongCluster { .. }) => {
-                return EndpointAnswer::OtherCluster;
+                return EndpointState::OtherCluster;
             }
             // Any user's certificate would do, so this client has none, and no valid token.
-            CloseReason::Remote(Refusal::WrongCertificate { .. }) => EndpointAnswer::Unidentified,
-            _ => EndpointAnswer::Unreachable,
+            CloseReason::Remote(Refusal::WrongCertificate { .. }) => EndpointState::Unidentified,
+            _ => EndpointState::Unreachable,
         },
-        _ => EndpointAnswer::Unreachable,
+        _ => EndpointState::Unreachable,
     };
     answer(why.to_owned())
 }
@@ -620,7 +620,7 @@ mod tests {
         let later = Duration::from_secs(60);
         let first = driver.request(put("first"), driver.start + later);
         let first = first.ok().unwrap().await;
-        assert!(matches!(first, Ok(End::Answered { .. })));
+        assert!(matches!(first, Ok(End::Replied { .. })));
 
         let _second = driver.request(put("second"), driver.start + later);
         let connection = *driver.state().connections.keys().next().unwrap();
@@ -684,7 +684,7 @@ mod tests {
         let driver = Driver::start(machine, plain());
         let later = driver.start + Duration::from_secs(60);
         let answered = driver.request(put("first"), later).ok().unwrap().await;
-        assert!(matches!(answered, Ok(End::Answered { .. })));
+        assert!(matches!(answered, Ok(End::Replied { .. })));
         assert_eq!(cluster.connections_open(), 1);
         let left = Arc::downgrade(&driver);
         drop(driver);

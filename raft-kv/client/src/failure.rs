@@ -53,7 +53,7 @@ pub enum Cause {
     Forgotten,
     /// The request was for one endpoint, which could not be reached or did not answer.
     #[error("{0}")]
-    Endpoint(EndpointAnswer),
+    Endpoint(EndpointState),
     /// The reply does not match the request.
     #[error("unexpected answer from a node; check that client and server have compatible versions")]
     Protocol,
@@ -68,13 +68,13 @@ pub struct EndpointReport {
     /// The address of the endpoint.
     pub address: String,
     /// Its last answer.
-    pub answer: EndpointAnswer,
+    pub answer: EndpointState,
 }
 
 /// The last answer of an endpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub enum EndpointAnswer {
+pub enum EndpointState {
     /// The client has not contacted it.
     NotAsked,
     /// The client is connecting to it.
@@ -101,7 +101,7 @@ pub enum EndpointAnswer {
     OtherCluster,
 }
 
-impl From<&NodeStatus> for EndpointAnswer {
+impl From<&NodeStatus> for EndpointState {
     fn from(status: &NodeStatus) -> Self {
         match status.role.as_str() {
             "leader" => Self::Leads,
@@ -111,27 +111,27 @@ impl From<&NodeStatus> for EndpointAnswer {
     }
 }
 
-impl fmt::Display for EndpointAnswer {
+impl fmt::Display for EndpointState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            EndpointAnswer::NotAsked => f.write_str("not asked"),
-            EndpointAnswer::Connecting => f.write_str("no answer yet"),
-            EndpointAnswer::Unreachable(why)
-            | EndpointAnswer::TlsMismatch(why)
-            | EndpointAnswer::Unidentified(why) => f.write_str(why),
-            EndpointAnswer::Lost(why) => write!(f, "connection lost: {why}"),
-            EndpointAnswer::Silent => f.write_str("connection accepted, but no answer"),
-            EndpointAnswer::Follows(None) => f.write_str("knows no leader"),
-            EndpointAnswer::Follows(Some(leader)) => {
+            EndpointState::NotAsked => f.write_str("not asked"),
+            EndpointState::Connecting => f.write_str("no answer yet"),
+            EndpointState::Unreachable(why)
+            | EndpointState::TlsMismatch(why)
+            | EndpointState::Unidentified(why) => f.write_str(why),
+            EndpointState::Lost(why) => write!(f, "connection lost: {why}"),
+            EndpointState::Silent => f.write_str("connection accepted, but no answer"),
+            EndpointState::Follows(None) => f.write_str("knows no leader"),
+            EndpointState::Follows(Some(leader)) => {
                 write!(
                     f,
                     "says that the leader is node {} at {}",
                     leader.node, leader.address
                 )
             }
-            EndpointAnswer::Leads => f.write_str("is the leader, but has not answered"),
-            EndpointAnswer::Error(error) => write!(f, "{error}"),
-            EndpointAnswer::OtherCluster => f.write_str("belongs to another cluster"),
+            EndpointState::Leads => f.write_str("is the leader, but has not answered"),
+            EndpointState::Error(error) => write!(f, "{error}"),
+            EndpointState::OtherCluster => f.write_str("belongs to another cluster"),
         }
     }
 }

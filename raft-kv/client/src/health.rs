@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::failure::EndpointAnswer;
+use super::failure::EndpointState;
 use super::status::{Member, Overview, is_same};
 use crate::api::{CERTIFICATES_UNUSED, MemberStatus, NodeStatus, counted, ends_in};
 
@@ -148,7 +148,7 @@ impl Overview {
             let row = self.members.iter().find(|row| row.id == Some(id));
             let command = match row.map(|row| &row.status) {
                 // Other programs have their own way to start a node.
-                Some(Err(EndpointAnswer::Unreachable(_))) if self.is_store() => {
+                Some(Err(EndpointState::Unreachable(_))) if self.is_store() => {
                     self.start_command(id, &member.address, "")
                 }
                 // The process runs, or it is another program.
@@ -441,7 +441,7 @@ mod tests {
 
     #[test]
     fn each_problem_of_a_member_has_a_command() {
-        let refused = || Err(EndpointAnswer::Unreachable("refused".into()));
+        let refused = || Err(EndpointState::Unreachable("refused".into()));
         let case = |change: fn(&mut Overview), what: &str, command: &str| {
             let mut overview = healthy();
             change(&mut overview);
@@ -464,13 +464,13 @@ mod tests {
         );
         let ask_3 = "raft-cli --endpoints n3:1 status";
         case(
-            |all| all.members[2].status = Err(EndpointAnswer::Silent),
+            |all| all.members[2].status = Err(EndpointState::Silent),
             "node 3 does not answer",
             ask_3,
         );
         // It runs, although it does not accept this client.
         case(
-            |all| all.members[2].status = Err(EndpointAnswer::TlsMismatch("TLS only".into())),
+            |all| all.members[2].status = Err(EndpointState::TlsMismatch("TLS only".into())),
             "node 3 does not answer",
             ask_3,
         );
@@ -561,7 +561,7 @@ mod tests {
     fn without_a_leader_the_missing_members_are_named() {
         let mut overview = healthy();
         for id in [1, 2] {
-            overview.members[id - 1].status = Err(EndpointAnswer::Silent);
+            overview.members[id - 1].status = Err(EndpointState::Silent);
         }
         status(&mut overview, 3).leader = None;
         let health = overview.health();

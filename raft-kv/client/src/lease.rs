@@ -484,11 +484,11 @@ pub async fn lease_request(
     request: LeaseRequest,
 ) -> Result<(Header, LeaseReply), ReadError> {
     match client.ask(Ask::Lease(request)).await {
-        End::Answered {
+        End::Replied {
             header,
             reply: Reply::Lease(answer),
         } => Ok((header, answer)),
-        End::Answered { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
+        End::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
         End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),
     }
 }

@@ -68,7 +68,7 @@ pub use comparison::{Comparison, ComparisonError};
 pub use delete::{Delete, Deleted};
 pub use election::Observer;
 pub use error::Error;
-pub use failure::{Cause, EndpointAnswer, EndpointReport, Failure};
+pub use failure::{Cause, EndpointReport, EndpointState, Failure};
 pub use get::{Found, Get};
 pub use health::{Health, MemberProblem, shell_word};
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::Client;
-use super::failure::{Cause, EndpointAnswer, Failure};
+use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End};
 use crate::api::{Header, KeyRange, Query, QueryReply, Reply, RequestError, RevisionError};
 
@@ -70,11 +70,11 @@ pub async fn read_first(
 
 async fn ask(client: &Client, read: Ask) -> Result<(Header, QueryReply), ReadError> {
     match client.ask(read).await {
-        End::Answered {
+        End::Replied {
             header,
             reply: Reply::Query(reply),
         } => Ok((header, reply)),
-        End::Answered { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
+        End::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
         // A read changes nothing, so it does not matter whether a node has carried it out.
         End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),
     }
@@ -84,11 +84,11 @@ async fn ask(client: &Client, read: Ask) -> Result<(Header, QueryReply), ReadErr
 pub(super) fn refused(failure: Failure) -> ReadError {
     match failure.cause {
         Cause::Refused(RequestError::Revision(error))
-        | Cause::Endpoint(EndpointAnswer::Error(RequestError::Revision(error))) => {
+        | Cause::Endpoint(EndpointState::Error(RequestError::Revision(error))) => {
             ReadError::Revision(error)
         }
         Cause::Refused(error)
-        | Cause::Endpoint(EndpointAnswer::Error(error @ RequestError::Invalid(_))) => {
+        | Cause::Endpoint(EndpointState::Error(error @ RequestError::Invalid(_))) => {
             ReadError::Refused(error)
         }
         _ => ReadError::Unavailable(failure),

@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Client;
-use super::failure::{Cause, EndpointAnswer, Failure};
+use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End};
 use crate::api::{Header, LeaderHint, MemberStatus, NodeStatus, Reply, bytes_text, counted};
 
@@ -26,7 +26,7 @@ pub struct Member {
     /// knows it as a member.
     pub seen: Option<MemberStatus>,
     /// The node's own answer.
-    pub status: Result<NodeStatus, EndpointAnswer>,
+    pub status: Result<NodeStatus, EndpointState>,
 }
 
 /// The status of all known nodes, at about the same time.
@@ -205,7 +205,7 @@ impl Client {
     ///
     /// # Errors
     /// The state of the endpoint, if it did not answer.
-    pub async fn status(&self, address: &str) -> Result<NodeStatus, EndpointAnswer> {
+    pub async fn status(&self, address: &str) -> Result<NodeStatus, EndpointState> {
         let (_, status) = self.status_with_header(address).await?;
         Ok(status)
     }
@@ -215,14 +215,14 @@ impl Client {
     pub async fn status_with_header(
         &self,
         address: &str,
-    ) -> Result<(Header, NodeStatus), EndpointAnswer> {
+    ) -> Result<(Header, NodeStatus), EndpointState> {
         match self
             .ask(Ask::Status {
                 address: address.to_owned(),
             })
             .await
         {
-            End::Answered {
+            End::Replied {
                 header,
                 reply: Reply::Status(status),
             } => Ok((header, *status)),
@@ -232,9 +232,9 @@ impl Client {
             }) => Err(answer),
             // The node was not asked, for example because the client is closed.
             End::NotApplied(failure) | End::Unknown(failure) => {
-                Err(EndpointAnswer::Lost(failure.cause.to_string()))
+                Err(EndpointState::Lost(failure.cause.to_string()))
             }
-            End::Answered { .. } => Err(EndpointAnswer::Lost(Cause::Protocol.to_string())),
+            End::Replied { .. } => Err(EndpointState::Lost(Cause::Protocol.to_string())),
         }
     }
 
@@ -252,7 +252,7 @@ impl Client {
         let client = self.until(self.deadline());
         let mut visited = BTreeSet::new();
         let mut requests = JoinSet::new();
-        let mut answers: Vec<(String, Result<NodeStatus, EndpointAnswer>)> = Vec::new();
+        let mut answers: Vec<(String, Result<NodeStatus, EndpointState>)> = Vec::new();
         let mut to_ask: Vec<String> = client.known_addresses();
         if let Some((address, status)) = own {
             visited.insert(address.clone());
@@ -321,7 +321,7 @@ pub(super) fn is_same(member: &MemberStatus, node: &NodeStatus) -> bool {
 }
 
 /// Creates one member for each node, also if it answered at two addresses or did not answer.
-fn merge(answers: Vec<(String, Result<NodeStatus, EndpointAnswer>)>) -> Vec<Member> {
+fn merge(answers: Vec<(String, Result<NodeStatus, EndpointState>)>) -> Vec<Member> {
     let mut known: Vec<MemberStatus> = Vec::new();
     let mut statuses: Vec<&NodeStatus> = answers
         .iter()
@@ -480,11 +480,11 @@ mod tests {
         let answers = vec![
             ("proxy:1".to_owned(), Ok(node(1, "leader", 4))),
             ("n1:1".to_owned(), Ok(node(1, "leader", 4))),
-            ("n3:1".to_owned(), Err(EndpointAnswer::Silent)),
+            ("n3:1".to_owned(), Err(EndpointState::Silent)),
             ("n2:1".to_owned(), Ok(node(2, "follower", 4))),
             (
                 "x:1".to_owned(),
-                Err(EndpointAnswer::Unreachable("refused".into())),
+                Err(EndpointState::Unreachable("refused".into())),
             ),
         ];
         let overview = Overview {
@@ -527,7 +527,7 @@ mod tests {
     /// The old server of a replaced member was switched on again.
     #[test]
     fn a_node_with_the_id_of_a_member_does_not_hide_it() {
-        let refused = || Err(EndpointAnswer::Unreachable("refused".into()));
+        let refused = || Err(EndpointState::Unreachable("refused".into()));
         let old = |role| NodeStatus {
             incarnation: 31,
             ..node(3, role, 4)
@@ -576,7 +576,7 @@ mod tests {
             ("n1:1".to_owned(), Ok(leader)),
             ("n2:1".to_owned(), Ok(node(2, "follower", 4))),
             ("n3:1".to_owned(), Ok(node(3, "learner", 4))),
-            ("n4:1".to_owned(), Err(EndpointAnswer::Silent)),
+            ("n4:1".to_owned(), Err(EndpointState::Silent)),
         ];
         let overview = Overview {
             members: merge(answers),

@@ -90,7 +90,7 @@ async fn send(client: &Client, operation: Operation) -> Result<(Header, CommandR
 /// The reply to a command, or the reason why it has none.
 pub(super) fn command_reply(end: End) -> Result<(Header, CommandReply), WriteError> {
     match end {
-        End::Answered {
+        End::Replied {
             header,
             reply: Reply::Command(reply),
         } => match reply {
@@ -102,7 +102,7 @@ pub(super) fn command_reply(end: End) -> Result<(Header, CommandReply), WriteErr
             }
             reply => Ok((header, reply)),
         },
-        End::Answered { .. } => Err(unexpected_reply()),
+        End::Replied { .. } => Err(unexpected_reply()),
         End::NotApplied(Failure {
             cause: Cause::Refused(error),
             ..

@@ -239,7 +239,7 @@ pub(crate) enum Effect<A: App> {
     /// Send a frame from a client.
     SendRequest { link: LinkId, frame: OutgoingFrame },
     /// Send a frame from a node.
-    SendAnswer { link: LinkId, frame: OutgoingFrame },
+    SendResponse { link: LinkId, frame: OutgoingFrame },
     /// Pass a request to a node without a connection, like a program that embeds the node.
     CallNode { host: usize, call: LocalRequest<A> },
     /// Record in the trace that a client sends a request.

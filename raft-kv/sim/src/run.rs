@@ -97,7 +97,7 @@ pub(crate) fn run<A: App>(setup: &Setup, app: A, whole_trace: bool) -> Report {
 
 thread_local! {
     /// The location of the last panic in this thread.
-    static PLACE: RefCell<String> = const { RefCell::new(String::new()) };
+    static LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// Stops panics from printing. A run reports its panic with the location. Only for programs that do
@@ -105,12 +105,12 @@ thread_local! {
 pub fn keep_panics_quiet() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string);
-        PLACE.with(|kept| *kept.borrow_mut() = place.unwrap_or_default());
+        LOCATION.with(|kept| *kept.borrow_mut() = place.unwrap_or_default());
     }));
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let place = PLACE.with(RefCell::take);
+    let place = LOCATION.with(RefCell::take);
     let what = panic
         .downcast_ref::<&str>()
         .map(ToString::to_string)
@@ -194,7 +194,7 @@ impl<A: App> World<A> {
             self.hosts[host].abandoned = false;
             self.start(host)?;
         }
-        // A snapshot may take several seconds, because some seeds send it in very small pieces.
+        // A snapshot may take several seconds, because some seeds send it in very small chunks.
         self.wait_for(timeout * 60, "L4 nodes that come back catch up", |world| {
             world.have_caught_up(&good)
         })?;

@@ -96,9 +96,9 @@ pub struct Tuning {
     /// The number of entries between snapshots, and the number of entries that remain in the log
     /// before a snapshot.
     pub snapshot: (u64, u64),
-    /// The size of the pieces in which a snapshot is sent, and the maximum number of them in
+    /// The size of the chunks in which a snapshot is sent, and the maximum number of them in
     /// flight.
-    pub pieces: (usize, u64),
+    pub chunks: (usize, u64),
     /// The minimum and maximum latency of a message.
     pub latency: (Duration, Duration),
     /// The minimum and maximum duration of a disk operation.
@@ -231,7 +231,7 @@ impl Tuning {
                 };
                 (every, rng.u64(0..20))
             },
-            pieces: {
+            chunks: {
                 let mut rng = stream(seed, Purpose::Setup, 4);
                 (rng.usize(100..4000), rng.u64(1..6))
             },

@@ -318,7 +318,9 @@ impl<A: App> World<A> {
                 } => self.dial_client(client, link, &address, cluster),
                 Effect::Disconnect { link } => self.close_end(link, Side::Dialer),
                 Effect::SendRequest { link, frame } => self.send_on(link, Side::Dialer, frame)?,
-                Effect::SendAnswer { link, frame } => self.send_on(link, Side::Acceptor, frame)?,
+                Effect::SendResponse { link, frame } => {
+                    self.send_on(link, Side::Acceptor, frame)?
+                }
                 Effect::CallNode { host, call } => self.call(host, call),
                 Effect::TraceRequest {
                     client,

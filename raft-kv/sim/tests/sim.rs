@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv::api::{Command, Custom, Operation};
-use raft_kv::node::{ApplyError, Outcome, SessionSettings, Sessions, StateMachine, StateSnapshot};
+use raft_kv::node::{
+    ApplyError, EntryReply, SessionSettings, Sessions, StateMachine, StateSnapshot,
+};
 use raft_kv::wire::encode_command;
 use raft_kv::{Machine, State};
 use raft_kv_sim::linearizability::Model;
@@ -251,10 +253,12 @@ impl Workload for TypedAdders {
         (*ask > 0).then(|| encode_command(&command))
     }
 
-    fn written(&self, _ask: &u64, output: Outcome) -> u64 {
+    fn written(&self, _ask: &u64, output: EntryReply) -> u64 {
         match output {
-            Outcome::Reply(output) => Machine::<Total>::decode_output(&output.whole()).unwrap(),
-            Outcome::Session(reply) => panic!("{reply:?}"),
+            EntryReply::Machine(output) => {
+                Machine::<Total>::decode_output(&output.whole()).unwrap()
+            }
+            EntryReply::Session(reply) => panic!("{reply:?}"),
         }
     }
 

@@ -190,7 +190,7 @@ fn starting_watches_again_does_not_put_more_in_flight() {
             world.begin((1, round % 3), watch);
             in_flight += world.poll().iter().map(|(_, sent)| sent.bytes).sum::<u64>();
         }
-        let limit = bounds().window_bytes + bounds().piece_bytes + 100_000;
+        let limit = bounds().window_bytes + bounds().chunk_bytes + 100_000;
         assert!((1000..limit).contains(&in_flight), "{in_flight}");
         // Another client is not affected.
         world.watch(2, key("a"), oldest + 19);
@@ -619,7 +619,7 @@ fn every_watcher_receives_every_change_once() {
                     *seen == expected || waits > bounds().window_bytes,
                     "seed {seed}, watcher {id} did not receive everything: {seen:?} of {expected:?}"
                 );
-                assert!(waits <= bounds().window_bytes + 2 * bounds().piece_bytes + 300_000);
+                assert!(waits <= bounds().window_bytes + 2 * bounds().chunk_bytes + 300_000);
             }
         }
     }

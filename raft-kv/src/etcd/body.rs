@@ -20,8 +20,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::{REQUEST_TOO_LARGE, STOPPING, Status, TIMED_OUT, TOO_MANY_REQUESTS};
 use super::json;
-use super::json_answer::Document;
-use super::{ROOM_BYTES, discard};
+use super::json_response::Document;
+use super::{CAPACITY_BYTES, discard};
 
 /// The largest request. The largest command of the store fits, also as Base64.
 const REQUEST_BYTES_MAX: usize = 3 << 20;
@@ -62,7 +62,7 @@ pub(super) struct Requests {
     bytes_max: usize,
     /// Checks a message before it is decoded.
     pub(super) check: fn(&[u8]) -> Result<(), Status>,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     /// Held while a large request of this user is decoded.
     decoding: Arc<Semaphore>,
     /// The space that this request uses, until it is answered.
@@ -75,7 +75,7 @@ impl Requests {
     pub(super) fn new(
         body: Incoming,
         format: Format,
-        room: Arc<Semaphore>,
+        capacity: Arc<Semaphore>,
         decoding: Arc<Semaphore>,
     ) -> Self {
         Self {
@@ -85,7 +85,7 @@ impl Requests {
             is_ended: false,
             bytes_max: REQUEST_BYTES_MAX,
             check: |_| Ok(()),
-            room,
+            capacity,
             decoding,
             held: None,
             failed: None,
@@ -105,7 +105,7 @@ impl Requests {
             }
             Ok::<_, Status>(())
         };
-        // A client that sends slowly would keep its place from others.
+        // A client that sends slowly would keep its slot from others.
         timeout(ARRIVAL_MAX, arrival)
             .await
             .map_err(|_| TIMED_OUT)??;
@@ -125,12 +125,12 @@ impl Requests {
             return decode();
         }
         // This takes milliseconds, in which all others would have to wait.
-        let turn = self.decoding.clone().acquire_owned().await;
-        // A client can cancel its request, but not this thread, which needs its turn and its space
+        let permit = self.decoding.clone().acquire_owned().await;
+        // A client can cancel its request, but not this thread, which needs its permit and its space
         // until it is done.
         let held = self.held.take();
-        let decoding = spawn_blocking(move || (decode(), held, turn));
-        let (decoded, held, _turn) = decoding.await.map_err(|_| STOPPING)?;
+        let decoding = spawn_blocking(move || (decode(), held, permit));
+        let (decoded, held, _permit) = decoding.await.map_err(|_| STOPPING)?;
         self.held = held;
         decoded
     }
@@ -185,10 +185,10 @@ impl Requests {
         let mut served = pin!(served);
         loop {
             // Otherwise, a client could fill the memory while its request is served.
-            let has_room = self.received.len() < STREAM_MESSAGE_BYTES_MAX;
+            let has_capacity = self.received.len() < STREAM_MESSAGE_BYTES_MAX;
             tokio::select! {
                 served = &mut served => return served,
-                received = self.receive(), if has_room && !self.is_ended && self.failed.is_none() => {
+                received = self.receive(), if has_capacity && !self.is_ended && self.failed.is_none() => {
                     // `next` reports it after the messages that came before.
                     self.failed = received.err();
                 }
@@ -246,7 +246,7 @@ impl Requests {
         self.held = None;
         if bytes > SMALL_BYTES {
             let bytes = u32::try_from(bytes).map_err(|_| REQUEST_TOO_LARGE)?;
-            let held = self.room.clone().try_acquire_many_owned(bytes);
+            let held = self.capacity.clone().try_acquire_many_owned(bytes);
             self.held = Some(held.map_err(|_| TOO_MANY_REQUESTS)?);
         }
         self.received.extend_from_slice(&data);
@@ -275,7 +275,7 @@ fn take_frame(received: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>
 }
 
 /// An answer, whose messages are encoded by [`encode`].
-pub(super) enum Answer {
+pub(super) enum Messages {
     One(Bytes),
     Stream(mpsc::Receiver<Result<Bytes, Status>>),
 }
@@ -291,14 +291,14 @@ impl<T> AsRef<[u8]> for Held<T> {
 
 /// The memory for answers that the client of a connection has not read yet.
 #[derive(Clone)]
-pub(super) struct AnswerRoom {
+pub(super) struct ResponseCapacity {
     /// What is left for all connections, in bytes.
     pub(super) left: Arc<Semaphore>,
     /// Ends the connection, because its client does not read an answer.
     pub(super) unread: Arc<Notify>,
 }
 
-impl AnswerRoom {
+impl ResponseCapacity {
     /// Encodes a message, which holds its memory until it is sent.
     fn hold(&self, message: &impl Message, held: OwnedSemaphorePermit) -> Bytes {
         let (sending, sent) = oneshot::channel::<Infallible>();
@@ -317,22 +317,22 @@ impl AnswerRoom {
 ///
 /// # Errors
 /// There is no memory for a large message, because clients do not read their answers.
-pub(super) fn encode(message: &impl Message, room: &AnswerRoom) -> Result<Bytes, Status> {
+pub(super) fn encode(message: &impl Message, capacity: &ResponseCapacity) -> Result<Bytes, Status> {
     let Some(bytes) = large_bytes(message) else {
         return Ok(frame(message));
     };
-    let held = room.left.clone().try_acquire_many_owned(bytes);
-    Ok(room.hold(message, held.map_err(|_| TIMED_OUT)?))
+    let held = capacity.left.clone().try_acquire_many_owned(bytes);
+    Ok(capacity.hold(message, held.map_err(|_| TIMED_OUT)?))
 }
 
 /// Like [`encode`], but waits until there is memory.
-pub(super) async fn encode_later(message: &impl Message, room: &AnswerRoom) -> Bytes {
+pub(super) async fn encode_later(message: &impl Message, capacity: &ResponseCapacity) -> Bytes {
     let held = match large_bytes(message) {
-        Some(bytes) => room.left.clone().acquire_many_owned(bytes).await.ok(),
+        Some(bytes) => capacity.left.clone().acquire_many_owned(bytes).await.ok(),
         None => None,
     };
     match held {
-        Some(held) => room.hold(message, held),
+        Some(held) => capacity.hold(message, held),
         None => frame(message),
     }
 }
@@ -340,7 +340,7 @@ pub(super) async fn encode_later(message: &impl Message, room: &AnswerRoom) -> B
 /// The length of a message that needs a reservation.
 fn large_bytes(message: &impl Message) -> Option<u32> {
     let bytes = message.encoded_len();
-    (bytes > SMALL_BYTES).then(|| u32::try_from(bytes.min(ROOM_BYTES)).unwrap_or(u32::MAX))
+    (bytes > SMALL_BYTES).then(|| u32::try_from(bytes.min(CAPACITY_BYTES)).unwrap_or(u32::MAX))
 }
 
 fn frame(message: &impl Message) -> Bytes {
@@ -370,7 +370,7 @@ enum Content {
     Document {
         part: Vec<u8>,
         rest: Document,
-        /// The message, with the memory that it holds, and the place of the request.
+        /// The message, with the memory that it holds, and the slot of the request.
         _held: (Bytes, OwnedSemaphorePermit),
     },
     Stream {
@@ -378,7 +378,7 @@ enum Content {
         format: Format,
         is_ended: bool,
         /// See [`ClientConnection`](super::ClientConnection).
-        _place: OwnedSemaphorePermit,
+        _slot: OwnedSemaphorePermit,
     },
 }
 
@@ -469,17 +469,17 @@ impl hyper::body::Body for Body {
 }
 
 impl Format {
-    /// The HTTP answer with these messages or this error. The request keeps its place until the
+    /// The HTTP answer with these messages or this error. The request keeps its slot until the
     /// client has read the answer.
     pub(super) fn response(
         self,
-        answer: Result<(Answer, OwnedSemaphorePermit), Status>,
+        answer: Result<(Messages, OwnedSemaphorePermit), Status>,
     ) -> Response<Body> {
         let mut status = StatusCode::OK;
         let mut headers = HeaderMap::new();
         let body = match (&self, answer) {
-            (Self::Grpc, Ok((Answer::One(message), place))) => {
-                let data = Bytes::from_owner(Held(message, place));
+            (Self::Grpc, Ok((Messages::One(message), slot))) => {
+                let data = Bytes::from_owner(Held(message, slot));
                 Body::with_trailers(data, Some(grpc_trailers(None)))
             }
             // An error without a message has no trailers.
@@ -487,12 +487,12 @@ impl Format {
                 headers = grpc_trailers(Some(&error));
                 Body::whole("")
             }
-            (Self::Json(method), Ok((Answer::One(message), place))) => {
+            (Self::Json(method), Ok((Messages::One(message), slot))) => {
                 let mut rest = json::answer(method.as_ref(), without_head(message.clone()));
                 let mut part = Vec::new();
                 rest.write(&mut part, DOCUMENT_PART_BYTES);
                 // The message holds the memory of the answer.
-                let held = (message, place);
+                let held = (message, slot);
                 match rest.is_complete() {
                     true => Body::whole(Bytes::from_owner(Held(part.into(), held))),
                     false => Body::from(Content::Document {
@@ -506,11 +506,11 @@ impl Format {
                 status = error.code.http();
                 Body::whole(json::error(&error))
             }
-            (_, Ok((Answer::Stream(messages), place))) => Body::from(Content::Stream {
+            (_, Ok((Messages::Stream(messages), slot))) => Body::from(Content::Stream {
                 messages,
                 format: self.clone(),
                 is_ended: false,
-                _place: place,
+                _slot: slot,
             }),
         };
         let kind = match self {
@@ -574,8 +574,8 @@ mod tests {
     /// A client that answers pings keeps its connection open, although it reads nothing.
     #[tokio::test(start_paused = true)]
     async fn only_an_unread_answer_ends_its_connection() {
-        let room = AnswerRoom {
-            left: Arc::new(Semaphore::new(ROOM_BYTES)),
+        let capacity = ResponseCapacity {
+            left: Arc::new(Semaphore::new(CAPACITY_BYTES)),
             unread: Arc::default(),
         };
         let kv = KeyValue {
@@ -587,19 +587,19 @@ mod tests {
             ..RangeResponse::default()
         };
         let ends = async || {
-            timeout(2 * READING_MAX, room.unread.notified())
+            timeout(2 * READING_MAX, capacity.unread.notified())
                 .await
                 .is_ok()
         };
-        drop(encode(&large, &room).unwrap());
-        drop(encode_later(&large, &room).await);
+        drop(encode(&large, &capacity).unwrap());
+        drop(encode_later(&large, &capacity).await);
         assert!(!ends().await);
-        let answer = encode(&large, &room).unwrap();
+        let answer = encode(&large, &capacity).unwrap();
         assert!(ends().await);
         drop(answer);
-        let event = encode_later(&large, &room).await;
+        let event = encode_later(&large, &capacity).await;
         assert!(ends().await);
         drop(event);
-        assert_eq!(room.left.available_permits(), ROOM_BYTES);
+        assert_eq!(capacity.left.available_permits(), CAPACITY_BYTES);
     }
 }

@@ -17,7 +17,7 @@ use super::proto::health::health_check_response::ServingStatus;
 use super::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use super::{Call, VERSION};
 use crate::api::{Admin, Header, NodeStatus};
-use crate::client::{AdminError, Client, EndpointAnswer};
+use crate::client::{AdminError, Client, EndpointState};
 
 /// The pause before another look at the status of this node.
 const STATUS_PAUSE: Duration = Duration::from_millis(5);
@@ -27,7 +27,7 @@ pub(super) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), 
     let own = client.endpoints().first().map_or("", String::as_str);
     let status = client.status_with_header(own).await;
     status.map_err(|answer| match answer {
-        EndpointAnswer::Error(error) => error.into(),
+        EndpointState::Error(error) => error.into(),
         // After this error, clients of etcd try another node.
         _ => NO_LEADER,
     })

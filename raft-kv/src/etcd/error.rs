@@ -6,7 +6,7 @@ use hyper::StatusCode;
 
 use crate::api::{Refusal, RequestError, RevisionError};
 use crate::client::{
-    Cause, EndpointAnswer, Failure, LeaseError, ReadError, WatchError, WriteError, WriteRefusal,
+    Cause, EndpointState, Failure, LeaseError, ReadError, WatchError, WriteError, WriteRefusal,
 };
 
 /// The codes of gRPC that this API uses.
@@ -90,7 +90,7 @@ statuses! {
     TOO_MANY_REQUESTS = ResourceExhausted "etcdserver: too many requests";
     TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches of ranges that are not short prefixes";
     TOO_MANY_LEASES = ResourceExhausted "etcdserver: too many leases";
-    ANSWER_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would be too large";
+    RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would be too large";
     APPLIED_WITHOUT_READS = ResourceExhausted "etcdserver: the transaction was applied, but the answers to its reads are too large";
     READ_TOO_LARGE = ResourceExhausted "etcdserver: the answer is larger than 64 MiB; read a smaller range, or use a limit";
     AUTH_NOT_ENABLED = FailedPrecondition "etcdserver: authentication is not enabled";
@@ -127,7 +127,7 @@ pub(super) const UNEXPECTED: Status = TIMED_OUT;
 /// The error of a request that was not applied.
 fn not_applied(failure: Failure) -> Status {
     let has_full_disk = |report: &crate::client::EndpointReport| {
-        report.answer == EndpointAnswer::Error(RequestError::DiskFull)
+        report.answer == EndpointState::Error(RequestError::DiskFull)
     };
     match failure.cause {
         Cause::Refused(error) => error.into(),
@@ -177,7 +177,7 @@ impl From<Refusal> for Status {
             Refusal::TooManyLeases => TOO_MANY_LEASES,
             Refusal::FutureRevision => FUTURE_REVISION,
             Refusal::Forbidden(_) => PERMISSION_DENIED,
-            Refusal::AnswerTooLarge | Refusal::TooManyKeys => ANSWER_TOO_LARGE,
+            Refusal::ReplyTooLarge | Refusal::TooManyKeys => RESPONSE_TOO_LARGE,
             other => Self::invalid(other),
         }
     }

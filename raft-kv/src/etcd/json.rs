@@ -8,8 +8,8 @@ use serde::de::{DeserializeSeed, IgnoredAny};
 use serde_json::{Deserializer, json};
 
 use super::error::Status;
-use super::json_answer::Document;
 use super::json_request::Object;
+use super::json_response::Document;
 
 /// Describes all messages and methods.
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {

@@ -153,7 +153,7 @@ async fn read_once(
         Err(error) => return Err(error.into()),
     }
     // This read may need a lot of memory. The semaphore is never closed.
-    let _turn = call.front_end.large_reads.acquire().await;
+    let _permit = call.front_end.large_reads.acquire().await;
     let in_key_order = query.sort_by == SortBy::Key;
     let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
     let mut part = Query {

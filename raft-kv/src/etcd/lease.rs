@@ -116,7 +116,7 @@ pub(super) async fn keep_alive(
 async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let lease = at_least_0(id);
     // The semaphore is never closed.
-    let _turn = call.front_end.renewals.acquire().await;
+    let _permit = call.front_end.renewals.acquire().await;
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),
         Err(ReadError::Refused(RequestError::NoSuchLease)) => (call.now().await?, 0),
@@ -135,7 +135,7 @@ pub(super) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
     let lease = at_least_0(request.id);
-    let (mut keys, mut bytes, mut turn) = (Vec::new(), 0, None);
+    let (mut keys, mut bytes, mut permit) = (Vec::new(), 0, None);
     loop {
         let after = keys.last().cloned().unwrap_or_default();
         let query = LeaseRequest::Info { lease, after };
@@ -169,8 +169,8 @@ pub(super) async fn time_to_live(
             return Ok(answer);
         }
         // The answer may need a lot of memory. The semaphore is never closed.
-        if turn.is_none() {
-            turn = Some(call.front_end.large_reads.acquire().await);
+        if permit.is_none() {
+            permit = Some(call.front_end.large_reads.acquire().await);
         }
     }
 }

@@ -246,7 +246,7 @@ mod tests {
     use raft_net_tcp::Security;
     use tokio::sync::watch;
 
-    use super::super::GroupPlace;
+    use super::super::GroupSlot;
     use super::*;
     use crate::client::Options;
 
@@ -276,7 +276,7 @@ mod tests {
                 tls,
                 certificate: None,
             };
-            let (closing, group) = (watch::channel(()).1, GroupPlace::default());
+            let (closing, group) = (watch::channel(()).1, GroupSlot::default());
             ClientConnection::new(security, closing, Arc::default(), group)
         };
         let identify = |tls, token: &str| {

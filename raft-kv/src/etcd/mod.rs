@@ -11,16 +11,16 @@
 mod body;
 mod cluster;
 mod error;
+mod fair_io;
 mod json;
-mod json_answer;
 mod json_request;
+mod json_response;
 mod keys;
 mod lease;
 mod login;
 mod proto;
 mod recipes;
 mod transaction;
-mod turns;
 mod watch;
 
 use std::pin::Pin;
@@ -42,26 +42,26 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::api::{Header, KeyRange, Query, Revision};
 use crate::client::Client;
 use crate::client::raw::{NO_KEYS, read};
-use body::{Answer, AnswerRoom, Format, Requests, encode, encode_later};
+use body::{Format, Messages, Requests, ResponseCapacity, encode, encode_later};
 use error::{INVALID_TOKEN, NO_LEADER, STOPPING, Status, TOO_MANY_REQUESTS};
 use login::{Agent, Clients};
 use proto::etcdserverpb::{MemberListRequest, RangeRequest, ResponseHeader};
 
 pub(crate) use body::Body;
+pub(crate) use fair_io::{FairIo, GroupSlot, Groups};
 pub(crate) use login::{Identity, Login};
-pub(crate) use turns::{GroupPlace, Groups, TakesTurns};
 
 /// The release of etcd whose behaviour this API has.
 const VERSION: &str = "3.5.21";
 /// Memory for requests, and as much for answers that clients have not read yet, in bytes.
-const ROOM_BYTES: usize = 256 << 20;
+const CAPACITY_BYTES: usize = 256 << 20;
 /// The requests that each connection may always have open. Streams count too.
-const PLACES_OF_CONNECTION: usize = 16;
+const CONNECTION_SLOTS: usize = 16;
 /// The further open requests of all connections. Beyond that, requests are refused.
-const SHARED_PLACES: usize = 4_096;
+const SHARED_SLOTS: usize = 4_096;
 /// The requests that are carried out at the same time, of each of two kinds: those that this node
 /// answers alone, and all others. Each answer may need 1 MiB or more.
-const TURNS: usize = 256;
+const RUNNING_MAX: usize = 256;
 /// The most leases that are renewed at the same time.
 const RENEWALS_MAX: usize = 1_024;
 /// The most reads that collect an answer from several replies of the store at the same time.
@@ -80,7 +80,7 @@ const WITHOUT_LEADER_MAX: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// The answer to a request.
-pub(crate) type Answering = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
 /// Waits until a request that is refused has arrived. Some clients ignore an answer that arrives
 /// while they are sending.
@@ -91,7 +91,7 @@ async fn discard(request: &mut Incoming) {
 }
 
 /// Answers a request without looking at its messages.
-fn at_once(answer: Response<Body>, headers: &HeaderMap, mut request: Incoming) -> Answering {
+fn at_once(answer: Response<Body>, headers: &HeaderMap, mut request: Incoming) -> ResponseFuture {
     let is_sent = !headers.contains_key(header::EXPECT);
     Box::pin(async move {
         // Other clients send the messages only if they are asked to.
@@ -109,12 +109,12 @@ pub(crate) struct FrontEnd {
     node: u64,
     /// The highest term that was sent. Patroni leaves a node whose term goes down.
     term: AtomicU64,
-    request_room: Arc<Semaphore>,
-    answer_room: Arc<Semaphore>,
-    places: Arc<Semaphore>,
-    turns: Semaphore,
+    request_capacity: Arc<Semaphore>,
+    response_capacity: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
+    permits: Semaphore,
     /// For the requests that this node answers alone.
-    local_turns: Semaphore,
+    local_permits: Semaphore,
     large_reads: Semaphore,
     renewals: Semaphore,
     groups: Arc<Groups>,
@@ -129,12 +129,12 @@ pub(crate) type Closing = tokio::sync::watch::Receiver<()>;
 pub(crate) struct ClientConnection {
     pub(crate) security: Security,
     closing: Closing,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     /// The user of the certificate.
     user: OnceLock<Option<String>>,
     /// Whether the client has proven who it is, in the last request that needed a proof.
     is_proven: Arc<AtomicBool>,
-    group: GroupPlace,
+    group: GroupSlot,
     /// The number of requests while it had not.
     unproven: tokio::sync::watch::Sender<usize>,
     /// Notified when the client has not read an answer for too long.
@@ -147,12 +147,12 @@ impl ClientConnection {
         security: Security,
         closing: Closing,
         is_proven: Arc<AtomicBool>,
-        group: GroupPlace,
+        group: GroupSlot,
     ) -> Self {
         Self {
             security,
             closing,
-            places: Arc::new(Semaphore::new(PLACES_OF_CONNECTION)),
+            slots: Arc::new(Semaphore::new(CONNECTION_SLOTS)),
             user: OnceLock::new(),
             is_proven,
             group,
@@ -175,9 +175,9 @@ impl ClientConnection {
         let _ = unproven.wait_for(|now| *now >= count).await;
     }
 
-    /// One of the places that are only for this connection. None if all of them are taken.
-    pub(crate) fn own_place(&self) -> Option<OwnedSemaphorePermit> {
-        self.places.clone().try_acquire_owned().ok()
+    /// One of the slots that are only for this connection. None if all of them are taken.
+    pub(crate) fn own_slot(&self) -> Option<OwnedSemaphorePermit> {
+        self.slots.clone().try_acquire_owned().ok()
     }
 
     /// Waits until the client has not read an answer for too long.
@@ -196,8 +196,8 @@ struct Admitted {
     method: String,
     format: Format,
     call: Call,
-    /// Its place among the open requests.
-    place: OwnedSemaphorePermit,
+    /// Its slot among the open requests.
+    slot: OwnedSemaphorePermit,
 }
 
 /// What a method needs to know about its request.
@@ -215,8 +215,8 @@ struct Call {
     /// Whether the caller prefers an error to waiting for a leader.
     needs_leader: bool,
     /// Whether the number of such requests at the same time is limited.
-    takes_turn: bool,
-    answer_room: AnswerRoom,
+    needs_permit: bool,
+    response_capacity: ResponseCapacity,
     uses_tls: bool,
     closing: Closing,
 }
@@ -228,11 +228,11 @@ impl FrontEnd {
             clients: Clients::new(login)?,
             node,
             term: AtomicU64::new(0),
-            request_room: Arc::new(Semaphore::new(ROOM_BYTES)),
-            answer_room: Arc::new(Semaphore::new(ROOM_BYTES)),
-            places: Arc::new(Semaphore::new(SHARED_PLACES)),
-            turns: Semaphore::new(TURNS),
-            local_turns: Semaphore::new(TURNS),
+            request_capacity: Arc::new(Semaphore::new(CAPACITY_BYTES)),
+            response_capacity: Arc::new(Semaphore::new(CAPACITY_BYTES)),
+            slots: Arc::new(Semaphore::new(SHARED_SLOTS)),
+            permits: Semaphore::new(RUNNING_MAX),
+            local_permits: Semaphore::new(RUNNING_MAX),
             large_reads: Semaphore::new(LARGE_READS_MAX),
             renewals: Semaphore::new(RENEWALS_MAX),
             groups,
@@ -252,26 +252,26 @@ impl FrontEnd {
         self: Arc<Self>,
         request: Request<Incoming>,
         connection: &ClientConnection,
-    ) -> Answering {
+    ) -> ResponseFuture {
         let (head, body) = request.into_parts();
-        let room = self.request_room.clone();
+        let capacity = self.request_capacity.clone();
         let Admitted {
             method,
             format,
             call,
-            place,
+            slot,
         } = match self.check(&head, connection) {
             Ok(admitted) => admitted,
             Err(answer) => return at_once(answer, &head.headers, body),
         };
-        let mut requests = Requests::new(body, format.clone(), room, call.decoding.clone());
+        let mut requests = Requests::new(body, format.clone(), capacity, call.decoding.clone());
         // Anyone may send this request, so it must not take much memory.
         if method == AUTHENTICATE {
             requests.only_small();
         }
         Box::pin(async move {
             let answer = dispatch(call, &method, requests).await;
-            format.response(answer.map(|answer| (answer, place)))
+            format.response(answer.map(|answer| (answer, slot)))
         })
     }
 
@@ -316,27 +316,27 @@ impl FrontEnd {
             return Err(plain(StatusCode::METHOD_NOT_ALLOWED, why));
         }
         match self.admit(method, headers, connection) {
-            Ok((call, place)) => Ok(Admitted {
+            Ok((call, slot)) => Ok(Admitted {
                 method: method.to_owned(),
                 format,
                 call,
-                place,
+                slot,
             }),
             Err(refused) => Err(format.response(Err(refused))),
         }
     }
 
-    /// Identifies the sender of a request, and gives the request a place among the open ones.
+    /// Identifies the sender of a request, and gives the request a slot among the open ones.
     fn admit(
         self: Arc<Self>,
         method: &str,
         headers: &HeaderMap,
         connection: &ClientConnection,
     ) -> Result<(Call, OwnedSemaphorePermit), Status> {
-        let place = connection.places.clone().try_acquire_owned();
-        let (sender, place) = if method == AUTHENTICATE {
-            // Anyone may send this, so it must not take the places of others.
-            (Identity::Node, place)
+        let slot = connection.slots.clone().try_acquire_owned();
+        let (sender, slot) = if method == AUTHENTICATE {
+            // Anyone may send this, so it must not take the slots of others.
+            (Identity::Node, slot)
         } else {
             let mut sender = self.clients.login().identify(headers, connection);
             if let Ok(Identity::Token(token)) = &sender
@@ -348,12 +348,12 @@ impl FrontEnd {
                 .is_proven
                 .store(sender.is_ok(), Ordering::Relaxed);
             let sender = sender?;
-            // When a connection has used all of its places, it can take one that all share.
-            let shared = |_| self.places.clone().try_acquire_owned();
-            (sender, place.or_else(shared))
+            // When a connection has used all of its slots, it can take one that all share.
+            let shared = |_| self.slots.clone().try_acquire_owned();
+            (sender, slot.or_else(shared))
         };
-        let place = place.map_err(|_| TOO_MANY_REQUESTS)?;
-        Ok((self.call(sender, headers, connection)?, place))
+        let slot = slot.map_err(|_| TOO_MANY_REQUESTS)?;
+        Ok((self.call(sender, headers, connection)?, slot))
     }
 
     fn call(
@@ -373,9 +373,9 @@ impl FrontEnd {
             ends,
             deadline: timeout.map(|timeout| now + timeout),
             needs_leader: headers.get("hasleader").is_some_and(|has| has == "true"),
-            takes_turn: true,
-            answer_room: AnswerRoom {
-                left: self.answer_room.clone(),
+            needs_permit: true,
+            response_capacity: ResponseCapacity {
+                left: self.response_capacity.clone(),
                 unread: connection.unread.clone(),
             },
             uses_tls: connection.security.tls,
@@ -452,7 +452,7 @@ impl Call {
 }
 
 /// Calls the function for a method.
-async fn dispatch(call: Call, method: &str, mut requests: Requests) -> Result<Answer, Status> {
+async fn dispatch(call: Call, method: &str, mut requests: Requests) -> Result<Messages, Status> {
     if call.needs_leader && !call.front_end.knows_leader().await {
         return Err(NO_LEADER);
     }
@@ -499,10 +499,10 @@ async fn dispatch_recipe(
     call: Call,
     method: &str,
     mut requests: Requests,
-) -> Result<Answer, Status> {
+) -> Result<Messages, Status> {
     let call = Call {
         // These requests may wait for days.
-        takes_turn: false,
+        needs_permit: false,
         ..call
     };
     let answer = match method {
@@ -537,7 +537,7 @@ fn one<R, A, F>(
     call: Call,
     requests: Requests,
     method: impl FnOnce(Call, R) -> F,
-) -> impl Future<Output = Result<Answer, Status>>
+) -> impl Future<Output = Result<Messages, Status>>
 where
     R: Message + Default + 'static,
     A: Message,
@@ -552,41 +552,41 @@ async fn local_if<R, A, F>(
     call: Call,
     mut requests: Requests,
     method: impl FnOnce(Call, R) -> F,
-) -> Result<Answer, Status>
+) -> Result<Messages, Status>
 where
     R: Message + Default + 'static,
     A: Message,
     F: Future<Output = Result<A, Status>>,
 {
-    let (front_end, answer_room) = (call.front_end.clone(), call.answer_room.clone());
+    let (front_end, response_capacity) = (call.front_end.clone(), call.response_capacity.clone());
     let request = requests.only().await?;
-    let turns = match is_local(&request) {
-        true => &front_end.local_turns,
-        // These may wait for a leader, or for space on a disk, and keep their turns until then.
-        false => &front_end.turns,
+    let permits = match is_local(&request) {
+        true => &front_end.local_permits,
+        // These may wait for a leader, or for space on a disk, and keep their permits until then.
+        false => &front_end.permits,
     };
-    let _turn = match call.takes_turn {
+    let _permit = match call.needs_permit {
         true => {
-            let turn = timeout_at(call.ends, turns.acquire()).await;
-            Some(turn.map_err(|_| TOO_MANY_REQUESTS)?)
+            let permit = timeout_at(call.ends, permits.acquire()).await;
+            Some(permit.map_err(|_| TOO_MANY_REQUESTS)?)
         }
         false => None,
     };
     let answer = Box::pin(method(call, request)).await?;
-    encode(&answer, &answer_room).map(Answer::One)
+    encode(&answer, &response_capacity).map(Messages::One)
 }
 
 /// Sends the messages of a stream.
 #[derive(Clone)]
 struct Replies {
     messages: mpsc::Sender<Result<Bytes, Status>>,
-    room: AnswerRoom,
+    capacity: ResponseCapacity,
 }
 
 impl Replies {
     /// Waits until there is space for the message.
     async fn send(&self, message: &impl Message) {
-        let message = encode_later(message, &self.room).await;
+        let message = encode_later(message, &self.capacity).await;
         // If the client has gone, the stream is about to end.
         let _ = self.messages.send(Ok(message)).await;
     }
@@ -597,7 +597,7 @@ fn stream<F>(
     call: Call,
     requests: Requests,
     method: impl FnOnce(Call, Requests, Replies) -> F,
-) -> Answer
+) -> Messages
 where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
@@ -605,7 +605,7 @@ where
     let (replies, messages) = mpsc::channel(WAITING_MAX);
     let sender = Replies {
         messages: replies.clone(),
-        room: call.answer_room.clone(),
+        capacity: call.response_capacity.clone(),
     };
     let serving = method(call.clone(), requests, sender);
     tokio::spawn(async move {
@@ -622,7 +622,7 @@ where
             let _ = replies.send(Err(error)).await;
         }
     });
-    Answer::Stream(messages)
+    Messages::Stream(messages)
 }
 
 fn is_grpc(headers: &HeaderMap) -> bool {

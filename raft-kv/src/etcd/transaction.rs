@@ -91,7 +91,7 @@ pub(super) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
         Ok(_) => return Err(UNEXPECTED),
         // The store has changed nothing, because its replies are limited.
         Err(WriteError::Refused(WriteRefusal::Store(
-            Refusal::AnswerTooLarge | Refusal::TooManyKeys | Refusal::ValuesTooLarge,
+            Refusal::ReplyTooLarge | Refusal::TooManyKeys | Refusal::ValuesTooLarge,
         ))) if reads_come_first(&transaction, &mut Writes::default()) => {
             return txn_then_read(&call, transaction).await;
         }

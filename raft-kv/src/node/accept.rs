@@ -115,7 +115,7 @@ async fn forward_frames(
 ) -> Option<CloseReason> {
     // Limits the memory of messages that wait. When it is full, nothing is read, and TCP slows the
     // peer down.
-    let room = Arc::new(Semaphore::new(PEER_BYTES_MAX as usize));
+    let capacity = Arc::new(Semaphore::new(PEER_BYTES_MAX as usize));
     loop {
         let frames = match link.receiver.recv_many().await {
             Ok(frames) => frames,
@@ -124,7 +124,7 @@ async fn forward_frames(
         let bytes = frames.iter().map(|frame| HEADER_BYTES + frame.body.len());
         received.fetch_add(bytes.sum::<usize>() as u64, Ordering::Relaxed);
         for frame in frames {
-            let permit = reserve(&room, frame.body.len()).await;
+            let permit = reserve(&capacity, frame.body.len()).await;
             match decode_frame(&link.hello.identity, frame) {
                 Ok(event) => {
                     if peers
@@ -150,9 +150,9 @@ async fn forward_frames(
 }
 
 /// Waits until there is room for a frame. A frame larger than the limit takes all of it.
-async fn reserve(room: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
+async fn reserve(capacity: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(PEER_BYTES_MAX);
-    room.clone().acquire_many_owned(bytes).await.ok()
+    capacity.clone().acquire_many_owned(bytes).await.ok()
 }
 
 /// The release and the address that a peer's handshake contains.

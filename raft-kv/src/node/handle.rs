@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a read is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long a stopped node waits until its last responses are sent.
-const LAST_ANSWERS_MAX: Duration = Duration::from_millis(300);
+const LAST_RESPONSES_MAX: Duration = Duration::from_millis(300);
 
 /// Starts nodes, see [`Node::start`].
 #[derive(Clone, Copy, Debug)]
@@ -170,7 +170,7 @@ async fn wait_for_end(
     let exit = node.await.unwrap_or_else(Exit::of);
     if exit == Exit::Stopped {
         let _ = closing.send(true);
-        let _ = timeout(LAST_ANSWERS_MAX, connections.recv()).await;
+        let _ = timeout(LAST_RESPONSES_MAX, connections.recv()).await;
     }
     exit
 }

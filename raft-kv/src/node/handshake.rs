@@ -127,13 +127,13 @@ impl PolicyState {
     /// Refuses an earlier boot than the latest one: the data directory was copied or rolled back.
     fn remember_boot(&mut self, member: MemberId, boot: u64) -> Result<(), Refusal> {
         let same_node = self.boots.keys().filter(|seen| seen.node == member.node);
-        let has_room = self.boots.len() < BOOTS_MAX && same_node.count() < INCARNATIONS_MAX;
+        let has_capacity = self.boots.len() < BOOTS_MAX && same_node.count() < INCARNATIONS_MAX;
         match self.boots.entry(member) {
             Entry::Occupied(seen) if boot < *seen.get() => {
                 return Err(Refusal::StaleBoot { seen: *seen.get() });
             }
             Entry::Occupied(mut seen) => *seen.get_mut() = boot,
-            Entry::Vacant(place) if has_room => drop(place.insert(boot)),
+            Entry::Vacant(place) if has_capacity => drop(place.insert(boot)),
             Entry::Vacant(_) => {}
         }
         Ok(())

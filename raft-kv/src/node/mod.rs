@@ -41,7 +41,7 @@ pub use disk::DirectoryError;
 pub use handle::{Changes, ClusterView, Node, NodeError, NodeHandle};
 pub use launch::{Exit, StartError};
 pub use raft_kv_store::{
-    AppliedCommand, ApplyError, Outcome, SessionReply, SessionSettings, Sessions, StateMachine,
+    AppliedCommand, ApplyError, EntryReply, SessionReply, SessionSettings, Sessions, StateMachine,
     StateSnapshot,
 };
 pub use replica::FormedDisk;

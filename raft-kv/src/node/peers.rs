@@ -124,8 +124,8 @@ impl Peers {
     pub(crate) fn announced(&mut self, node: NodeId, address: String) {
         // A node that waits to join accepts connections from any node, so limit the number of
         // addresses.
-        let room = self.announced.len() < MEMBERS_MAX || self.announced.contains_key(&node);
-        if room && self.announced.get(&node) != Some(&address) {
+        let fits = self.announced.len() < MEMBERS_MAX || self.announced.contains_key(&node);
+        if fits && self.announced.get(&node) != Some(&address) {
             self.announced.insert(node, address);
             self.update_addresses(node);
         }

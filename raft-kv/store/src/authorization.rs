@@ -46,7 +46,7 @@ impl Store {
         }
         // No user may take all leases, because then others could not lock anything.
         if let Operation::Grant(_) = operation
-            && !self.leases.has_room_for(user, self.settings.leases_max)
+            && !self.leases.has_capacity_for(user, self.settings.leases_max)
         {
             return CommandReply::Refused(Refusal::TooManyLeases);
         }

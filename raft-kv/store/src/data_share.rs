@@ -66,7 +66,7 @@ impl Store {
     ///
     /// # Errors
     /// [`RequestError::StateFull`] or [`RequestError::ShareUsed`].
-    pub fn check_room(
+    pub fn check_capacity(
         &self,
         user: &[u8],
         operation: &Operation,
@@ -179,7 +179,7 @@ mod tests {
 
         fn check(&self, user: &str, put: Put) -> Result<(), RequestError> {
             let put = Operation::Put(put, vec![]);
-            self.store.check_room(user.as_bytes(), &put, DATA_MAX)
+            self.store.check_capacity(user.as_bytes(), &put, DATA_MAX)
         }
 
         /// Lets a user write until it is refused. Returns how many keys of 1000 bytes fit.
@@ -289,7 +289,7 @@ mod tests {
                 then: steps.to_vec(),
                 ..Transaction::default()
             });
-            let checked = cluster.store.check_room(b"web", &transaction, DATA_MAX);
+            let checked = cluster.store.check_capacity(b"web", &transaction, DATA_MAX);
             assert_eq!(checked.is_ok(), accepted);
         }
         assert_eq!(cluster.fill(ADMIN, 0), 10);

@@ -191,8 +191,8 @@ impl Leases {
     }
 
     /// Whether a user may have another lease, if there may be `max` of them.
-    pub(super) fn has_room_for(&self, user: &[u8], max: usize) -> bool {
-        self.owners.has_room_for(user, max)
+    pub(super) fn has_capacity_for(&self, user: &[u8], max: usize) -> bool {
+        self.owners.has_capacity_for(user, max)
     }
 
     /// Whether any lease has no owner.

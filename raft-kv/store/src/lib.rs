@@ -81,10 +81,11 @@ pub use limits::{
     validate_range,
 };
 pub use sessions::{
-    AppliedCommand, Outcome, SessionReply, SessionSettings, Sessions, hash_of_snapshot,
+    AppliedCommand, EntryReply, SessionReply, SessionSettings, Sessions, hash_of_snapshot,
 };
 pub use snapshot::{
-    STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION, StoreSnapshotError, StoreSnapshotPlace,
+    STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION, StoreSnapshotError,
+    StoreSnapshotPosition,
 };
 pub use state_machine::{AnyStateMachine, ApplyError, StateMachine, StateSnapshot};
 

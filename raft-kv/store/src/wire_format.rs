@@ -105,7 +105,7 @@
 //!
 //! A row of an append has 21 bytes: index 8, term 8, kind of payload 1, length of payload 4. The
 //! payloads follow the rows, in the same order and without gaps. Everything that is not payload is
-//! therefore one piece at the start.
+//! therefore one chunk at the start.
 //!
 //! # Payload of an entry
 //!
@@ -213,7 +213,7 @@
 //! | 1 | read | query; stale `bool`; least applied index `u64` |
 //! | 2 | status | |
 //! | 3 | an operator's request | 0 add a member: id `u64`, address, votes `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states |
-//! | 4 | a piece of a backup | the backup's id `u64`, 0 for a new one; where in the file the piece begins `u64` |
+//! | 4 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64` |
 //! | 5 | a query of leases | 0 a lease: lease `u64`, after: bytes; 1 leases: after `u64`, limit `u64`; 2 keep alive: lease `u64` |
 //! | 6 | watch | keys; from revision `u64`, where 0 means the next change; want previous `bool` |
 //! | 7 | end a watch | the number of the frame that began it `u64` |
@@ -237,7 +237,7 @@
 //! | 3 | to an operator's request | 0 members: changed `bool`, list of `MemberStatus`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64` |
 //! | 4 | to a query of leases | 0 a lease: `Option` of lease, time to live, `Option` of time left (`u64` each, in milliseconds), list of keys, more `bool`; 1 leases: list of lease and time to live, more `bool`; 2 kept alive: time to live |
 //! | 5 | to a watch | 0 changes: list of changes, unfinished `bool`; 1 progress: revision `u64`; 2 ended |
-//! | 6 | a piece of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool` |
+//! | 6 | a chunk of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool` |
 //! | 7 | addresses of the members | the log index of the membership `u64`, list of addresses |
 //! | 8 | the access document | version `u64`; the document: bytes; while access is open, a list of what would be refused otherwise: the last denial, how long ago in milliseconds `u64`, how often `u64`; for how long they were counted in milliseconds `u64`; list of users with the bytes of their data `u64` |
 //!
@@ -317,10 +317,10 @@
 //! # Backups and restored states
 //!
 //! A backup is a snapshot file (`raft-log/src/snapshot_format.rs`) with the payload
-//! [below](#snapshot-payload), as of the moment when it was started. A client fetches it in pieces
+//! [below](#snapshot-payload), as of the moment when it was started. A client fetches it in chunks
 //! of 524,288 bytes; the last one may be shorter. Request 4 with id 0 starts a backup, and the
-//! answer contains the id and the first piece. Each further request names the offset where the
-//! previous piece ended. A client may request the last piece again. A node drops a backup after 30
+//! answer contains the id and the first chunk. Each further request names the offset where the
+//! previous chunk ended. A client may request the last chunk again. A node drops a backup after 30
 //! seconds without a request.
 //!
 //! A restored state is the file `restored.state` in the directory of a restored node, until its
@@ -340,7 +340,7 @@
 //!
 //! # Transfer message
 //!
-//! Transfer messages carry a snapshot file from a leader to a follower. Offers and pieces use a
+//! Transfer messages carry a snapshot file from a leader to a follower. Offers and chunks use a
 //! separate connection (role "peer for bulk data"), so that a file does not delay heartbeats.
 //! Answers use the follower's ordinary connection to the leader.
 //!
@@ -353,14 +353,14 @@
 //! | 20 | 8 | the length of the file |
 //! | 28 | 4 | the checksum of the file (`raft-log/src/snapshot_format.rs`, footer) |
 //! | 32 | 8 | a number, below |
-//! | 40 | 8 | in an offer, the end of the pieces sent before it; in its answer, the same value; else 0 |
-//! | 48 | | a piece: its bytes |
+//! | 40 | 8 | in an offer, the end of the chunks sent before it; in its answer, the same value; else 0 |
+//! | 48 | | a chunk: its bytes |
 //!
 //! | message | | the number |
 //! |---|---|---|
 //! | 1 | offer of a file | the leader's term |
 //! | 2 | ready, in answer to an offer: the follower has everything before this offset | where to continue |
-//! | 3 | piece | its offset in the file; it has at least one byte, and ends within the file |
+//! | 3 | chunk | its offset in the file; it has at least one byte, and ends within the file |
 //! | 4 | have: the follower has written this much; if it is the whole file, the file and its name are durable | number of bytes |
 //! | 5 | refused | 0 |
 //!

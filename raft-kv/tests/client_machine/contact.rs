@@ -137,7 +137,7 @@ impl Nodes {
         self.pass(script, 2000);
         let end = script.end(key);
         assert!(
-            matches!(end, End::Answered { .. }),
+            matches!(end, End::Replied { .. }),
             "after {} moves",
             self.moves
         );

@@ -20,7 +20,7 @@ fn a_slow_leader_keeps_its_requests_if_it_has_two_addresses() {
     let resent = script.take(second, |request| matches!(request, Request::Write(_)));
     assert_eq!(resent, None);
     script.answer(first, id, applied(2));
-    assert!(matches!(script.end(key), End::Answered { .. }));
+    assert!(matches!(script.end(key), End::Replied { .. }));
 }
 
 #[test]
@@ -52,5 +52,5 @@ fn a_stale_read_leaves_a_silent_node_and_then_gets_more_time() {
     let (id, _) = script.take(b, is_read).expect("no other node was asked");
     script.advance(800);
     script.answer(b, id, Ok(Reply::Query(QueryReply::default())));
-    assert!(matches!(script.end(key), End::Answered { .. }));
+    assert!(matches!(script.end(key), End::Replied { .. }));
 }

@@ -200,7 +200,7 @@ fn a_watch_pauses_if_its_events_are_not_processed() {
     script.register(a, 7);
     let (write, _) = script.take_write(a);
     script.answer(a, write, applied(4));
-    assert!(matches!(script.end(put), End::Answered { .. }));
+    assert!(matches!(script.end(put), End::Replied { .. }));
 
     for (_, message) in messages {
         script.machine.taken(script.now, key, message.bytes());
@@ -405,7 +405,7 @@ fn a_lease_request_is_repeated_at_the_next_leader() {
     let kept = LeaseReply::KeptAlive { ttl_ms: 9 };
     script.answer(b, id, Ok(Reply::Lease(kept.clone())));
     assert!(
-        matches!(script.end(key), End::Answered { reply: Reply::Lease(answer), .. } if *answer == kept)
+        matches!(script.end(key), End::Replied { reply: Reply::Lease(answer), .. } if *answer == kept)
     );
 
     let key = script.submit(Ask::Lease(question), 5000);

@@ -22,7 +22,7 @@ fn unanswered_writes_go_to_the_new_leader_with_their_old_numbers() {
     }
     assert!(
         keys.iter()
-            .all(|key| matches!(script.end(*key), End::Answered { .. }))
+            .all(|key| matches!(script.end(*key), End::Replied { .. }))
     );
 }
 
@@ -40,7 +40,7 @@ fn a_write_on_a_broken_connection_is_retried_with_its_number() {
         (after.session, after.sequence)
     );
     script.answer(b, id, applied(3));
-    assert!(matches!(script.end(key), End::Answered { .. }));
+    assert!(matches!(script.end(key), End::Replied { .. }));
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn a_write_that_every_node_refused_is_not_applied() {
     script.answer(a, id, not_leader(None));
     script.advance(300);
     let failure = script.not_applied(key);
-    assert_eq!(failure.endpoints[0].answer, EndpointAnswer::Follows(None));
+    assert_eq!(failure.endpoints[0].answer, EndpointState::Follows(None));
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_write_that_was_never_applied_moves_to_a_new_session() {
         (80, 1, 1)
     );
     script.answer(a, id, applied(2));
-    assert!(matches!(script.end(key), End::Answered { .. }));
+    assert!(matches!(script.end(key), End::Replied { .. }));
 }
 
 #[test]
@@ -257,10 +257,10 @@ fn a_session_ends_only_without_open_writes() {
     let (mut script, a) = Script::led(&["a:1"]);
     let write = script.put(5000);
     let early = script.submit(Ask::EndSession, 5000);
-    assert!(matches!(script.end(early), End::Answered { .. }));
+    assert!(matches!(script.end(early), End::Replied { .. }));
     let (id, _) = script.take_write(a);
     script.answer(a, id, applied(2));
-    assert!(matches!(script.end(write), End::Answered { .. }));
+    assert!(matches!(script.end(write), End::Replied { .. }));
 
     let end = script.submit(Ask::EndSession, 5000);
     let (id, command) = script.take_write(a);
@@ -270,7 +270,7 @@ fn a_session_ends_only_without_open_writes() {
         id,
         Ok(Reply::Command(CommandReply::Session(SessionReply::Ended))),
     );
-    assert!(matches!(script.end(end), End::Answered { .. }));
+    assert!(matches!(script.end(end), End::Replied { .. }));
     script.put(5000);
     assert_eq!(script.take_write(a).1, Command::register_session());
 }

@@ -145,7 +145,7 @@ pub(super) fn refusals() -> Vec<Sample> {
         ),
         (
             "answer too large",
-            refused(Refusal::AnswerTooLarge),
+            refused(Refusal::ReplyTooLarge),
             "01636c75737465722d6964656e746974790102030400000104",
         ),
         (

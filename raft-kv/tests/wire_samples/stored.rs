@@ -142,7 +142,7 @@ pub(super) fn backups() -> Vec<Sample> {
         ),
         (
             "backup reply",
-            respond(Ok(Reply::Backup(BackupPiece {
+            respond(Ok(Reply::Backup(BackupChunk {
                 id: 7,
                 offset: 512,
                 bytes: "piece".into(),

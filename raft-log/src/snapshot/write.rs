@@ -122,7 +122,7 @@ impl<F: Files> io::Write for SnapshotWriter<F> {
     }
 }
 
-/// Receives the file of a snapshot in pieces of any size, in order, and verifies each block.
+/// Receives the file of a snapshot in chunks of any size, in order, and verifies each block.
 ///
 /// After an interruption, continue from [`SnapshotReceiver::received`], with any node that has a
 /// snapshot with the same id. Dropping the receiver removes the file.
@@ -151,7 +151,7 @@ impl<F: Files> SnapshotReceiver<F> {
         self.id
     }
 
-    /// The number of bytes received. This is the file offset of the next piece.
+    /// The number of bytes received. This is the file offset of the next chunk.
     #[must_use]
     pub fn received(&self) -> u64 {
         self.verifier.offset() + self.unit.len() as u64

@@ -91,7 +91,7 @@ impl Bug {
 }
 
 /// Code that a bug replaces.
-struct Place<'a> {
+struct Patch<'a> {
     bug: &'a str,
     /// Where the right code is in its file, in bytes.
     at: Range<usize>,
@@ -156,7 +156,7 @@ pub(super) fn planted(
         let mut places = Vec::new();
         for (bug, right, wrong) in edits {
             match code.find(right) {
-                Ok(at) => places.push(Place {
+                Ok(at) => places.push(Patch {
                     bug: &bug.name,
                     at,
                     wrong,
@@ -178,12 +178,12 @@ pub(super) fn planted(
 }
 
 /// Replaces the code at each place by a choice between the wrong code and the right one.
-fn with_switches(text: &str, mut places: Vec<Place<'_>>) -> Result<String, String> {
+fn with_switches(text: &str, mut places: Vec<Patch<'_>>) -> Result<String, String> {
     places.sort_by_key(|place| (place.at.start, place.at.end));
     let mut changed = String::new();
     let mut done = 0;
     for same in places.chunk_by(|a, b| a.at == b.at) {
-        let Some(Place { bug, at, .. }) = same.first() else {
+        let Some(Patch { bug, at, .. }) = same.first() else {
             continue;
         };
         let (Some(before), Some(right)) = (text.get(done..at.start), text.get(at.clone())) else {
@@ -288,7 +288,7 @@ mod tests {
 
     fn changed(text: &str, edits: &[(&str, &str, &str)]) -> Result<String, String> {
         let code = Code::of(text);
-        let places = edits.iter().map(|&(bug, right, wrong)| Place {
+        let places = edits.iter().map(|&(bug, right, wrong)| Patch {
             bug,
             at: code.find(right).expect("it occurs once"),
             wrong,

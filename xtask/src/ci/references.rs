@@ -9,7 +9,7 @@ use std::path::Path;
 pub(super) const KNOWN_FAULTS: &str = "docs/faults.md";
 
 /// The start of a path in this repository.
-const PLACES: [&str; 7] = [
+const DIRECTORIES: [&str; 7] = [
     "raft-core/",
     "raft-log/",
     "raft-net-tcp/",
@@ -35,7 +35,7 @@ pub(super) fn dangling(root: &Path, name: &str, text: &str) -> Vec<String> {
 /// The paths of this repository in backquotes, without patterns.
 fn references(line: &str) -> impl Iterator<Item = &str> {
     line.split('`').skip(1).step_by(2).filter(|quoted| {
-        PLACES.iter().any(|place| quoted.starts_with(place))
+        DIRECTORIES.iter().any(|place| quoted.starts_with(place))
             && !quoted.contains(['*', ' ', '<', '{'])
     })
 }

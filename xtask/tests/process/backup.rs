@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
-use xtask::local::{Answer, wait_for};
+use xtask::local::{CliOutput, wait_for};
 
 use crate::harness::{PATIENCE, TestCluster, binaries, started};
 
@@ -17,12 +17,12 @@ use crate::harness::{PATIENCE, TestCluster, binaries, started};
 const JUMP: u64 = 1 << 40;
 
 /// Runs `raft-kv` for a command that needs no running node.
-fn offline(arguments: &[&str]) -> Answer {
+fn offline(arguments: &[&str]) -> CliOutput {
     let output = Command::new(binaries().server)
         .args(arguments)
         .output()
         .unwrap();
-    Answer {
+    CliOutput {
         status: output.status.code(),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -49,7 +49,7 @@ fn set_aside(cluster: &mut TestCluster, name: &str) -> PathBuf {
     aside
 }
 
-fn restore(cluster: &TestCluster, id: u8, file: &Path) -> Answer {
+fn restore(cluster: &TestCluster, id: u8, file: &Path) -> CliOutput {
     let arguments = cluster.serve_arguments(id);
     let list = arguments.iter().position(|word| word == "--cluster");
     let list = &arguments[list.unwrap() + 1];
@@ -161,7 +161,7 @@ fn a_backup_has_all_acknowledged_writes() {
 }
 
 /// Runs `raft-kv recover` with a directory, which creates the file `left.snap`.
-fn recover(cluster: &TestCluster, dir: &Path, more: &[&str]) -> Answer {
+fn recover(cluster: &TestCluster, dir: &Path, more: &[&str]) -> CliOutput {
     let out = cluster.path("left.snap");
     let arguments = [dir.to_str().unwrap(), "--out", out.to_str().unwrap()];
     offline(&[&["recover"], &arguments[..], more].concat())

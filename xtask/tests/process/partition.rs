@@ -4,12 +4,12 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::Value;
-use xtask::local::{Answer, Client, wait_for};
+use xtask::local::{CliOutput, Client, wait_for};
 
 use crate::harness::{PATIENCE, T, TestCluster, started};
 
 /// The value that was read. None if the read failed.
-fn value(answer: &Answer) -> Option<String> {
+fn value(answer: &CliOutput) -> Option<String> {
     (answer.status == Some(0)).then(|| answer.stdout.trim_end().to_owned())
 }
 
@@ -31,7 +31,7 @@ fn another_leads(cluster: &TestCluster, old: u8, key: &str, value: &str) {
 }
 
 /// Starts a read on one node, in a thread.
-fn read_in_background(client: &Client, key: &'static str) -> thread::JoinHandle<Answer> {
+fn read_in_background(client: &Client, key: &'static str) -> thread::JoinHandle<CliOutput> {
     let client = client.clone();
     thread::spawn(move || client.run(&["get", key]).unwrap())
 }

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use xtask::local::{Answer, wait_for};
+use xtask::local::{CliOutput, wait_for};
 
 use crate::harness::{PATIENCE, T, TestCluster, binaries, prepared_with};
 
@@ -47,12 +47,12 @@ impl Secured {
     }
 
     /// Runs `raft-cli` as the user web.
-    fn cli(&self, arguments: &[&str]) -> Answer {
+    fn cli(&self, arguments: &[&str]) -> CliOutput {
         let mut command = self.cluster.client().with_timeout(T * 4).command();
         command.env("RAFT_TLS_DIR", self.certificates.path().join("web"));
         let output = command.args(arguments).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        Answer {
+        CliOutput {
             status: output.status.code(),
             stdout: text(output.stdout),
             stderr: text(output.stderr),

@@ -43,7 +43,7 @@ pub(crate) enum CertsCommand {
     /// its key, ca/ca.key, away from the network. An existing CA is never replaced.
     Ca {
         #[command(flatten)]
-        place: Place,
+        directory: Directory,
         /// Days until it ends
         #[arg(long, value_name = "N", default_value = CA_DAYS, value_parser = days())]
         days: u32,
@@ -64,7 +64,7 @@ pub(crate) enum CertsCommand {
         #[arg(long = "host", value_name = "NAME", value_parser = host)]
         hosts: Vec<String>,
         #[command(flatten)]
-        place: Place,
+        directory: Directory,
         /// Days until they end
         #[arg(long, value_name = "N", default_value = DAYS, value_parser = days())]
         days: u32,
@@ -75,7 +75,7 @@ pub(crate) enum CertsCommand {
         #[arg(value_name = "NAME", required = true, value_parser = user)]
         names: Vec<String>,
         #[command(flatten)]
-        place: Place,
+        directory: Directory,
         /// Days until they end
         #[arg(long, value_name = "N", default_value = DAYS, value_parser = days())]
         days: u32,
@@ -89,12 +89,12 @@ pub(crate) enum CertsCommand {
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
         #[command(flatten)]
-        place: Place,
+        directory: Directory,
     },
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Directory {
     /// Directory that has all certificates
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
@@ -103,25 +103,32 @@ pub(crate) struct Place {
 #[cfg(feature = "tls")]
 pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
     let created = match command {
-        CertsCommand::Ca { place, days } => vec![create::ca(&place.dir, days)?],
+        CertsCommand::Ca { directory, days } => vec![create::ca(&directory.dir, days)?],
         CertsCommand::Node {
             ids,
             hosts,
-            place,
+            directory,
             days,
         } => {
-            let ca = create::Ca::open(&place.dir)?;
-            let create = |id| ca.create_node(&place.dir, id, &hosts, days);
+            let ca = create::Ca::open(&directory.dir)?;
+            let create = |id| ca.create_node(&directory.dir, id, &hosts, days);
             ids.iter().map(create).collect::<Result<_, _>>()?
         }
-        CertsCommand::Client { names, place, days } => {
-            let ca = create::Ca::open(&place.dir)?;
-            let create = |name: &String| ca.create_client(&place.dir, name, days);
+        CertsCommand::Client {
+            names,
+            directory,
+            days,
+        } => {
+            let ca = create::Ca::open(&directory.dir)?;
+            let create = |name: &String| ca.create_client(&directory.dir, name, days);
             names.iter().map(create).collect::<Result<_, _>>()?
         }
-        CertsCommand::Show { mut paths, place } => {
+        CertsCommand::Show {
+            mut paths,
+            directory,
+        } => {
             if paths.is_empty() {
-                paths.push(place.dir);
+                paths.push(directory.dir);
             }
             let found = show::find(&paths)?;
             show::print(&found, output)?;

@@ -5,7 +5,7 @@
 //! removed when their connection ends.
 
 use crate::api::MemberAddresses;
-use crate::failure::{EndpointAnswer, EndpointReport};
+use crate::failure::{EndpointReport, EndpointState};
 
 use crate::wire::ADDRESS_BYTES_MAX;
 
@@ -29,7 +29,7 @@ pub(super) struct Endpoint {
     /// Whether it is the address of a current member.
     member: bool,
     pub(super) link: Link,
-    pub(super) answer: EndpointAnswer,
+    pub(super) answer: EndpointState,
     /// The request id of the open status request, if there is one.
     pub(super) probe: Option<u64>,
     /// The number of requests in flight, without status requests.
@@ -59,7 +59,7 @@ impl Endpoint {
             given: false,
             member: false,
             link: Link::Down,
-            answer: EndpointAnswer::NotAsked,
+            answer: EndpointState::NotAsked,
             probe: None,
             in_flight: 0,
             used_at: Time::ZERO,

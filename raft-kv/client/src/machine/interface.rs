@@ -55,13 +55,13 @@ pub enum Ask {
         /// The request.
         admin: Admin,
     },
-    /// Fetch a piece of a backup from the node at an address, once.
+    /// Fetch a chunk of a backup from the node at an address, once.
     Backup {
         /// The address, which may be new to the machine.
         address: String,
         /// The id of the backup; 0 to start a new one.
         id: u64,
-        /// The offset of the piece.
+        /// The offset of the chunk.
         offset: u64,
     },
 }
@@ -94,7 +94,7 @@ impl Ask {
 #[derive(Clone, PartialEq, Eq)]
 pub enum End {
     /// The request was answered. The reply may be that a condition is false.
-    Answered {
+    Replied {
         /// The state of the answering node.
         header: Header,
         /// The reply.

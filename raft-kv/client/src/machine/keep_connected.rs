@@ -7,7 +7,7 @@
 //! Guards: the client uses the newest membership only, and stays with the first cluster it reached.
 
 use crate::api::{Reply, Response};
-use crate::failure::EndpointAnswer;
+use crate::failure::EndpointState;
 
 use super::backoff::Backoff;
 use super::endpoint::Endpoint;
@@ -91,7 +91,7 @@ impl Machine {
             return;
         };
         if self.is_foreign(response.header.cluster) {
-            self.disconnect(now, index, connection, EndpointAnswer::OtherCluster);
+            self.disconnect(now, index, connection, EndpointState::OtherCluster);
         } else if let Ok(Reply::Addresses(members)) = &response.body {
             self.endpoints.set_members(members);
         }

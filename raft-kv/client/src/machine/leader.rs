@@ -1,7 +1,7 @@
 //! Finds the leader and follows changes of it.
 
 use crate::api::{LeaderHint, NodeStatus, Request};
-use crate::failure::{Cause, EndpointAnswer};
+use crate::failure::{Cause, EndpointState};
 
 use super::endpoint::{Endpoint, EndpointIndex, Link};
 use super::session::Session;
@@ -49,8 +49,8 @@ impl Machine {
         }
         endpoint.link = Link::Connecting(connection);
         // An earlier answer says more than that the client is connecting.
-        if matches!(endpoint.answer, EndpointAnswer::NotAsked) {
-            endpoint.answer = EndpointAnswer::Connecting;
+        if matches!(endpoint.answer, EndpointState::NotAsked) {
+            endpoint.answer = EndpointState::Connecting;
         }
         let address = endpoint.address.clone();
         self.outputs.push_back(Output::Connect {
@@ -218,7 +218,7 @@ impl Machine {
         now: Time,
         index: EndpointIndex,
         connection: ConnectionId,
-        answer: EndpointAnswer,
+        answer: EndpointState,
     ) {
         self.outputs.push_back(Output::Disconnect { connection });
         self.drop_connection(now, index, connection, answer);
@@ -230,7 +230,7 @@ impl Machine {
         now: Time,
         index: EndpointIndex,
         connection: ConnectionId,
-        answer: EndpointAnswer,
+        answer: EndpointState,
     ) {
         let mut waiting = Vec::new();
         let mut was_up = false;

@@ -48,7 +48,7 @@ use self::keep_connected::Contact;
 use self::session::{Number, Session};
 use self::watches::Watches;
 pub use self::watches::{WatchKey, WatchMessage};
-use super::failure::{Cause, EndpointAnswer, EndpointReport, Failure};
+use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 
 /// The time since an arbitrary moment, which is the same for all inputs. It must not decrease.
 pub type Time = Duration;
@@ -242,7 +242,7 @@ impl Machine {
                 let reply = Reply::Command(CommandReply::Session(SessionReply::Ended));
                 self.complete(
                     key,
-                    End::Answered {
+                    End::Replied {
                         header: Header::default(),
                         reply,
                     },
@@ -275,7 +275,7 @@ impl Machine {
         // Also if the cluster is another one, because the settings of TLS were right.
         self.was_connected = true;
         if self.is_foreign(cluster) {
-            self.disconnect(now, index, connection, EndpointAnswer::OtherCluster);
+            self.disconnect(now, index, connection, EndpointState::OtherCluster);
             self.advance(now);
             return;
         }
@@ -283,7 +283,7 @@ impl Machine {
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.link = Link::Up(connection);
             // Until it answers the first request.
-            endpoint.answer = EndpointAnswer::Silent;
+            endpoint.answer = EndpointState::Silent;
             endpoint.used_at = now;
             waiting = std::mem::take(&mut endpoint.waiting);
         }
@@ -303,14 +303,14 @@ impl Machine {
         let index = self.endpoints.by_connection(connection);
         let endpoint = index.and_then(|index| self.endpoints.get(index));
         let answer = match endpoint.and_then(Endpoint::connection) {
-            Some(_) => EndpointAnswer::Lost(reason.to_owned()),
-            None => EndpointAnswer::Unreachable(reason.to_owned()),
+            Some(_) => EndpointState::Lost(reason.to_owned()),
+            None => EndpointState::Unreachable(reason.to_owned()),
         };
         self.not_connected(now, connection, answer);
     }
 
     /// Reports a connection that could not be opened. `answer` says why.
-    pub fn not_connected(&mut self, now: Time, connection: ConnectionId, answer: EndpointAnswer) {
+    pub fn not_connected(&mut self, now: Time, connection: ConnectionId, answer: EndpointState) {
         let Some(index) = self.endpoints.by_connection(connection) else {
             return;
         };
@@ -344,7 +344,7 @@ impl Machine {
                 Some(error) => self.fail(key, Cause::Refused(error)),
                 // A queue that is full would refuse it again at once.
                 None if self.is_for_one_endpoint(key) => {
-                    let answer = EndpointAnswer::Lost("the request was not sent".to_owned());
+                    let answer = EndpointState::Lost("the request was not sent".to_owned());
                     self.fail(key, Cause::Endpoint(answer));
                 }
                 None => self.requeue(key, false),
@@ -480,8 +480,8 @@ impl Machine {
                     .iter()
                     .find(|endpoint| endpoint.address == address);
                 let answer = match endpoint.map(|endpoint| endpoint.link) {
-                    Some(Link::Up(_)) => EndpointAnswer::Silent,
-                    _ => EndpointAnswer::Connecting,
+                    Some(Link::Up(_)) => EndpointState::Silent,
+                    _ => EndpointState::Connecting,
                 };
                 Cause::Endpoint(answer)
             }

@@ -1,7 +1,7 @@
 //! Handles responses: their effect on requests, the session and the known leader.
 
 use crate::api::{CommandReply, Header, Reply, RequestError, Response, SessionReply};
-use crate::failure::{Cause, EndpointAnswer};
+use crate::failure::{Cause, EndpointState};
 use crate::wire::NOT_ASKED;
 
 use super::endpoint::{Endpoint, EndpointIndex};
@@ -35,7 +35,7 @@ impl Machine {
         }
         // Checked for each response, because the node may have joined its cluster only now.
         if self.is_foreign(response.header.cluster) {
-            let answer = EndpointAnswer::OtherCluster;
+            let answer = EndpointState::OtherCluster;
             self.disconnect(now, attempt.endpoint, connection, answer);
             return self.advance(now);
         }
@@ -81,7 +81,7 @@ impl Machine {
     }
 
     pub(super) fn on_unexpected_response(&mut self, now: Time, attempt: Attempt) {
-        let answer = EndpointAnswer::Lost("its answer did not match the request".to_owned());
+        let answer = EndpointState::Lost("its answer did not match the request".to_owned());
         self.disconnect(now, attempt.endpoint, attempt.connection, answer);
     }
 
@@ -129,7 +129,7 @@ impl Machine {
                 self.on_status(now, attempt.endpoint, attempt.connection, &status);
                 self.complete(
                     key,
-                    End::Answered {
+                    End::Replied {
                         header,
                         reply: Reply::Status(status),
                     },
@@ -224,7 +224,7 @@ impl Machine {
     fn answer(&mut self, key: RequestKey, header: Header, reply: Reply) {
         // Later stale reads must not return an older state.
         self.applied_max = self.applied_max.max(header.applied);
-        self.complete(key, End::Answered { header, reply });
+        self.complete(key, End::Replied { header, reply });
     }
 
     fn note_leader_answer(&mut self) {
@@ -250,7 +250,7 @@ impl Machine {
         self.unset_leader(index);
         let is_denial = error.is_denial();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
-            endpoint.answer = EndpointAnswer::Error(error.clone());
+            endpoint.answer = EndpointState::Error(error.clone());
         }
         if is_denial {
             self.on_denial(&error);
@@ -262,7 +262,7 @@ impl Machine {
     fn on_denial(&mut self, error: &RequestError) {
         self.denials += 1;
         let connected = self.endpoints.iter().filter(|e| e.connection().is_some());
-        let denies = |endpoint: &Endpoint| matches!(&endpoint.answer, EndpointAnswer::Error(error) if error.is_denial());
+        let denies = |endpoint: &Endpoint| matches!(&endpoint.answer, EndpointState::Error(error) if error.is_denial());
         let (all, denying) = connected.fold((0, 0), |(all, denying), endpoint| {
             (all + 1, denying + usize::from(denies(endpoint)))
         });
@@ -294,7 +294,7 @@ impl Machine {
         if let Some(key) = key.filter(|key| self.is_for_one_endpoint(*key)) {
             // With every other error, the node says that it has not applied the request.
             self.note_maybe_applied(key, error == RequestError::Unknown);
-            self.fail(key, Cause::Endpoint(EndpointAnswer::Error(error)));
+            self.fail(key, Cause::Endpoint(EndpointState::Error(error)));
             return;
         }
         self.note_error(attempt.endpoint, &error);
@@ -370,9 +370,9 @@ impl Machine {
         let answer = match error {
             RequestError::NotLeader { leader } => {
                 self.follow_hint(leader.as_ref());
-                EndpointAnswer::Follows(leader.clone())
+                EndpointState::Follows(leader.clone())
             }
-            error => EndpointAnswer::Error(error.clone()),
+            error => EndpointState::Error(error.clone()),
         };
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.answer = answer;

@@ -10,7 +10,7 @@ impl Machine {
     pub(super) fn flush(&mut self, now: Time) {
         self.flush_stale(now);
         let Some(leader) = self.leader else { return };
-        while now >= self.hold_until && self.has_room() {
+        while now >= self.hold_until && self.has_capacity() {
             // Only writes need a session. Reads do not wait for it.
             if matches!(self.session, Session::None) && !self.fresh_writes.is_empty() {
                 self.register(now, leader);
@@ -32,7 +32,7 @@ impl Machine {
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.in_flight < self.config.in_flight_max.max(1)
             // A request above the limit is sent alone.
             && (self.in_flight_bytes < self.config.in_flight_bytes_max || self.in_flight == 0)
@@ -46,7 +46,7 @@ impl Machine {
             return Some(key);
         }
         let fresh = match &self.session {
-            Session::Open(session) if session.has_room() => self.fresh_writes.first(),
+            Session::Open(session) if session.has_capacity() => self.fresh_writes.first(),
             _ => None,
         };
         // Keys rise, so the lowest one is the oldest.

@@ -59,7 +59,7 @@ impl OpenSession {
 
     /// Whether another write may get a number. This depends on the distance and not on the count of
     /// unanswered writes, because the store keeps all replies from the first unanswered number on.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.next - self.first_outstanding() < self.window
     }
 
@@ -93,13 +93,13 @@ mod tests {
         assert_eq!(session.first_outstanding(), 1);
         let numbers = [session.assign(), session.assign(), session.assign()];
         assert_eq!(numbers.map(|n| n.sequence), [1, 2, 3]);
-        assert!(!session.has_room());
+        assert!(!session.has_capacity());
 
         session.finish(numbers[1]);
         session.finish(numbers[2]);
         assert_eq!(session.first_outstanding(), 1);
         assert!(
-            !session.has_room(),
+            !session.has_capacity(),
             "only one is unanswered, but the span is full"
         );
 
@@ -110,6 +110,6 @@ mod tests {
         assert_eq!(session.first_outstanding(), 1, "another session's number");
         session.finish(numbers[0]);
         assert_eq!(session.first_outstanding(), 4);
-        assert!(session.has_room() && session.is_idle());
+        assert!(session.has_capacity() && session.is_idle());
     }
 }

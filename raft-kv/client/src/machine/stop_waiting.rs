@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Machine, RequestKey, Time};
-use crate::failure::{Cause, EndpointAnswer};
+use crate::failure::{Cause, EndpointState};
 
 /// If only nodes of another cluster answer for this time, the client's cluster was replaced. During
 /// a shorter outage, another cluster may just use one of its former addresses.
@@ -28,7 +28,7 @@ impl Machine {
     /// Whether no node accepts this client. Only true until the first connection: the settings were
     /// right then, and a running program should wait until the cluster accepts them again.
     fn is_refused(&self) -> bool {
-        use EndpointAnswer::{TlsMismatch, Unidentified, Unreachable};
+        use EndpointState::{TlsMismatch, Unidentified, Unreachable};
         let answers = || self.endpoints.iter().map(|endpoint| &endpoint.answer);
         !self.was_connected
             // Without such an answer, the nodes may just not run yet.
@@ -43,7 +43,7 @@ impl Machine {
         let mut endpoints = self.endpoints.iter();
         since.is_some_and(|since| now >= since + REPLACED_AFTER)
             && !self.endpoints.any_up()
-            && endpoints.any(|endpoint| endpoint.answer == EndpointAnswer::OtherCluster)
+            && endpoints.any(|endpoint| endpoint.answer == EndpointState::OtherCluster)
     }
 
     /// Whether a node belongs to another cluster than the first one that answered. `cluster` is
@@ -66,9 +66,9 @@ impl Machine {
 
     /// An attempt to connect has failed, or a connection was closed. Ends everything that waits if
     /// that is no use any more. A request for one endpoint ends with the answer of that endpoint.
-    pub(super) fn note_unreachable(&mut self, now: Time, answer: &EndpointAnswer) {
+    pub(super) fn note_unreachable(&mut self, now: Time, answer: &EndpointState) {
         // Other clusters do not matter while a node of this one is connected.
-        if *answer == EndpointAnswer::OtherCluster && !self.endpoints.any_up() {
+        if *answer == EndpointState::OtherCluster && !self.endpoints.any_up() {
             self.only_others_since.get_or_insert(now);
         }
         let Some(cause) = self.reason_to_stop_at(now) else {

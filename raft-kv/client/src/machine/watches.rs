@@ -166,7 +166,7 @@ const CHECKS_MAX: u32 = 3;
 const DENIALS_MAX: u32 = 3;
 /// After this number of attempts, no node has room for a watch. They take more than 10 s. Within
 /// this time, a node notices that the connections of other watches are broken.
-const ROOM_ATTEMPTS_MAX: u32 = 40;
+const CAPACITY_ATTEMPTS_MAX: u32 = 40;
 
 /// Within a revision, this many times the usual number of bytes may wait for the caller.
 const WITHIN_REVISION_TIMES: usize = 16;
@@ -388,7 +388,7 @@ impl Machine {
             Err(error) => {
                 self.drop_attempt(request_id);
                 let refusals_max = match error {
-                    RequestError::TooManyWatches => ROOM_ATTEMPTS_MAX,
+                    RequestError::TooManyWatches => CAPACITY_ATTEMPTS_MAX,
                     _ if error.is_denial() => DENIALS_MAX,
                     // Another error is a problem of the node, and not of the watch.
                     _ => u32::MAX,

@@ -341,7 +341,7 @@ impl Kv {
                             _ => client.user.ended(ask, *invoked, &end, now, machine),
                         }
                         let newer = client.newer_open.remove(&key);
-                        client.newer += u64::from(newer && matches!(end, End::Answered { .. }));
+                        client.newer += u64::from(newer && matches!(end, End::Replied { .. }));
                         ended.push((operation, end));
                     }
                 }
@@ -356,7 +356,7 @@ impl Kv {
     /// Records the end of an operation.
     fn end(&mut self, operation: usize, end: End, sim: &mut Sim<'_, Self>) {
         self.open -= 1;
-        self.acknowledged += u64::from(matches!(end, End::Answered { .. }));
+        self.acknowledged += u64::from(matches!(end, End::Replied { .. }));
         self.unknown += u64::from(matches!(end, End::Unknown(_)));
         let number = operation;
         let operation = &mut self.history[number];

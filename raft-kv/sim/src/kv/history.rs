@@ -29,7 +29,7 @@ pub(super) fn describe(ask: &Ask, end: &End) -> String {
         _ => unreachable!("no client makes another request"),
     };
     match end {
-        End::Answered { reply, .. } => format!("{what}: {reply:?}"),
+        End::Replied { reply, .. } => format!("{what}: {reply:?}"),
         End::NotApplied(_) => format!("{what}: not applied"),
         End::Unknown(_) => format!("{what}: unknown"),
     }
@@ -61,13 +61,13 @@ fn history(operations: &[Operation]) -> History {
         let left_out = match ended.map(|(_, end)| end) {
             Some(End::NotApplied(_)) => true,
             Some(End::Unknown(_)) | None => is_read,
-            Some(End::Answered { .. }) => false,
+            Some(End::Replied { .. }) => false,
         };
         if left_out {
             continue;
         }
         events.push((nanos(operation.invoked), false, number));
-        if let Some((at, End::Answered { .. })) = ended {
+        if let Some((at, End::Replied { .. })) = ended {
             events.push((nanos(*at), true, number));
         }
     }
@@ -107,7 +107,7 @@ pub(super) fn input(ask: &Ask) -> Option<Input> {
 
 /// Converts an answer. Returns `None` if it is unknown whether a write was applied.
 pub(super) fn output(end: &End) -> Option<Output> {
-    let End::Answered { header, reply } = end else {
+    let End::Replied { header, reply } = end else {
         return None;
     };
     match reply {

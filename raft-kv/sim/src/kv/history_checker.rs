@@ -27,7 +27,7 @@ pub(super) struct HistoryChecker<'a> {
 
 /// The position of an operation in the order: the log index, then whether it only read the state
 /// there, then the time of its request.
-type Place = (u64, bool, Time);
+type Position = (u64, bool, Time);
 
 impl HistoryChecker<'_> {
     pub(super) fn judge(&self, oracle: &Oracle, marks: &mut Marks) -> Result<(), Violation> {
@@ -76,14 +76,14 @@ impl HistoryChecker<'_> {
                         effect.index
                     )
                 }
-                (Some(end @ End::Answered { .. }), None)
+                (Some(end @ End::Replied { .. }), None)
                     if matches!(output(end), Some(Output::Write(_))) =>
                 {
                     "it was answered, but never applied".to_owned()
                 }
                 // The model knows no compactions, so these replies are compared here.
                 (
-                    Some(End::Answered {
+                    Some(End::Replied {
                         reply: api::Reply::Command(reply @ CommandReply::Compacted(_)),
                         ..
                     }),
@@ -110,7 +110,7 @@ impl HistoryChecker<'_> {
         executed: &BTreeMap<usize, &Executed>,
         marks: &mut Marks,
     ) -> Result<(), Violation> {
-        let mut all: Vec<(Place, linearizability::Operation<Input, Output>)> = Vec::new();
+        let mut all: Vec<(Position, linearizability::Operation<Input, Output>)> = Vec::new();
         for (number, operation) in self.operations.iter().enumerate() {
             let Some(input) = input(&operation.ask) else {
                 continue;
@@ -140,7 +140,7 @@ impl HistoryChecker<'_> {
                 }
                 (None, Some(effect)) => ((effect.index, false), unanswered(effect)),
                 // A read has no entry. It comes after the last one that its node had applied.
-                (Some((at, End::Answered { header, .. }, output)), None) => {
+                (Some((at, End::Replied { header, .. }, output)), None) => {
                     let at = nanos(at);
                     ((header.applied, true), Outcome::Returned { output, at })
                 }
@@ -192,7 +192,7 @@ impl HistoryChecker<'_> {
                 continue;
             };
             let good = match end {
-                End::Answered {
+                End::Replied {
                     header,
                     reply: api::Reply::Query(reply),
                 } => {

@@ -184,7 +184,7 @@ impl LockChecker<'_> {
                 && matches!(&operation.ask, Ask::Read { query, .. }
                     if query.keys == KeyRange::Key(own.clone()));
             match end {
-                End::Answered { header, .. } if is_own && header.revision >= revision => Some(*at),
+                End::Replied { header, .. } if is_own && header.revision >= revision => Some(*at),
                 _ => None,
             }
         });
@@ -238,7 +238,7 @@ fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
 fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> Checked {
     let mut written: Vec<(Revision, Token)> = Vec::new();
     for operation in operations {
-        let Some((_, End::Answered { reply, .. })) = &operation.ended else {
+        let Some((_, End::Replied { reply, .. })) = &operation.ended else {
             continue;
         };
         if let Ask::Read { query, .. } = &operation.ask

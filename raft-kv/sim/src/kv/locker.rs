@@ -239,7 +239,7 @@ impl Locker {
             return;
         };
         match end {
-            End::Answered {
+            End::Replied {
                 header,
                 reply: Reply::Query(found),
             } => match found.kvs.first() {
@@ -340,7 +340,7 @@ impl Locker {
                 self.stand(place, None, now, machine);
             }
             Ask::Read { .. } => {
-                if let End::Answered {
+                if let End::Replied {
                     header,
                     reply: Reply::Query(found),
                 } = end
@@ -401,7 +401,7 @@ impl Locker {
 
 fn command(end: &End) -> Option<&CommandReply> {
     match end {
-        End::Answered {
+        End::Replied {
             reply: Reply::Command(reply),
             ..
         } => Some(reply),
@@ -411,7 +411,7 @@ fn command(end: &End) -> Option<&CommandReply> {
 
 fn answer(end: &End) -> Option<&LeaseReply> {
     match end {
-        End::Answered {
+        End::Replied {
             reply: Reply::Lease(answer),
             ..
         } => Some(answer),

@@ -46,7 +46,7 @@ use raft_kv::internals::response;
 use raft_kv::internals::response::StoreRead;
 use raft_kv::internals::status;
 use raft_kv::node::replica::{ReadFailure, WriteFailure};
-use raft_kv::node::{Outcome, SessionSettings, Sessions};
+use raft_kv::node::{EntryReply, SessionSettings, Sessions};
 use raft_kv::store::{Settings, Store};
 use raft_kv::wire;
 use server::{Watching, header};
@@ -148,7 +148,7 @@ impl Kv {
     }
 
     fn send(sim: &mut Sim<'_, Self>, waiter: Waiter, body: Vec<Bytes>) {
-        sim.emit(Effect::SendAnswer {
+        sim.emit(Effect::SendResponse {
             link: waiter.link,
             frame: OutgoingFrame {
                 kind: wire::kind::RESPONSE,
@@ -290,7 +290,7 @@ impl App for Kv {
         &mut self,
         context: &Context<'_, Sessions<Store>>,
         waiter: Waiter,
-        result: Result<(LogId, Outcome), WriteFailure>,
+        result: Result<(LogId, EntryReply), WriteFailure>,
         sim: &mut Sim<'_, Self>,
     ) {
         let response = response::for_command(header(context), result);

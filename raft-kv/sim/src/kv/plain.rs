@@ -54,7 +54,7 @@ impl Plain {
 
     /// Remembers the values in an answer.
     pub(super) fn ended(&mut self, end: &End) {
-        if let End::Answered {
+        if let End::Replied {
             reply: Reply::Query(reply),
             ..
         } = end

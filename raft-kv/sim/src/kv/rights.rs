@@ -87,7 +87,7 @@ impl Governor {
 
     /// A request has ended. The answer may contain the version of the document.
     pub(super) fn ended(&mut self, end: &End) {
-        if let End::Answered {
+        if let End::Replied {
             reply: Reply::Command(reply),
             ..
         } = end

@@ -51,7 +51,7 @@ impl Watching {
             true => Bounds {
                 window_bytes: rng.u64(600..6000),
                 in_flight_bytes_max: rng.u64(3000..200_000),
-                piece_bytes: rng.u64(200..3000),
+                chunk_bytes: rng.u64(200..3000),
                 message_bytes_max: rng.u64(200..1200),
                 work_max: rng.usize(20..400),
                 progress_every_ms: rng.u64(500..3000),

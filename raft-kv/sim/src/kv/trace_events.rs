@@ -27,7 +27,7 @@ pub(super) fn asked(client: usize, operation: usize, ask: &Ask) -> TraceEvent {
 /// An operation has ended.
 pub(super) fn ended(client: usize, operation: usize, ask: &Ask, end: &End) -> TraceEvent {
     let outcome = match end {
-        End::Answered { .. } => Outcome::Answered,
+        End::Replied { .. } => Outcome::Answered,
         End::NotApplied(_) => Outcome::NotApplied,
         End::Unknown(_) => Outcome::Unknown,
     };

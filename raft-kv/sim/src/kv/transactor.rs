@@ -63,7 +63,7 @@ impl Transactor {
 
     /// Remembers the key-values in an answer.
     pub(super) fn ended(&mut self, end: &End) {
-        let End::Answered { header, reply } = end else {
+        let End::Replied { header, reply } = end else {
             return;
         };
         self.newest = self.newest.max(header.revision);

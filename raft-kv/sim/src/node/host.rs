@@ -277,8 +277,8 @@ impl<A: App> World<A> {
         ReplicaConfig {
             writes_max: tuning.writes_max,
             backlog_bytes_max: tuning.backlog_bytes_max,
-            snapshot_piece_bytes: tuning.pieces.0,
-            snapshot_window_bytes: tuning.pieces.0 as u64 * tuning.pieces.1,
+            snapshot_chunk_bytes: tuning.chunks.0,
+            snapshot_window_bytes: tuning.chunks.0 as u64 * tuning.chunks.1,
             ..ReplicaConfig::new(self.core_config(seed))
         }
     }

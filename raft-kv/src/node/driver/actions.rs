@@ -10,12 +10,12 @@ use crate::node::inbox::Context;
 use crate::node::replica::{Action, Freshness, Notice, ReadRequest, SnapshotAction};
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::snapshot::worker::Task;
-use crate::node::{Exit, Outcome, StateMachine, restored_state};
+use crate::node::{EntryReply, Exit, StateMachine, restored_state};
 
 impl Driver {
     pub(super) fn carry_out(
         &mut self,
-        action: Action<Outcome, ClientWrite, ClientRead>,
+        action: Action<EntryReply, ClientWrite, ClientRead>,
     ) -> Result<(), Exit> {
         match action {
             Action::Send(envelope) => {

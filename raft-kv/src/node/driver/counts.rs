@@ -9,7 +9,7 @@ use crate::node::monitoring::{AtomicHistogram, Histogram};
 use crate::node::replica::{NotDone, Notice, WriteFailure};
 
 /// After this number of ticks, a heartbeat without an answer counts as lost.
-const ANSWER_MAX_TICKS: u64 = 500;
+const RESPONSE_TICKS_MAX: u64 = 500;
 
 #[derive(Debug, Default)]
 pub(super) struct Counts {
@@ -65,7 +65,7 @@ impl Counts {
         // One heartbeat at a time is enough. If its answer is lost, the next one is measured.
         let waits = peer
             .awaited
-            .is_some_and(|(_, _, sent)| tick < sent + ANSWER_MAX_TICKS);
+            .is_some_and(|(_, _, sent)| tick < sent + RESPONSE_TICKS_MAX);
         if !waits {
             peer.awaited = Some((id, Instant::now(), tick));
         }
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(measured(&counts), (1, Duration::from_millis(3)));
         // A lost heartbeat does not end the measurements.
         send(&mut counts, 3, 1);
-        send(&mut counts, 4, ANSWER_MAX_TICKS + 1);
+        send(&mut counts, 4, RESPONSE_TICKS_MAX + 1);
         advance(Duration::from_millis(1)).await;
         hear(&mut counts, 4);
         assert_eq!(measured(&counts), (2, Duration::from_millis(4)));

@@ -45,7 +45,7 @@ use super::replica::{Action, Replica};
 use super::server::{ClientRead, ClientWrite, LongWrites, Service};
 use super::snapshot::worker::SnapshotThreads;
 use super::snapshot::worker::Task;
-use super::{Exit, Outcome};
+use super::{EntryReply, Exit};
 use crate::node::NodeMachine;
 use close::CLOSE_MAX;
 use condition::Condition;
@@ -283,7 +283,7 @@ impl Driver {
         Ok(())
     }
 
-    fn next_action(&mut self) -> Option<Action<Outcome, ClientWrite, ClientRead>> {
+    fn next_action(&mut self) -> Option<Action<EntryReply, ClientWrite, ClientRead>> {
         let (replica, started) = (&mut self.parts.replica, self.started);
         replica
             .next_action()

@@ -213,7 +213,7 @@ impl Members {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::EndpointAnswer;
+    use crate::client::EndpointState;
 
     #[test]
     fn before_bootstrap_the_page_shows_the_next_commands() {
@@ -247,7 +247,7 @@ mod tests {
             let problems = members.awaited(&overview).into_iter();
             problems.map(|p| p.command).collect::<Vec<_>>()
         };
-        let silent = member(2, Err(EndpointAnswer::Silent));
+        let silent = member(2, Err(EndpointState::Silent));
         assert_eq!(
             awaited(&members(&[1, 2]), &[&own, &silent]),
             [

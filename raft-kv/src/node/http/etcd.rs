@@ -20,9 +20,9 @@ use tracing::debug;
 use super::cluster::Connect;
 use super::host::KnownHosts;
 use super::site::{self, UNKNOWN_HOST};
-use super::{Connection, HEAD_BYTES_MAX, LAST_ANSWER_MAX, Site};
+use super::{Connection, HEAD_BYTES_MAX, LAST_RESPONSE_MAX, Site};
 use crate::client::Options;
-use crate::etcd::{Body, ClientConnection, FrontEnd, Groups, Identity, Login, TakesTurns};
+use crate::etcd::{Body, ClientConnection, FairIo, FrontEnd, Groups, Identity, Login};
 use crate::node::handshake::HandshakePolicy;
 use crate::node::security::NodeSecurity;
 
@@ -131,7 +131,7 @@ pub(super) async fn answer(
     site: Arc<Site>,
     client: Arc<ClientConnection>,
     request: Request<Incoming>,
-    has_place: bool,
+    has_slot: bool,
 ) -> Response<Either<Full<Bytes>, Body>> {
     let front_end = site.etcd.as_ref().and_then(Etcd::front_end);
     match front_end {
@@ -139,10 +139,10 @@ pub(super) async fn answer(
             let answer = front_end.answer(request, &client).await;
             answer.map(Either::Right)
         }
-        _ => match client.own_place() {
-            Some(_place) => {
+        _ => match client.own_slot() {
+            Some(_slot) => {
                 // In a box, or every etcd request would need the memory for a page.
-                let answer = Box::pin(site.answer(&request, &client.security, has_place));
+                let answer = Box::pin(site.answer(&request, &client.security, has_slot));
                 answer.await.map(Either::Left)
             }
             None => {
@@ -181,7 +181,7 @@ pub(super) async fn serve(
     if let Err(error) = stream.get_mut().socket().end_after_silence(SILENCE_MAX) {
         return debug!(%error, "the connection of an etcd client has ended");
     }
-    let stream = TakesTurns::new(stream, is_proven.clone(), group.clone());
+    let stream = FairIo::new(stream, is_proven.clone(), group.clone());
     let client = ClientConnection::new(security, closing.clone(), is_proven, group);
     let client = Arc::new(client);
     let answer = service_fn(|request| {
@@ -220,7 +220,7 @@ pub(super) async fn serve(
     }
     connection.as_mut().graceful_shutdown();
     tokio::select! {
-        _ = timeout(LAST_ANSWER_MAX, connection) => {}
+        _ = timeout(LAST_RESPONSE_MAX, connection) => {}
         // The client goes on, although it was told to make another connection.
         () = client.sends_unproven(2 * UNPROVEN_MAX) => {}
     }

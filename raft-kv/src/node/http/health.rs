@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::site::{self, Answer, SendRequest};
+use super::site::{self, HttpResponse, SendRequest};
 use crate::node::monitoring::Liveness;
 use crate::node::monitoring::{MonitorRequest, NodeState};
 
@@ -33,7 +33,7 @@ impl Report {
     }
 
     /// The first failed check, or `ok`. If `verbose`, all checks.
-    pub(super) fn answer(&self, verbose: bool) -> Answer {
+    pub(super) fn answer(&self, verbose: bool) -> HttpResponse {
         let wrong = self.0.iter().find(|(good, _)| !good);
         let status = match wrong {
             Some(_) => StatusCode::SERVICE_UNAVAILABLE,
@@ -69,7 +69,7 @@ pub(super) fn livez(liveness: &Liveness) -> Report {
 pub(super) fn readyz(state: Option<&NodeState>, liveness: &Liveness) -> Report {
     let mut report = livez(liveness);
     let Some(state) = state else {
-        report.add(false, site::NO_ANSWER.into());
+        report.add(false, site::NO_RESPONSE.into());
         return report;
     };
     if state.stopping {
@@ -120,7 +120,7 @@ pub(super) fn health(
     read: &Result<Duration, String>,
     liveness: &Liveness,
     verbose: bool,
-) -> Answer {
+) -> HttpResponse {
     if verbose {
         let mut report = livez(liveness);
         let line = match read {

@@ -36,7 +36,7 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 #[cfg(feature = "etcd")]
-use crate::etcd::{ClientConnection, GroupPlace};
+use crate::etcd::{ClientConnection, GroupSlot};
 pub(crate) use cluster::Members;
 #[cfg(feature = "etcd")]
 pub(crate) use etcd::Etcd;
@@ -59,7 +59,7 @@ const HEAD_TIME_MAX: Duration = Duration::from_secs(2);
 /// up all connections.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a request in progress may still take when its connection is to be closed.
-const LAST_ANSWER_MAX: Duration = Duration::from_secs(2);
+const LAST_RESPONSE_MAX: Duration = Duration::from_secs(2);
 
 /// A connection that speaks HTTP.
 struct Connection {
@@ -168,7 +168,7 @@ async fn sort(
 }
 
 async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (open, closing) = watch::channel(());
     let mut all = JoinSet::new();
     let mut replaceable = Replaceable::new(REPLACEABLE_MAX);
@@ -190,14 +190,14 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
             }
             continue;
         }
-        // Strangers must not take the places of those who may see the pages.
-        let place = match is_stranger {
+        // Strangers must not take the slots of those who may see the pages.
+        let slot = match is_stranger {
             true => None,
-            false => room.clone().try_acquire_owned().ok(),
+            false => slots.clone().try_acquire_owned().ok(),
         };
-        let is_replaceable = place.is_none();
-        let has_place = !is_replaceable || is_stranger;
-        let task = serve(connection, site.clone(), place, has_place, closing.clone());
+        let is_replaceable = slot.is_none();
+        let has_slot = !is_replaceable || is_stranger;
+        let task = serve(connection, site.clone(), slot, has_slot, closing.clone());
         let task = all.spawn(task);
         if is_replaceable {
             replaceable.add(task, Arc::default());
@@ -209,16 +209,16 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
     while all.join_next().await.is_some() {}
 }
 
-/// Serves one connection until either side ends it. Without a `place`, it answers one request. That
-/// may only be a health check, unless `has_place`: a stranger may have a token.
+/// Serves one connection until either side ends it. Without a `slot`, it answers one request. That
+/// may only be a health check, unless `has_slot`: a stranger may have a token.
 async fn serve(
     connection: Connection,
     site: Arc<Site>,
-    place: Option<OwnedSemaphorePermit>,
-    has_place: bool,
+    slot: Option<OwnedSemaphorePermit>,
+    has_slot: bool,
     mut closing: watch::Receiver<()>,
 ) {
-    let keep_alive = place.is_some();
+    let keep_alive = slot.is_some();
     let Connection { stream, security } = connection;
     let client_security = security.clone();
     #[cfg(feature = "etcd")]
@@ -226,18 +226,18 @@ async fn serve(
         security,
         closing.clone(),
         Arc::default(),
-        GroupPlace::default(),
+        GroupSlot::default(),
     );
     #[cfg(feature = "etcd")]
     let client = Arc::new(client);
     let answer = service_fn(|request| {
         let site = site.clone();
         #[cfg(feature = "etcd")]
-        let answer = etcd::answer(site, client.clone(), request, has_place);
+        let answer = etcd::answer(site, client.clone(), request, has_slot);
         #[cfg(not(feature = "etcd"))]
         let security = security.clone();
         #[cfg(not(feature = "etcd"))]
-        let answer = async move { site.answer(&request, &security, has_place).await };
+        let answer = async move { site.answer(&request, &security, has_slot).await };
         async { Ok::<_, Infallible>(answer.await) }
     });
     let connection = http1::Builder::new()
@@ -256,5 +256,5 @@ async fn serve(
         () = sleep(CONNECTION_TIME_MAX) => {}
     }
     connection.as_mut().graceful_shutdown();
-    let _ = timeout(LAST_ANSWER_MAX, connection).await;
+    let _ = timeout(LAST_RESPONSE_MAX, connection).await;
 }

@@ -356,7 +356,7 @@ mod tests {
 
     use super::*;
     use crate::api::{LeaderHint, MemberStatus};
-    use crate::client::EndpointAnswer;
+    use crate::client::EndpointState;
     use crate::node::monitoring::NodeState;
 
     /// Node 2 of three leads and draws the page. Node 3 does not answer.
@@ -401,7 +401,7 @@ mod tests {
             id: Some(seen.id),
             seen: Some(seen.clone()),
             status: match seen.id {
-                3 => Err(EndpointAnswer::Unreachable("connection refused".into())),
+                3 => Err(EndpointState::Unreachable("connection refused".into())),
                 id => Ok(status(id)),
             },
         };

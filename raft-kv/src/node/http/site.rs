@@ -33,13 +33,13 @@ use crate::node::status::Cached;
 use crate::node::status::DiskUse;
 
 /// How long to wait for an answer of the node's loop, which usually takes a few milliseconds.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// For how long requests share an answer of the node's loop. So a flood of requests costs the loop
 /// as little as a few of them.
 const STATE_FRESH: Duration = Duration::from_millis(100);
 /// For how long requests share the metrics and the status page, which take longer.
 const PAGE_FRESH: Duration = Duration::from_secs(1);
-pub(super) const NO_ANSWER: &str = "the node is stopping, or too busy to answer";
+pub(super) const NO_RESPONSE: &str = "the node is stopping, or too busy to answer";
 
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 pub(super) const JSON: &str = "application/json";
@@ -58,7 +58,7 @@ const LIVEZ: &str = "/livez";
 const READYZ: &str = "/readyz";
 const HEALTH: &str = "/health";
 
-pub(super) type Answer = Response<Full<Bytes>>;
+pub(super) type HttpResponse = Response<Full<Bytes>>;
 
 /// Sends a question to the node's loop. The question is dropped if the loop has ended.
 pub(crate) type SendRequest = Box<dyn Fn(MonitorRequest) + Send + Sync>;
@@ -141,15 +141,15 @@ impl Site {
         }
     }
 
-    /// Answers a request. Without `has_place`, too many connections are open, and only health
+    /// Answers a request. Without `has_slot`, too many connections are open, and only health
     /// checks are answered.
     pub(super) async fn answer(
         self: &Arc<Self>,
         request: &Request<Incoming>,
         security: &Security,
-        has_place: bool,
-    ) -> Answer {
-        let mut answer = match self.refusal(request, security, has_place) {
+        has_slot: bool,
+    ) -> HttpResponse {
+        let mut answer = match self.refusal(request, security, has_slot) {
             Some((status, why)) => text(status, why),
             None => match self.page(request.uri()).await {
                 page if request.body().is_end_stream()
@@ -197,7 +197,7 @@ impl Site {
         &self,
         request: &Request<Incoming>,
         security: &Security,
-        has_place: bool,
+        has_slot: bool,
     ) -> Option<(StatusCode, &'static str)> {
         #[cfg(not(feature = "etcd"))]
         if request.uri().path().starts_with("/v3") {
@@ -228,7 +228,7 @@ impl Site {
             let why = "access is closed: use https, with a certificate or a token";
             return Some((StatusCode::FORBIDDEN, why));
         }
-        if !has_place {
+        if !has_slot {
             let why = "too many HTTP connections are open";
             return Some((StatusCode::SERVICE_UNAVAILABLE, why));
         }
@@ -266,7 +266,7 @@ impl Site {
         }
     }
 
-    async fn page(self: &Arc<Self>, uri: &Uri) -> Answer {
+    async fn page(self: &Arc<Self>, uri: &Uri) -> HttpResponse {
         let verbose = uri.query() == Some("verbose");
         match uri.path() {
             LIVEZ => health::livez(&self.liveness).answer(verbose),
@@ -286,7 +286,7 @@ impl Site {
                 let metrics = self.metrics.get(Handle::current(), || site.read_metrics());
                 match metrics.await {
                     Some(Some(text)) => answer(StatusCode::OK, metrics::TYPE, text),
-                    _ => text(StatusCode::SERVICE_UNAVAILABLE, NO_ANSWER),
+                    _ => text(StatusCode::SERVICE_UNAVAILABLE, NO_RESPONSE),
                 }
             }
             "/" => {
@@ -299,7 +299,7 @@ impl Site {
                         answer(StatusCode::OK, HTML, page.main)
                     }
                     Some(page) => answer(StatusCode::OK, HTML, page.whole),
-                    None => text(StatusCode::SERVICE_UNAVAILABLE, NO_ANSWER),
+                    None => text(StatusCode::SERVICE_UNAVAILABLE, NO_RESPONSE),
                 }
             }
             "/page.css" => answer(StatusCode::OK, CSS, include_str!("page.css")),
@@ -326,10 +326,10 @@ impl Site {
     }
 
     /// This node's row of `raft-cli -o json status`, with additional fields for programs.
-    async fn status(self: &Arc<Self>) -> Answer {
+    async fn status(self: &Arc<Self>) -> HttpResponse {
         let disk_bytes = self.disk_use.bytes().await;
         let Some(state) = self.node_state().await else {
-            return text(StatusCode::SERVICE_UNAVAILABLE, NO_ANSWER);
+            return text(StatusCode::SERVICE_UNAVAILABLE, NO_RESPONSE);
         };
         let NodeState {
             mut node,
@@ -390,7 +390,7 @@ impl Site {
     async fn ask<T>(&self, question: fn(oneshot::Sender<T>) -> MonitorRequest) -> Option<T> {
         let (sender, answer) = oneshot::channel();
         (self.send)(question(sender));
-        timeout(ANSWER_MAX, answer).await.ok()?.ok()
+        timeout(RESPONSE_TIMEOUT, answer).await.ok()?.ok()
     }
 }
 
@@ -420,7 +420,7 @@ pub(super) fn is_health_check(start: &[u8]) -> bool {
 }
 
 /// An answer with one line of text.
-pub(super) fn text(status: StatusCode, line: &str) -> Answer {
+pub(super) fn text(status: StatusCode, line: &str) -> HttpResponse {
     answer(status, TEXT, format!("{line}\n"))
 }
 
@@ -428,7 +428,7 @@ pub(super) fn answer(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Bytes>,
-) -> Answer {
+) -> HttpResponse {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = status;
     let content_type = HeaderValue::from_static(content_type);

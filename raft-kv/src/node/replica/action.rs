@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft_core::{
-    AnswerError, ClusterId, Envelope, Event, FetchJob, Index, LogId, MemberId, NodeId, Outcome,
+    ClusterId, CompletionError, Envelope, Event, FetchJob, Index, LogId, MemberId, NodeId, Outcome,
     PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
 };
 
@@ -95,7 +95,7 @@ pub enum SnapshotAction {
         /// The file to read.
         file: SnapshotFile,
     },
-    /// Send this message. It may be lost. Pieces of files need a connection of their own, so that
+    /// Send this message. It may be lost. Chunks of files need a connection of their own, so that
     /// they delay nothing else.
     Send {
         /// The receiver.
@@ -123,7 +123,7 @@ pub enum SnapshotJob {
         /// The state.
         image: StateSnapshot,
     },
-    /// Read a piece of a file for a follower. Then call
+    /// Read a chunk of a file for a follower. Then call
     /// [`Replica::snapshot_read`](super::Replica::snapshot_read). Keep the file open until
     /// [`SnapshotJob::Close`], because a newer snapshot may replace it meanwhile.
     Read {
@@ -131,9 +131,9 @@ pub enum SnapshotJob {
         to: NodeId,
         /// The file.
         file: SnapshotFile,
-        /// The start of the piece.
+        /// The start of the chunk.
         offset: u64,
-        /// Its length. The last piece may be shorter.
+        /// Its length. The last chunk may be shorter.
         bytes_max: usize,
     },
     /// Read a whole file and check it. Then call
@@ -147,9 +147,9 @@ pub enum SnapshotJob {
         /// The file.
         file: SnapshotFile,
     },
-    /// Write the next piece of a received file. A piece at offset 0 replaces any other received
+    /// Write the next chunk of a received file. A chunk at offset 0 replaces any other received
     /// file. Then call [`Replica::snapshot_written`](super::Replica::snapshot_written); after the
-    /// last piece or a failure, [`Replica::snapshot_received`](super::Replica::snapshot_received).
+    /// last chunk or a failure, [`Replica::snapshot_received`](super::Replica::snapshot_received).
     Write {
         /// The cluster that the snapshot must belong to.
         cluster: ClusterId,
@@ -157,9 +157,9 @@ pub enum SnapshotJob {
         file: SnapshotFile,
         /// The number of this transfer, to pass back with the answer.
         run: u64,
-        /// The start of the piece.
+        /// The start of the chunk.
         offset: u64,
-        /// The piece.
+        /// The chunk.
         bytes: Bytes,
     },
     /// Remove what was received of a file.
@@ -318,7 +318,7 @@ pub enum Fatal {
     },
     /// The node loop passed an answer that the core had not asked for.
     #[error("internal error: {0}")]
-    Answer(AnswerError),
+    Completion(CompletionError),
     /// The file of a snapshot that should be installed does not exist.
     #[error(
         "cannot install the snapshot at {0}: its file is missing; restart the node. If this happens again, replace the node"

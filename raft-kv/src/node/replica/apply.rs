@@ -114,7 +114,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.admit_reads(ready);
         let applied = self.applied;
         if let Some(Err(error)) = self.core().map(|core| core.applied(applied)) {
-            self.fail(Fatal::Answer(error));
+            self.fail(Fatal::Completion(error));
         }
         count
     }

@@ -113,7 +113,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.backlog.durable(job);
         let Some(core) = self.core() else { return };
         if let Err(error) = core.persisted(job) {
-            return self.fail(Fatal::Answer(error));
+            return self.fail(Fatal::Completion(error));
         }
         // The first job records that the node belongs to the cluster.
         if let Phase::Formed(member) = &mut self.phase

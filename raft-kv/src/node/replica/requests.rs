@@ -12,8 +12,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if let Some(why) = self.refusal() {
             return self.refuse_writes(batch, &why);
         }
-        let room = self.config.writes_max.saturating_sub(self.writes.len());
-        let excess = batch.split_off(room.min(batch.len()));
+        let capacity = self.config.writes_max.saturating_sub(self.writes.len());
+        let excess = batch.split_off(capacity.min(batch.len()));
         self.refuse_writes(excess, &NotDone::Busy);
         if !batch.is_empty() {
             self.propose(batch);
@@ -77,8 +77,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             let why = self.not_leader();
             self.fail_reads(elsewhere, &why);
         }
-        let room = self.config.reads_max.saturating_sub(self.reads.len());
-        let excess = linearizable.split_off(room.min(linearizable.len()));
+        let capacity = self.config.reads_max.saturating_sub(self.reads.len());
+        let excess = linearizable.split_off(capacity.min(linearizable.len()));
         self.fail_reads(excess, &NotDone::Busy);
         if linearizable.is_empty() {
             return;

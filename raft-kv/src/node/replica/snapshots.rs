@@ -103,7 +103,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         // The head of a snapshot contains the first membership.
         let Some(initial_membership) = member.initial_membership.clone() else {
             let answer = member.core.snapshot_failed(snapshot.last);
-            return self.check_answer(answer);
+            return self.check_completion(answer);
         };
         let head = SnapshotHead {
             cluster: self.identity.cluster,
@@ -137,7 +137,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 Some(_) => core.snapshot_taken(last),
                 None => core.snapshot_failed(last),
             };
-            self.check_answer(answer);
+            self.check_completion(answer);
         }
     }
 
@@ -220,7 +220,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.admit_reads(ready);
         if let Some(core) = self.core() {
             let answer = core.snapshot_installed(last);
-            self.check_answer(answer);
+            self.check_completion(answer);
         }
         before
     }
@@ -234,9 +234,9 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     }
 
     /// An answer that the core does not accept is a mistake of the node loop.
-    pub(super) fn check_answer(&mut self, answer: Result<(), raft_core::AnswerError>) {
+    pub(super) fn check_completion(&mut self, answer: Result<(), raft_core::CompletionError>) {
         if let Err(error) = answer {
-            self.fail(Fatal::Answer(error));
+            self.fail(Fatal::Completion(error));
         }
     }
 }

@@ -30,8 +30,8 @@ pub struct ReplicaConfig {
     pub backlog_bytes_max: usize,
     /// How long a read waits for the index that it needs, in ticks.
     pub read_wait_ticks: u32,
-    /// The size of the pieces in which a snapshot is sent, in bytes.
-    pub snapshot_piece_bytes: usize,
+    /// The size of the chunks in which a snapshot is sent, in bytes.
+    pub snapshot_chunk_bytes: usize,
     /// How many bytes of a snapshot may be sent without an acknowledgement.
     pub snapshot_window_bytes: u64,
     /// The average rate at which a snapshot is sent to a follower, in bytes per tick. It leaves
@@ -41,7 +41,7 @@ pub struct ReplicaConfig {
 
 impl ReplicaConfig {
     /// The defaults: 65,536 writes and as many reads, 16 MiB that wait for the disk, and reads that
-    /// wait for two election timeouts. Snapshots are sent in pieces of 256 KiB, of which eight are
+    /// wait for two election timeouts. Snapshots are sent in chunks of 256 KiB, of which eight are
     /// under way, at 32 MiB a second.
     #[must_use]
     pub const fn new(core: Config) -> Self {
@@ -52,7 +52,7 @@ impl ReplicaConfig {
             reads_max: 1 << 16,
             backlog_bytes_max: 16 << 20,
             read_wait_ticks,
-            snapshot_piece_bytes: 256 << 10,
+            snapshot_chunk_bytes: 256 << 10,
             snapshot_window_bytes: 2 << 20,
             snapshot_bytes_per_tick: (32 << 20) * TICK.as_millis() as u64 / 1000,
         }

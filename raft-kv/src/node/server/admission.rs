@@ -6,7 +6,7 @@ use std::any::Any;
 use bytes::Bytes;
 use raft_core::Index;
 
-use super::backup::PIECE_BYTES;
+use super::backup::CHUNK_BYTES;
 use super::response::{REPLY_BYTES_MAX, StoreRead};
 use crate::access::need::{self, Need};
 use crate::access::{Caller, Rules};
@@ -62,7 +62,7 @@ impl Admitted {
         match self {
             Self::Read { asking, .. } if asking.has_large_reply() => RANGE_REPLY_BYTES,
             Self::Read { min_applied, .. } if *min_applied > Index::ZERO => WAITING_READ_BYTES,
-            Self::Backup { .. } => PIECE_BYTES,
+            Self::Backup { .. } => CHUNK_BYTES,
             Self::Status => STATUS_BYTES,
             _ => 0,
         }

@@ -1,8 +1,8 @@
-//! Backups. A client fetches the state of the store in pieces, in the format of a snapshot file.
+//! Backups. A client fetches the state of the store in chunks, in the format of a snapshot file.
 //! The state contains all writes that were acknowledged before the backup began.
 //!
 //! The node loop provides the state, which takes about as long as for a snapshot. A thread encodes
-//! it, at most a few pieces ahead of the client. Nothing is written to the disk. The number of
+//! it, at most a few chunks ahead of the client. Nothing is written to the disk. The number of
 //! backups at a time is limited, and a backup ends when its client is silent.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::admin::{ask, read};
 use super::response::not_done;
 use crate::access::Caller;
-use crate::api::{BackupPiece, RequestError};
+use crate::api::{BackupChunk, RequestError};
 use crate::node::StateSnapshot;
 use crate::node::disk;
 use crate::node::inbox::{Inbox, Request};
@@ -27,10 +27,10 @@ use crate::wire::{self, SnapshotHead};
 
 /// Limit on the number of backups at a time. Each may keep old values in memory until it ends.
 const BACKUPS_MAX: usize = 2;
-/// Size of all pieces except the last one.
-pub(super) const PIECE_BYTES: usize = 512 << 10;
-/// How many pieces are encoded ahead of the client.
-const PIECES_AHEAD: usize = 4;
+/// Size of all chunks except the last one.
+pub(super) const CHUNK_BYTES: usize = 512 << 10;
+/// How many chunks are encoded ahead of the client.
+const CHUNKS_AHEAD: usize = 4;
 /// A backup ends after this time without a request.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Limit on waiting requests for one backup. A client sends one at a time.
@@ -39,20 +39,20 @@ const WAITING_REQUESTS_MAX: usize = 4;
 /// The backups in progress on a node.
 #[derive(Debug)]
 pub(super) struct Backups {
-    room: Arc<Semaphore>,
-    open: Mutex<BTreeMap<u64, mpsc::Sender<PieceRequest>>>,
+    slots: Arc<Semaphore>,
+    open: Mutex<BTreeMap<u64, mpsc::Sender<ChunkRequest>>>,
 }
 
-/// A request for the piece at an offset.
+/// A request for the chunk at an offset.
 #[derive(Debug)]
-struct PieceRequest {
+struct ChunkRequest {
     offset: u64,
-    answer: oneshot::Sender<Result<BackupPiece, RequestError>>,
+    answer: oneshot::Sender<Result<BackupChunk, RequestError>>,
 }
 
-/// An encoded piece. `end` marks the last one of a backup.
+/// An encoded chunk. `end` marks the last one of a backup.
 #[derive(Debug)]
-struct EncodedPiece {
+struct EncodedChunk {
     bytes: Bytes,
     end: bool,
 }
@@ -60,42 +60,42 @@ struct EncodedPiece {
 impl Default for Backups {
     fn default() -> Self {
         Self {
-            room: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            slots: Arc::new(Semaphore::new(BACKUPS_MAX)),
             open: Mutex::default(),
         }
     }
 }
 
 impl Backups {
-    /// Returns the piece of backup `id` at `offset`. This must be the next piece, or the last one
+    /// Returns the chunk of backup `id` at `offset`. This must be the next chunk, or the last one
     /// again, in case the response was lost. `id` 0 starts a backup.
-    pub(super) async fn piece(
+    pub(super) async fn chunk(
         self: &Arc<Self>,
         inbox: &Inbox,
         caller: Caller,
         id: u64,
         offset: u64,
-    ) -> Result<BackupPiece, RequestError> {
+    ) -> Result<BackupChunk, RequestError> {
         let id = match id {
             0 => self.begin(inbox, caller).await?,
             id => id,
         };
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());
         let requests = self.open().get(&id).cloned().ok_or_else(gone)?;
-        let (answer, piece) = oneshot::channel();
-        let request = PieceRequest { offset, answer };
+        let (answer, chunk) = oneshot::channel();
+        let request = ChunkRequest { offset, answer };
         requests.send(request).await.map_err(|_| gone())?;
-        piece.await.map_err(|_| gone())?
+        chunk.await.map_err(|_| gone())?
     }
 
     async fn begin(self: &Arc<Self>, inbox: &Inbox, caller: Caller) -> Result<u64, RequestError> {
         // Each backup keeps a copy of the state in memory, so there may only be a few.
-        let room = self.room.clone().try_acquire_owned();
-        let room = room.map_err(|_| RequestError::Busy)?;
+        let slot = self.slots.clone().try_acquire_owned();
+        let slot = slot.map_err(|_| RequestError::Busy)?;
         let (head, image) = state(inbox, caller).await?;
         // The id 0 would start another backup.
         let id = disk::random().max(1);
-        let (encoded, pieces) = mpsc::channel(PIECES_AHEAD);
+        let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
         // Encoding a large state takes long.
         std::thread::Builder::new()
             .name("backup".into())
@@ -105,14 +105,14 @@ impl Backups {
         self.open().insert(id, sender);
         let backups = self.clone();
         tokio::spawn(async move {
-            serve(id, pieces, requests, room).await;
+            serve(id, chunks, requests, slot).await;
             backups.open().remove(&id);
         });
         Ok(id)
     }
 
     /// Never poisoned, because no code panics while it holds the lock.
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<PieceRequest>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<ChunkRequest>>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -131,52 +131,52 @@ async fn state(
 }
 
 /// Answers the requests for one backup until its client is silent. Gives the permit back when the
-/// last piece is encoded.
+/// last chunk is encoded.
 async fn serve(
     id: u64,
-    mut pieces: mpsc::Receiver<Result<EncodedPiece, String>>,
-    mut requests: mpsc::Receiver<PieceRequest>,
-    room: OwnedSemaphorePermit,
+    mut chunks: mpsc::Receiver<Result<EncodedChunk, String>>,
+    mut requests: mpsc::Receiver<ChunkRequest>,
+    slot: OwnedSemaphorePermit,
 ) {
-    let mut room = Some(room);
-    let mut last: Option<BackupPiece> = None;
-    while let Ok(Some(PieceRequest { offset, answer })) =
+    let mut slot = Some(slot);
+    let mut last: Option<BackupChunk> = None;
+    while let Ok(Some(ChunkRequest { offset, answer })) =
         timeout(SILENCE_MAX, requests.recv()).await
     {
         // The response was lost, so the client asks again.
-        if let Some(piece) = last.as_ref().filter(|piece| piece.offset == offset) {
-            let _ = answer.send(Ok(piece.clone()));
+        if let Some(chunk) = last.as_ref().filter(|chunk| chunk.offset == offset) {
+            let _ = answer.send(Ok(chunk.clone()));
             continue;
         }
         let next = match &last {
             None => Some(0),
-            Some(piece) if piece.end => None,
-            Some(piece) => Some(piece.offset + piece.bytes.len() as u64),
+            Some(chunk) if chunk.end => None,
+            Some(chunk) => Some(chunk.offset + chunk.bytes.len() as u64),
         };
         if next != Some(offset) {
             let why = format!("the backup does not continue at byte {offset}; start it again");
             let _ = answer.send(Err(RequestError::Invalid(why)));
             continue;
         }
-        let encoded = match pieces.recv().await {
+        let encoded = match chunks.recv().await {
             Some(encoded) => encoded,
             None => Err("its thread has stopped".to_owned()),
         };
         match encoded {
-            Ok(EncodedPiece { bytes, end }) => {
-                let piece = BackupPiece {
+            Ok(EncodedChunk { bytes, end }) => {
+                let chunk = BackupChunk {
                     id,
                     offset,
                     bytes,
                     end,
                 };
-                last = Some(piece.clone());
+                last = Some(chunk.clone());
                 // Everything is encoded, so another backup may start. This one continues in case
-                // the client asks for the last piece again.
+                // the client asks for the last chunk again.
                 if end {
-                    room = None;
+                    slot = None;
                 }
-                let _ = answer.send(Ok(piece));
+                let _ = answer.send(Ok(chunk));
             }
             Err(why) => {
                 let why = format!("cannot create the backup: {why}");
@@ -185,17 +185,17 @@ async fn serve(
             }
         }
     }
-    drop(room);
+    drop(slot);
 }
 
-/// Encodes all pieces, and stops early if the backup has ended.
+/// Encodes all chunks, and stops early if the backup has ended.
 fn encode(
     head: &SnapshotHead,
     image: StateSnapshot,
-    encoded: mpsc::Sender<Result<EncodedPiece, String>>,
+    encoded: mpsc::Sender<Result<EncodedChunk, String>>,
 ) {
-    let out = Pieces {
-        buffer: BytesMut::with_capacity(PIECE_BYTES),
+    let out = Chunks {
+        buffer: BytesMut::with_capacity(CHUNK_BYTES),
         encoded: encoded.clone(),
     };
     if let Err(error) = try_encode(head, image, out) {
@@ -204,7 +204,7 @@ fn encode(
     }
 }
 
-fn try_encode(head: &SnapshotHead, image: StateSnapshot, out: Pieces) -> io::Result<()> {
+fn try_encode(head: &SnapshotHead, image: StateSnapshot, out: Chunks) -> io::Result<()> {
     let last = head.snapshot.last;
     let mut encoder = SnapshotEncoder::new(last.index.0, last.term.0, out)?;
     encoder.write_all(&wire::encode_snapshot_head(head))?;
@@ -213,19 +213,19 @@ fn try_encode(head: &SnapshotHead, image: StateSnapshot, out: Pieces) -> io::Res
     out.end()
 }
 
-/// Splits the encoded state into pieces.
-struct Pieces {
+/// Splits the encoded state into chunks.
+struct Chunks {
     buffer: BytesMut,
-    encoded: mpsc::Sender<Result<EncodedPiece, String>>,
+    encoded: mpsc::Sender<Result<EncodedChunk, String>>,
 }
 
-impl Pieces {
+impl Chunks {
     fn send(&mut self, end: bool) -> io::Result<()> {
-        let bytes = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(PIECE_BYTES));
+        let bytes = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(CHUNK_BYTES));
         let bytes = bytes.freeze();
         let gone = |_| io::Error::other("the client no longer reads it");
         self.encoded
-            .blocking_send(Ok(EncodedPiece { bytes, end }))
+            .blocking_send(Ok(EncodedChunk { bytes, end }))
             .map_err(gone)
     }
 
@@ -234,14 +234,14 @@ impl Pieces {
     }
 }
 
-impl Write for Pieces {
+impl Write for Chunks {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // Send a full piece only when there is more data, so that the last piece is never empty.
-        if self.buffer.len() == PIECE_BYTES {
+        // Send a full chunk only when there is more data, so that the last chunk is never empty.
+        if self.buffer.len() == CHUNK_BYTES {
             self.send(false)?;
         }
-        let room = PIECE_BYTES - self.buffer.len();
-        let (taken, _) = bytes.split_at(room.min(bytes.len()));
+        let left = CHUNK_BYTES - self.buffer.len();
+        let (taken, _) = bytes.split_at(left.min(bytes.len()));
         self.buffer.extend_from_slice(taken);
         Ok(taken.len())
     }
@@ -255,40 +255,40 @@ impl Write for Pieces {
 mod tests {
     use super::*;
 
-    /// Serves a backup. Returns the senders for requests and for encoded pieces.
+    /// Serves a backup. Returns the senders for requests and for encoded chunks.
     fn backup(
-        room: &Arc<Semaphore>,
+        slots: &Arc<Semaphore>,
     ) -> (
-        mpsc::Sender<PieceRequest>,
-        mpsc::Sender<Result<EncodedPiece, String>>,
+        mpsc::Sender<ChunkRequest>,
+        mpsc::Sender<Result<EncodedChunk, String>>,
     ) {
-        let (encoded, pieces) = mpsc::channel(PIECES_AHEAD);
+        let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let (sender, requests) = mpsc::channel(WAITING_REQUESTS_MAX);
-        let room = room.clone().try_acquire_owned().unwrap();
-        tokio::spawn(serve(7, pieces, requests, room));
+        let slot = slots.clone().try_acquire_owned().unwrap();
+        tokio::spawn(serve(7, chunks, requests, slot));
         (sender, encoded)
     }
 
     async fn request(
-        requests: &mpsc::Sender<PieceRequest>,
+        requests: &mpsc::Sender<ChunkRequest>,
         offset: u64,
-    ) -> Option<Result<BackupPiece, RequestError>> {
-        let (answer, piece) = oneshot::channel();
-        requests.send(PieceRequest { offset, answer }).await.ok()?;
-        piece.await.ok()
+    ) -> Option<Result<BackupChunk, RequestError>> {
+        let (answer, chunk) = oneshot::channel();
+        requests.send(ChunkRequest { offset, answer }).await.ok()?;
+        chunk.await.ok()
     }
 
-    fn piece(bytes: &'static str, end: bool) -> Result<EncodedPiece, String> {
+    fn chunk(bytes: &'static str, end: bool) -> Result<EncodedChunk, String> {
         let bytes = Bytes::from_static(bytes.as_bytes());
-        Ok(EncodedPiece { bytes, end })
+        Ok(EncodedChunk { bytes, end })
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_piece_can_be_fetched_again_and_none_is_skipped() {
-        let room = Arc::new(Semaphore::new(1));
-        let (requests, encoded) = backup(&room);
-        encoded.send(piece("abc", false)).await.unwrap();
-        encoded.send(piece("de", true)).await.unwrap();
+    async fn a_chunk_can_be_fetched_again_and_none_is_skipped() {
+        let slots = Arc::new(Semaphore::new(1));
+        let (requests, encoded) = backup(&slots);
+        encoded.send(chunk("abc", false)).await.unwrap();
+        encoded.send(chunk("de", true)).await.unwrap();
         for _ in 0..2 {
             let first = request(&requests, 0).await.unwrap().unwrap();
             assert_eq!((&first.bytes[..], first.end), (&b"abc"[..], false));
@@ -297,49 +297,49 @@ mod tests {
         for _ in 0..2 {
             let last = request(&requests, 3).await.unwrap().unwrap();
             assert_eq!((&last.bytes[..], last.end), (&b"de"[..], true));
-            assert_eq!(room.available_permits(), 1, "all of it is encoded");
+            assert_eq!(slots.available_permits(), 1, "all of it is encoded");
         }
         assert!(request(&requests, 5).await.unwrap().is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_backup_ends_when_its_client_is_silent() {
-        let room = Arc::new(Semaphore::new(1));
-        let (requests, encoded) = backup(&room);
-        encoded.send(piece("abc", false)).await.unwrap();
+        let slots = Arc::new(Semaphore::new(1));
+        let (requests, encoded) = backup(&slots);
+        encoded.send(chunk("abc", false)).await.unwrap();
         request(&requests, 0).await.unwrap().unwrap();
         tokio::time::sleep(SILENCE_MAX - Duration::from_secs(1)).await;
         request(&requests, 0).await.unwrap().unwrap();
-        assert_eq!(room.available_permits(), 0);
+        assert_eq!(slots.available_permits(), 0);
         tokio::time::sleep(SILENCE_MAX + Duration::from_secs(1)).await;
-        assert_eq!(room.available_permits(), 1);
+        assert_eq!(slots.available_permits(), 1);
         assert!(request(&requests, 0).await.is_none());
         assert!(
-            encoded.send(piece("de", true)).await.is_err(),
+            encoded.send(chunk("de", true)).await.is_err(),
             "the thread ends"
         );
     }
 
     #[test]
-    fn the_last_piece_of_a_backup_is_not_empty() {
-        for bytes in [1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES] {
-            let (encoded, mut pieces) = mpsc::channel(8);
-            let mut out = Pieces {
+    fn the_last_chunk_of_a_backup_is_not_empty() {
+        for bytes in [1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
+            let (encoded, mut chunks) = mpsc::channel(8);
+            let mut out = Chunks {
                 buffer: BytesMut::new(),
                 encoded,
             };
             out.write_all(&vec![7; bytes]).unwrap();
             out.end().unwrap();
             let mut lengths = Vec::new();
-            while let Some(Ok(EncodedPiece { bytes, end })) = pieces.blocking_recv() {
+            while let Some(Ok(EncodedChunk { bytes, end })) = chunks.blocking_recv() {
                 lengths.push(bytes.len());
-                assert_eq!(end, pieces.is_empty());
+                assert_eq!(end, chunks.is_empty());
             }
             assert_eq!(lengths.iter().sum::<usize>(), bytes);
             assert!(
                 lengths
                     .iter()
-                    .all(|&length| (1..=PIECE_BYTES).contains(&length))
+                    .all(|&length| (1..=CHUNK_BYTES).contains(&length))
             );
         }
     }

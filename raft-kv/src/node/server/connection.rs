@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, Admitted, has_no_user};
-use super::quota::{ConnectionQuota, Share};
+use super::quota::{ConnectionQuota, Permit};
 use super::response::{PreparedResponse, StoreRead};
 use super::traffic::{Asked, Kind};
 use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
@@ -49,7 +49,7 @@ pub(super) struct Outgoing {
 #[allow(dead_code, reason = "held to be dropped")]
 pub(super) enum Held {
     /// The request's share of the quotas, and its data for the metrics.
-    Request(Share, Option<Asked>),
+    Request(Permit, Option<Asked>),
     /// The size of a message to a watcher.
     Watch(InFlight),
     /// Nothing, because the response is small and sent only once.
@@ -61,7 +61,7 @@ pub(super) enum Held {
 pub(crate) struct Responder {
     pub(super) request_id: u64,
     outgoing: mpsc::UnboundedSender<Outgoing>,
-    share: Share,
+    permit: Permit,
     /// Data for the metrics. None if the request could not be decoded, or was counted before.
     asked: Option<Asked>,
 }
@@ -83,17 +83,17 @@ impl Responder {
         let Self {
             request_id,
             outgoing,
-            mut share,
+            mut permit,
             asked,
         } = self;
-        let response = match share.grow_to(content_bytes(&response)) {
+        let response = match permit.grow_to(content_bytes(&response)) {
             true => response,
-            false => without_room(response),
+            false => without_capacity(response),
         };
         let _ = outgoing.send(Outgoing {
             request_id,
             response,
-            held: Held::Request(share, asked),
+            held: Held::Request(permit, asked),
         });
     }
 }
@@ -117,7 +117,7 @@ fn content_bytes(response: &PreparedResponse) -> usize {
 
 /// The error for a client that has too many unread replies. A command was applied, so the client
 /// has to repeat it with the same number.
-fn without_room(response: PreparedResponse) -> PreparedResponse {
+fn without_capacity(response: PreparedResponse) -> PreparedResponse {
     let (header, error) = match response {
         PreparedResponse::Applied(header, _) => (header, RequestError::Unknown),
         PreparedResponse::Response(Response { header, body }) => match body {
@@ -269,7 +269,7 @@ impl Connection {
             .as_ref()
             .map_or(Bytes::from_static(b"?"), |caller| caller.user.clone());
         let quota = ConnectionQuota::new(service.quota.clone(), user);
-        if !quota.has_place() {
+        if !quota.has_slot() {
             return None;
         }
         let header = service.observed().header;
@@ -332,25 +332,25 @@ impl Connection {
             let admission = self.admission(&rules);
             let mut admitted = admission.and_then(|admission| admission.admit(command, request?));
             let bytes = bytes + admitted.as_ref().map_or(0, Admitted::reply_bytes);
-            let share = match self.quota.try_take(bytes) {
-                Some(share) => share,
+            let permit = match self.quota.try_take(bytes) {
+                Some(permit) => permit,
                 None => {
                     // The connection has reached its limit. Pass on what was read, because only its
                     // responses make room.
                     self.forward(std::mem::take(&mut batch)).await?;
-                    let share = self.quota.take(bytes).await.ok_or(Closed)?;
+                    let permit = self.quota.take(bytes).await.ok_or(Closed)?;
                     if !Arc::ptr_eq(&rules, &self.rules()) {
                         let why = "the rights of users have changed meanwhile";
                         admitted = Err(RequestError::NotNow(why.into()));
                     }
-                    share
+                    permit
                 }
             };
-            let busy = share.is_busy();
+            let busy = permit.is_busy();
             let answer = Responder {
                 request_id,
                 outgoing: self.outgoing.clone(),
-                share,
+                permit,
                 asked: kind.map(|kind| Asked { kind, at: now }),
             };
             match admitted {
@@ -485,17 +485,17 @@ impl Connection {
         });
     }
 
-    /// Answers with a piece of a backup in a separate task, because the piece may not be encoded
+    /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
     /// yet.
     fn back_up(&self, id: u64, offset: u64, answer: Responder) {
         let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
         tokio::spawn(async move {
-            let piece = service.backups.piece(&inbox, caller, id, offset).await;
-            if piece.as_ref().is_ok_and(|piece| piece.end) {
+            let chunk = service.backups.chunk(&inbox, caller, id, offset).await;
+            if chunk.as_ref().is_ok_and(|chunk| chunk.end) {
                 service.traffic.backed_up();
             }
             let header = service.observed().header;
-            answer.send(header, piece.map(Reply::Backup));
+            answer.send(header, chunk.map(Reply::Backup));
         });
     }
 
@@ -553,7 +553,7 @@ pub(super) mod tests {
         Responder {
             request_id,
             outgoing: outgoing.clone(),
-            share: quota.try_take(0).unwrap(),
+            permit: quota.try_take(0).unwrap(),
             asked: None,
         }
     }
@@ -568,7 +568,7 @@ pub(super) mod tests {
             let answer = Responder {
                 request_id: 7,
                 outgoing: outgoing.clone(),
-                share: quota.try_take(0).unwrap(),
+                permit: quota.try_take(0).unwrap(),
                 asked: None,
             };
             answer.respond(response);
@@ -647,7 +647,7 @@ pub(super) mod tests {
         let answer = || Responder {
             request_id: 7,
             outgoing: outgoing.clone(),
-            share: quota.try_take(0).unwrap(),
+            permit: quota.try_take(0).unwrap(),
             asked: None,
         };
         let (streams, header) = (WatchStreams::new(Duration::from_secs(5)), Header::default());

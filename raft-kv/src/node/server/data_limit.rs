@@ -27,7 +27,7 @@ impl Service {
         };
         let header = self.observed().header;
         for (command, waiter) in std::mem::take(batch) {
-            let Err(error) = self.check_room(store, &command) else {
+            let Err(error) = self.check_capacity(store, &command) else {
                 batch.push((command, waiter));
                 continue;
             };
@@ -47,10 +47,12 @@ impl Service {
         }
     }
 
-    fn check_room(&self, store: &Store, command: &Bytes) -> Result<(), RequestError> {
+    fn check_capacity(&self, store: &Store, command: &Bytes) -> Result<(), RequestError> {
         match wire::decode_command(command.clone()) {
             Ok(command) => match &command.operation {
-                Some(operation) => store.check_room(&command.principal, operation, self.state_max),
+                Some(operation) => {
+                    store.check_capacity(&command.principal, operation, self.state_max)
+                }
                 None => Ok(()),
             },
             // Admission has decoded it before.

@@ -66,7 +66,7 @@ impl LongReads {
         let copy = store.clone();
         // The node loop makes the copies, so they may take only a small share of its time.
         let next_copy = begun + begun.elapsed() * COPY_SHARE;
-        let answering = Answering(self.clone());
+        let answering = Running(self.clone());
         spawn_blocking(move || answering.run(copy, view, next_copy));
     }
 
@@ -87,9 +87,9 @@ impl LongReads {
 }
 
 /// The work of the thread. When it is dropped, also by a panic, the next copy can be taken.
-struct Answering(LongReads);
+struct Running(LongReads);
 
-impl Answering {
+impl Running {
     fn run(self, mut copy: Store, view: View, next_copy: Instant) {
         let mut now = Instant::now();
         let stop = now + COPY_AGE_MAX;
@@ -122,7 +122,7 @@ impl Answering {
     }
 }
 
-impl Drop for Answering {
+impl Drop for Running {
     fn drop(&mut self) {
         self.0.waiting().is_answering = false;
         self.0.0.ready.notify_one();

@@ -24,14 +24,14 @@ pub(crate) struct LongWrites {
     in_progress: Arc<AtomicUsize>,
 }
 
-/// The turn of a long write. It ends when dropped, which is when the write has its result.
+/// Lets a long write be proposed. It is given back when dropped, which is when the write has its result.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct Permit {
     in_progress: Arc<AtomicUsize>,
     work: usize,
 }
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.in_progress.fetch_sub(self.work, Ordering::Relaxed);
     }
@@ -53,11 +53,11 @@ impl LongWrites {
             let work = store.work_of(&command);
             self.waiting.add_work(&user, work as u64);
             self.in_progress.fetch_add(work, Ordering::Relaxed);
-            let turn = Turn {
+            let permit = Permit {
                 in_progress: self.in_progress.clone(),
                 work,
             };
-            batch.push((command, ClientWrite::Long(Box::new(waiter), turn)));
+            batch.push((command, ClientWrite::Long(Box::new(waiter), permit)));
         }
     }
 

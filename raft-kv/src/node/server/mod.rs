@@ -50,7 +50,7 @@ use super::peers::Dialer;
 use super::replica::{Freshness, ReadFailure, View, WriteFailure};
 use super::security::was_closed;
 use super::status::DiskUse;
-use super::{NodeConfig, Outcome, StartError, StateMachine};
+use super::{EntryReply, NodeConfig, StartError, StateMachine};
 use crate::access::{Caller, Rules};
 use crate::api::{Header, MemberAddresses, Reply, Request, RequestError};
 use crate::node::NodeMachine;
@@ -176,7 +176,7 @@ impl Service {
     async fn wake_loop(&self, inbox: &Inbox) {
         loop {
             tokio::select! {
-                () = self.watch_streams.has_room() => {}
+                () = self.watch_streams.has_capacity() => {}
                 () = self.long_reads.ready() => {}
             }
             // An empty request starts a round.
@@ -378,9 +378,9 @@ pub(crate) enum ClientWrite {
     /// A client.
     Client(Responder),
     /// A write that has its turn.
-    Long(Box<ClientWrite>, long_writes::Turn),
+    Long(Box<ClientWrite>, long_writes::Permit),
     /// A function of this process.
-    Process(oneshot::Sender<Result<(LogId, Outcome), WriteFailure>>),
+    Process(oneshot::Sender<Result<(LogId, EntryReply), WriteFailure>>),
 }
 
 /// A function that gets the state, or the reason why it cannot be read.
@@ -435,7 +435,7 @@ impl ClientWrite {
     pub(super) fn done(
         self,
         context: &Context<'_, NodeMachine>,
-        result: Result<(LogId, Outcome), WriteFailure>,
+        result: Result<(LogId, EntryReply), WriteFailure>,
     ) {
         let header = response::header(&context.view, context.machine.store());
         match self {
@@ -443,8 +443,8 @@ impl ClientWrite {
                 client.respond(response::for_command(header, result));
             }
             Self::Client(client) => client.respond(response::for_custom(header, result)),
-            // Dropping the turn makes room for the next long write.
-            Self::Long(write, _turn) => write.done(context, result),
+            // Dropping the permit lets the next long write begin.
+            Self::Long(write, _permit) => write.done(context, result),
             Self::Process(waits) => drop(waits.send(result)),
         }
     }
@@ -453,7 +453,7 @@ impl ClientWrite {
     fn into_client(self) -> Result<Responder, Self> {
         match self {
             Self::Client(client) => Ok(client),
-            Self::Long(write, _turn) => write.into_client(),
+            Self::Long(write, _permit) => write.into_client(),
             Self::Process(_) => Err(self),
         }
     }

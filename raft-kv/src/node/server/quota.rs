@@ -9,10 +9,10 @@
 //! Further ones wait in their connection. All connections share a thread, so without this, a user
 //! who sends requests without a pause would keep it busy for seconds.
 //!
-//! Every response, also a refusal, holds a share of the limits until it is sent. The share of a
+//! Every response, also a refusal, holds a permit for its part of the limits until it is sent. The permit of a
 //! range read includes the largest possible reply, and is taken before the reply is created. Other
 //! large replies share their memory with the store, but keep values that were overwritten. So their
-//! share grows when the reply exists, and the client gets an error if there is no room.
+//! permit grows when the reply exists, and the client gets an error if there is no room.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -33,7 +33,7 @@ const CONNECTION_REQUESTS_MAX: u32 = 1024;
 const USER_REQUESTS_MAX: usize = 4096;
 /// About how much memory each request and its response take in addition to their content.
 const OVERHEAD_BYTES: usize = 512;
-/// This part of the common limit stays free when shares grow. So clients that do not read large
+/// This part of the common limit stays free when permits grow. So clients that do not read large
 /// replies cannot stop all requests.
 const FREE_PART: usize = 4;
 
@@ -96,23 +96,23 @@ impl Quota {
         }
     }
 
-    /// Takes a share for a user. None if less than `free` bytes would be left.
+    /// Takes a permit for a user. None if less than `free` bytes would be left.
     fn take(
         self: &Arc<Self>,
         own: &Arc<InProgress>,
         bytes: usize,
         free: usize,
-    ) -> Option<CommonShare> {
+    ) -> Option<CommonPermit> {
         let all = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let own_before = own.bytes.fetch_add(bytes, Ordering::Relaxed);
-        // Create the share first: dropping it gives the bytes back if they were too many.
-        let share = CommonShare {
+        // Create the permit first: dropping it gives the bytes back if they were too many.
+        let permit = CommonPermit {
             of: self.clone(),
             own: own.clone(),
             bytes,
         };
         let left = self.bytes_max.checked_sub(all)?.checked_sub(free)?;
-        is_fair(&own.user, own_before, left).then_some(share)
+        is_fair(&own.user, own_before, left).then_some(permit)
     }
 
     /// Never poisoned, because no code panics while it holds the lock.
@@ -121,15 +121,15 @@ impl Quota {
     }
 }
 
-/// A share of the common limit. It is given back when dropped.
+/// A permit for bytes of the common limit. It is given back when dropped.
 #[derive(Debug)]
-struct CommonShare {
+struct CommonPermit {
     of: Arc<Quota>,
     own: Arc<InProgress>,
     bytes: usize,
 }
 
-impl Drop for CommonShare {
+impl Drop for CommonPermit {
     fn drop(&mut self) {
         self.of.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.own.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -139,12 +139,12 @@ impl Drop for CommonShare {
 /// The limit of one connection.
 #[derive(Debug)]
 pub(super) struct ConnectionQuota {
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     common: Arc<Quota>,
     /// As in [`OfUser`].
     own: Arc<InProgress>,
     requests: Arc<Semaphore>,
-    has_place: bool,
+    has_slot: bool,
 }
 
 impl ConnectionQuota {
@@ -156,44 +156,49 @@ impl ConnectionQuota {
         users.connections += 1;
         let of_user = users.map.entry(user.clone());
         let of_user = of_user.or_insert_with(|| OfUser::new(user.clone()));
-        let has_place = is_fair(&user, of_user.connections, left);
+        let has_slot = is_fair(&user, of_user.connections, left);
         of_user.connections += 1;
         let (own, requests) = (of_user.in_progress.clone(), of_user.requests.clone());
         drop(users);
         Self {
-            room: Arc::new(Semaphore::new(CONNECTION_BYTES_MAX as usize)),
+            capacity: Arc::new(Semaphore::new(CONNECTION_BYTES_MAX as usize)),
             common,
             own,
             requests,
-            has_place,
+            has_slot,
         }
     }
 
     /// Whether the user may have this connection. Otherwise it has to end at once.
-    pub(super) fn has_place(&self) -> bool {
-        self.has_place
+    pub(super) fn has_slot(&self) -> bool {
+        self.has_slot
     }
 
-    /// Takes the share of a request. `request_bytes` is the size of the request and of its largest
+    /// Takes the permit of a request. `request_bytes` is the size of the request and of its largest
     /// possible reply. None if this connection or its user has reached the limit.
-    pub(super) fn try_take(&self, request_bytes: usize) -> Option<Share> {
+    pub(super) fn try_take(&self, request_bytes: usize) -> Option<Permit> {
         let (bytes, counted) = cost(request_bytes);
-        let own = self.room.clone().try_acquire_many_owned(counted).ok()?;
+        let own = self.capacity.clone().try_acquire_many_owned(counted).ok()?;
         let request = self.requests.clone().try_acquire_owned().ok()?;
-        Some(self.share([own, request], bytes))
+        Some(self.permit([own, request], bytes))
     }
 
     /// Like [`try_take`](Self::try_take), but waits until enough responses have been sent. The
     /// caller must pass all earlier requests on first, or it waits for them forever.
-    pub(super) async fn take(&self, request_bytes: usize) -> Option<Share> {
+    pub(super) async fn take(&self, request_bytes: usize) -> Option<Permit> {
         let (bytes, counted) = cost(request_bytes);
-        let own = self.room.clone().acquire_many_owned(counted).await.ok()?;
+        let own = self
+            .capacity
+            .clone()
+            .acquire_many_owned(counted)
+            .await
+            .ok()?;
         let request = self.requests.clone().acquire_owned().await.ok()?;
-        Some(self.share([own, request], bytes))
+        Some(self.permit([own, request], bytes))
     }
 
-    fn share(&self, permits: [OwnedSemaphorePermit; 2], bytes: usize) -> Share {
-        Share {
+    fn permit(&self, permits: [OwnedSemaphorePermit; 2], bytes: usize) -> Permit {
+        Permit {
             _permits: permits,
             common: self.common.take(&self.own, bytes, 0),
         }
@@ -224,32 +229,32 @@ fn cost(request_bytes: usize) -> (usize, u32) {
     (bytes, counted.clamp(least, CONNECTION_BYTES_MAX))
 }
 
-/// The share of a request. It is given back when dropped, which is when the response is sent.
+/// The permit of a request. It is given back when dropped, which is when the response is sent.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(super) struct Permit {
     _permits: [OwnedSemaphorePermit; 2],
-    common: Option<CommonShare>,
+    common: Option<CommonPermit>,
 }
 
-impl Share {
+impl Permit {
     /// Whether the common limit is reached. Then the request must be refused as busy.
     pub(super) fn is_busy(&self) -> bool {
         self.common.is_none()
     }
 
-    /// Makes the share large enough for a reply. Returns false if there is no room for it.
+    /// Makes the permit large enough for a reply. Returns false if there is no room for it.
     pub(super) fn grow_to(&mut self, reply_bytes: usize) -> bool {
-        let Some(share) = &mut self.common else {
+        let Some(permit) = &mut self.common else {
             return reply_bytes <= OVERHEAD_BYTES;
         };
-        let more = reply_bytes.saturating_sub(share.bytes);
+        let more = reply_bytes.saturating_sub(permit.bytes);
         if more == 0 {
             return true;
         }
-        let free = share.of.bytes_max / FREE_PART;
-        match share.of.take(&share.own, more, free) {
+        let free = permit.of.bytes_max / FREE_PART;
+        match permit.of.take(&permit.own, more, free) {
             Some(mut added) => {
-                share.bytes += std::mem::take(&mut added.bytes);
+                permit.bytes += std::mem::take(&mut added.bytes);
                 true
             }
             None => false,
@@ -278,21 +283,21 @@ mod tests {
         let common = quota(512 * 100, 10);
         let first = connect(&common, "eve");
         let mut more: Vec<_> = (1..10).map(|_| connect(&common, "eve")).collect();
-        let with_place = more.iter().filter(|eve| eve.has_place()).count();
-        assert_eq!(with_place, 4, "and the first one");
+        let with_slot = more.iter().filter(|eve| eve.has_slot()).count();
+        assert_eq!(with_slot, 4, "and the first one");
         // The others end at once.
-        more.retain(ConnectionQuota::has_place);
+        more.retain(ConnectionQuota::has_slot);
         let web = connect(&common, "web");
-        assert!(first.has_place() && web.has_place());
+        assert!(first.has_slot() && web.has_slot());
 
         let take = |user: &ConnectionQuota| {
             let requests = std::iter::repeat_with(|| user.try_take(0).unwrap());
             requests.take_while(|request| !request.is_busy()).collect()
         };
-        let own: Vec<Share> = take(&first);
+        let own: Vec<Permit> = take(&first);
         assert_eq!(own.len(), 50);
         assert!(more[0].try_take(0).unwrap().is_busy());
-        let others: Vec<Share> = take(&web);
+        let others: Vec<Permit> = take(&web);
         assert_eq!(others.len(), 25);
         assert!(!connect(&common, "admin").try_take(0).unwrap().is_busy());
         drop((own, others, first, more, web));
@@ -305,7 +310,7 @@ mod tests {
     fn a_user_has_a_limited_number_of_requests_in_progress() {
         let common = quota(BYTES_MAX, 100);
         let eve: Vec<_> = (0..10).map(|_| connect(&common, "eve")).collect();
-        let take = |of: &ConnectionQuota| -> Vec<Share> {
+        let take = |of: &ConnectionQuota| -> Vec<Permit> {
             std::iter::from_fn(|| of.try_take(0)).collect()
         };
         let mut shares: Vec<_> = eve.iter().map(take).collect();
@@ -322,7 +327,7 @@ mod tests {
 
     /// Otherwise, clients that do not read large replies could fill the memory, or stop others.
     #[test]
-    fn shares_grow_while_there_is_room() {
+    fn permits_grow_while_there_is_capacity() {
         let common = quota(512 * 100, 10);
         let (eve, web) = (connect(&common, "eve"), connect(&common, "web"));
         let mut shares = Vec::new();
@@ -333,12 +338,17 @@ mod tests {
                 let mut grow = || {
                     shares
                         .last_mut()
-                        .is_some_and(|share| share.grow_to(5 * 512))
+                        .is_some_and(|permit| permit.grow_to(5 * 512))
                 };
                 grow() && grow()
             });
             let count = replies.count();
-            shares.retain(|share| share.common.as_ref().is_some_and(|share| share.bytes > 512));
+            shares.retain(|permit| {
+                permit
+                    .common
+                    .as_ref()
+                    .is_some_and(|permit| permit.bytes > 512)
+            });
             count
         };
         assert_eq!((grown(&eve), grown(&web)), (7, 4));

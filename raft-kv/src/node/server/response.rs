@@ -8,7 +8,7 @@ use crate::api::{
     AccessReply, CommandReply, Header, KeyRange, LeaderHint, LeaseReply, LeaseRequest, Query,
     QueryReply, Reply, RequestError, Response, SessionReply,
 };
-use crate::node::Outcome;
+use crate::node::EntryReply;
 use crate::node::replica::{NotDone, ReadFailure, View, WriteFailure};
 use crate::store::Store;
 use crate::wire::{self, Encoded};
@@ -75,7 +75,7 @@ impl PreparedResponse {
     pub(super) fn decoded(self) -> Response {
         match self {
             Self::Applied(header, reply) => {
-                let reply = CommandReply::of(&Outcome::Reply(reply));
+                let reply = CommandReply::of(&EntryReply::Machine(reply));
                 // This cannot fail, because this node has encoded the reply.
                 let body = reply.map(Reply::Command).map_err(|_| RequestError::Unknown);
                 Response { header, body }
@@ -96,7 +96,7 @@ impl PreparedResponse {
 /// The response to a command.
 pub fn for_command(
     header: Header,
-    result: Result<(LogId, Outcome), WriteFailure>,
+    result: Result<(LogId, EntryReply), WriteFailure>,
 ) -> PreparedResponse {
     let body = match result {
         Ok((_, outcome)) => return for_applied(header, outcome),
@@ -107,10 +107,10 @@ pub fn for_command(
 }
 
 /// The response to a command that was applied.
-pub(super) fn for_applied(header: Header, outcome: Outcome) -> PreparedResponse {
+pub(super) fn for_applied(header: Header, outcome: EntryReply) -> PreparedResponse {
     match outcome {
-        Outcome::Reply(reply) => PreparedResponse::Applied(header, reply),
-        Outcome::Session(reply) => {
+        EntryReply::Machine(reply) => PreparedResponse::Applied(header, reply),
+        EntryReply::Session(reply) => {
             let body = Ok(Reply::Command(CommandReply::Session(reply)));
             PreparedResponse::Response(Response { header, body })
         }
@@ -120,15 +120,15 @@ pub(super) fn for_applied(header: Header, outcome: Outcome) -> PreparedResponse 
 /// The response to a command of another state machine than the store.
 pub(super) fn for_custom(
     header: Header,
-    result: Result<(LogId, Outcome), WriteFailure>,
+    result: Result<(LogId, EntryReply), WriteFailure>,
 ) -> PreparedResponse {
     let reply = match result {
-        Ok((_, Outcome::Reply(reply))) => reply,
+        Ok((_, EntryReply::Machine(reply))) => reply,
         other => return for_command(header, other),
     };
     // A larger reply fits into no frame, and no retry would change that.
     if reply.byte_count() > CUSTOM_REPLY_BYTES_MAX {
-        return for_applied(header, Outcome::Session(SessionReply::Forgotten));
+        return for_applied(header, EntryReply::Session(SessionReply::Forgotten));
     }
     let body = Ok(Reply::Command(CommandReply::Custom(reply.whole())));
     PreparedResponse::Response(Response { header, body })
@@ -446,7 +446,7 @@ mod tests {
                 let shared = |chunk: &Bytes| chunk.as_ptr() == value.as_ptr();
                 assert!(encoded.chunks().any(shared), "{reply:?}");
             }
-            let applied = for_applied(header, Outcome::Reply(encoded));
+            let applied = for_applied(header, EntryReply::Machine(encoded));
             assert_eq!(applied.is_refusal(), refusal, "{reply:?}");
             let body = Ok(Reply::Command(reply));
             let plain = PreparedResponse::Response(Response { header, body });

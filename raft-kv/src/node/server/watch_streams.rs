@@ -45,7 +45,7 @@ struct Streams {
     /// Whether the node is stopping, so that new watches are refused.
     stopping: bool,
     /// Notified when there is room for changes that had to wait.
-    has_room: Arc<Notify>,
+    has_capacity: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -118,9 +118,9 @@ impl WatchStreams {
     }
 
     /// Waits until there is room for changes that had to wait.
-    pub(super) async fn has_room(&self) {
-        let has_room = lock(&self.shared).has_room.clone();
-        has_room.notified().await;
+    pub(super) async fn has_capacity(&self) {
+        let has_capacity = lock(&self.shared).has_capacity.clone();
+        has_capacity.notified().await;
     }
 
     /// The number of active watches.
@@ -340,7 +340,7 @@ impl Drop for InFlight {
         if self.bytes > 0 {
             let mut shared = lock(&self.shared);
             if shared.watches.taken(self.connection, self.bytes) {
-                shared.has_room.notify_one();
+                shared.has_capacity.notify_one();
             }
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! A watcher is *synced* if it has received everything up to the newest revision. It then receives
 //! changes as they are applied. A watcher is *unsynced* if it starts at an older revision, or if
-//! its client reads too slowly. It reads the history in pieces, at the speed of the client, until
+//! its client reads too slowly. It reads the history in chunks, at the speed of the client, until
 //! it is synced.
 //!
 //! If a watcher is so slow that its next revision is compacted, its watch ends with that error.
@@ -45,7 +45,7 @@ const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 /// About how much memory a message takes in addition to its content.
 const MESSAGE_OVERHEAD_BYTES: u64 = 512;
 /// The most bytes of the history that an unsynced watcher receives at once.
-const PIECE_BYTES: u64 = 128 << 10;
+const CHUNK_BYTES: u64 = 128 << 10;
 /// The most work in one round for each of: synced watchers, unsynced watchers, and progress. The
 /// unit is the time to scan one change of the history. So all of them together take about 5 ms.
 const WORK_MAX: usize = 10_000;
@@ -63,7 +63,7 @@ pub struct Bounds {
     /// The most bytes in flight to all connections.
     pub in_flight_bytes_max: u64,
     /// The most bytes of the history that an unsynced watcher receives at once.
-    pub piece_bytes: u64,
+    pub chunk_bytes: u64,
     /// The most bytes of events in a message, though one event is always allowed.
     pub message_bytes_max: u64,
     /// The most work in one round for each of: synced watchers, unsynced watchers, and progress.
@@ -77,7 +77,7 @@ impl Default for Bounds {
         Self {
             window_bytes: WINDOW_BYTES,
             in_flight_bytes_max: IN_FLIGHT_BYTES_MAX,
-            piece_bytes: PIECE_BYTES,
+            chunk_bytes: CHUNK_BYTES,
             message_bytes_max: MESSAGE_BYTES_MAX,
             work_max: WORK_MAX,
             progress_every_ms: PROGRESS_EVERY_MS,
@@ -197,8 +197,8 @@ impl<C: Ord + Copy> Watchers<C> {
         let (user, keys) = (&caller.user, keys_for_index(&watch.keys));
         // Each event is compared with every range, so there may be fewer of them.
         let is_range = matches!(keys, KeyRange::Range(..));
-        if !self.owners.has_room_for(user, WATCHERS_MAX)
-            || is_range && !self.range_owners.has_room_for(user, RANGE_WATCHERS_MAX)
+        if !self.owners.has_capacity_for(user, WATCHERS_MAX)
+            || is_range && !self.range_owners.has_capacity_for(user, RANGE_WATCHERS_MAX)
         {
             return Err(RequestError::TooManyWatches);
         }
@@ -373,8 +373,8 @@ impl<C: Ord + Copy> Watchers<C> {
             self.seen = store.revision();
             return;
         }
-        let (piece_bytes, mut left) = (self.bounds.piece_bytes, self.bounds.work_max);
-        let Ok((changes, next)) = store.all_changes(self.seen + 1, piece_bytes, left) else {
+        let (chunk_bytes, mut left) = (self.bounds.chunk_bytes, self.bounds.work_max);
+        let Ok((changes, next)) = store.all_changes(self.seen + 1, chunk_bytes, left) else {
             // A restored snapshot has moved the state past the start of the history.
             return self.unsync_all(store);
         };
@@ -393,14 +393,14 @@ impl<C: Ord + Copy> Watchers<C> {
             }
         }
         for (id, mut share) in shares {
-            let has_room = self.connections.has_room(id.0);
+            let has_capacity = self.connections.has_capacity(id.0);
             let Some(watcher) = self.watchers.get_mut(&id) else {
                 continue;
             };
             // A watcher may begin at a later revision.
             share.retain(|change| change.revision >= watcher.next);
             let Some(first) = share.first() else { continue };
-            if has_room {
+            if has_capacity {
                 watcher.next = next;
                 self.send(id, share, notifications);
             } else {
@@ -479,14 +479,14 @@ impl<C: Ord + Copy> Watchers<C> {
             self.connections.remove(id);
             return 0;
         };
-        // When clients that do not read fill the memory, the others receive smaller pieces.
-        let piece_bytes = self.bounds.piece_bytes;
-        let piece_bytes = self
+        // When clients that do not read fill the memory, the others receive smaller chunks.
+        let chunk_bytes = self.bounds.chunk_bytes;
+        let chunk_bytes = self
             .connections
             .window()
-            .clamp(piece_bytes / 8, piece_bytes);
+            .clamp(chunk_bytes / 8, chunk_bytes);
         let first = watcher.next;
-        match store.changes(first, &watcher.keys, piece_bytes, scanned_max) {
+        match store.changes(first, &watcher.keys, chunk_bytes, scanned_max) {
             Err(why) => {
                 self.end(id);
                 self.push(id, Err(why.into()), 0, notifications);

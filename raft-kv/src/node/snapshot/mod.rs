@@ -1,4 +1,4 @@
-//! Snapshot files: writes and restores them, and sends and receives them in pieces.
+//! Snapshot files: writes and restores them, and sends and receives them in chunks.
 //!
 //! These functions may wait for the disk, so [`worker`] runs them on separate threads. The
 //! [`replica`](super::replica) decides when to take, send and install a snapshot.
@@ -53,7 +53,7 @@ pub(crate) fn take<F: Files>(
         inner: &mut draft,
         is_cancelled,
     };
-    // The state machine may write in small pieces.
+    // The state machine may write in small chunks.
     let mut gathered = io::BufWriter::with_capacity(64 << 10, &mut out);
     // The state machine may be a user's code. Its panic must not end this thread.
     gathered
@@ -110,7 +110,7 @@ impl<F: Files> Sender<F> {
         Self { snapshots, open }
     }
 
-    /// Reads a piece of a file. The file stays open from the first piece on, because a newer
+    /// Reads a chunk of a file. The file stays open from the first chunk on, because a newer
     /// snapshot may replace it during the transfer.
     pub(crate) fn read(
         &mut self,
@@ -125,17 +125,17 @@ impl<F: Files> Sender<F> {
             }
         };
         let left = file.bytes.saturating_sub(offset);
-        let mut piece =
+        let mut chunk =
             vec![0; usize::try_from(left).map_or(bytes_max, |left| left.min(bytes_max))];
         let mut filled = 0;
-        while let Some(rest) = piece.get_mut(filled..).filter(|rest| !rest.is_empty()) {
+        while let Some(rest) = chunk.get_mut(filled..).filter(|rest| !rest.is_empty()) {
             match reader.read_at(rest, offset + filled as u64)? {
                 0 => break,
                 read => filled += read,
             }
         }
-        piece.truncate(filled);
-        Ok(piece.into())
+        chunk.truncate(filled);
+        Ok(chunk.into())
     }
 
     /// Closes a file after its last transfer.
@@ -144,14 +144,14 @@ impl<F: Files> Sender<F> {
     }
 }
 
-/// The result of writing a received piece.
+/// The result of writing a received chunk.
 #[derive(Clone, Debug)]
 pub enum Written {
     /// The file is incomplete. Contains the number of bytes received so far.
     Part(u64),
     /// The file is complete and durable.
     Whole(Box<SnapshotHead>, FinishedSnapshot),
-    /// The piece could not be written, or the file is not the announced one. The file was removed.
+    /// The chunk could not be written, or the file is not the announced one. The file was removed.
     Failed(String),
 }
 
@@ -167,7 +167,7 @@ impl<F: Files> Receiver<F> {
         Self { snapshots, draft }
     }
 
-    /// Writes the next piece. The first piece of a file replaces an incomplete other file.
+    /// Writes the next chunk. The first chunk of a file replaces an incomplete other file.
     pub(crate) fn write(
         &mut self,
         cluster: ClusterId,

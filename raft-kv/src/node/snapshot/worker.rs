@@ -175,7 +175,7 @@ impl<F: Files> Worker<F> {
 const NICENESS: i32 = 10;
 
 /// The threads for snapshots, as the node loop sees them. Their queues need no limit: the node
-/// takes one snapshot at a time, and a transfer has a limited number of pieces in flight.
+/// takes one snapshot at a time, and a transfer has a limited number of chunks in flight.
 pub(crate) struct SnapshotThreads {
     lanes: [mpsc::Sender<Task<NodeMachine>>; 3],
     stopping: Arc<AtomicBool>,
@@ -295,7 +295,7 @@ fn log_result(answer: &SnapshotResult<NodeMachine>, begun: Instant) {
                 warn!(%last, %error, "cannot take a snapshot; the log grows until this works again");
             }
         },
-        // Each piece would be a line, so only failures are logged.
+        // Each chunk would be a line, so only failures are logged.
         SnapshotResult::Read {
             to,
             bytes: Err(error),

@@ -43,7 +43,7 @@ impl Counts {
     }
 
     /// Whether a user may have another one, if there may be `max` of them.
-    pub fn has_room_for(&self, user: &[u8], max: usize) -> bool {
+    pub fn has_capacity_for(&self, user: &[u8], max: usize) -> bool {
         let left = max.saturating_sub(self.total);
         left > 0 && is_fair(user, self.of(user), left)
     }
@@ -86,7 +86,7 @@ mod tests {
     fn one_user_gets_at_most_half() {
         let (mut counts, max) = (Counts::default(), 100);
         let mut take = |user: &[u8]| {
-            while counts.has_room_for(user, max) {
+            while counts.has_capacity_for(user, max) {
                 counts.add(user);
             }
             counts.total

@@ -31,7 +31,7 @@ pub use crate::range_set::RangeSet;
 pub use coordination::{
     Change, Event, LeaseInfo, LeaseReply, LeaseRequest, RevisionError, Token, Watch, WatchReply,
 };
-pub use reply::{AccessReply, BackupPiece, Header, LeaderHint, Reply, RequestError, Response};
+pub use reply::{AccessReply, BackupChunk, Header, LeaderHint, Reply, RequestError, Response};
 pub use status::{
     Activity, CERTIFICATES_UNUSED, DISK_IS_FULL, MemberAddresses, MemberStatus, NodeStatus,
     days_until, ends_in, state_percent,
@@ -285,13 +285,13 @@ pub enum Request {
     Status,
     /// Change the membership, or transfer leadership.
     Admin(Admin),
-    /// Send a piece of a backup. A client requests the pieces in order, and may repeat the last
+    /// Send a chunk of a backup. A client requests the chunks in order, and may repeat the last
     /// request.
     Backup {
         /// The id of the backup. 0 to start a new one, which contains all writes that were
         /// acknowledged before.
         id: u64,
-        /// The offset of the piece in the backup file, in bytes.
+        /// The offset of the chunk in the backup file, in bytes.
         offset: u64,
     },
     /// Read or renew leases, linearizably.

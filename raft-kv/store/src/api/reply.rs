@@ -51,7 +51,7 @@ pub enum Reply {
     /// A message of a [`Request::Watch`](super::Request::Watch).
     Watch(WatchReply),
     /// The reply to [`Request::Backup`](super::Request::Backup).
-    Backup(BackupPiece),
+    Backup(BackupChunk),
     /// The addresses of the members. A node sends them without a request when a client connects,
     /// and again when a new membership is committed. The request id is
     /// [`NOT_ASKED`](crate::wire::NOT_ASKED).
@@ -108,17 +108,17 @@ impl AccessReply {
     }
 }
 
-/// A piece of a backup.
+/// A chunk of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BackupPiece {
+pub struct BackupChunk {
     /// The id of the backup, never 0.
     pub id: u64,
-    /// The offset of the piece in the backup file, in bytes.
+    /// The offset of the chunk in the backup file, in bytes.
     pub offset: u64,
     /// The content.
     #[serde(with = "packed::shared")]
     pub bytes: Bytes,
-    /// Whether this is the last piece.
+    /// Whether this is the last chunk.
     pub end: bool,
 }
 

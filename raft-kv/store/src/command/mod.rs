@@ -21,7 +21,7 @@ use super::{Limits, Store};
 use crate::access::{Denied, DeniedAction};
 use crate::api::{KeyRange, KeyValue, RequestError, Revision};
 use crate::wire::{DecodeError, Encoded, KEY_VALUES_MAX, packed};
-use crate::{Outcome, SessionReply};
+use crate::{EntryReply, SessionReply};
 
 pub use cluster_version::SetClusterVersion;
 pub use compact::{Compact, CompactReply};
@@ -124,7 +124,7 @@ pub enum Refusal {
     #[error(
         "nothing was changed: the key-values to keep or return exceed the limit of one reply (1 MiB)"
     )]
-    AnswerTooLarge,
+    ReplyTooLarge,
     /// The queries of a transaction visit too many keys.
     #[error(
         "nothing was changed, because a transaction can sort or filter at most 10,000 keys; read them first, and compare their revisions in the transaction"
@@ -198,10 +198,10 @@ impl CommandReply {
     ///
     /// # Errors
     /// If another state machine has encoded the reply.
-    pub fn of(outcome: &Outcome) -> Result<Self, DecodeError> {
+    pub fn of(outcome: &EntryReply) -> Result<Self, DecodeError> {
         match outcome {
-            Outcome::Session(reply) => Ok(Self::Session(*reply)),
-            Outcome::Reply(reply) => packed::unpack("reply", &reply.whole(), KEY_VALUES_MAX),
+            EntryReply::Session(reply) => Ok(Self::Session(*reply)),
+            EntryReply::Machine(reply) => packed::unpack("reply", &reply.whole(), KEY_VALUES_MAX),
         }
     }
 }

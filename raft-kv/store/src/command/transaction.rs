@@ -203,7 +203,7 @@ pub(super) struct Run<'a> {
     /// The results of the conditions of the transactions that are not executed yet.
     decisions: VecDeque<bool>,
     draft: Draft,
-    room: ReplyBudget,
+    budget: ReplyBudget,
     /// How many more keys the queries may visit without returning them.
     visits_left: usize,
     /// How many more bytes of values the queries may sort.
@@ -218,7 +218,7 @@ impl<'a> Run<'a> {
             user,
             decisions: VecDeque::new(),
             draft: Draft::default(),
-            room: ReplyBudget::of(store),
+            budget: ReplyBudget::of(store),
             visits_left: VISITED_MAX,
             sorted_bytes_left: SORTED_BYTES_MAX,
             deletions_left: DELETED_MAX,
@@ -260,7 +260,7 @@ impl<'a> Run<'a> {
         let before = self.draft.item(&store.keys, &put.key);
         // A kept value may be copied, and the copy uses memory until the command ends.
         if let Some(before) = before.filter(|_| put.want_previous || put.keep_value) {
-            self.room.take(before.key(), before.value())?;
+            self.budget.take(before.key(), before.value())?;
         }
         let (value, lease) = put.resolve(before, &store.leases)?;
         let after = Item::next(
@@ -304,14 +304,14 @@ impl<'a> Run<'a> {
             let left = self.sorted_bytes_left.checked_sub(bytes);
             self.sorted_bytes_left = left.ok_or(Refusal::ValuesTooLarge)?;
         }
-        let bytes_max = usize::try_from(self.room.left).unwrap_or(usize::MAX);
+        let bytes_max = usize::try_from(self.budget.left).unwrap_or(usize::MAX);
         let reply = self.draft.query(&store.keys, query, count, bytes_max);
         // Only the limit of the query may omit keys.
         if reply.more && reply.kvs.len() as u64 != query.limit {
-            return Err(Refusal::AnswerTooLarge);
+            return Err(Refusal::ReplyTooLarge);
         }
         let mut kvs = reply.kvs.iter();
-        kvs.try_for_each(|kv| self.room.take(&kv.key, &kv.value))?;
+        kvs.try_for_each(|kv| self.budget.take(&kv.key, &kv.value))?;
         Ok(reply)
     }
 
@@ -363,7 +363,7 @@ impl ReplyBudget {
     fn take(&mut self, key: &[u8], value: &[u8]) -> Result<(), Refusal> {
         let bytes = (key.len() + value.len() + KEY_VALUE_OVERHEAD_BYTES) as u64;
         if bytes > self.left && self.taken {
-            return Err(Refusal::AnswerTooLarge);
+            return Err(Refusal::ReplyTooLarge);
         }
         self.left = self.left.saturating_sub(bytes);
         self.taken = true;

@@ -64,13 +64,13 @@ pub struct AppliedCommand {
     pub output: Bytes,
 }
 
-/// What became of a command.
+/// The reply to the command in a log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Outcome {
+pub enum EntryReply {
     /// It was about the session itself, or the session did not let it through to the state machine.
     Session(SessionReply),
     /// The reply of the state machine, of now or of an earlier try.
-    Reply(Encoded),
+    Machine(Encoded),
 }
 
 /// A reply that does not come from the state machine.
@@ -201,8 +201,8 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
         self.applied
     }
 
-    /// The outcome of a command that was applied before, if its session knows it.
-    pub fn known(&self, sender: Sender<'_>) -> Option<Outcome> {
+    /// The reply to a command that was applied before, if its session knows it.
+    pub fn known(&self, sender: Sender<'_>) -> Option<EntryReply> {
         self.table.known(sender)
     }
 
@@ -297,23 +297,23 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
         at: LogId,
         sender: Sender<'_>,
         command: Option<Bytes>,
-    ) -> Result<Outcome, ApplyError> {
+    ) -> Result<EntryReply, ApplyError> {
         let numbers = sender.numbers;
         let command = match (command, numbers.session) {
             // A leader's own command. It needs no session, because applying it twice does no harm.
             (Some(command), 0) => {
-                return Ok(Outcome::Reply(self.run(at, sender.user, &command)?));
+                return Ok(EntryReply::Machine(self.run(at, sender.user, &command)?));
             }
             (Some(command), _) => command,
             // A command without content is not for the state machine.
-            (None, _) => return Ok(Outcome::Session(self.manage_session(at, sender))),
+            (None, _) => return Ok(EntryReply::Session(self.manage_session(at, sender))),
         };
         Ok(match self.table.begin_command(at.index.0, sender) {
-            Verdict::Answered(outcome) => outcome,
+            Verdict::Known(reply) => reply,
             Verdict::Fresh => {
                 let reply = self.run(at, sender.user, &command)?;
                 self.table.keep(numbers, &reply);
-                Outcome::Reply(reply)
+                EntryReply::Machine(reply)
             }
         })
     }
@@ -361,9 +361,9 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
 }
 
 impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
-    type Output = Outcome;
+    type Output = EntryReply;
 
-    fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<Outcome, ApplyError> {
+    fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<EntryReply, ApplyError> {
         self.assert_next(at.index);
         let halt = |why: &dyn fmt::Display| ApplyError(format!("entry {at}: {why}"));
         let header = wire::command_header(payload).map_err(|error| halt(&error))?;
@@ -383,14 +383,14 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
             )));
         }
         let (sender, command) = wire::split_command(payload).map_err(|error| halt(&error))?;
-        let outcome = self.apply_once(at, sender, command)?;
+        let reply = self.apply_once(at, sender, command)?;
         // Only after success. A node that stops here has not applied the entry.
         self.advance(at.index);
         // After `advance`, because the hash includes the applied index.
-        if outcome == Outcome::Session(SessionReply::Hashed) {
+        if reply == EntryReply::Session(SessionReply::Hashed) {
             self.hash_for_comparison();
         }
-        Ok(outcome)
+        Ok(reply)
     }
 
     fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raft_core::Index;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Outcome, SessionReply, SessionSettings};
+use super::{EntryReply, SessionReply, SessionSettings};
 use crate::api::SessionId;
 use crate::hash::{HashSum, ItemHash, Kind};
 use crate::wire::{DecodeError, Encoded, Numbers, Sender, packed};
@@ -32,7 +32,7 @@ const SNAPSHOT_VERSION: u8 = 1;
 /// How to handle a command.
 pub(super) enum Verdict {
     /// Nothing: this is its outcome.
-    Answered(Outcome),
+    Known(EntryReply),
     /// Apply it, now and never again.
     Fresh,
 }
@@ -65,9 +65,9 @@ impl Kept {
         KEPT_OVERHEAD_BYTES + self.reply.as_ref().map_or(0, Encoded::byte_count) as u64
     }
 
-    fn outcome(&self) -> Outcome {
-        let forgotten = Outcome::Session(SessionReply::Forgotten);
-        self.reply.clone().map_or(forgotten, Outcome::Reply)
+    fn reply(&self) -> EntryReply {
+        let forgotten = EntryReply::Session(SessionReply::Forgotten);
+        self.reply.clone().map_or(forgotten, EntryReply::Machine)
     }
 }
 
@@ -147,13 +147,13 @@ impl Session {
     }
 
     fn judge(&mut self, sequence: u64, outstanding_max: u64) -> Verdict {
-        let answered = |reply| Verdict::Answered(Outcome::Session(reply));
+        let answered = |reply| Verdict::Known(EntryReply::Session(reply));
         if sequence < self.first_outstanding {
             // The client has acknowledged the reply, so it is no longer kept.
             return answered(SessionReply::Forgotten);
         }
         if let Ok(kept) = self.find(sequence) {
-            return Verdict::Answered(kept.outcome());
+            return Verdict::Known(kept.reply());
         }
         let refused = self
             .refused
@@ -319,7 +319,7 @@ impl Table {
         let session = self.map.get_mut(&numbers.session);
         let session = session.filter(|session| session.is_for(user));
         let Some(session) = session.map(Arc::make_mut) else {
-            return Verdict::Answered(Outcome::Session(SessionReply::Expired));
+            return Verdict::Known(EntryReply::Session(SessionReply::Expired));
         };
         // The fields that change below are part of the hash.
         self.hash.remove(session.hash());
@@ -361,12 +361,12 @@ impl Table {
     }
 
     /// The outcome of a command that was applied before, if its reply is still kept.
-    pub(super) fn known(&self, Sender { numbers, user }: Sender<'_>) -> Option<Outcome> {
+    pub(super) fn known(&self, Sender { numbers, user }: Sender<'_>) -> Option<EntryReply> {
         let session = self.map.get(&numbers.session)?;
         if !session.is_for(user) {
             return None;
         }
-        session.find(numbers.sequence).ok().map(Kept::outcome)
+        session.find(numbers.sequence).ok().map(Kept::reply)
     }
 
     /// Keeps the reply to a command that was judged fresh, for its retries.

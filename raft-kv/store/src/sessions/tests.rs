@@ -76,7 +76,7 @@ fn register(sessions: &mut Sessions<Counter>, user: &'static str) -> u64 {
         .apply(at, &wire::encode_command(&register))
         .unwrap()
     {
-        Outcome::Session(SessionReply::Registered { session }) => session,
+        EntryReply::Session(SessionReply::Registered { session }) => session,
         other => panic!("{other:?}"),
     }
 }
@@ -90,7 +90,7 @@ fn a_retry_is_applied_once_with_any_state_machine() {
     let reply = sessions.apply(at, &first).unwrap();
     assert_eq!(
         reply,
-        Outcome::Reply(Bytes::from_static(b"\x01\0\0\0\0\0\0\0a").into())
+        EntryReply::Machine(Bytes::from_static(b"\x01\0\0\0\0\0\0\0a").into())
     );
     let at = next(&sessions);
     assert_eq!(sessions.apply(at, &first), Ok(reply));
@@ -99,7 +99,10 @@ fn a_retry_is_applied_once_with_any_state_machine() {
     for applied in 2..4 {
         let at = next(&sessions);
         let own = sessions.own_command(&Bytes::from_static(b"b"));
-        assert!(matches!(sessions.apply(at, &own), Ok(Outcome::Reply(_))));
+        assert!(matches!(
+            sessions.apply(at, &own),
+            Ok(EntryReply::Machine(_))
+        ));
         assert_eq!(sessions.0, applied);
     }
 }

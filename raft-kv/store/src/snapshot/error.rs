@@ -13,7 +13,7 @@ pub enum StoreSnapshotError {
     #[error("snapshot of the store, {place}: {source}")]
     Io {
         /// The position in the snapshot.
-        place: StoreSnapshotPlace,
+        place: StoreSnapshotPosition,
         /// The error of the reader.
         source: io::Error,
     },
@@ -45,13 +45,13 @@ pub enum StoreSnapshotError {
     #[error("snapshot of the store, {place}: the bytes end too early")]
     Truncated {
         /// The position in the snapshot.
-        place: StoreSnapshotPlace,
+        place: StoreSnapshotPosition,
     },
     /// A length exceeds its limit. No memory was allocated for it.
     #[error("snapshot of the store, {place}: {bytes} bytes are over the limit of {max}")]
     TooLarge {
         /// The position in the snapshot.
-        place: StoreSnapshotPlace,
+        place: StoreSnapshotPosition,
         /// The length in bytes.
         bytes: u64,
         /// The limit in bytes.
@@ -61,7 +61,7 @@ pub enum StoreSnapshotError {
     #[error("snapshot of the store, {place}: {detail}")]
     Malformed {
         /// The position in the snapshot.
-        place: StoreSnapshotPlace,
+        place: StoreSnapshotPosition,
         /// What is wrong.
         detail: &'static str,
     },
@@ -69,7 +69,7 @@ pub enum StoreSnapshotError {
     #[error("snapshot of the store, {place}: bytes are left over")]
     Remainder {
         /// The position of the end.
-        place: StoreSnapshotPlace,
+        place: StoreSnapshotPosition,
     },
     /// The state hash differs, so the content is not what was written.
     #[error(
@@ -85,7 +85,7 @@ pub enum StoreSnapshotError {
 
 /// A position in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreSnapshotPlace {
+pub struct StoreSnapshotPosition {
     /// The part: `head`, `access`, `lease`, `key`, `revision` or `end`.
     pub part: &'static str,
     /// The number of the item in the part, from 1. 0 if the part has only one.
@@ -94,7 +94,7 @@ pub struct StoreSnapshotPlace {
     pub offset: u64,
 }
 
-impl fmt::Display for StoreSnapshotPlace {
+impl fmt::Display for StoreSnapshotPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             part,

@@ -6,7 +6,7 @@ use std::io::{self, BufReader, Read, Write};
 
 use bytes::Bytes;
 
-use super::{STORE_SNAPSHOT_ITEM_BYTES_MAX, StoreSnapshotError, StoreSnapshotPlace};
+use super::{STORE_SNAPSHOT_ITEM_BYTES_MAX, StoreSnapshotError, StoreSnapshotPosition};
 use crate::access::check_name;
 use crate::item::{Item, Metadata};
 
@@ -16,7 +16,7 @@ const STEP_BYTES: usize = 64 << 10;
 /// Reads fields, and knows its position.
 pub(super) struct FieldReader<'a> {
     from: BufReader<&'a mut dyn Read>,
-    place: StoreSnapshotPlace,
+    place: StoreSnapshotPosition,
     /// A buffer for the content of an item.
     content: Vec<u8>,
 }
@@ -25,7 +25,7 @@ impl<'a> FieldReader<'a> {
     pub(super) fn new(from: &'a mut dyn Read) -> Self {
         Self {
             from: BufReader::with_capacity(STEP_BYTES, from),
-            place: StoreSnapshotPlace {
+            place: StoreSnapshotPosition {
                 part: "head",
                 number: 0,
                 offset: 0,

@@ -17,7 +17,7 @@ use crate::item::Metadata;
 use crate::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
 use fields::{FieldReader, FieldWriter};
 
-pub use error::{StoreSnapshotError, StoreSnapshotPlace};
+pub use error::{StoreSnapshotError, StoreSnapshotPosition};
 #[cfg(test)]
 pub(super) use history::current_values;
 

@@ -15,31 +15,31 @@ use super::{DecodeError, VERSION};
 pub(super) const SHARE_BYTES_MIN: usize = 1024;
 
 /// The largest buffer that a thread keeps for encoding.
-const ROOM_BYTES: usize = 4096;
+const SCRATCH_BYTES_MAX: usize = 4096;
 
 thread_local! {
     /// Reused, because growing a new buffer for each small message would cost more than encoding
     /// it.
-    static ROOM: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// Returns an empty buffer to encode into. [`seal`] takes it back.
 pub(super) fn open() -> Vec<u8> {
     // The thread-local value no longer exists while a thread ends.
-    ROOM.try_with(Cell::take).unwrap_or_default()
+    SCRATCH.try_with(Cell::take).unwrap_or_default()
 }
 
 /// Returns the encoded bytes, in an allocation of exactly their length.
 pub(super) fn seal(mut open: Vec<u8>) -> Bytes {
     // Too large to keep, so it needs no copy.
-    if open.len() > ROOM_BYTES {
+    if open.len() > SCRATCH_BYTES_MAX {
         return open.into();
     }
     let sealed = Bytes::copy_from_slice(&open);
     // The thread would keep a larger buffer until it ends.
-    if open.capacity() <= ROOM_BYTES {
+    if open.capacity() <= SCRATCH_BYTES_MAX {
         open.clear();
-        let _ = ROOM.try_with(|room| room.set(open));
+        let _ = SCRATCH.try_with(|scratch| scratch.set(open));
     }
     sealed
 }
@@ -225,7 +225,7 @@ impl Encoded {
         self.chunks().map(Bytes::len).sum()
     }
 
-    /// The pieces, in order.
+    /// The chunks, in order.
     pub fn chunks(&self) -> impl Iterator<Item = &Bytes> {
         std::iter::once(&self.first).chain(&self.rest)
     }

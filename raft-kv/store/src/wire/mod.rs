@@ -220,11 +220,11 @@ pub enum Transfer {
         /// The value of `sent` in the offer.
         sent: u64,
     },
-    /// From the leader: a piece of the file.
+    /// From the leader: a chunk of the file.
     Chunk {
         /// The file.
         file: SnapshotFile,
-        /// The offset of the piece in the file.
+        /// The offset of the chunk in the file.
         offset: u64,
         /// The content, at least one byte.
         bytes: Bytes,

@@ -21,7 +21,7 @@ use super::{DecodeError, Encoded};
 const DEPTH_MAX: usize = 16;
 /// The most list elements for which memory is allocated in advance. The length in a message may be
 /// wrong.
-const ROOM_MAX: usize = 64;
+const RESERVED_MAX: usize = 64;
 
 thread_local! {
     /// The message that is being decoded.
@@ -169,7 +169,7 @@ impl<'a, T: Deserialize<'a>> Visitor<'a> for List<T> {
             return Err(A::Error::custom("too many lists in lists"));
         }
         DEPTH.set(depth);
-        let mut list = Vec::with_capacity(from.size_hint().unwrap_or(0).min(ROOM_MAX));
+        let mut list = Vec::with_capacity(from.size_hint().unwrap_or(0).min(RESERVED_MAX));
         while let Some(element) = from.next_element()? {
             let left = ELEMENTS_LEFT.get().checked_sub(1);
             ELEMENTS_LEFT.set(left.ok_or_else(|| A::Error::custom("too many elements"))?);

@@ -15,7 +15,7 @@ const CHUNK: u8 = 3;
 const HAVE: u8 = 4;
 const REFUSED: u8 = 5;
 
-/// Encodes a transfer message as the body of a frame, in chunks. The piece of the file is shared,
+/// Encodes a transfer message as the body of a frame, in chunks. The chunk of the file is shared,
 /// not copied.
 #[must_use]
 pub fn encode_transfer(transfer: &Transfer) -> Vec<Bytes> {
@@ -67,7 +67,7 @@ pub fn decode_transfer(body: Bytes) -> Result<Transfer, DecodeError> {
             // The offset comes from another node, so the sum may overflow.
             let end = number.checked_add(bytes.len() as u64);
             if bytes.is_empty() || end.is_none_or(|end| end > file.bytes) {
-                return Err(reader.malformed("a piece is empty, or goes beyond its file"));
+                return Err(reader.malformed("a chunk is empty, or goes beyond its file"));
             }
             Transfer::Chunk {
                 file,

@@ -49,14 +49,14 @@ const EVENTS_MAX: usize = 1000;
 /// Messages that only a leader sends: new entries, heartbeats and snapshots.
 const LEADER_MESSAGES: [u8; 3] = [5, 7, 9];
 /// How long the feed waits for an event. The timers of the nodes change without one.
-const ANSWER_WITHIN: Duration = Duration::from_millis(100);
+const EVENT_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often to ask each node for its status while a page is open.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 /// How long a page counts as open after its last request.
 const OPEN_FOR: Duration = Duration::from_secs(2);
 /// How long a node may take to answer an HTTP request. For its status page it asks all others,
 /// which takes up to a second.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the client tries a write before the next attempt. If this process is killed, the client
 /// continues for this time.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -226,7 +226,7 @@ impl Feed {
         state.read_at = Some(Instant::now());
         let (state, _) = self
             .changed
-            .wait_timeout_while(state, ANSWER_WITHIN, |state| state.last <= after)
+            .wait_timeout_while(state, EVENT_TIMEOUT, |state| state.last <= after)
             .unwrap_or_else(PoisonError::into_inner);
         let nodes = state.nodes.iter().map(|(id, node)| {
             let process = match node.state {
@@ -296,7 +296,7 @@ fn changes(before: &Process, now: &Process) -> Vec<&'static str> {
 /// Fetches a page from a node.
 fn get(address: &str, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     // With HTTP/1.0, the connection ends after the answer.
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes())?;

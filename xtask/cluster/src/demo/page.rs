@@ -51,7 +51,7 @@ struct Request {
 }
 
 /// Status, content type and body.
-type Answer = (&'static str, &'static str, String);
+type Response = (&'static str, &'static str, String);
 
 impl Page {
     /// Starts to serve the page. Returns its address.
@@ -115,7 +115,7 @@ impl Page {
         true
     }
 
-    fn answer(&self, request: &Request) -> Answer {
+    fn answer(&self, request: &Request) -> Response {
         let refuse = |why: &str| ("403 Forbidden", "text/plain", why.to_owned());
         let header = |name| request.headers.get(name).map_or("", String::as_str);
         let host = header("host");

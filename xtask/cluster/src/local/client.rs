@@ -30,7 +30,7 @@ pub struct Client {
 
 /// The result of a `raft-cli` process.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct CliOutput {
     /// The exit status. None if a signal ended the process.
     pub status: Option<i32>,
     /// Standard output.
@@ -39,7 +39,7 @@ pub struct Answer {
     pub stderr: String,
 }
 
-impl Answer {
+impl CliOutput {
     /// Parses the last line of standard output.
     ///
     /// # Errors
@@ -117,7 +117,7 @@ impl Client {
     ///
     /// # Errors
     /// If it cannot be started, or does not end within its time limit.
-    pub fn run<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Result<Answer> {
+    pub fn run<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Result<CliOutput> {
         let mut command = self.command();
         command.args(arguments).stdin(Stdio::null());
         run_to_end(&mut command, self.timeout + GRACE)
@@ -269,7 +269,7 @@ impl Drop for Shell {
 }
 
 /// Runs a command, and returns its output. Kills it if it takes longer than `within`.
-fn run_to_end(command: &mut Command, within: Duration) -> Result<Answer> {
+fn run_to_end(command: &mut Command, within: Duration) -> Result<CliOutput> {
     let mut child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -296,7 +296,7 @@ fn run_to_end(command: &mut Command, within: Duration) -> Result<Answer> {
         stderr.join().unwrap_or_default(),
     );
     let status = ended.with_context(|| format!("{command:?} wrote {stdout:?} and {stderr:?}"))?;
-    Ok(Answer {
+    Ok(CliOutput {
         status: status.code(),
         stdout,
         stderr,
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn a_failure_has_the_status_and_standard_error() {
-        let answer = |status| Answer {
+        let answer = |status| CliOutput {
             status,
             stdout: "out".to_owned(),
             stderr: "error: no\n".to_owned(),

@@ -31,8 +31,8 @@ const BUFFER_BYTES: usize = 64 * 1024;
 /// moment.
 const SLOW_BUFFER_BYTES: usize = 8 * 1024;
 
-/// How many pieces of data a delayed connection may hold.
-const DELAYED_PIECES_MAX: usize = 64;
+/// How many chunks of data a delayed connection may hold.
+const DELAYED_CHUNKS_MAX: usize = 64;
 
 /// A proxy for the connections between nodes. Dropping it closes all of them.
 pub struct Forwarder {
@@ -217,7 +217,7 @@ impl Gate {
     }
 
     /// How many bytes a node may receive at a time.
-    fn piece(&self, to: u8) -> usize {
+    fn chunk(&self, to: u8) -> usize {
         match self.lock().rates.contains_key(&to) {
             true => SLOW_BUFFER_BYTES,
             false => BUFFER_BYTES,
@@ -311,8 +311,8 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
         .get()
         .map(|delay| (*delay, delay_line(Arc::clone(&sink))));
     loop {
-        let piece = gate.piece(to);
-        let read = source.read(buffer.get_mut(..piece).unwrap_or_default());
+        let chunk = gate.chunk(to);
+        let read = source.read(buffer.get_mut(..chunk).unwrap_or_default());
         let bytes = buffer
             .get(..*read.as_ref().unwrap_or(&0))
             .unwrap_or_default();
@@ -327,7 +327,7 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
         report(false);
         match read {
             Ok(0) => {
-                // A delayed connection ends after its last piece.
+                // A delayed connection ends after its last chunk.
                 if delayed.is_none() {
                     let _ = sink.shutdown(Shutdown::Write);
                 }
@@ -352,13 +352,13 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
     let _ = sink.shutdown(Shutdown::Both);
 }
 
-/// Starts a thread that writes each piece when it is due, and then closes the connection.
+/// Starts a thread that writes each chunk when it is due, and then closes the connection.
 fn delay_line(sink: Arc<TcpStream>) -> SyncSender<(Instant, Vec<u8>)> {
-    let (sender, pieces) = mpsc::sync_channel::<(Instant, Vec<u8>)>(DELAYED_PIECES_MAX);
+    let (sender, chunks) = mpsc::sync_channel::<(Instant, Vec<u8>)>(DELAYED_CHUNKS_MAX);
     thread::spawn(move || {
-        for (due, piece) in pieces {
+        for (due, chunk) in chunks {
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            if (&*sink).write_all(&piece).is_err() {
+            if (&*sink).write_all(&chunk).is_err() {
                 break;
             }
         }

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_recognized_in_any_pieces() {
+    fn messages_are_recognized_in_any_chunks() {
         let mut bytes = b"rafttcp\x01".to_vec();
         bytes.extend(frame(0xf0, &[1; 72]));
         for envelope in golden_envelopes() {
@@ -230,10 +230,10 @@ mod tests {
                 .into_iter()
                 .find_map(|(answer, granted)| (answer == number).then_some(granted)),
         });
-        let read = |pieces: &mut dyn Iterator<Item = &[u8]>| {
+        let read = |chunks: &mut dyn Iterator<Item = &[u8]>| {
             let mut reader = FrameReader::new();
             let mut found = Vec::new();
-            pieces.for_each(|piece| reader.read(piece, |message| found.push(message)));
+            chunks.for_each(|chunk| reader.read(chunk, |message| found.push(message)));
             found
         };
         for cut in 0..=bytes.len() {

@@ -12,7 +12,7 @@ mod poll;
 mod ports;
 
 pub(crate) use client::ABSENT_KEY;
-pub use client::{Answer, Client, Shell};
+pub use client::{CliOutput, Client, Shell};
 pub use cluster::{LocalCluster, Settings};
 pub use forwarder::Forwarder;
 pub use frames::{ELECTION_MESSAGES, Message, Passed};

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::PATIENCE;
 use crate::chaos::Writers;
-use crate::local::{Answer, Client, Echo, Journal, Node, free_ports, wait_for};
+use crate::local::{CliOutput, Client, Echo, Journal, Node, free_ports, wait_for};
 
 /// How many writes show that the cluster works.
 const WRITES: u64 = 50;
@@ -69,7 +69,7 @@ impl Nodes {
             ensure!(status.success(), "node {id} ended with {status}");
             node.start_command(&mut command(id)?)?;
             let wait = ["health", "--all", "--wait", "50s"];
-            let health = self.client.run(&wait).and_then(Answer::success);
+            let health = self.client.run(&wait).and_then(CliOutput::success);
             health.with_context(|| self.logs())?;
             writers.wait_acknowledged(WRITES, PATIENCE)?;
         }

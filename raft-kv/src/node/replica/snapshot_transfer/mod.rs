@@ -1,5 +1,5 @@
 //! Transfers the file of a snapshot from a leader to a follower. The file is offered, then sent in
-//! pieces, which the follower acknowledges. After an interruption, the transfer continues where it
+//! chunks, which the follower acknowledges. After an interruption, the transfer continues where it
 //! stopped. A new leader can continue it too, because equal states have equal files.
 //!
 //! ```text
@@ -13,12 +13,12 @@
 //! ```
 //!
 //! Messages may be lost, repeated or late. The leader repeats its offer, and the follower always
-//! answers it. The offer follows the pieces that were sent before it and says where they end. So
-//! the answer distinguishes lost pieces from late ones.
+//! answers it. The offer follows the chunks that were sent before it and says where they end. So
+//! the answer distinguishes lost chunks from late ones.
 //!
 //! The core's message is sent only after the follower has reported that the whole file is durable.
 //! The follower's core gets it only if the content of the file is what the leader says it is. No
-//! more than a window of pieces is in progress. The follower writes the pieces in order.
+//! more than a window of chunks is in progress. The follower writes the chunks in order.
 
 mod receive;
 mod send;
@@ -72,7 +72,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 file,
                 offset,
                 bytes,
-            } => self.on_piece(to, file, offset, bytes),
+            } => self.on_chunk(to, file, offset, bytes),
             Transfer::Ready { file, from, sent } => {
                 let every = self.offer_ticks();
                 if let Some(sending) = self.sending(to, file) {

@@ -58,9 +58,9 @@ impl Receiving {
         Transfer::Ready { file, from, sent }
     }
 
-    /// A piece has arrived. Returns whether to write it. If not, it is dropped: it came twice, or
+    /// A chunk has arrived. Returns whether to write it. If not, it is dropped: it came twice, or
     /// one before it was lost with a connection. Then the next offer repeats from there.
-    pub(super) fn on_piece(
+    pub(super) fn on_chunk(
         &mut self,
         from: NodeId,
         offset: u64,
@@ -79,7 +79,7 @@ impl Receiving {
         is_next
     }
 
-    /// A piece was written. `written` is the length of the file so far.
+    /// A chunk was written. `written` is the length of the file so far.
     pub(super) fn on_written(&mut self, written: u64) {
         self.written = written.min(self.taken);
         self.idle_ticks = 0;
@@ -118,7 +118,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         Some(answer)
     }
 
-    pub(super) fn on_piece(&mut self, from: NodeId, file: SnapshotFile, offset: u64, bytes: Bytes) {
+    pub(super) fn on_chunk(&mut self, from: NodeId, file: SnapshotFile, offset: u64, bytes: Bytes) {
         let window = self.config.snapshot_window_bytes;
         let Some(receiving) = &mut self.snapshots.receiving else {
             return;
@@ -127,7 +127,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             return;
         }
         let (run, cluster) = (receiving.run, self.identity.cluster);
-        if receiving.on_piece(from, offset, bytes.len(), window) {
+        if receiving.on_chunk(from, offset, bytes.len(), window) {
             self.do_snapshot_job(SnapshotJob::Write {
                 cluster,
                 file,
@@ -138,7 +138,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         }
     }
 
-    /// A piece was written. `received` is the length of the file so far.
+    /// A chunk was written. `received` is the length of the file so far.
     pub fn snapshot_written(&mut self, run: u64, received: u64) {
         let Some(receiving) = &mut self.snapshots.receiving else {
             return;

@@ -8,7 +8,7 @@ use crate::node::replica::{Action, Notice, Replica, SnapshotAction, SnapshotJob}
 use crate::wire::{SnapshotFile, Transfer};
 
 /// Limit on the interval between offers, as a multiple of the first one. The interval doubles while
-/// there is no progress. On a slow connection, the answer waits for a window of pieces.
+/// there is no progress. On a slow connection, the answer waits for a window of chunks.
 const WAIT_MAX: u32 = 32;
 
 /// Limit on the pause after a follower could not store a snapshot, in election timeouts.
@@ -35,9 +35,9 @@ pub(in super::super) struct Sending {
     pub(super) file: SnapshotFile,
     /// How much the follower has acknowledged, in bytes.
     acknowledged: u64,
-    /// The offset of the next piece.
+    /// The offset of the next chunk.
     next: u64,
-    /// Whether a piece is being read. The first piece is read at once, which opens the file.
+    /// Whether a chunk is being read. The first chunk is read at once, which opens the file.
     reading: bool,
     /// How many bytes were sent in excess of the permitted rate.
     bytes_over_rate: u64,
@@ -68,7 +68,7 @@ impl Sending {
             file,
             acknowledged: 0,
             next: 0,
-            // `on_send_snapshot` reads the first piece.
+            // `on_send_snapshot` reads the first chunk.
             reading: true,
             bytes_over_rate: 0,
             answered: false,
@@ -103,7 +103,7 @@ impl Sending {
         self.stuck_ticks
     }
 
-    /// Ticks until the next offer, or until the rate permits the next piece.
+    /// Ticks until the next offer, or until the rate permits the next chunk.
     pub(super) fn ticks_until_deadline(&self, pace: u64) -> u32 {
         match self.answered && self.bytes_over_rate >= pace {
             true => self.offer_in_ticks.min(1),
@@ -129,7 +129,7 @@ impl Sending {
     }
 
     /// The follower answers an offer: it has everything before `from`. The offer followed all
-    /// pieces before `sent`. So those that it lacks are lost. Later ones may still arrive.
+    /// chunks before `sent`. So those that it lacks are lost. Later ones may still arrive.
     pub(super) fn on_ready(&mut self, from: u64, sent: u64, every_ticks: u32) {
         self.silent_ticks = 0;
         // The follower may already have a part from another leader.
@@ -175,28 +175,28 @@ impl Sending {
         self.offer_in_ticks = every_ticks;
     }
 
-    /// The offset of the next piece to read, if the window and the rate permit one.
-    pub(super) fn wants_piece(
+    /// The offset of the next chunk to read, if the window and the rate permit one.
+    pub(super) fn wants_chunk(
         &mut self,
-        piece_bytes: usize,
+        chunk_bytes: usize,
         window_bytes: u64,
         pace: u64,
     ) -> Option<u64> {
         let under_way = self.next - self.acknowledged;
-        // A piece that is larger than the window must be sent, too.
-        let room = under_way == 0 || under_way + piece_bytes as u64 <= window_bytes;
+        // A chunk that is larger than the window must be sent, too.
+        let fits = under_way == 0 || under_way + chunk_bytes as u64 <= window_bytes;
         let paced = self.bytes_over_rate < pace;
-        let wanted = self.answered && !self.reading && self.next < self.file.bytes && room && paced;
+        let wanted = self.answered && !self.reading && self.next < self.file.bytes && fits && paced;
         wanted.then(|| {
             self.reading = true;
-            self.bytes_over_rate += piece_bytes as u64;
+            self.bytes_over_rate += chunk_bytes as u64;
             self.next
         })
     }
 
-    /// A piece was read. Returns the message with it, unless the follower needs another piece by
+    /// A chunk was read. Returns the message with it, unless the follower needs another chunk by
     /// now.
-    pub(super) fn on_piece(&mut self, offset: u64, bytes: Bytes) -> Option<Transfer> {
+    pub(super) fn on_chunk(&mut self, offset: u64, bytes: Bytes) -> Option<Transfer> {
         self.reading = false;
         if !self.answered || offset != self.next || bytes.is_empty() {
             return None;
@@ -230,21 +230,21 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let delay = self.snapshots.pauses.get(&to).copied().unwrap_or(0);
         let sending = Sending::new(envelope, file, delay, self.offer_ticks());
         self.snapshots.sending.insert(to, sending);
-        // Opens the file before a newer one replaces it. Most followers need the first piece.
+        // Opens the file before a newer one replaces it. Most followers need the first chunk.
         self.do_snapshot_job(SnapshotJob::Read {
             to,
             file,
             offset: 0,
-            bytes_max: self.config.snapshot_piece_bytes,
+            bytes_max: self.config.snapshot_chunk_bytes,
         });
         self.send_on(to);
     }
 
-    /// Offers the file if that is due, and reads the next piece if it may be sent.
+    /// Offers the file if that is due, and reads the next chunk if it may be sent.
     pub(super) fn send_on(&mut self, to: NodeId) {
         let every = self.offer_ticks();
-        let (piece, window, pace) = (
-            self.config.snapshot_piece_bytes,
+        let (chunk, window, pace) = (
+            self.config.snapshot_chunk_bytes,
             self.config.snapshot_window_bytes,
             self.config.snapshot_bytes_per_tick,
         );
@@ -253,7 +253,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         let file = sending.file;
         let offer = sending.offer(every);
-        let wanted = sending.wants_piece(piece, window, pace);
+        let wanted = sending.wants_chunk(chunk, window, pace);
         if let Some(message) = offer {
             self.order(SnapshotAction::Send { to, message });
         }
@@ -262,12 +262,12 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 to,
                 file,
                 offset,
-                bytes_max: piece,
+                bytes_max: chunk,
             });
         }
     }
 
-    /// A piece of a file was read for this follower. None if it cannot be read.
+    /// A chunk of a file was read for this follower. None if it cannot be read.
     pub fn snapshot_read(
         &mut self,
         to: NodeId,
@@ -278,14 +278,14 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let Some(sending) = self.snapshots.sending.get_mut(&to) else {
             return;
         };
-        // The piece belongs to an earlier transfer.
+        // The chunk belongs to an earlier transfer.
         if sending.file != file {
             return;
         }
         let Some(bytes) = bytes else {
             return self.end_sending(to, Ended::Failed("the leader cannot read the file"));
         };
-        if let Some(message) = sending.on_piece(offset, bytes) {
+        if let Some(message) = sending.on_chunk(offset, bytes) {
             self.order(SnapshotAction::Send { to, message });
         }
         self.send_on(to);

@@ -14,7 +14,7 @@ use crate::wire::{SnapshotFile, Transfer};
 
 /// Nothing holds back; but where it is what is tested.
 const PACE: u64 = u64::MAX;
-const PIECE: usize = 10;
+const CHUNK: usize = 10;
 const WINDOW: u64 = 35;
 const EVERY: u32 = 3;
 
@@ -65,7 +65,7 @@ struct Pair {
     receiving: Option<Receiving>,
     term: u64,
     written: Vec<u8>,
-    /// Pieces that were taken, to be written.
+    /// Chunks that were taken, to be written.
     disk: Vec<Bytes>,
     to_follower: Vec<Transfer>,
     to_leader: Vec<Transfer>,
@@ -99,19 +99,19 @@ impl Pair {
     /// The leader offers what is due and reads what has room.
     fn lead(&mut self) {
         self.to_follower.extend(self.sending.offer(EVERY));
-        if let Some(offset) = self.sending.wants_piece(PIECE, WINDOW, self.pace) {
+        if let Some(offset) = self.sending.wants_chunk(CHUNK, WINDOW, self.pace) {
             assert!(self.read.replace(offset).is_none(), "one read at a time");
         }
     }
 
-    fn piece_read(&mut self) {
+    fn chunk_read(&mut self) {
         let Some(offset) = self.read.take() else {
             return;
         };
-        let end = (offset as usize + PIECE).min(self.content.len());
+        let end = (offset as usize + CHUNK).min(self.content.len());
         let bytes = Bytes::copy_from_slice(&self.content[offset as usize..end]);
         self.to_follower
-            .extend(self.sending.on_piece(offset, bytes));
+            .extend(self.sending.on_chunk(offset, bytes));
         self.lead();
     }
 
@@ -134,7 +134,7 @@ impl Pair {
                 let Some(receiving) = &mut self.receiving else {
                     return;
                 };
-                if receiving.on_piece(from, offset, bytes.len(), WINDOW) {
+                if receiving.on_chunk(from, offset, bytes.len(), WINDOW) {
                     self.disk.push(bytes);
                 }
                 let waiting: usize = self.disk.iter().map(Bytes::len).sum();
@@ -185,7 +185,7 @@ fn without_faults_every_byte_goes_once() {
     pair.lead();
     let mut sent = 0;
     while !pair.done {
-        pair.piece_read();
+        pair.chunk_read();
         for message in std::mem::take(&mut pair.to_follower) {
             if let Transfer::Chunk { bytes, .. } = &message {
                 sent += bytes.len();
@@ -217,7 +217,7 @@ fn whatever_the_network_does_it_ends_and_goes_on_where_it_stopped() {
                     pair.sending.tick(1, PACE);
                     pair.lead();
                 }
-                1..=3 => pair.piece_read(),
+                1..=3 => pair.chunk_read(),
                 4..=6 if !pair.to_follower.is_empty() => {
                     let at = rng.usize(0..pair.to_follower.len().min(3));
                     let message = pair.to_follower.remove(at);
@@ -247,11 +247,11 @@ fn whatever_the_network_does_it_ends_and_goes_on_where_it_stopped() {
 #[test]
 fn a_sender_that_is_not_the_present_one_is_not_heard() {
     let mut receiving = Receiving::new(file(100), 1, NodeId(1), Term(2));
-    assert!(!receiving.on_piece(NodeId(3), 0, 10, WINDOW));
+    assert!(!receiving.on_chunk(NodeId(3), 0, 10, WINDOW));
     assert!(!receiving.yields_to(Term(1)));
-    assert!(receiving.on_piece(NodeId(1), 0, 10, WINDOW));
+    assert!(receiving.on_chunk(NodeId(1), 0, 10, WINDOW));
     // What follows a gap is dropped, until the leader asks where to go on.
-    assert!(!receiving.on_piece(NodeId(1), 20, 10, WINDOW));
+    assert!(!receiving.on_chunk(NodeId(1), 20, 10, WINDOW));
     // While the disk has some of it, nothing is known yet of where to go on.
     let file = file(100);
     let busy = Transfer::Have { file, received: 0 };
@@ -263,22 +263,22 @@ fn a_sender_that_is_not_the_present_one_is_not_heard() {
         sent: 0,
     };
     assert_eq!(receiving.on_offer(NodeId(3), Term(3), 0), go_on);
-    assert!(!receiving.on_piece(NodeId(1), 10, 10, WINDOW));
+    assert!(!receiving.on_chunk(NodeId(1), 10, 10, WINDOW));
 }
 
 #[test]
 fn no_more_than_a_window_is_taken_before_it_is_written() {
     let mut receiving = Receiving::new(file(1000), 1, NodeId(1), Term(2));
-    for piece in 0..3 {
-        assert!(receiving.on_piece(NodeId(1), piece * 10, 10, WINDOW));
+    for chunk in 0..3 {
+        assert!(receiving.on_chunk(NodeId(1), chunk * 10, 10, WINDOW));
     }
-    assert!(!receiving.on_piece(NodeId(1), 30, 10, WINDOW));
+    assert!(!receiving.on_chunk(NodeId(1), 30, 10, WINDOW));
 }
 
-/// On a line so slow that a piece takes longer than the leader waits, and its offers stand behind a
-/// window of pieces, nothing is sent twice.
+/// On a line so slow that a chunk takes longer than the leader waits, and its offers stand behind a
+/// window of chunks, nothing is sent twice.
 #[test]
-fn a_slow_line_makes_no_piece_go_twice() {
+fn a_slow_line_makes_no_chunk_go_twice() {
     let mut pair = Pair::new(3000);
     pair.lead();
     let (mut sent, mut ticks) = (0, 0);
@@ -287,7 +287,7 @@ fn a_slow_line_makes_no_piece_go_twice() {
     while !pair.done {
         ticks += 1;
         assert!(ticks < 10_000, "it does not end");
-        pair.piece_read();
+        pair.chunk_read();
         for message in std::mem::take(&mut pair.to_follower) {
             let takes = match &message {
                 Transfer::Chunk { bytes, .. } => bytes.len() as u32,
@@ -319,14 +319,14 @@ fn a_follower_that_starts_again_is_sent_the_whole_file() {
     let mut sending = sending(file(100), 2);
     assert!(sending.offer(EVERY).is_some());
     sending.on_ready(0, 0, EVERY);
-    assert!(sending.on_piece(0, Bytes::from(vec![0; 10])).is_some());
+    assert!(sending.on_chunk(0, Bytes::from(vec![0; 10])).is_some());
     assert!(!sending.on_have(10, EVERY));
-    assert_eq!(sending.wants_piece(PIECE, WINDOW, PACE), Some(10));
+    assert_eq!(sending.wants_chunk(CHUNK, WINDOW, PACE), Some(10));
     // Once may be late.
     sending.on_ready(0, 10, EVERY);
-    assert!(sending.on_piece(10, Bytes::from(vec![0; 10])).is_some());
+    assert!(sending.on_chunk(10, Bytes::from(vec![0; 10])).is_some());
     sending.on_ready(0, 20, EVERY);
-    assert_eq!(sending.wants_piece(PIECE, WINDOW, PACE), Some(0));
+    assert_eq!(sending.wants_chunk(CHUNK, WINDOW, PACE), Some(0));
 }
 
 /// Offers of which nothing comes become rarer.
@@ -349,14 +349,14 @@ fn offers_without_an_answer_become_rarer() {
 /// less.
 #[test]
 fn the_pace_is_kept() {
-    let mut pair = Pair::new(100 * PIECE as u64);
-    pair.pace = 3 * PIECE as u64;
+    let mut pair = Pair::new(100 * CHUNK as u64);
+    pair.pace = 3 * CHUNK as u64;
     let mut ticks = 0_u64;
     while !pair.done {
         // All that can be done without waiting.
         loop {
             pair.lead();
-            pair.piece_read();
+            pair.chunk_read();
             let before = pair.to_follower.len() + pair.to_leader.len() + pair.disk.len();
             for message in std::mem::take(&mut pair.to_follower) {
                 pair.hear(message);
@@ -373,7 +373,7 @@ fn the_pace_is_kept() {
         }
         let sent = pair.written.len() as u64;
         assert!(
-            sent <= (ticks + 1) * pair.pace + PIECE as u64,
+            sent <= (ticks + 1) * pair.pace + CHUNK as u64,
             "{sent} in {ticks} ticks"
         );
         if !pair.done {

@@ -46,7 +46,7 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
         ("access", Request::Access, Needs::Admin),
         ("backup", Request::Backup { id: 0, offset: 0 }, Needs::Admin),
         (
-            "next piece",
+            "next chunk",
             Request::Backup { id: 7, offset: 9 },
             Needs::Admin,
         ),

@@ -107,7 +107,7 @@ impl<C: Ord + Copy> Connections<C> {
     }
 
     /// Whether a connection may receive another message with changes.
-    pub(super) fn has_room(&self, connection: C) -> bool {
+    pub(super) fn has_capacity(&self, connection: C) -> bool {
         self.in_flight_to(connection) <= self.window()
     }
 
@@ -124,11 +124,11 @@ impl<C: Ord + Copy> Connections<C> {
     /// Whether an unsynced watcher can receive changes now.
     pub(super) fn has_ready(&mut self) -> bool {
         while let Some(&connection) = self.ready.next() {
-            let has_room = self.has_room(connection);
+            let has_capacity = self.has_capacity(connection);
             let Some(flow) = self.flows.get_mut(&connection) else {
                 return false;
             };
-            if has_room && !flow.unsynced.is_empty() {
+            if has_capacity && !flow.unsynced.is_empty() {
                 return true;
             }
             // Its watchers have ended or are synced, or its window has become smaller. Then it
@@ -163,7 +163,7 @@ impl<C: Ord + Copy> Connections<C> {
     /// Queues a connection if it is ready, and forgets it if nothing is left. Returns whether it
     /// was queued.
     fn update(&mut self, connection: C) -> bool {
-        let has_room = self.has_room(connection);
+        let has_capacity = self.has_capacity(connection);
         let Some(flow) = self.flows.get_mut(&connection) else {
             return false;
         };
@@ -172,7 +172,7 @@ impl<C: Ord + Copy> Connections<C> {
             self.flows.remove(&connection);
             return false;
         }
-        let is_new = has_room && !flow.unsynced.is_empty() && !flow.is_queued;
+        let is_new = has_capacity && !flow.unsynced.is_empty() && !flow.is_queued;
         if is_new {
             flow.is_queued = true;
             self.ready.push(&flow.user, connection);

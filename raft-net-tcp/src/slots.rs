@@ -1,7 +1,7 @@
-//! The places for accepted connections.
+//! The slots for accepted connections.
 //!
-//! Clients share a quota. A node has a place of its own with each role, so that no other node can
-//! take it. When it connects again, it takes its place back: the earlier connection may be broken,
+//! Clients share a quota. A node has a slot of its own with each role, so that no other node can
+//! take it. When it connects again, it takes its slot back: the earlier connection may be broken,
 //! and this side may not know yet.
 
 use std::convert::Infallible;
@@ -19,36 +19,36 @@ use crate::sync::lock;
 /// was replaced, the earlier process may still run, and must not displace the new one.
 const INCARNATIONS_MAX: usize = 2;
 
-/// The place of a connection. Dropping it makes room for another one.
+/// The slot of a connection. Dropping it makes room for another one.
 #[derive(Debug)]
-pub(crate) enum Place {
+pub(crate) enum Slot {
     Client {
         _permit: OwnedSemaphorePermit,
     },
     Node {
-        /// Gets an error when a newer connection takes the place.
+        /// Gets an error when a newer connection takes the slot.
         taken: oneshot::Receiver<Infallible>,
     },
 }
 
-impl Place {
-    /// Waits until a newer connection of the same node takes the place.
+impl Slot {
+    /// Waits until a newer connection of the same node takes the slot.
     pub(crate) async fn taken(self) {
         match self {
-            Place::Client { _permit } => pending().await,
-            Place::Node { taken } => drop(taken.await),
+            Slot::Client { _permit } => pending().await,
+            Slot::Node { taken } => drop(taken.await),
         }
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct Slots {
     clients: Arc<Semaphore>,
-    nodes: Mutex<Vec<NodePlace>>,
+    nodes: Mutex<Vec<NodeSlot>>,
 }
 
 #[derive(Debug)]
-struct NodePlace {
+struct NodeSlot {
     role: Role,
     identity: Identity,
     is_known: bool,
@@ -56,61 +56,61 @@ struct NodePlace {
     connection: oneshot::Sender<Infallible>,
 }
 
-impl NodePlace {
+impl NodeSlot {
     fn is_of(&self, remote: &Hello) -> bool {
         (self.role, self.identity.node) == (remote.role, remote.identity.node)
     }
 }
 
-impl Places {
-    pub(crate) fn new(config: &Config) -> Places {
+impl Slots {
+    pub(crate) fn new(config: &Config) -> Slots {
         let clients = config.client.connections_max.min(Semaphore::MAX_PERMITS);
-        Places {
+        Slots {
             clients: Arc::new(Semaphore::new(clients)),
             nodes: Mutex::default(),
         }
     }
 
-    /// Takes a place for a connection that the policy has accepted. Known nodes always get one.
+    /// Takes a slot for a connection that the policy has accepted. Known nodes always get one.
     pub(crate) fn take(
         &self,
         remote: &Hello,
         is_known: bool,
         config: &Config,
-    ) -> Result<Place, Refusal> {
+    ) -> Result<Slot, Refusal> {
         let role = remote.role;
         let refusal = Refusal::TooManyConnections { role };
         if role == Role::Client {
             let permit = self.clients.clone().try_acquire_owned();
             let _permit = permit.map_err(|_| refusal)?;
-            return Ok(Place::Client { _permit });
+            return Ok(Slot::Client { _permit });
         }
         let mut nodes = lock(&self.nodes);
-        // Dropping the place of the earlier connection ends it.
-        nodes.retain(|place| {
-            let incarnation = place.identity.incarnation;
-            let is_earlier = place.is_of(remote) && incarnation == remote.identity.incarnation;
-            !is_earlier && !place.connection.is_closed()
+        // Dropping the slot of the earlier connection ends it.
+        nodes.retain(|slot| {
+            let incarnation = slot.identity.incarnation;
+            let is_earlier = slot.is_of(remote) && incarnation == remote.identity.incarnation;
+            !is_earlier && !slot.connection.is_closed()
         });
-        let same_node = nodes.iter().filter(|place| place.is_of(remote)).count();
+        let same_node = nodes.iter().filter(|slot| slot.is_of(remote)).count();
         let unknown = nodes
             .iter()
-            .filter(|place| place.role == role && !place.is_known);
+            .filter(|slot| slot.role == role && !slot.is_known);
         if same_node >= INCARNATIONS_MAX {
-            // A node can make up any number of incarnations. It takes places only from itself.
-            if let Some(oldest) = nodes.iter().position(|place| place.is_of(remote)) {
+            // A node can make up any number of incarnations. It takes slots only from itself.
+            if let Some(oldest) = nodes.iter().position(|slot| slot.is_of(remote)) {
                 nodes.remove(oldest);
             }
         } else if !is_known && unknown.count() >= config.role(role).connections_max {
             return Err(refusal);
         }
         let (connection, taken) = oneshot::channel();
-        nodes.push(NodePlace {
+        nodes.push(NodeSlot {
             role,
             identity: remote.identity,
             is_known,
             connection,
         });
-        Ok(Place::Node { taken })
+        Ok(Slot::Node { taken })
     }
 }

@@ -58,29 +58,29 @@ impl Group {
 /// who they are.
 #[derive(Debug)]
 pub(crate) struct Groups {
-    /// The places for further connections.
-    room: Arc<Semaphore>,
+    /// The slots for further connections.
+    capacity: Arc<Semaphore>,
     by_user: Mutex<BTreeMap<Option<String>, mpsc::WeakUnboundedSender<Turn>>>,
 }
 
 impl Groups {
     pub(crate) fn new(connections_max: usize) -> Self {
         Self {
-            room: Arc::new(Semaphore::new(connections_max)),
+            capacity: Arc::new(Semaphore::new(connections_max)),
             by_user: Mutex::default(),
         }
     }
 
-    /// Takes a place for a new connection. None if the client must not have another one.
-    pub(crate) fn join(&self, security: &Security, is_proven: bool) -> Option<GroupPlace> {
-        let place = self.room.clone().try_acquire_owned().ok()?;
+    /// Takes a slot for a new connection. None if the client must not have another one.
+    pub(crate) fn join(&self, security: &Security, is_proven: bool) -> Option<GroupSlot> {
+        let slot = self.capacity.clone().try_acquire_owned().ok()?;
         // Without TLS, there are no users, and no limit for each of them.
         let user = is_proven.then(|| certified_user(security).unwrap_or_default());
         let group = self.of(user.as_deref()).ok()?;
-        Some(GroupPlace(Arc::new(Mutex::new(Current {
+        Some(GroupSlot(Arc::new(Mutex::new(Current {
             user,
             group,
-            _place: Some(place),
+            _slot: Some(slot),
         }))))
     }
 
@@ -96,7 +96,7 @@ impl Groups {
         if let Some(group) = open.and_then(mpsc::WeakUnboundedSender::upgrade) {
             // Each connection holds its group once, and `group` is one more.
             let connections = group.strong_count() - 1;
-            let left = self.room.available_permits();
+            let left = self.capacity.available_permits();
             let is_fair = |user: String| is_fair(user.as_bytes(), connections, left);
             // The number of connections without a proof is limited elsewhere.
             return match user.is_none_or(is_fair) {
@@ -111,9 +111,9 @@ impl Groups {
     }
 }
 
-/// The place of a connection in its group. All clones are for the same connection.
+/// The slot of a connection in its group. All clones are for the same connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GroupPlace(Arc<Mutex<Current>>);
+pub(crate) struct GroupSlot(Arc<Mutex<Current>>);
 
 #[derive(Debug, Default)]
 struct Current {
@@ -121,10 +121,10 @@ struct Current {
     user: Option<String>,
     /// None if the turns of the connection depend on no other one.
     group: Option<Group>,
-    _place: Option<OwnedSemaphorePermit>,
+    _slot: Option<OwnedSemaphorePermit>,
 }
 
-impl GroupPlace {
+impl GroupSlot {
     /// The client has proven that it is this user.
     pub(super) fn change(&self, user: &str, groups: &Groups) -> Result<(), Status> {
         let mut current = lock(&self.0);
@@ -147,19 +147,19 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// A connection whose task lets others run after each read. Otherwise, a client that sends requests
 /// without a pause would keep the thread busy, because HTTP/2 reads on while there is data.
-pub(crate) struct TakesTurns<S> {
+pub(crate) struct FairIo<S> {
     stream: S,
     is_proven: Arc<AtomicBool>,
-    group: GroupPlace,
+    group: GroupSlot,
     /// Whether the task has read since others could run.
     has_read: bool,
     /// Ready when it is this connection's turn in its group.
     turn: Option<oneshot::Receiver<()>>,
 }
 
-impl<S> TakesTurns<S> {
+impl<S> FairIo<S> {
     /// `is_proven` tells whether the client has proven who it is.
-    pub(crate) fn new(stream: S, is_proven: Arc<AtomicBool>, group: GroupPlace) -> Self {
+    pub(crate) fn new(stream: S, is_proven: Arc<AtomicBool>, group: GroupSlot) -> Self {
         Self {
             stream,
             is_proven,
@@ -187,7 +187,7 @@ impl<S> TakesTurns<S> {
     }
 }
 
-impl<S: AsyncBufRead + Unpin> AsyncRead for TakesTurns<S> {
+impl<S: AsyncBufRead + Unpin> AsyncRead for FairIo<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -217,7 +217,7 @@ impl<S: AsyncBufRead + Unpin> AsyncRead for TakesTurns<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for TakesTurns<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for FairIo<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -273,7 +273,7 @@ mod tests {
         let connection = |user: Option<&str>| {
             let security = user.map(with_certificate).unwrap_or_default();
             let group = groups.join(&security, user.is_some()).unwrap();
-            TakesTurns::new(BufReader::new(repeat(0)), Arc::default(), group)
+            FairIo::new(BufReader::new(repeat(0)), Arc::default(), group)
         };
         for flooding in [None, Some("eve")] {
             let reads = Arc::<AtomicUsize>::default();
