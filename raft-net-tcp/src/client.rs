@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Semaphore, oneshot};
 use tracing::{debug, trace};
 
+use crate::connection_task::Delivery;
 use crate::dial::Dial;
-use crate::driver::Delivery;
 use crate::error::{CloseReason, ConnectError, NotSent, RequestError, SendError};
 use crate::frame::{Body, Frame};
 use crate::handshake::Hello;
@@ -52,7 +52,7 @@ impl Client {
     pub async fn connect(address: &str, dial: &Dial) -> Result<Client, ConnectError> {
         dial.config.validate()?;
         let Opened {
-            mut driver,
+            mut task,
             hello,
             remote,
             ..
@@ -63,10 +63,10 @@ impl Client {
             Overflow::Reject,
         ));
         // The limit of the other side is known now. A larger request fails when it is queued.
-        queue.set_body_bytes_max(driver.connection().send_bytes_max().unwrap_or(0));
+        queue.set_body_bytes_max(task.connection().send_bytes_max().unwrap_or(0));
         let requests = Arc::new(Requests::default());
         let connection = ClientConnection {
-            version: driver.connection().version().unwrap_or(0),
+            version: task.connection().version().unwrap_or(0),
             hello,
             remote,
             queue: queue.clone(),
@@ -77,14 +77,14 @@ impl Client {
         };
         debug!(%remote, who = %connection.hello.identity, "connected");
         tokio::spawn(async move {
-            let reason = driver
+            let reason = task
                 .run(&queue, &Delivery::Requests(requests.clone()))
                 .await;
             debug!(%remote, %reason, "disconnected");
             // Closed first, so that the list of unsent requests is final.
             queue.close();
             requests.close(&reason, &queue.unsent());
-            driver.linger().await;
+            task.linger().await;
         });
         Ok(Client {
             connection: Arc::new(connection),

@@ -14,7 +14,7 @@ use tracing::debug;
 
 use crate::config::Config;
 use crate::connection::Connection;
-use crate::driver::Driver;
+use crate::connection_task::ConnectionTask;
 use crate::error::{CloseReason, ConnectError};
 use crate::handshake::{AdmitAll, Local, Policy, Role};
 use crate::link::{self, Link, Opened};
@@ -111,7 +111,7 @@ impl Dial {
         let made = attempts.join_next().await.and_then(Result::ok);
         let mut opened = made.ok_or_else(|| broken(io::ErrorKind::Interrupted))??;
         // From here on, the connection belongs to the runtime of the caller.
-        let entered = opened.driver.enter_runtime();
+        let entered = opened.task.enter_runtime();
         entered.map_err(|error| broken(error.kind()))?;
         Ok(opened)
     }
@@ -197,28 +197,28 @@ impl Dial {
             self.expected_node,
             start.elapsed(),
         );
-        let mut driver = Driver::new(stream, connection, start);
-        let reason = match driver.hello().await {
+        let mut task = ConnectionTask::new(stream, connection, start);
+        let reason = match task.hello().await {
             // This side decides too, because the address may lead to another cluster.
             Ok(hello) => match self.policy.admit(&hello) {
                 Ok(()) => {
                     return Ok(Opened {
-                        driver,
+                        task,
                         hello,
                         remote,
                         security,
                     });
                 }
                 Err(refusal) => {
-                    driver.connection().refuse(refusal);
-                    driver.connection().close_reason().cloned()
+                    task.connection().refuse(refusal);
+                    task.connection().close_reason().cloned()
                 }
             },
             Err(reason) => Some(reason),
         };
         let reason = reason.expect("a connection that was refused is closed");
         // The other side should learn the reason, but the caller should not wait for that.
-        tokio::spawn(driver.linger());
+        tokio::spawn(task.linger());
         Err(failed(reason))
     }
 }

@@ -3,9 +3,9 @@
 mod client;
 mod config;
 mod connection;
+mod connection_task;
 mod decoder;
 mod dial;
-mod driver;
 mod early_refusal;
 mod encoder;
 mod error;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tracing::debug;
 
 use crate::config::RoleConfig;
-use crate::driver::{Delivery, Driver};
+use crate::connection_task::{ConnectionTask, Delivery};
 use crate::error::{CloseReason, SendError};
 use crate::frame::{Body, Frame};
 use crate::handshake::Hello;
@@ -142,7 +142,7 @@ impl Drop for Receiver {
 
 /// A connection after the handshake, before it has a task.
 pub(crate) struct Opened {
-    pub(crate) driver: Driver,
+    pub(crate) task: ConnectionTask,
     pub(crate) hello: Hello,
     pub(crate) remote: SocketAddr,
     pub(crate) security: Security,
@@ -156,7 +156,7 @@ pub(crate) fn spawn(
     replaced: impl Future<Output = ()> + Send + 'static,
 ) -> Link {
     let Opened {
-        mut driver,
+        mut task,
         hello,
         remote,
         security,
@@ -164,9 +164,9 @@ pub(crate) fn spawn(
     // Rejects frames when it is full, because the caller can wait or give up.
     let queue = Arc::new(SendQueue::new(limits, Overflow::Reject));
     let receive_queue = Arc::new(ReceiveQueue::new(limits.receive_queue_bytes));
-    let version = driver.connection().version().unwrap_or(0);
+    let version = task.connection().version().unwrap_or(0);
     // The limit of the other side is known now. A larger frame fails when it is queued.
-    queue.set_body_bytes_max(driver.connection().send_bytes_max().unwrap_or(0));
+    queue.set_body_bytes_max(task.connection().send_bytes_max().unwrap_or(0));
     let link = Link {
         version,
         remote,
@@ -186,7 +186,7 @@ pub(crate) fn spawn(
         let delivery = Delivery::Queue(receive_queue.clone());
         let reason = tokio::select! {
             biased;
-            reason = driver.run(&queue, &delivery) => reason,
+            reason = task.run(&queue, &delivery) => reason,
             () = &mut replaced => CloseReason::Replaced,
         };
         debug!(%remote, %role, %who, %reason, "disconnected");
@@ -198,7 +198,7 @@ pub(crate) fn spawn(
         // counts towards the limits until `replaced` is dropped.
         if !is_replaced {
             tokio::select! {
-                () = driver.linger() => {}
+                () = task.linger() => {}
                 () = replaced => {}
             }
         }

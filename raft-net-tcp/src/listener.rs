@@ -22,7 +22,7 @@ use tracing::{debug, info, warn};
 
 use crate::config::Config;
 use crate::connection::Connection;
-use crate::driver::Driver;
+use crate::connection_task::ConnectionTask;
 use crate::error::{BindError, CloseReason};
 use crate::handshake::{Hello, Local, Policy, Role};
 use crate::link::{self, Link, Opened};
@@ -237,7 +237,7 @@ impl Listener {
                 return std::future::pending().await;
             };
             let remote = opened.remote;
-            match opened.driver.enter_runtime() {
+            match opened.task.enter_runtime() {
                 Ok(()) => {
                     let limits = self.acceptor.config.role(opened.hello.role);
                     return link::spawn(opened, limits, slot.taken());
@@ -364,20 +364,20 @@ async fn greet(
         stream, security, ..
     } = secured;
     let connection = Connection::accept(acceptor.config.clone(), Duration::ZERO);
-    let mut driver = Driver::new(stream, connection, start);
-    let outcome = match driver.hello().await {
-        Ok(hello) => decide(&mut driver, acceptor, &security, hello),
+    let mut task = ConnectionTask::new(stream, connection, start);
+    let outcome = match task.hello().await {
+        Ok(hello) => decide(&mut task, acceptor, &security, hello),
         Err(reason) => Err(reason),
     };
     match outcome {
         Ok((hello, slot)) => {
             // The other side does not have to wait until the connection is accepted.
-            driver.flush().await;
+            task.flush().await;
             // Not pending any more, so it cannot be displaced.
             acceptor.ended(id);
             acceptor.accepted.fetch_add(1, Ordering::Relaxed);
             let opened = Opened {
-                driver,
+                task,
                 hello,
                 remote,
                 security,
@@ -389,7 +389,7 @@ async fn greet(
             acceptor.refused(remote, &reason);
             // Still pending while the other side reads the reason, so that many refused connections
             // stay within the limit.
-            driver.linger().await;
+            task.linger().await;
         }
     }
 }
@@ -424,17 +424,17 @@ fn check_certificate(
 }
 
 fn decide(
-    driver: &mut Driver,
+    task: &mut ConnectionTask,
     acceptor: &Acceptor,
     security: &Security,
     hello: Hello,
 ) -> Result<(Hello, Slot), CloseReason> {
-    let now = driver.now();
+    let now = task.now();
     if let Err(refusal) = check_certificate(&hello, security, &*acceptor.policy) {
-        driver.connection().refuse(refusal.clone());
+        task.connection().refuse(refusal.clone());
         return Err(CloseReason::Refused(refusal));
     }
-    let (connection, policy) = (driver.connection(), &acceptor.policy);
+    let (connection, policy) = (task.connection(), &acceptor.policy);
     let mut slot = None;
     let admit = |hello: &Hello| {
         // First, because a node that is refused must not end the connection of another process.

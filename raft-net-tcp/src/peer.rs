@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use crate::config::{Backoff, ConfigError};
+use crate::connection_task::{ConnectionTask, Delivery};
 use crate::dial::Dial;
-use crate::driver::{Delivery, Driver};
 use crate::error::{CloseReason, ConnectError, SendError};
 use crate::frame::Body;
 use crate::handshake::Hello;
@@ -224,9 +224,9 @@ impl Task {
                 },
             };
             let error = match attempt {
-                Ok((driver, info)) => {
+                Ok((task, info)) => {
                     let (since, remote) = (Instant::now(), info.remote);
-                    let reason = self.connected(driver, info).await;
+                    let reason = self.connected(task, info).await;
                     // After a short connection, the pauses continue to grow. Otherwise a node that
                     // accepts and then refuses would be tried without end.
                     if since.elapsed() >= self.dial.config.backoff.max {
@@ -244,7 +244,7 @@ impl Task {
     }
 
     /// Uses a connection until it is closed, or must be replaced by one to another address.
-    async fn connected(&mut self, mut driver: Driver, info: PeerInfo) -> CloseReason {
+    async fn connected(&mut self, mut task: ConnectionTask, info: PeerInfo) -> CloseReason {
         let info = Arc::new(info);
         let (remote, version, role) = (info.remote, info.version, self.dial.role);
         let who = info.hello.identity;
@@ -255,7 +255,7 @@ impl Task {
         }
         // The process that answers now may have another limit than the last one.
         self.queue
-            .set_body_bytes_max(driver.connection().send_bytes_max().unwrap_or(0));
+            .set_body_bytes_max(task.connection().send_bytes_max().unwrap_or(0));
         self.statuses.send_modify(|status| {
             status.connected = Some(info.clone());
             status.last_connected = Some(info.clone());
@@ -264,7 +264,7 @@ impl Task {
         });
         let ended = {
             // Created outside of the loop, because each round would otherwise start them again.
-            let mut run = std::pin::pin!(driver.run(&self.queue, &Delivery::Discard));
+            let mut run = std::pin::pin!(task.run(&self.queue, &Delivery::Discard));
             let mut stable = std::pin::pin!(sleep(STABLE_AFTER));
             let mut is_stable = false;
             let dial = self.dial.clone();
@@ -295,14 +295,14 @@ impl Task {
             End::Closed(reason) => reason,
             End::Outdated => {
                 // Tells the other side that this was on purpose.
-                driver.connection().close();
+                task.connection().close();
                 CloseReason::Local
             }
             // This closed the queue. Send the rest of it.
-            End::PeerDropped => driver.run(&self.queue, &Delivery::Discard).await,
+            End::PeerDropped => task.run(&self.queue, &Delivery::Discard).await,
         };
         // In its own task, so that the next attempt does not wait for the end of this connection.
-        tokio::spawn(driver.linger());
+        tokio::spawn(task.linger());
         reason
     }
 
@@ -354,7 +354,10 @@ impl Task {
 }
 
 /// Tries the regular address, then the others. The error is that of the regular address.
-async fn attempt(dial: &Dial, addresses: &Addresses) -> Result<(Driver, PeerInfo), ConnectError> {
+async fn attempt(
+    dial: &Dial,
+    addresses: &Addresses,
+) -> Result<(ConnectionTask, PeerInfo), ConnectError> {
     let mut made = connect(dial, &addresses.first).await;
     for other in &addresses.others {
         if made.is_ok() {
@@ -365,21 +368,21 @@ async fn attempt(dial: &Dial, addresses: &Addresses) -> Result<(Driver, PeerInfo
     made
 }
 
-async fn connect(dial: &Dial, address: &str) -> Result<(Driver, PeerInfo), ConnectError> {
+async fn connect(dial: &Dial, address: &str) -> Result<(ConnectionTask, PeerInfo), ConnectError> {
     let Opened {
-        mut driver,
+        mut task,
         hello,
         remote,
         security,
     } = dial.attempt(address).await?;
     let info = PeerInfo {
         address: address.to_owned(),
-        version: driver.connection().version().unwrap_or(0),
+        version: task.connection().version().unwrap_or(0),
         hello,
         remote,
         security,
     };
-    Ok((driver, info))
+    Ok((task, info))
 }
 
 /// Returns when a connection to `address` must be replaced by one to the regular address. Returns
@@ -404,9 +407,9 @@ async fn replaceable(
             // The node may answer at its regular address again, for example after a restart.
             () = sleep(STABLE_AFTER), if first != address => {
                 // Only a test. The caller then connects in the usual way.
-                if let Ok((mut driver, _)) = connect(dial, &first).await {
-                    driver.connection().close();
-                    tokio::spawn(driver.linger());
+                if let Ok((mut task, _)) = connect(dial, &first).await {
+                    task.connection().close();
+                    tokio::spawn(task.linger());
                     return Ok(());
                 }
             }

@@ -21,7 +21,7 @@ struct Inner {
     bytes: usize,
     closed: Option<CloseReason>,
     consumer: WakerSlot,
-    driver: WakerSlot,
+    task: WakerSlot,
 }
 
 impl ReceiveQueue {
@@ -56,7 +56,7 @@ impl ReceiveQueue {
         if inner.bytes < self.bytes_max {
             return Poll::Ready(());
         }
-        inner.driver.register(cx);
+        inner.task.register(cx);
         Poll::Pending
     }
 
@@ -85,7 +85,7 @@ impl ReceiveQueue {
         }
         let frames = std::mem::take(&mut inner.frames);
         inner.bytes = 0;
-        let wake = inner.driver.take();
+        let wake = inner.task.take();
         drop(inner);
         wake.wake();
         Poll::Ready(Ok(frames))

@@ -49,7 +49,7 @@ struct Inner {
     dropped: u64,
     /// The total size of all taken frames.
     drained_bytes: u64,
-    driver: WakerSlot,
+    task: WakerSlot,
     /// The number of callers that wait in [`SendQueue::push_when_ready`].
     waiting_for_capacity: usize,
 }
@@ -65,7 +65,7 @@ impl SendQueue {
                 closed: false,
                 dropped: 0,
                 drained_bytes: 0,
-                driver: WakerSlot::default(),
+                task: WakerSlot::default(),
                 waiting_for_capacity: 0,
             }),
             drained: Notify::new(),
@@ -143,7 +143,7 @@ impl SendQueue {
             body,
             body_bytes,
         });
-        let wake = inner.driver.take();
+        let wake = inner.task.take();
         drop(inner);
         wake.wake();
         Ok(())
@@ -174,7 +174,7 @@ impl SendQueue {
         }
         inner.bytes -= taken;
         inner.drained_bytes += taken as u64;
-        inner.driver.register(cx);
+        inner.task.register(cx);
         let closed = inner.closed;
         let notify = taken > 0 && inner.waiting_for_capacity > 0;
         drop(inner);
@@ -188,7 +188,7 @@ impl SendQueue {
     pub(crate) fn close(&self) {
         let mut inner = lock(&self.inner);
         inner.closed = true;
-        let wake = inner.driver.take();
+        let wake = inner.task.take();
         drop(inner);
         wake.wake();
         // The callers that wait for room get an error now.

@@ -1,6 +1,6 @@
 //! The client library of raft-kv.
 //!
-//! - [`Client`] is the interface for programs. `driver` connects it to the sockets.
+//! - [`Client`] is the interface for programs. `io` connects it to the sockets.
 //! - [`machine`] makes all decisions, without sockets or a clock, so the simulator can run it too.
 //!
 //! `machine`, [`lock_queue`] and [`raw`] are for nodes and the simulator. They have no stable API.
@@ -25,13 +25,13 @@ mod backup;
 mod compact;
 mod comparison;
 mod delete;
-mod driver;
 mod election;
 mod error;
 mod failure;
 mod get;
 mod health;
 mod in_process;
+mod io;
 mod lease;
 mod lock;
 pub mod lock_queue;
@@ -58,7 +58,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use access::{Token, encode_hello};
 use api::{LeaseRequest, Revision};
-use driver::{Connector, Driver};
+use io::{ClientIo, Connector};
 use lease::LOOK_EVERY;
 use machine::{Ask, End, Machine, WatchKey, WatchMessage};
 
@@ -207,7 +207,7 @@ pub struct Client {
 }
 
 struct ClientInner {
-    driver: Arc<Driver>,
+    io: Arc<ClientIo>,
     /// One permit for each request that the machine accepts. So further requests wait instead of
     /// failing.
     permits: Semaphore,
@@ -308,7 +308,7 @@ impl Client {
             node,
         };
         let inner = ClientInner {
-            driver: Driver::start(machine, connector),
+            io: ClientIo::start(machine, connector),
             permits: Semaphore::new(permits),
             endpoints,
             watch_bytes_max,
@@ -356,7 +356,7 @@ impl Client {
     /// Why it is no use to wait for the cluster: [`Cause::Refusing`] or [`Cause::OtherCluster`].
     /// None if it may help.
     pub fn reason_to_stop(&self) -> Option<Cause> {
-        self.inner.driver.reason_to_stop()
+        self.inner.io.reason_to_stop()
     }
 
     /// Waits until there is a [`reason_to_stop`](Client::reason_to_stop).
@@ -369,7 +369,7 @@ impl Client {
     /// The given endpoints and the current addresses of the members, in the order of
     /// [`Machine::addresses`](machine::Machine::addresses).
     pub fn known_addresses(&self) -> Vec<String> {
-        let known = self.inner.driver.addresses();
+        let known = self.inner.io.addresses();
         known.unwrap_or_else(|_| self.inner.endpoints.clone())
     }
 
@@ -396,13 +396,13 @@ impl Client {
             },
         };
         let submit = |machine: &mut Machine, now, deadline| machine.submit(now, ask, deadline);
-        let Ok(end) = self.inner.driver.request(submit, deadline) else {
+        let Ok(end) = self.inner.io.request(submit, deadline) else {
             return not_sent(Cause::Closed);
         };
         let end = end.await;
         // Held until here, so that the machine never has more requests than permits.
         drop(permit);
-        // The driver sends a result for each request, unless it has panicked.
+        // The I/O layer sends a result for each request, unless it has panicked.
         end.unwrap_or_else(|_| End::Unknown(Cause::Closed.into()))
     }
 
@@ -411,21 +411,21 @@ impl Client {
         &self,
         watch: api::Watch,
     ) -> Result<(WatchKey, mpsc::UnboundedReceiver<WatchMessage>), WatchError> {
-        let begun = self.inner.driver.watch(watch);
+        let begun = self.inner.io.watch(watch);
         begun.map_err(|_| WatchError::Unavailable(Cause::Closed.into()))
     }
 
     /// Reports that the caller has taken this many bytes of a watch.
     fn taken(&self, key: WatchKey, bytes: usize) {
-        self.inner.driver.taken(key, bytes);
+        self.inner.io.taken(key, bytes);
     }
 
     fn request_progress(&self, key: WatchKey, revision: Revision) {
-        self.inner.driver.request_progress(key, revision);
+        self.inner.io.request_progress(key, revision);
     }
 
     fn unwatch(&self, key: WatchKey) {
-        self.inner.driver.unwatch(key);
+        self.inner.io.unwatch(key);
     }
 
     fn watch_bytes_max(&self) -> usize {

@@ -20,7 +20,6 @@ use super::accept::{Connections, accept};
 use super::bootstrap::NodeAddresses;
 use super::config::{NodeConfig, NodeConfigError};
 use super::disk::{self, Directory, DirectoryError, OpenedDirectory};
-use super::driver::{Driver, Parts};
 use super::handle::ClusterView;
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use super::handshake_thread::HandshakeThread;
@@ -28,6 +27,7 @@ use super::handshake_thread::HandshakeThread;
 use super::http::{self, Members, Site};
 use super::inbox::{Inbox, LocalEvent, inbox};
 use super::monitoring::Liveness;
+use super::node_loop::{NodeLoop, Parts};
 use super::peers::{Dialer, Peers};
 use super::replica::{Fatal, Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses};
 use super::restored_state::LoadedState;
@@ -143,7 +143,7 @@ pub(crate) async fn launch(
         member,
         local_addr,
         clients,
-        exit: tokio::spawn(Driver::new(parts).run()),
+        exit: tokio::spawn(NodeLoop::new(parts).run()),
     })
 }
 

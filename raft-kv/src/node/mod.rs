@@ -2,7 +2,7 @@
 //!
 //! All decisions are made by synchronous code without a clock, a file or a socket: [`replica`] (the
 //! core, the state machine, and the clients that wait) and [`bootstrap`] (the first membership).
-//! Around it is a thin tokio shell: `driver` (the node loop), `disk` (data directory and its
+//! Around it is a thin tokio shell: `node_loop`, `disk` (data directory and its
 //! threads), `snapshot` (snapshot files and their threads), `accept` and `peers` (incoming and
 //! outgoing connections), `handshake` (which nodes may connect), `http` (status, health and
 //! metrics, with the feature `http`), and `restored_state` (the initial state of a restored
@@ -19,7 +19,6 @@ pub(crate) mod accept;
 pub mod bootstrap;
 pub(crate) mod config;
 pub(crate) mod disk;
-mod driver;
 mod handle;
 pub(crate) mod handshake;
 mod handshake_thread;
@@ -28,6 +27,7 @@ mod http;
 pub(crate) mod inbox;
 pub(crate) mod launch;
 mod monitoring;
+mod node_loop;
 mod peers;
 pub mod replica;
 pub(crate) mod restored_state;

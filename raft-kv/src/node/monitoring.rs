@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::replica::ReadFailure;
-use super::server::traffic::TrafficMetrics;
 use crate::api::NodeStatus;
+use crate::node::server::metrics::TrafficMetrics;
 
 /// A request to the node loop.
 #[derive(Debug)]

@@ -106,7 +106,7 @@ pub enum End {
     Unknown(Failure),
 }
 
-/// An action for the driver.
+/// An action for the I/O layer.
 #[must_use]
 pub enum Output {
     /// Open a connection. Report [`Machine::connected`](super::Machine::connected) or

@@ -1,7 +1,7 @@
 //! The request machine. It decides which request is sent to which node, when it is repeated, and
 //! how it ends.
 //!
-//! The machine has no sockets, clock or randomness. The driver calls an input
+//! The machine has no sockets, clock or randomness. The I/O layer calls an input
 //! ([`submit`](Machine::submit), [`watch`](Machine::watch), [`unwatch`](Machine::unwatch),
 //! [`taken`](Machine::taken), [`connected`](Machine::connected),
 //! [`not_connected`](Machine::not_connected), [`disconnected`](Machine::disconnected),
@@ -361,7 +361,7 @@ impl Machine {
         self.advance(now);
     }
 
-    /// Returns the next action for the driver. None if there is nothing to do until the next input.
+    /// Returns the next action for the I/O layer. None if there is nothing to do until the next input.
     pub fn next_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -378,7 +378,7 @@ impl Machine {
             consider(at);
         }
         // Only times in the future count. After `hold_until`, the requests wait for something else,
-        // and a deadline in the past would wake the driver without end.
+        // and a deadline in the past would wake the I/O layer without end.
         if self.leader.is_some() && self.has_leader_bound_waiting() && self.hold_until > now {
             consider(self.hold_until);
         }
@@ -415,7 +415,7 @@ impl Machine {
         self.endpoints.addresses()
     }
 
-    /// Ends all requests and watches, because the driver stops.
+    /// Ends all requests and watches, because the I/O layer stops.
     pub fn close(&mut self) {
         self.end_watches(&Cause::Closed);
         let keys: Vec<RequestKey> = self.requests.keys().copied().collect();

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use super::health;
-use super::site::SendRequest;
+use super::routes::SendRequest;
 use crate::api::NodeStatus;
 use crate::client::{Client, Health, Member, MemberProblem, Options, Overview, shell_word};
 use crate::node::handle::reachable;

@@ -19,7 +19,7 @@ use tracing::debug;
 
 use super::cluster::Connect;
 use super::host::KnownHosts;
-use super::site::{self, UNKNOWN_HOST};
+use super::routes::{self, UNKNOWN_HOST};
 use super::{Connection, HEAD_BYTES_MAX, LAST_RESPONSE_MAX, Site};
 use crate::client::Options;
 use crate::etcd::{Body, ClientConnection, FairIo, FrontEnd, Groups, Identity, Login};
@@ -147,7 +147,7 @@ pub(super) async fn answer(
             }
             None => {
                 let why = "this connection has too many open requests";
-                site::text(StatusCode::SERVICE_UNAVAILABLE, why).map(Either::Left)
+                routes::text(StatusCode::SERVICE_UNAVAILABLE, why).map(Either::Left)
             }
         },
     }

@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::site::{self, HttpResponse, SendRequest};
+use super::routes::{self, HttpResponse, SendRequest};
 use crate::node::monitoring::Liveness;
 use crate::node::monitoring::{MonitorRequest, NodeState};
 
@@ -40,7 +40,7 @@ impl Report {
             None => StatusCode::OK,
         };
         if !verbose {
-            return site::text(status, wrong.map_or("ok", |(_, line)| line.as_str()));
+            return routes::text(status, wrong.map_or("ok", |(_, line)| line.as_str()));
         }
         let mut text = String::new();
         for (good, line) in &self.0 {
@@ -48,7 +48,7 @@ impl Report {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "[{sign}] {line}");
         }
-        site::answer(status, site::TEXT, text)
+        routes::answer(status, routes::TEXT, text)
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) fn livez(liveness: &Liveness) -> Report {
 pub(super) fn readyz(state: Option<&NodeState>, liveness: &Liveness) -> Report {
     let mut report = livez(liveness);
     let Some(state) = state else {
-        report.add(false, site::NO_RESPONSE.into());
+        report.add(false, routes::NO_RESPONSE.into());
         return report;
     };
     if state.stopping {
@@ -138,7 +138,7 @@ pub(super) fn health(
         }
     };
     let body = json!({ "health": health, "reason": reason });
-    site::answer(status, site::JSON, body.to_string())
+    routes::answer(status, routes::JSON, body.to_string())
 }
 
 /// Formats a duration for people.

@@ -516,7 +516,7 @@ mod tests {
     use super::*;
     use crate::api::NodeStatus;
     use crate::node::monitoring::AtomicHistogram;
-    use crate::node::server::traffic::Traffic;
+    use crate::node::server::metrics::Traffic;
 
     fn all(peers: u64) -> All {
         let peer = |node| PeerMetrics {

@@ -11,7 +11,7 @@ mod health;
 mod host;
 mod metrics;
 mod page;
-mod site;
+mod routes;
 #[cfg(test)]
 #[cfg(feature = "etcd")]
 mod stranger_tests;
@@ -40,7 +40,7 @@ use crate::etcd::{ClientConnection, GroupSlot};
 pub(crate) use cluster::Members;
 #[cfg(feature = "etcd")]
 pub(crate) use etcd::Etcd;
-pub(crate) use site::Site;
+pub(crate) use routes::Site;
 
 /// Limit on open connections. Further connections get 503.
 const CONNECTIONS_MAX: usize = 64;
@@ -155,7 +155,7 @@ async fn sort(
     mut closing: watch::Receiver<()>,
 ) {
     let is_health_check = tokio::select! {
-        start = connection.stream.fill_buf() => start.is_ok_and(site::is_health_check),
+        start = connection.stream.fill_buf() => start.is_ok_and(routes::is_health_check),
         () = sleep(HEAD_TIME_MAX) => return,
         _ = closing.changed() => return,
     };

@@ -13,9 +13,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, Admitted, has_no_user};
+use super::metrics::{Asked, Kind};
 use super::quota::{ConnectionQuota, Permit};
 use super::response::{PreparedResponse, StoreRead};
-use super::traffic::{Asked, Kind};
 use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
 use super::{ClientRead, ClientWrite, Service, StoreQuestion, admin};
 use crate::access::{ADMIN, Caller, Rules, may_monitor};

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::Service;
 use super::connection::{Arrived, Connection, Held, Outgoing, Source};
-use super::traffic::Traffic;
+use super::metrics::Traffic;
 use crate::access::{Caller, NODE, Token};
 use crate::api::{LeaderHint, Request};
 use crate::client::{Client, ConnectError, LocalNode, Options, Respond};

@@ -22,12 +22,12 @@ mod in_process;
 mod long_reads;
 mod long_writes;
 mod membership_change;
+pub(crate) mod metrics;
 mod quota;
 pub(crate) mod response;
 mod socket;
 #[cfg(test)]
 mod tests;
-pub(crate) mod traffic;
 mod watch_streams;
 pub(crate) mod watchers;
 
@@ -64,10 +64,10 @@ pub(super) use in_process::LocalClients;
 use long_reads::LongReads;
 pub(super) use long_writes::LongWrites;
 pub(super) use membership_change::MemberCommand;
+use metrics::Traffic;
 use quota::Quota;
 use response::StoreRead;
 pub(super) use socket::serve;
-use traffic::Traffic;
 pub(super) use watch_streams::WatchRequest;
 use watch_streams::WatchStreams;
 

@@ -12,7 +12,7 @@ use tracing::debug;
 use super::Service;
 use super::admission;
 use super::connection::{Arrived, Connection, End, Held, Outgoing, Source};
-use super::traffic::Traffic;
+use super::metrics::Traffic;
 use crate::access::Caller;
 use crate::node::inbox::Inbox;
 use crate::wire::{self, kind};

@@ -5,14 +5,14 @@ use raft_log::OsFiles;
 use raft_log::writer::SubmitError;
 use tokio::time::Instant;
 
-use super::{Driver, Parts, log};
+use super::{NodeLoop, Parts, log};
 use crate::node::inbox::Context;
 use crate::node::replica::{Action, Freshness, Notice, ReadRequest, SnapshotAction};
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::snapshot::worker::Task;
 use crate::node::{EntryReply, Exit, StateMachine, restored_state};
 
-impl Driver {
+impl NodeLoop {
     pub(super) fn carry_out(
         &mut self,
         action: Action<EntryReply, ClientWrite, ClientRead>,
@@ -142,6 +142,6 @@ impl Driver {
             _ => return,
         };
         let now = self.parts.replica.ticks();
-        self.condition.contradiction(*member, what, now);
+        self.problems.contradiction(*member, what, now);
     }
 }

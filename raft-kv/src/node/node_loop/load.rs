@@ -9,7 +9,7 @@ use crate::api::Activity;
 use crate::node::config::tick_times;
 use crate::node::monitoring::Histogram;
 use crate::node::monitoring::StoreMetrics;
-use crate::node::server::traffic::{Kind, KindMetrics};
+use crate::node::server::metrics::{Kind, KindMetrics};
 
 /// Time between two samples, in ticks: one second.
 const SAMPLE_TICKS: u64 = 100;
@@ -114,7 +114,7 @@ fn rate(count: u64, time: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::server::traffic::Traffic;
+    use crate::node::server::metrics::Traffic;
 
     fn metrics(writes: u64, slow: u64) -> StoreMetrics {
         let mut traffic = Traffic::default().metrics();

@@ -4,12 +4,12 @@ use raft_core::{Outcome, ProposalId, RoleName};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{CLIENTS_TIME, Driver, REQUESTS_MAX};
+use super::{CLIENTS_TIME, NodeLoop, REQUESTS_MAX};
 use crate::node::inbox::{ChangeOutcome, Request};
 use crate::node::replica::NotDone;
 use crate::node::server::{MemberCommand, check};
 
-impl Driver {
+impl NodeLoop {
     /// Takes requests while the round has time for them. Passes all writes as one batch, and all
     /// reads as another.
     pub(super) fn on_requests(&mut self) {

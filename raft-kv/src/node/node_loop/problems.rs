@@ -23,7 +23,7 @@ const CONTRADICTION_TICKS: u64 = 1_000;
 
 /// The present problems.
 #[derive(Debug, Default)]
-pub(super) struct Condition {
+pub(super) struct Problems {
     no_space: bool,
     /// How long a sync takes, if that is too long.
     slow_sync: Option<Duration>,
@@ -72,7 +72,7 @@ impl StateSize {
     }
 }
 
-impl Condition {
+impl Problems {
     /// Records whether the disk has no space for the log.
     pub(super) fn full(&mut self, full: bool) {
         match (std::mem::replace(&mut self.no_space, full), full) {
@@ -215,24 +215,24 @@ mod tests {
 
     #[test]
     fn a_full_disk_shows_until_there_is_room_again() {
-        let mut condition = Condition::default();
-        condition.full(false);
-        assert_eq!(condition.problems().count(), 0);
-        condition.full(true);
+        let mut problems = Problems::default();
+        problems.full(false);
+        assert_eq!(problems.problems().count(), 0);
+        problems.full(true);
         assert_eq!(
-            condition.problems().collect::<Vec<_>>(),
+            problems.problems().collect::<Vec<_>>(),
             ["the disk is full"]
         );
-        condition.full(false);
-        assert_eq!(condition.problems().count(), 0);
+        problems.full(false);
+        assert_eq!(problems.problems().count(), 0);
     }
 
     #[test]
     fn a_slow_disk_shows_until_syncs_are_fast_again() {
-        let mut condition = Condition::default();
+        let mut problems = Problems::default();
         let mut problem = |millis: Option<u64>| {
-            condition.sync_time(millis.map(Duration::from_millis));
-            condition.problems().next().unwrap_or_default()
+            problems.sync_time(millis.map(Duration::from_millis));
+            problems.problems().next().unwrap_or_default()
         };
         assert_eq!(problem(Some(199)), "");
         assert!(problem(Some(400)).contains("a sync takes 400 ms"));
@@ -244,11 +244,11 @@ mod tests {
     #[test]
     fn a_size_around_a_level_is_logged_once() {
         use StateSize::{AtLimit, NearLimit, Normal};
-        let mut condition = Condition::default();
+        let mut problems = Problems::default();
         let mut levels = |sizes: &[u64]| {
             let level = |size: &u64| {
-                condition.state_size(*size, 1000, 0);
-                condition.state_size
+                problems.state_size(*size, 1000, 0);
+                problems.state_size
             };
             sizes.iter().map(level).collect::<Vec<_>>()
         };
@@ -261,16 +261,16 @@ mod tests {
             [AtLimit, AtLimit, AtLimit, NearLimit]
         );
         assert_eq!(levels(&[1000, 0, 790]), [AtLimit, Normal, Normal]);
-        condition.state_size(u64::MAX, 0, 0);
-        assert_eq!(condition.state_size, Normal, "there is no limit");
+        problems.state_size(u64::MAX, 0, 0);
+        assert_eq!(problems.state_size, Normal, "there is no limit");
     }
 
     #[test]
     fn waiting_is_logged_when_it_lasts_and_a_warning_when_it_lasts_long() {
-        let mut condition = Condition::default();
+        let mut problems = Problems::default();
         let mut logged = |what_for: Option<&str>, ticks| {
-            condition.waits_for(what_for.map(str::to_owned), None, ticks);
-            condition.waiting.as_ref().map(|waiting| waiting.logged)
+            problems.waits_for(what_for.map(str::to_owned), None, ticks);
+            problems.waiting.as_ref().map(|waiting| waiting.logged)
         };
         assert_eq!(logged(Some("n2"), 0), Some(LogLevel::Nothing));
         assert_eq!(logged(Some("n2"), 99), Some(LogLevel::Nothing));

@@ -36,15 +36,15 @@ const RESPONSES_MAX: usize = 32;
 const PATIENCE_MAX: u32 = 4;
 
 /// A machine with its connections. They close when it is dropped.
-pub(super) struct Driver {
-    state: Mutex<DriverState>,
+pub(super) struct ClientIo {
+    state: Mutex<IoState>,
     start: Instant,
     connector: Connector,
     /// The runtime for its tasks. Callers may be in another one.
     runtime: Handle,
     /// Wakes the timer task before its deadline.
     wake_timer: Arc<Notify>,
-    this: Weak<Driver>,
+    this: Weak<ClientIo>,
 }
 
 /// How the client connects.
@@ -58,7 +58,7 @@ pub(super) struct Connector {
     pub(super) node: Option<Arc<dyn LocalNode>>,
 }
 
-struct DriverState {
+struct IoState {
     machine: Machine,
     connections: HashMap<ConnectionId, Connection>,
     replies: HashMap<RequestKey, oneshot::Sender<End>>,
@@ -125,9 +125,9 @@ impl Drop for Connection {
     }
 }
 
-impl Drop for Driver {
+impl Drop for ClientIo {
     fn drop(&mut self) {
-        // The timer task then finds that the driver is gone, and ends.
+        // The timer task then finds that the I/O layer is gone, and ends.
         self.wake_timer.notify_one();
     }
 }
@@ -135,15 +135,15 @@ impl Drop for Driver {
 /// The error of all calls after the runtime has ended or the machine has panicked.
 pub(super) struct Closed;
 
-impl Driver {
+impl ClientIo {
     /// Starts the timer task.
     ///
     /// # Panics
     /// Outside a tokio runtime.
-    pub(super) fn start(machine: Machine, connector: Connector) -> Arc<Driver> {
+    pub(super) fn start(machine: Machine, connector: Connector) -> Arc<ClientIo> {
         // Its tasks hold it weakly, so that it ends with the last client.
-        let driver = Arc::new_cyclic(|this| Driver {
-            state: Mutex::new(DriverState {
+        let io = Arc::new_cyclic(|this| ClientIo {
+            state: Mutex::new(IoState {
                 machine,
                 connections: HashMap::new(),
                 replies: HashMap::new(),
@@ -159,9 +159,9 @@ impl Driver {
             wake_timer: Arc::default(),
             this: this.clone(),
         });
-        let wake_timer = driver.wake_timer.clone();
-        tokio::spawn(run_timer(CloseAtEnd(Arc::downgrade(&driver)), wake_timer));
-        driver
+        let wake_timer = io.wake_timer.clone();
+        tokio::spawn(run_timer(CloseAtEnd(Arc::downgrade(&io)), wake_timer));
+        io
     }
 
     /// Passes a request to the machine with `submit`, which gets the time and the deadline. The
@@ -223,7 +223,7 @@ impl Driver {
         });
     }
 
-    fn state(&self) -> MutexGuard<'_, DriverState> {
+    fn state(&self) -> MutexGuard<'_, IoState> {
         self.state.lock().unwrap_or_else(|poisoned| {
             // The machine has panicked, so its state may be inconsistent. Dropping the senders
             // makes all waiting callers fail.
@@ -237,7 +237,7 @@ impl Driver {
     }
 
     /// Calls an input of the machine, and carries out its outputs.
-    fn update<T>(&self, input: impl FnOnce(&mut DriverState, Time) -> T) -> Result<T, Closed> {
+    fn update<T>(&self, input: impl FnOnce(&mut IoState, Time) -> T) -> Result<T, Closed> {
         let mut state = self.state();
         if state.closed {
             return Err(Closed);
@@ -271,7 +271,7 @@ impl Driver {
         state.timer_at.map(|time| self.start + time)
     }
 
-    fn carry_out(&self, state: &mut DriverState, now: Time) {
+    fn carry_out(&self, state: &mut IoState, now: Time) {
         while let Some(output) = state.machine.next_output() {
             match output {
                 Output::Connect {
@@ -348,14 +348,14 @@ impl Driver {
             ..Local::new(wire::PROTOCOL, identity)
         })
         .transport(self.connector.transport.clone());
-        let driver = self.this.clone();
+        let io = self.this.clone();
         let task = self.runtime.spawn(async move {
             let ended = match dial.connect(&address).await {
-                Ok(link) => Ok(receive(connection, link, &driver).await),
+                Ok(link) => Ok(receive(connection, link, &io).await),
                 Err(error) => Err(endpoint_state(&error, &address)),
             };
-            if let Some(driver) = driver.upgrade() {
-                let _ = driver.update(|state, now| match ended {
+            if let Some(io) = io.upgrade() {
+                let _ = io.update(|state, now| match ended {
                     Ok(reason) => state.on_down(now, connection, &reason),
                     Err(answer) => {
                         state.connections.remove(&connection);
@@ -410,7 +410,7 @@ impl Driver {
     }
 }
 
-impl DriverState {
+impl IoState {
     fn on_up(
         &mut self,
         now: Time,
@@ -481,11 +481,11 @@ fn endpoint_state(error: &ConnectError, address: &str) -> EndpointState {
 }
 
 /// Passes on the responses of a connection until it ends. Returns the reason, for error messages.
-async fn receive(connection: ConnectionId, mut link: Link, driver: &Weak<Driver>) -> String {
-    if let Some(driver) = driver.upgrade() {
+async fn receive(connection: ConnectionId, mut link: Link, io: &Weak<ClientIo>) -> String {
+    if let Some(io) = io.upgrade() {
         let requests = Requests::Socket(link.sender.clone());
         let cluster = link.hello.identity.cluster.0;
-        let _ = driver.update(|state, now| state.on_up(now, connection, requests, cluster));
+        let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
     }
     loop {
         match link.receiver.recv_many().await {
@@ -493,9 +493,9 @@ async fn receive(connection: ConnectionId, mut link: Link, driver: &Weak<Driver>
                 let mut frames = frames.into_iter();
                 while frames.len() > 0 {
                     let responses = frames.by_ref().take(RESPONSES_MAX);
-                    let goes_on = driver
+                    let goes_on = io
                         .upgrade()
-                        .is_some_and(|driver| driver.on_frames(connection, responses));
+                        .is_some_and(|io| io.on_frames(connection, responses));
                     if !goes_on {
                         // The machine already knows the reason.
                         return String::new();
@@ -516,17 +516,17 @@ async fn connect_here(
     connection: ConnectionId,
     node: Arc<dyn LocalNode>,
     cluster: [u8; 16],
-    driver: Weak<Driver>,
+    io: Weak<ClientIo>,
 ) {
     let (sender, requests) = mpsc::unbounded_channel();
-    if let Some(driver) = driver.upgrade() {
+    if let Some(io) = io.upgrade() {
         let requests = Requests::Process(sender);
-        let _ = driver.update(|state, now| state.on_up(now, connection, requests, cluster));
+        let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
     }
-    let to = driver.clone();
+    let to = io.clone();
     let respond = move |responses: Vec<(u64, Response)>| {
-        let Some(driver) = to.upgrade() else { return };
-        let _ = driver.update(|state, now| {
+        let Some(io) = to.upgrade() else { return };
+        let _ = io.update(|state, now| {
             for (request_id, response) in responses {
                 let machine = &mut state.machine;
                 machine.received(now, connection, request_id, response);
@@ -534,9 +534,9 @@ async fn connect_here(
         });
     };
     node.serve(requests, Box::new(respond)).await;
-    if let Some(driver) = driver.upgrade() {
+    if let Some(io) = io.upgrade() {
         let ended = "the node in this process has ended the connection";
-        let _ = driver.update(|state, now| state.on_down(now, connection, ended));
+        let _ = io.update(|state, now| state.on_down(now, connection, ended));
     }
 }
 
@@ -553,11 +553,11 @@ fn response(frame: Frame) -> Result<(u64, Response), String> {
     Ok((frame.request_id, response))
 }
 
-/// Tells the machine the time, until the driver is dropped.
-async fn run_timer(driver: CloseAtEnd, wake_timer: Arc<Notify>) {
+/// Tells the machine the time, until the I/O layer is dropped.
+async fn run_timer(io: CloseAtEnd, wake_timer: Arc<Notify>) {
     loop {
-        // The driver is released before the wait. So this task does not keep it alive.
-        let Some(deadline) = driver.0.upgrade().map(|driver| driver.tick()) else {
+        // The I/O layer is released before the wait. So this task does not keep it alive.
+        let Some(deadline) = io.0.upgrade().map(|io| io.tick()) else {
             return;
         };
         // Whatever comes first, `tick` finds out what is due.
@@ -568,14 +568,14 @@ async fn run_timer(driver: CloseAtEnd, wake_timer: Arc<Notify>) {
     }
 }
 
-/// Closes the driver when the timer task ends. While the driver exists, that happens only when the
+/// Closes the I/O layer when the timer task ends. While the I/O layer exists, that happens only when the
 /// runtime ends. Without a timer, requests would never end.
-struct CloseAtEnd(Weak<Driver>);
+struct CloseAtEnd(Weak<ClientIo>);
 
 impl Drop for CloseAtEnd {
     fn drop(&mut self) {
-        if let Some(driver) = self.0.upgrade() {
-            driver.close();
+        if let Some(io) = self.0.upgrade() {
+            io.close();
         }
     }
 }
@@ -616,24 +616,24 @@ mod tests {
     async fn requests_queued_on_a_closing_connection_may_be_applied() {
         let cluster = FakeCluster::start(1).await;
         let machine = Machine::new(machine::Config::default(), cluster.endpoints(), 1);
-        let driver = Driver::start(machine, plain());
+        let io = ClientIo::start(machine, plain());
         let later = Duration::from_secs(60);
-        let first = driver.request(put("first"), driver.start + later);
+        let first = io.request(put("first"), io.start + later);
         let first = first.ok().unwrap().await;
         assert!(matches!(first, Ok(End::Replied { .. })));
 
-        let _second = driver.request(put("second"), driver.start + later);
-        let connection = *driver.state().connections.keys().next().unwrap();
+        let _second = io.request(put("second"), io.start + later);
+        let connection = *io.state().connections.keys().next().unwrap();
         let unreadable = Frame {
             kind: wire::kind::RESPONSE,
             request_id: 1,
             body: Bytes::from_static(b"?"),
         };
-        driver.on_frames(connection, [unreadable].into_iter());
+        io.on_frames(connection, [unreadable].into_iter());
         {
-            let mut state = driver.state();
+            let mut state = io.state();
             state.machine.tick(later);
-            driver.carry_out(&mut state, later);
+            io.carry_out(&mut state, later);
             assert!(matches!(state.ended.pop(), Some((_, End::Unknown(_)))));
         }
         // The second write is applied.
@@ -649,17 +649,17 @@ mod tests {
             .enable_all()
             .build()
             .unwrap();
-        let driver = runtime.block_on(async {
+        let io = runtime.block_on(async {
             let nowhere = ["127.0.0.1:1".to_owned()];
             let machine = Machine::new(machine::Config::default(), nowhere, 1);
-            Driver::start(machine, plain())
+            ClientIo::start(machine, plain())
         });
-        let later = driver.start + Duration::from_secs(60);
-        let open = driver.request(put("first"), later).ok().unwrap();
+        let later = io.start + Duration::from_secs(60);
+        let open = io.request(put("first"), later).ok().unwrap();
         drop(runtime);
         let end = open.blocking_recv();
         assert!(matches!(end, Ok(End::NotApplied(why)) if why.cause == Cause::Closed));
-        assert!(driver.request(put("second"), later).is_err());
+        assert!(io.request(put("second"), later).is_err());
     }
 
     /// Callers must not wait for a machine that has panicked.
@@ -667,12 +667,12 @@ mod tests {
     async fn requests_end_with_a_panic() {
         let nowhere = ["127.0.0.1:1".to_owned()];
         let machine = Machine::new(machine::Config::default(), nowhere, 1);
-        let driver = Driver::start(machine, plain());
-        let later = driver.start + Duration::from_secs(60);
-        let open = driver.request(put("first"), later).ok().unwrap();
-        let panics = || driver.update(|_, _| panic!("as a bug of the machine would"));
+        let io = ClientIo::start(machine, plain());
+        let later = io.start + Duration::from_secs(60);
+        let open = io.request(put("first"), later).ok().unwrap();
+        let panics = || io.update(|_, _| panic!("as a bug of the machine would"));
         assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).is_err());
-        assert!(driver.request(put("second"), later).is_err());
+        assert!(io.request(put("second"), later).is_err());
         assert!(open.await.is_err());
     }
 
@@ -681,13 +681,13 @@ mod tests {
     async fn dropping_the_driver_closes_its_connections() {
         let cluster = FakeCluster::start(1).await;
         let machine = Machine::new(machine::Config::default(), cluster.endpoints(), 1);
-        let driver = Driver::start(machine, plain());
-        let later = driver.start + Duration::from_secs(60);
-        let answered = driver.request(put("first"), later).ok().unwrap().await;
+        let io = ClientIo::start(machine, plain());
+        let later = io.start + Duration::from_secs(60);
+        let answered = io.request(put("first"), later).ok().unwrap().await;
         assert!(matches!(answered, Ok(End::Replied { .. })));
         assert_eq!(cluster.connections_open(), 1);
-        let left = Arc::downgrade(&driver);
-        drop(driver);
+        let left = Arc::downgrade(&io);
+        drop(io);
         assert!(left.upgrade().is_none());
         while cluster.connections_open() > 0 {
             sleep(Duration::from_millis(2)).await;

@@ -48,7 +48,7 @@ pub(crate) enum Delivery {
     Discard,
 }
 
-pub(crate) struct Driver {
+pub(crate) struct ConnectionTask {
     stream: Box<dyn Stream>,
     connection: Connection,
     start: Instant,
@@ -63,10 +63,14 @@ pub(crate) struct Driver {
     unflushed: bool,
 }
 
-impl Driver {
+impl ConnectionTask {
     /// `start` is the zero of the connection's time.
-    pub(crate) fn new(stream: Box<dyn Stream>, connection: Connection, start: Instant) -> Driver {
-        Driver {
+    pub(crate) fn new(
+        stream: Box<dyn Stream>,
+        connection: Connection,
+        start: Instant,
+    ) -> ConnectionTask {
+        ConnectionTask {
             stream,
             connection,
             start,
@@ -130,7 +134,7 @@ impl Driver {
         .await;
     }
 
-    /// Moves frames in both directions until the connection is closed. Call [`Driver::linger`]
+    /// Moves frames in both directions until the connection is closed. Call [`ConnectionTask::linger`]
     /// afterwards.
     pub(crate) async fn run(&mut self, queue: &SendQueue, delivery: &Delivery) -> CloseReason {
         // Many clients must not slow the replication down.

@@ -39,7 +39,7 @@ fn core_event(event: &Event) {
             warn!(%job, "a disk write is taking too long; the disk may be overloaded or failing");
         }
         Event::PeerReplaced { member, now } => lost(*member, *now),
-        // `Condition` logs these, but not each time.
+        // `Problems` logs these, but not each time.
         Event::EntriesLost { .. } | Event::ProtocolViolation { .. } => {}
         Event::Paused { elapsed_ticks } => {
             let paused_ms = u64::from(*elapsed_ticks) * 10;

@@ -2,7 +2,7 @@
 
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 
-use super::Driver;
+use super::NodeLoop;
 use crate::api::{LeaderHint, days_until};
 use crate::convert;
 use crate::node::NodeMachine;
@@ -20,7 +20,7 @@ const UNHEARD_TIMEOUTS: u64 = 3;
 /// The number of newest entries whose terms `/status.json` shows.
 const RECENT_ENTRIES: u64 = 16;
 
-impl Driver {
+impl NodeLoop {
     /// Updates the report after the clock has moved on by `elapsed` ticks.
     pub(super) fn on_tick(&mut self, elapsed: u32) {
         let ticks = self.parts.replica.ticks();
@@ -33,9 +33,9 @@ impl Driver {
             None => 0,
         };
         let (what_for, in_vain) = (self.parts.replica.waits_for(), self.waits_in_vain());
-        self.condition.waits_for(what_for, in_vain, ticks);
+        self.problems.waits_for(what_for, in_vain, ticks);
         let unheard = self.unheard();
-        self.condition.unheard(unheard);
+        self.problems.unheard(unheard);
         self.sample();
         self.parts.replica.set_moved(self.parts.peers.moved_nodes());
         for node in self.parts.peers.connected_without_cluster() {
@@ -50,14 +50,14 @@ impl Driver {
             let (service, machine) = (&self.parts.service, self.parts.replica.machine());
             self.share_percent = service.share_percent(machine);
             let store = service.metrics(machine, self.share_percent);
-            self.condition
+            self.problems
                 .state_size(store.state_bytes, store.state_max, store.share_percent);
             self.load.sample(now, &store, &self.parts.reader.counters());
-            self.condition.sync_time(self.load.sync_time());
+            self.problems.sync_time(self.load.sync_time());
             self.parts.port.security.check_certificate();
             let unusable = self.parts.port.security.unusable();
             self.parts.replica.set_unusable(unusable.is_some());
-            self.condition.unusable(unusable);
+            self.problems.unusable(unusable);
         }
     }
 
@@ -87,7 +87,7 @@ impl Driver {
 
     /// Clients may ask for this without a pause, so it must take only microseconds.
     pub(super) fn inspection(&self) -> Inspection<'_, NodeMachine, ClientWrite, ClientRead> {
-        let problems = self.condition.problems().chain(self.peer_problems());
+        let problems = self.problems.problems().chain(self.peer_problems());
         let problems = problems.chain(self.parts.port.problems());
         Inspection {
             replica: &self.parts.replica,
@@ -199,7 +199,7 @@ impl Driver {
             ));
         }
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
-        let contradictions = self.condition.contradictions_at(replica.ticks());
+        let contradictions = self.problems.contradictions_at(replica.ticks());
         problems.extend(contradictions.cloned());
         for now in replica.wiped() {
             let trouble = self.parts.peers.describe_wiped(now.node);

@@ -8,11 +8,11 @@
 
 mod actions;
 mod close;
-mod condition;
 mod counts;
 mod health;
 mod load;
 mod log;
+mod problems;
 mod report;
 mod requests;
 #[cfg(test)]
@@ -48,10 +48,10 @@ use super::snapshot::worker::Task;
 use super::{EntryReply, Exit};
 use crate::node::NodeMachine;
 use close::CLOSE_MAX;
-use condition::Condition;
 use counts::Counts;
 use health::Health;
 use load::Load;
+use problems::Problems;
 
 /// The number of waiting events of each other kind that one round takes.
 const ROUND_MAX: usize = 1024;
@@ -90,7 +90,7 @@ struct Round {
     ends: Instant,
 }
 
-pub(crate) struct Driver {
+pub(crate) struct NodeLoop {
     parts: Parts,
     round: Round,
     started: Instant,
@@ -99,7 +99,7 @@ pub(crate) struct Driver {
     /// Whether the service has more to do than one round had time for.
     service_is_busy: bool,
     long_writes: LongWrites,
-    condition: Condition,
+    problems: Problems,
     health: Health,
     counts: Counts,
     load: Load,
@@ -111,7 +111,7 @@ pub(crate) struct Driver {
     ends_by: Option<Instant>,
 }
 
-impl Driver {
+impl NodeLoop {
     pub(crate) fn new(parts: Parts) -> Self {
         Self {
             parts,
@@ -126,7 +126,7 @@ impl Driver {
             silent_ticks: 0,
             service_is_busy: false,
             long_writes: LongWrites::default(),
-            condition: Condition::default(),
+            problems: Problems::default(),
             health: Health::default(),
             counts: Counts::default(),
             load: Load::default(),
@@ -227,7 +227,7 @@ impl Driver {
 
     fn on_disk_event(&mut self, event: DiskEvent<NodeMachine>) -> Result<(), Exit> {
         if let DiskEvent::Full(full) = event {
-            self.condition.full(full);
+            self.problems.full(full);
         }
         if let Some(replaced) = event.pass_to(&mut self.parts.replica)? {
             // Dropping the old state may take long, so another thread does it.

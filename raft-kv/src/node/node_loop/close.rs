@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
-use super::{Driver, Parts};
+use super::{NodeLoop, Parts};
 use crate::node::Exit;
 
 /// How long a node may take to stop after an election timeout, in which it transfers leadership.
@@ -15,7 +15,7 @@ use crate::node::Exit;
 /// then, the disk does not respond.
 pub(super) const CLOSE_MAX: Duration = Duration::from_millis(4700);
 
-impl Driver {
+impl NodeLoop {
     /// Writes what the writer has, and closes the log cleanly.
     pub(super) async fn close(self) -> Exit {
         let Parts {
