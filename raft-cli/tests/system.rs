@@ -6,8 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use raft_kv::backup::Backup;
 use raft_kv::client::{Client, Options};
-use raft_kv::node::NodeConfig;
-use raft_kv::node::server::Server;
+use raft_kv::node::{NodeConfig, Server};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::full_pipe::full_pipe;

@@ -7,7 +7,8 @@ pub mod accept {
 }
 /// Answers to clients.
 pub mod response {
-    pub use crate::node::server::response::{StoreRead, for_command, header, read_store};
+    pub use crate::node::server::response::{StoreRead, for_command, read_store};
+    pub use crate::node::status::header;
 }
 /// Restoring backups.
 pub mod backup {
@@ -19,8 +20,8 @@ pub mod config {
 }
 /// The data directory.
 pub mod disk {
+    pub use crate::node::disk::restored_state::LoadedState;
     pub use crate::node::disk::{Directory, fetch, open_with, restore};
-    pub use crate::node::restored_state::LoadedState;
 }
 /// Admission of requests.
 pub mod admission {
@@ -32,16 +33,20 @@ pub mod handshake {
 }
 /// Events of the node loop.
 pub mod inbox {
-    pub use crate::node::inbox::{Context, DiskEvent, Inspection, PeerEvent};
+    pub use crate::node::replica::events::{DiskEvent, PeerEvent};
+    pub use crate::node::server::requests::Context;
+    pub use crate::node::status::Inspection;
 }
 /// Settings of the network.
 pub mod launch {
-    pub use crate::node::launch::network;
+    pub use crate::node::network::network;
 }
 /// Snapshot files.
 pub mod snapshot {
-    pub use crate::node::snapshot::worker::{Lane, SnapshotResult, Task, Worker};
-    pub use crate::node::snapshot::{Written, restore};
+    pub use crate::node::replica::events::SnapshotResult;
+    pub use crate::node::replica::events::Written;
+    pub use crate::node::snapshot::restore;
+    pub use crate::node::snapshot::worker::{Lane, Task, Worker};
 }
 /// The status of a node.
 pub mod status {

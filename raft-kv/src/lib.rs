@@ -41,8 +41,8 @@
 //! # Modules
 //!
 //! - [`node`]: runs a node for any state machine. All decisions are made by synchronous code
-//!   ([`node::replica`]), with a thin layer of tokio around it. [`node::server`] serves the clients
-//!   of the store.
+//!   ([`node::replica`]), with a thin layer of tokio around it. [`node::Server`] is a node of the
+//!   store.
 //! - [`backup`]: saves the state of a cluster to a file, and creates a new cluster from it.
 //! - [`convert`]: conversions between the types of the core, the log, the network and the wire
 //!   format.

@@ -18,8 +18,7 @@ use raft_kv::backup::{
     RestoreOptions, recover, restore,
 };
 use raft_kv::client::{Client, Options};
-use raft_kv::node::server::Server;
-use raft_kv::node::{Exit, NodeConfig, Sessions, StateMachine};
+use raft_kv::node::{Exit, NodeConfig, Server, Sessions, StateMachine};
 use raft_kv::store::{self, Settings, Store};
 use raft_kv::wire::{self, SnapshotHead};
 use raft_log::SnapshotEncoder;

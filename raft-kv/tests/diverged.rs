@@ -9,8 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv::api::{NodeStatus, Operation, Put};
 use raft_kv::client::{Client, Options};
-use raft_kv::node::server::Server;
-use raft_kv::node::{Exit, NodeConfig};
+use raft_kv::node::{Exit, NodeConfig, Server};
 use raft_kv::wire;
 use raft_log::{Batch, Log, Record};
 

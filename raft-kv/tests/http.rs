@@ -6,8 +6,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use raft_kv::client::{Client, Options};
-use raft_kv::node::NodeConfig;
-use raft_kv::node::server::Server;
+use raft_kv::node::{NodeConfig, Server};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 

@@ -7,8 +7,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use raft_kv::client::{Client, Options};
-use raft_kv::node::NodeConfig;
-use raft_kv::node::server::Server;
+use raft_kv::node::{NodeConfig, Server};
 use tokio::task::spawn_blocking;
 
 use crate::binary::PATIENCE;

@@ -9,8 +9,7 @@ use raft_kv::api::{
     Request, RequestError, SessionReply, Step, Watch, WatchReply,
 };
 use raft_kv::client::{Client, Options, WriteError, WriteRefusal};
-use raft_kv::node::server::Server;
-use raft_kv::node::{Exit, Node, NodeConfig};
+use raft_kv::node::{Exit, Node, NodeConfig, Server};
 use raft_kv::store::{Settings, Store};
 use raft_kv::wire::{self, kind};
 use raft_net_tcp::{Config, Dial, Link, Local, Role};

@@ -14,8 +14,7 @@ use raft_kv::api::Admin;
 use raft_kv::client::{Client, Options};
 use raft_kv::node::bootstrap::BootstrapError;
 use raft_kv::node::replica::Fatal;
-use raft_kv::node::server::Server;
-use raft_kv::node::{Exit, NodeConfig};
+use raft_kv::node::{Exit, NodeConfig, Server};
 use raft_kv::wire::PROTOCOL;
 use raft_net_tcp::{AdmitAll, Config, Identity, Listener, Local};
 

@@ -11,16 +11,14 @@ use std::time::Duration;
 use raft_kv::access::encode_hello;
 use raft_kv::api::Admin;
 use raft_kv::client::{Client, Options, WriteError};
-use raft_kv::node::server::Server;
-use raft_kv::node::{Exit, NodeConfig};
+use raft_kv::node::{Exit, NodeConfig, Server};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{CloseReason, Config, Dial, Identity, Link, Local, Refusal, Role};
 use tempfile::TempDir;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use crate::binary;
-use crate::free_ports;
+use crate::{binary, free_ports};
 use certificates::{Authority, replace};
 
 #[path = "../../raft-net-tcp/tests/common/certificates.rs"]

@@ -187,7 +187,7 @@ fn json_requests_need_memory_in_proportion_to_their_length() {
     use std::io::{Read, Write};
 
     use raft_kv::node::NodeConfig;
-    use raft_kv::node::server::Server;
+    use raft_kv::node::Server;
 
     const BYTES_FOR_A_BYTE: usize = 10;
     let _alone = alone();

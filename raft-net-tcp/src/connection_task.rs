@@ -134,8 +134,8 @@ impl ConnectionTask {
         .await;
     }
 
-    /// Moves frames in both directions until the connection is closed. Call [`ConnectionTask::linger`]
-    /// afterwards.
+    /// Moves frames in both directions until the connection is closed. Call
+    /// [`ConnectionTask::linger`] afterwards.
     pub(crate) async fn run(&mut self, queue: &SendQueue, delivery: &Delivery) -> CloseReason {
         // Many clients must not slow the replication down.
         if self.connection.role() == Some(Role::Peer) {

@@ -183,13 +183,13 @@ pub fn changes() -> Scenario {
 
 /// A node with a committed entry loses its disk, and returns.
 fn wiped() -> Scenario {
-    let founding = Entry {
+    let first = Entry {
         id: LogId::new(1, 1),
         payload: Payload::Membership(membership(&[1, 2, 3], &[])),
     };
     let with = |terms: &[u64]| {
         let mut log = log(terms);
-        log[0] = founding.clone();
+        log[0] = first.clone();
         log
     };
     Scenario {

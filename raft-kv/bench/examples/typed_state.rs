@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv::node::{ApplyError, Node, StateMachine, StateSnapshot};
+use raft_kv::wire::Encoded;
 use raft_kv::{NodeConfig, NodeError, Replicated, State};
 use serde::{Deserialize, Serialize};
-use raft_kv::wire::Encoded;
 
 const PAIRS: usize = 13;
 const ROUND: Duration = Duration::from_secs(2);

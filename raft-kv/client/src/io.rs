@@ -568,8 +568,8 @@ async fn run_timer(io: CloseAtEnd, wake_timer: Arc<Notify>) {
     }
 }
 
-/// Closes the I/O layer when the timer task ends. While the I/O layer exists, that happens only when the
-/// runtime ends. Without a timer, requests would never end.
+/// Closes the I/O layer when the timer task ends. While the I/O layer exists, that happens only
+/// when the runtime ends. Without a timer, requests would never end.
 struct CloseAtEnd(Weak<ClientIo>);
 
 impl Drop for CloseAtEnd {

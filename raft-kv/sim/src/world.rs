@@ -319,7 +319,7 @@ impl<A: App> World<A> {
                 Effect::Disconnect { link } => self.close_end(link, Side::Dialer),
                 Effect::SendRequest { link, frame } => self.send_on(link, Side::Dialer, frame)?,
                 Effect::SendResponse { link, frame } => {
-                    self.send_on(link, Side::Acceptor, frame)?
+                    self.send_on(link, Side::Acceptor, frame)?;
                 }
                 Effect::CallNode { host, call } => self.call(host, call),
                 Effect::TraceRequest {

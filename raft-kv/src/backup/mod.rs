@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use raft_core::{ClusterId, LogId};
 use raft_log::{OsFiles, SnapshotReadError, SnapshotReader};
 
+use crate::convert;
 use crate::node::StateMachine;
-use crate::node::snapshot;
 use crate::store::{self, Settings, StoreSnapshotError};
 use crate::wire::{self, DecodeError, SnapshotFile, SnapshotHead};
 
@@ -120,7 +120,7 @@ impl Backup {
 fn open(path: &Path) -> Result<(SnapshotHead, SnapshotFile, impl io::Read + use<>), BackupError> {
     let reader = SnapshotReader::open_file(&OsFiles, path)
         .map_err(|error| BackupError::of_file(path, error))?;
-    let file = snapshot::file(reader.id());
+    let file = convert::snapshot_file(reader.id());
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
     let head =
         wire::read_snapshot_head(&mut reader).map_err(|error| BackupError::of_read(path, error))?;

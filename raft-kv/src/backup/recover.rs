@@ -15,11 +15,9 @@ use raft_log::{Files, OpenError, OsFiles, Reader, SnapshotEncoder, SnapshotReade
 
 use super::writer::directory_of;
 use super::{BUFFER_BYTES, BackupWriteError, BackupWriter, Summary};
-use crate::convert::{self, DiskError};
-use crate::node::FormedDisk;
-use crate::node::NodeMachine;
-use crate::node::snapshot;
-use crate::node::{SessionSettings, Sessions, StateMachine};
+use crate::convert;
+use crate::node::replica::FormedDisk;
+use crate::node::{DiskError, NodeMachine, SessionSettings, Sessions, StateMachine};
 use crate::store::{Settings, Store};
 use crate::wire::{self, Encoded, SnapshotHead};
 
@@ -260,7 +258,7 @@ fn verify<F: Files>(
         })?;
     let identity = wire::decode_identity(verified.identity.into()).map_err(content(dir))?;
     let mut snapshot = verified.snapshot;
-    let disk = convert::recovered(&verified.recovery, &verified.reader, |_| {
+    let disk = crate::node::recovered(&verified.recovery, &verified.reader, |_| {
         // The log refers to a snapshot, and the inspection has verified that it exists.
         let reader = snapshot.as_mut().ok_or(io::ErrorKind::NotFound)?;
         wire::read_snapshot_head(reader)
@@ -316,7 +314,7 @@ fn rebuild<F: Files>(
     last: Index,
 ) -> Result<NodeMachine, RecoverError> {
     if let Some(reader) = snapshot {
-        let at = snapshot::file(reader.id()).last;
+        let at = convert::snapshot_file(reader.id()).last;
         let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, reader);
         let restored = machine.restore(at, &mut reader);
         restored.map_err(|error| content(dir)(format!("the snapshot: {error}")))?;

@@ -7,7 +7,8 @@ use raft_log::{Files, OsFiles};
 
 use super::{Backup, BackupError};
 use crate::node::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
-use crate::node::{DirectoryError, NodeConfig, NodeConfigError, disk, restored_state};
+use crate::node::disk::restored_state;
+use crate::node::{DirectoryError, NodeConfig, NodeConfigError, disk};
 use crate::store::JumpTooFar;
 use crate::wire::{RestoredState, RestoredStateHead};
 

@@ -11,10 +11,6 @@ use crate::wire::Encoded;
 
 /// The state in a backup.
 #[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a program has only one or two backups in memory"
-)]
 pub enum BackupState {
     /// The key-value store.
     Store(Sessions<Store>),

@@ -19,9 +19,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::{REQUEST_TOO_LARGE, STOPPING, Status, TIMED_OUT, TOO_MANY_REQUESTS};
-use super::json;
 use super::json_response::Document;
-use super::{CAPACITY_BYTES, discard};
+use super::{CAPACITY_BYTES, discard, json};
 
 /// The largest request. The largest command of the store fits, also as Base64.
 const REQUEST_BYTES_MAX: usize = 3 << 20;
@@ -126,8 +125,8 @@ impl Requests {
         }
         // This takes milliseconds, in which all others would have to wait.
         let permit = self.decoding.clone().acquire_owned().await;
-        // A client can cancel its request, but not this thread, which needs its permit and its space
-        // until it is done.
+        // A client can cancel its request, but not this thread, which needs its permit and its
+        // space until it is done.
         let held = self.held.take();
         let decoding = spawn_blocking(move || (decode(), held, permit));
         let (decoded, held, _permit) = decoding.await.map_err(|_| STOPPING)?;

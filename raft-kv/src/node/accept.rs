@@ -2,6 +2,7 @@
 //! passed to [`server`].
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,11 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_core::Boot;
 use raft_net_tcp::{CloseReason, Frame, HEADER_BYTES, Link, Listener, Refusal, Role, Sender};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::JoinHandle;
 use tracing::warn;
 
 use super::config::check_address;
-use super::inbox::{Inbox, PeerEvent, QueuedPeerEvent};
+use super::handshake_thread::HandshakeThread;
+use super::inbox::{Inbox, QueuedPeerEvent};
+use super::replica::events::PeerEvent;
 use super::security::NodeSecurity;
 use super::server::{self, Service};
 use crate::convert;
@@ -23,8 +27,55 @@ use crate::wire::{self, DecodeError, kind};
 /// is not read.
 const PEER_BYTES_MAX: u32 = 16 << 20;
 
+/// The open port of a node.
+pub(crate) struct Port {
+    /// Accepts connections until the node loop ends.
+    pub acceptor: JoinHandle<()>,
+    pub connections: Arc<Connections>,
+    /// Returns an error when the HTTP thread has ended. It ends after the acceptor.
+    pub http_ended: oneshot::Receiver<Infallible>,
+    pub handshakes: HandshakeThread,
+    pub security: Arc<NodeSecurity>,
+}
+
+impl Port {
+    /// Starts to accept connections.
+    pub(super) fn open(
+        listener: Listener,
+        http_ended: oneshot::Receiver<Infallible>,
+        handshakes: HandshakeThread,
+        security: Arc<NodeSecurity>,
+        inbox: &Inbox,
+        service: &Arc<Service>,
+    ) -> Self {
+        security.log(listener.local_addr());
+        let connections = Arc::new(Connections::default());
+        let accepting = accept(
+            listener,
+            security.clone(),
+            inbox.clone(),
+            service.clone(),
+            connections.clone(),
+        );
+        handshakes.runtime.spawn(security.clone().watch_files());
+        tokio::spawn(service.clone().run(inbox.requests.clone()));
+        Self {
+            acceptor: tokio::spawn(accepting),
+            connections,
+            http_ended,
+            handshakes,
+            security,
+        }
+    }
+
+    /// What an operator has to do about the security of connections.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+        self.security.problems(self.connections.plain())
+    }
+}
+
 /// Accepts connections until the task is dropped. `security` has the transport of the listener.
-pub(crate) async fn accept(
+async fn accept(
     mut listener: Listener,
     security: Arc<NodeSecurity>,
     inbox: Inbox,
@@ -39,7 +90,7 @@ pub(crate) async fn accept(
             Role::Client => {
                 link.security = security.of_client(link.security);
                 let client = link.security.clone();
-                let served = server::serve(service.clone(), link, inbox.clone());
+                let served = server::serve(service.clone(), link, inbox.requests.clone());
                 let outdated = async move { security.client_outdated(&client).await };
                 tokio::spawn(async move {
                     tokio::select! {

@@ -1,14 +1,13 @@
 //! The settings of a node.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use raft_core::{Config, ConfigError, NodeId, SnapshotPolicy};
 
 use super::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
-use super::server::watchers::PROGRESS_EVERY_MS;
 
 /// Limit on the size of a command, in bytes. Log records may be slightly larger.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
@@ -24,6 +23,9 @@ const LOG_CACHE_BYTES_MAX: usize = 8 << 20;
 
 /// The length of one tick of the core.
 pub const TICK: Duration = Duration::from_millis(10);
+
+/// How often an idle watcher receives its progress by default, in milliseconds.
+pub(crate) const PROGRESS_EVERY_MS: u64 = 5_000;
 
 /// The duration of a number of ticks.
 pub fn tick_times(ticks: u64) -> Duration {
@@ -338,6 +340,18 @@ fn ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
         return Err(error);
     }
     u32::try_from(millis / TICK.as_millis()).map_err(|_| error)
+}
+
+/// The address at which this process reaches its own listener.
+pub(crate) fn reachable(mut address: SocketAddr) -> SocketAddr {
+    // `0.0.0.0` and `::` mean all addresses. Nothing can connect to them.
+    if address.ip().is_unspecified() {
+        address.set_ip(match address {
+            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    address
 }
 
 #[cfg(test)]

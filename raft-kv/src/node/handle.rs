@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::io::Write;
 use std::marker::PhantomData;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -17,19 +17,21 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::inbox::{Inbox, LocalEvent, Request};
+use super::config::reachable;
+use super::inbox::{Inbox, LocalEvent};
 use super::launch::{Running, launch};
 use super::monitoring::{Liveness, MonitorRequest, NodeState};
 use super::replica::{Freshness, NotDone, ReadFailure, ReadRequest, panic_message};
 use super::security::NodeSecurity;
+use super::server::requests::Request;
 use super::server::{ClientRead, Service};
-use super::{Exit, NodeConfig, SessionSettings, Sessions, StartError, StateMachine};
+use super::status::ClusterView;
+use super::{Exit, NodeConfig, NodeMachine, SessionSettings, Sessions, StartError, StateMachine};
 use crate::access::ADMIN;
-use crate::api::{Admin, AdminReply, Custom, LeaderHint, MemberStatus, NodeStatus, RequestError};
+use crate::api::{Admin, AdminReply, Custom, MemberStatus, NodeStatus, RequestError};
 use crate::backup::{BackupWriter, Summary};
 use crate::client::{AdminError, Client, Comparison, Options, Overview, WriteError, WriteRefusal};
-use crate::node::NodeMachine;
-use crate::store::AppliedCommand;
+use crate::store::{AppliedCommand, Settings, Store};
 use crate::wire::Encoded;
 
 /// How long a request may take by default, all attempts together. An election takes one to two
@@ -67,19 +69,6 @@ struct Shared {
     exit: watch::Receiver<Option<Exit>>,
     /// A client of the cluster that this node belongs to.
     client: Client,
-}
-
-/// What a node knows of its cluster. See [`NodeHandle::watch_cluster`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClusterView {
-    /// The leader, if this node knows one.
-    pub leader: Option<LeaderHint>,
-    /// Whether this node is the leader.
-    pub is_leader: bool,
-    /// The addresses of the members, from the last committed membership.
-    pub members: Vec<String>,
-    /// The version of commands and state that is in force.
-    pub version: u16,
 }
 
 /// Why a request to a node failed.
@@ -161,6 +150,19 @@ impl Node {
     }
 }
 
+/// A running node of the key-value store.
+pub type Server = NodeHandle<Store>;
+
+impl NodeHandle<Store> {
+    /// Starts a node of the key-value store. Must be called in a tokio runtime.
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`].
+    pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
+        Node::start(config, Store::new(Settings::default())).await
+    }
+}
+
 /// Waits until the node loop has ended, and then until the last responses are sent.
 async fn wait_for_end(
     node: JoinHandle<Exit>,
@@ -182,18 +184,6 @@ impl Exit {
             Err(_) => Self::RuntimeEnded,
         }
     }
-}
-
-/// The address at which this process reaches its own listener.
-pub(super) fn reachable(mut address: SocketAddr) -> SocketAddr {
-    // `0.0.0.0` and `::` mean all addresses. Nothing can connect to them.
-    if address.ip().is_unspecified() {
-        address.set_ip(match address {
-            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-        });
-    }
-    address
 }
 
 impl<M> Clone for NodeHandle<M> {

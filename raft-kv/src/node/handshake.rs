@@ -14,9 +14,8 @@ use raft_net_tcp::{Hello, Local, Policy, Refusal, Role};
 
 use super::bootstrap::NodeAddresses;
 use crate::access::{Caller, Token, decode_hello};
-use crate::convert;
 use crate::release::Release;
-use crate::wire;
+use crate::{convert, wire};
 
 /// Refusal code: the node is not a member.
 const NOT_A_MEMBER: u16 = 1;

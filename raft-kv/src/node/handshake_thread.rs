@@ -4,8 +4,7 @@
 //! connect at the same moment, that must not delay heartbeats.
 
 use std::convert::Infallible;
-use std::io;
-use std::thread;
+use std::{io, thread};
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;

@@ -3,53 +3,44 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use raft_core::{FetchJob, Identity, Membership, NodeId, Raft};
 use raft_log::writer::Writer;
 use raft_log::{Log, OsFiles, Reader};
-use raft_net_tcp::{Backoff, BindError, Listener, Secured};
+use raft_net_tcp::{BindError, Listener, Secured};
 use tokio::net::{TcpSocket, lookup_host};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::info;
 
-use super::accept::{Connections, accept};
+use super::accept::Port;
 use super::bootstrap::NodeAddresses;
 use super::config::{NodeConfig, NodeConfigError};
+use super::disk::restored_state::LoadedState;
 use super::disk::{self, Directory, DirectoryError, OpenedDirectory};
-use super::handle::ClusterView;
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use super::handshake_thread::HandshakeThread;
 #[cfg(feature = "http")]
 use super::http::{self, Members, Site};
 use super::inbox::{Inbox, LocalEvent, inbox};
 use super::monitoring::Liveness;
+use super::network::network_with;
 use super::node_loop::{NodeLoop, Parts};
 use super::peers::{Dialer, Peers};
-use super::replica::{Fatal, Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses};
-use super::restored_state::LoadedState;
+use super::replica::{Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses};
 use super::security::{NodeSecurity, check_exposure};
+use super::server::admission::MachineKind;
 use super::server::{ClientRead, ClientWrite, LocalClients, Service};
 use super::snapshot::worker::SnapshotThreads;
-use crate::node::NodeMachine;
-use crate::node::server::admission::MachineKind;
-use crate::wire::CLIENT_FRAME_BYTES_MAX;
+use super::status::ClusterView;
+use super::{Exit, NodeMachine, random};
 
 /// Limit on the HTTP connections that wait to be served.
 const HTTP_WAITING_MAX: usize = 16;
 
-/// The number of files that connections leave to the rest of the node. A log that cannot open a
-/// file stops it.
-const FILES_RESERVED: u64 = 200;
-
 /// Limit on the connections that wait in the kernel.
 const BACKLOG: u32 = 1024;
-
-/// The least time for an attempt to connect with TLS, which takes more round trips.
-const TLS_CONNECT_MAX: Duration = Duration::from_millis(500);
 
 /// A node that runs.
 pub(crate) struct Running {
@@ -68,7 +59,7 @@ pub(crate) async fn launch(
     service: Arc<Service>,
 ) -> Result<Running, StartError> {
     config.validate()?;
-    let core = config.core(disk::random())?;
+    let core = config.core(random())?;
     let security = Arc::new(NodeSecurity::load(&config)?);
     // Check this before anything is created on the disk.
     let socket = bind(&config).await?;
@@ -103,7 +94,8 @@ pub(crate) async fn launch(
     let threads = disk_threads(&config, directory.log, &directory.reader, &inbox.local);
     let (snapshots, writer, fetches) = threads.map_err(StartError::Thread)?;
     let (view, view_seen) = watch::channel(ClusterView::default());
-    let clients = LocalClients::new(&config, local_addr, &service, &inbox, &security, &view_seen);
+    let queue = &inbox.requests;
+    let clients = LocalClients::new(&config, local_addr, &service, queue, &security, &view_seen);
     let http_ended = serve_http(
         (requests, local_addr),
         &config,
@@ -277,53 +269,6 @@ fn format_addresses(initial_members: &NodeAddresses) -> String {
     each.collect::<Vec<_>>().join(",")
 }
 
-/// The open port of a node.
-pub(crate) struct Port {
-    /// Accepts connections until the node loop ends.
-    pub acceptor: JoinHandle<()>,
-    pub connections: Arc<Connections>,
-    /// Returns an error when the HTTP thread has ended. It ends after the acceptor.
-    pub http_ended: oneshot::Receiver<Infallible>,
-    pub handshakes: HandshakeThread,
-    pub security: Arc<NodeSecurity>,
-}
-
-impl Port {
-    /// Starts to accept connections.
-    fn open(
-        listener: Listener,
-        http_ended: oneshot::Receiver<Infallible>,
-        handshakes: HandshakeThread,
-        security: Arc<NodeSecurity>,
-        inbox: &Inbox,
-        service: &Arc<Service>,
-    ) -> Self {
-        security.log(listener.local_addr());
-        let connections = Arc::new(Connections::default());
-        let accepting = accept(
-            listener,
-            security.clone(),
-            inbox.clone(),
-            service.clone(),
-            connections.clone(),
-        );
-        handshakes.runtime.spawn(security.clone().watch_files());
-        tokio::spawn(service.clone().run(inbox.clone()));
-        Self {
-            acceptor: tokio::spawn(accepting),
-            connections,
-            http_ended,
-            handshakes,
-            security,
-        }
-    }
-
-    /// What an operator has to do about the security of connections.
-    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        self.security.problems(self.connections.plain())
-    }
-}
-
 /// Starts the HTTP server, for the connections that the listener passes on.
 #[cfg(feature = "http")]
 #[cfg_attr(
@@ -374,7 +319,7 @@ fn etcd(config: &NodeConfig, dialer: &Dialer, clients: &LocalClients) -> http::E
         handshake,
         security,
         Arc::new(clients.connector()),
-        client_connections_max(config),
+        super::network::client_connections_max(config),
     )
 }
 
@@ -487,65 +432,6 @@ fn listen(
     Ok(listener)
 }
 
-/// The limit on the connections of all clients.
-pub(super) fn client_connections_max(config: &NodeConfig) -> usize {
-    network_with(config, false).client.connections_max
-}
-
-/// Network settings for a node with or without TLS.
-fn network_with(config: &NodeConfig, tls: bool) -> raft_net_tcp::Config {
-    let mut net = network(config.election_timeout, config.heartbeat);
-    if tls {
-        net.connect_timeout = net.connect_timeout.max(TLS_CONNECT_MAX);
-    }
-    limit_sockets(&mut net, open_files_max());
-    net
-}
-
-/// Adapts the limits on connections to that on open files. Clients, those of etcd, which have the
-/// same limit, and handshakes together leave room for the other nodes.
-fn limit_sockets(net: &mut raft_net_tcp::Config, open_files_max: u64) {
-    let sockets = open_files_max.saturating_sub(FILES_RESERVED);
-    let sockets = usize::try_from(sockets).unwrap_or(usize::MAX).max(64);
-    net.sockets_max = net.sockets_max.min(sockets);
-    net.client.connections_max = net.client.connections_max.min(sockets * 3 / 8);
-    net.pending_handshakes_max = net.pending_handshakes_max.min(sockets / 8);
-}
-
-/// The number of files and sockets that this process may open.
-fn open_files_max() -> u64 {
-    #[cfg(target_os = "linux")]
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    #[cfg(not(target_os = "linux"))]
-    let limit = Some(1024);
-    // None means that there is no limit.
-    limit.unwrap_or(1 << 20)
-}
-
-/// Network settings that fit the node's times. A silent connection is closed after half an election
-/// timeout, and a peer that returns is found within two heartbeat intervals.
-pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp::Config {
-    let mut net = raft_net_tcp::Config::default();
-    let silence = (election_timeout / 2).max(Duration::from_millis(30));
-    for role in [&mut net.peer, &mut net.bulk] {
-        role.silence_timeout = silence;
-        role.ping_interval = silence / 3;
-    }
-    net.client.frame_bytes_max = CLIENT_FRAME_BYTES_MAX;
-    // There may be thousands of clients that do not read.
-    net.client.send_queue_bytes = 1 << 20;
-    // A connection processes all requests in this queue before others get a turn.
-    net.client.receive_queue_bytes = 64 << 10;
-    let soon = (heartbeat * 2).max(Duration::from_millis(20));
-    // This time includes the handshake, which takes longer with TLS.
-    net.connect_timeout = soon.max(Duration::from_millis(200));
-    net.backoff = Backoff {
-        min: Duration::from_millis(10).min(soon),
-        max: soon,
-    };
-    net
-}
-
 /// Why a node cannot start.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
@@ -578,70 +464,6 @@ fn listen_advice(error: &BindError) -> &'static str {
         }
         _ => {
             "`listen` must be an address of this machine; others may use another one, see `advertise`"
-        }
-    }
-}
-
-/// Why a node has stopped.
-#[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum Exit {
-    /// The node was told to stop. Its log is closed cleanly.
-    #[error("stopped")]
-    Stopped,
-    /// The log failed. The node has acknowledged nothing since.
-    #[error(
-        "cannot use the log, so this node stopped; check the disk and start the node again: {0}"
-    )]
-    Log(String),
-    /// The data directory was deleted or replaced while the node used it.
-    #[error(
-        "the data directory {} was deleted or replaced, so this node stopped; put the directory back before you start the node again, or replace the node", .0.display()
-    )]
-    DirectoryLost(PathBuf),
-    /// The snapshot before the first log entry cannot be read.
-    #[error(
-        "cannot read the snapshot that the log continues from, so this node stopped; check the disk, or replace the node: {0}"
-    )]
-    Snapshot(String),
-    /// The node cannot continue.
-    #[error(transparent)]
-    Fatal(#[from] Fatal),
-    /// The node loop panicked outside of `apply`. The log is intact.
-    #[error("the node panicked: {0}")]
-    Panicked(String),
-    /// The tokio runtime of the node was shut down.
-    #[error("the runtime of the node was shut down")]
-    RuntimeEnded,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Otherwise, nodes with short election timeouts could not connect over a slow network.
-    #[test]
-    fn an_attempt_to_connect_has_time_for_tls() {
-        let config = NodeConfig {
-            heartbeat: Duration::from_millis(20),
-            ..NodeConfig::new(1, "", [(1, "127.0.0.1:1")])
-        };
-        let limit = |tls| network_with(&config, tls).connect_timeout;
-        assert_eq!(limit(false), Duration::from_millis(200));
-        assert_eq!(limit(true), Duration::from_millis(500));
-    }
-
-    #[test]
-    fn connections_leave_files_for_the_log_and_for_other_nodes() {
-        for open_files_max in [1024, 20_000, 1 << 20] {
-            let mut net = raft_net_tcp::Config::default();
-            limit_sockets(&mut net, open_files_max);
-            net.validate().unwrap();
-            assert!(net.sockets_max as u64 + FILES_RESERVED <= open_files_max);
-            let clients = net.client.connections_max + net.pending_handshakes_max;
-            assert!(clients <= net.sockets_max / 2);
-            let etcd_clients = net.client.connections_max;
-            assert!(clients + etcd_clients < net.sockets_max);
         }
     }
 }

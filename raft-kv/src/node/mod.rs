@@ -1,16 +1,18 @@
-//! A node: consensus, log and network, for any [`StateMachine`].
+//! A node: consensus, log and network, for any [`StateMachine`]. [`Node`] starts one.
 //!
-//! All decisions are made by synchronous code without a clock, a file or a socket: [`replica`] (the
-//! core, the state machine, and the clients that wait) and [`bootstrap`] (the first membership).
-//! Around it is a thin tokio shell: `node_loop`, `disk` (data directory and its
-//! threads), `snapshot` (snapshot files and their threads), `accept` and `peers` (incoming and
-//! outgoing connections), `handshake` (which nodes may connect), `http` (status, health and
-//! metrics, with the feature `http`), and `restored_state` (the initial state of a restored
-//! cluster). [`Node`] starts a node for any state machine, and [`server`] serves its clients.
+//! Its modules are layers. Each uses only those before it, and CI finds any circle.
 //!
-//! The path of a write: [`NodeHandle::propose`] or a client's connection → `inbox` →
-//! [`replica::Replica::write`] → one append to each follower and one job for the log writer, for
-//! all writes that arrived together → committed → applied → answered.
+//! 1. Settings: `config`, `network`.
+//! 2. Decisions, without a clock, a file or a socket: [`bootstrap`] (the first membership) and
+//!    [`replica`] (the core, the state machine, and the clients that wait).
+//! 3. Other nodes: `security` (certificates), `handshake` (which nodes may connect) and `peers`
+//!    (outgoing connections).
+//! 4. Clients: `status`, `server` (their requests) and `monitoring`.
+//! 5. `inbox`: the queues of the node loop.
+//! 6. What fills these queues: `snapshot` and `disk` (files and their threads), `accept` (incoming
+//!    connections) and `http`.
+//! 7. `node_loop` passes events to the replica, and carries out its actions.
+//! 8. `launch` starts all this, and `handle` is what a program holds.
 
 // Without the HTTP server, some of the values in the modules below are not used.
 #![cfg_attr(not(feature = "http"), allow(dead_code))]
@@ -19,34 +21,44 @@ pub(crate) mod accept;
 pub mod bootstrap;
 pub(crate) mod config;
 pub(crate) mod disk;
+mod disk_use;
 mod handle;
 pub(crate) mod handshake;
 mod handshake_thread;
+mod histogram;
 #[cfg(feature = "http")]
 mod http;
 pub(crate) mod inbox;
-pub(crate) mod launch;
+mod launch;
 mod monitoring;
+pub(crate) mod network;
 mod node_loop;
 mod peers;
 pub mod replica;
-pub(crate) mod restored_state;
 mod security;
-pub mod server;
+pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 
+use std::hash::{BuildHasher, Hasher, RandomState};
+
 pub use config::{AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError};
-pub use disk::DirectoryError;
-pub use handle::{Changes, ClusterView, Node, NodeError, NodeHandle};
-pub use launch::{Exit, StartError};
+pub use disk::{DirectoryError, DiskError, recovered};
+pub use handle::{Changes, Node, NodeError, NodeHandle, Server};
+pub use launch::StartError;
 pub use raft_kv_store::{
     AppliedCommand, ApplyError, EntryReply, SessionReply, SessionSettings, Sessions, StateMachine,
     StateSnapshot,
 };
-pub use replica::FormedDisk;
+pub use replica::action::Exit;
+pub use status::ClusterView;
 
 /// The replicated state of a node.
 pub(crate) type NodeMachine = Sessions<raft_kv_store::AnyStateMachine>;
+
+/// A random number. The keys of a `RandomState` come from the operating system.
+pub(crate) fn random() -> u64 {
+    RandomState::new().build_hasher().finish()
+}
 
 raft_kv_client::debug_like_display!(Exit, NodeError, StartError);

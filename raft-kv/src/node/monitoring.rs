@@ -8,9 +8,10 @@ use raft_log::Counters;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::histogram::Histogram;
 use super::replica::ReadFailure;
+use super::server::metrics::StoreMetrics;
 use crate::api::NodeStatus;
-use crate::node::server::metrics::TrafficMetrics;
 
 /// A request to the node loop.
 #[derive(Debug)]
@@ -95,23 +96,6 @@ pub(crate) struct PeerMetrics {
     pub(crate) lag: Option<u64>,
 }
 
-/// Values from the state machine and its clients. Those about keys and leases are 0 for a state
-/// machine other than the key-value store.
-#[derive(Debug)]
-pub(crate) struct StoreMetrics {
-    pub(crate) keys: usize,
-    /// The memory of all keys and values.
-    pub(crate) state_bytes: u64,
-    /// The limit on `state_bytes` while this node leads; 0 for none.
-    pub(crate) state_max: u64,
-    /// How much of its share of the data the user has who has used most of it, in percent.
-    pub(crate) share_percent: u64,
-    pub(crate) leases: usize,
-    pub(crate) sessions: usize,
-    pub(crate) watches: usize,
-    pub(crate) traffic: TrafficMetrics,
-}
-
 /// A loop that completes no round for this time hangs. Even an idle loop completes one a second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
@@ -149,69 +133,6 @@ impl Liveness {
     }
 }
 
-/// Number of ranges. The first one ends at [`FIRST`]. Each further range ends at twice the time,
-/// and the last one has no end.
-const RANGES: usize = 17;
-/// The end of the first range.
-const FIRST: Duration = Duration::from_micros(100);
-
-/// A histogram that threads can update at the same time. An update takes two relaxed additions.
-#[derive(Debug, Default)]
-pub(crate) struct AtomicHistogram {
-    counts: [AtomicU64; RANGES],
-    micros: AtomicU64,
-}
-
-/// The values of a histogram at one moment.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Histogram {
-    /// The end of the first range. Each further range ends at twice the time, and the last one has
-    /// no end.
-    pub(crate) first: Duration,
-    /// The number of durations in each range.
-    pub(crate) counts: Vec<u64>,
-    /// The sum of all durations.
-    pub(crate) total: Duration,
-}
-
-impl AtomicHistogram {
-    pub(crate) fn record(&self, duration: Duration) {
-        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        // The number of bits says how often to double the end of the first range.
-        let units = micros.saturating_sub(1) / FIRST.as_micros() as u64;
-        let range = (u64::BITS - units.leading_zeros()) as usize;
-        if let Some(count) = self.counts.get(range.min(RANGES - 1)) {
-            count.fetch_add(1, Ordering::Relaxed);
-            self.micros.fetch_add(micros, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn histogram(&self) -> Histogram {
-        let counts = self.counts.iter();
-        Histogram {
-            first: FIRST,
-            counts: counts.map(|count| count.load(Ordering::Relaxed)).collect(),
-            total: Duration::from_micros(self.micros.load(Ordering::Relaxed)),
-        }
-    }
-}
-
-impl Histogram {
-    /// 99 % took no longer than this. It is the end of a range: the true value may be half of it.
-    pub(crate) fn p99(&self) -> Option<Duration> {
-        let all: u64 = self.counts.iter().sum();
-        let (mut count, mut end) = (0, self.first);
-        for more in &self.counts {
-            count += more;
-            if count > 0 && count * 100 >= all * 99 {
-                return Some(end);
-            }
-            end *= 2;
-        }
-        None
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::time::advance;
@@ -228,38 +149,5 @@ mod tests {
         assert!(liveness.is_live());
         advance(Duration::from_secs(1)).await;
         assert!(!liveness.is_live());
-    }
-
-    #[test]
-    fn the_end_of_a_histogram_range_belongs_to_the_range() {
-        let times = AtomicHistogram::default();
-        for micros in [0, 100, 101, 200, 801, 3_276_800, 3_276_801] {
-            times.record(Duration::from_micros(micros));
-        }
-        let mut counts = vec![0; RANGES];
-        (counts[0], counts[1], counts[4]) = (2, 2, 1);
-        (counts[15], counts[16]) = (1, 1);
-        let total = Duration::from_micros(6_554_803);
-        assert_eq!(
-            times.histogram(),
-            Histogram {
-                first: FIRST,
-                counts,
-                total
-            }
-        );
-    }
-
-    #[test]
-    fn the_99th_percentile_ignores_the_slowest_of_100() {
-        let times = AtomicHistogram::default();
-        assert_eq!(times.histogram().p99(), None);
-        for _ in 0..99 {
-            times.record(Duration::from_micros(300));
-        }
-        times.record(Duration::from_secs(1));
-        assert_eq!(times.histogram().p99(), Some(Duration::from_micros(400)));
-        times.record(Duration::from_secs(1));
-        assert!(times.histogram().p99() > Some(Duration::from_secs(1)));
     }
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv::client::{Client, Options};
-use raft_kv::node::server::Server;
-use raft_kv::node::{Exit, NodeConfig};
+use raft_kv::node::{Exit, NodeConfig, Server};
 use tempfile::TempDir;
 
 use crate::free_ports;

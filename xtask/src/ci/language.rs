@@ -1,28 +1,30 @@
 //! Checks the rules of `docs/style.md` that a program can check: words to avoid, and the width of
 //! Markdown prose and comments.
 //!
-//! It reads Markdown files, comments, and the string literals of programs.
+//! It reads Markdown files, comments, and the string literals and identifiers of programs.
 
 use anyhow::{Context, Result, bail, ensure};
 
 /// A word or phrase to avoid, and what to write instead.
 type Rule = (String, String);
 
-/// The heading of the table with the rules in the style guide.
-const HEADING: &str = "## Words to avoid\n";
+/// The section of the style guide with the rules for all text.
+pub(super) const WORDS: &str = "Words to avoid";
+/// The section with the rules for the names of files, types and constants.
+pub(super) const NAMES: &str = "Names to avoid";
 
 /// Limit on the width of comments and Markdown prose, in characters. It does not apply to tables,
 /// code blocks and links, which cannot always be wrapped.
 const COLUMNS: usize = 100;
 
-/// Reads the rules from the style guide.
+/// Reads the rules in a section of the style guide.
 ///
 /// # Errors
 /// If the guide has no such table.
-pub(super) fn rules(style_guide: &str) -> Result<Vec<Rule>> {
+pub(super) fn rules(style_guide: &str, heading: &str) -> Result<Vec<Rule>> {
     let (_, section) = style_guide
-        .split_once(HEADING)
-        .context("the style guide has no section \"Words to avoid\"")?;
+        .split_once(&format!("## {heading}\n"))
+        .with_context(|| format!("the style guide has no section {heading:?}"))?;
     let section = section.split("\n## ").next().unwrap_or_default();
     let rows = section.lines().filter(|line| line.starts_with("| "));
     let mut rules = Vec::new();
@@ -30,7 +32,7 @@ pub(super) fn rules(style_guide: &str) -> Result<Vec<Rule>> {
     for row in rows.skip(2) {
         let mut cells = row.trim_matches('|').split('|').map(str::trim);
         let (Some(avoid), Some(instead)) = (cells.next(), cells.next()) else {
-            bail!("a row of \"Words to avoid\" has fewer than two cells: {row}");
+            bail!("a row of {heading:?} has fewer than two cells: {row}");
         };
         rules.extend(
             avoid
@@ -38,7 +40,7 @@ pub(super) fn rules(style_guide: &str) -> Result<Vec<Rule>> {
                 .map(|phrase| (phrase.to_owned(), instead.to_owned())),
         );
     }
-    ensure!(!rules.is_empty(), "the table \"Words to avoid\" is empty");
+    ensure!(!rules.is_empty(), "the table {heading:?} is empty");
     Ok(rules)
 }
 
@@ -90,7 +92,7 @@ pub(super) fn rust_faults(rules: &[Rule], name: &str, text: &str, is_program: bo
             }
             continue;
         }
-        let printed = string_literals(line, &mut in_string);
+        let (_, printed) = code_and_strings(line, &mut in_string);
         if in_program {
             wrong.extend(ruled_out(rules, name, number, &printed));
         }
@@ -98,10 +100,44 @@ pub(super) fn rust_faults(rules: &[Rule], name: &str, text: &str, is_program: bo
     wrong
 }
 
-/// The parts of a line that are inside string literals. `in_string` says whether a literal
-/// continues on the next line.
-fn string_literals(line: &str, in_string: &mut bool) -> String {
-    let mut found = String::new();
+/// The violations in the names of a program, one line each. `words` apply to all identifiers, and
+/// `names` to the file and to the types and constants that it declares.
+pub(super) fn name_faults(words: &[Rule], names: &[Rule], name: &str, text: &str) -> Vec<String> {
+    let file = name.rsplit('/').next().unwrap_or_default();
+    let mut wrong = ruled_out(names, name, 1, &words_of(file));
+    let mut in_string = false;
+    let lines = (1..).zip(text.lines());
+    for (number, line) in lines.take_while(|(_, line)| !line.ends_with("mod tests {")) {
+        let (code, _) = code_and_strings(line, &mut in_string);
+        let mut before = "";
+        for identifier in super::circles::names(&code) {
+            let phrase = words_of(identifier);
+            wrong.extend(ruled_out(words, name, number, &phrase));
+            if ["struct", "enum", "type", "trait", "const", "static"].contains(&before) {
+                wrong.extend(ruled_out(names, name, number, &phrase));
+            }
+            before = identifier;
+        }
+    }
+    wrong
+}
+
+/// Puts spaces between the words of `snake_case` and `CamelCase`.
+fn words_of(identifier: &str) -> String {
+    let mut words = String::new();
+    for character in identifier.replace('_', " ").chars() {
+        if character.is_uppercase() && words.ends_with(char::is_lowercase) {
+            words.push(' ');
+        }
+        words.push(character);
+    }
+    words
+}
+
+/// Splits a line into its code, without a comment, and its string literals. `in_string` says
+/// whether a literal continues on the next line.
+fn code_and_strings(line: &str, in_string: &mut bool) -> (String, String) {
+    let (mut code, mut found) = (String::new(), String::new());
     let mut characters = line.chars().peekable();
     while let Some(character) = characters.next() {
         match character {
@@ -119,10 +155,10 @@ fn string_literals(line: &str, in_string: &mut bool) -> String {
             }
             '/' if !*in_string && characters.peek() == Some(&'/') => break,
             _ if *in_string => found.push(character),
-            _ => {}
+            _ => code.push(character),
         }
     }
-    found
+    (code, found)
 }
 
 fn ruled_out(rules: &[Rule], name: &str, number: usize, text: &str) -> Vec<String> {
@@ -143,15 +179,18 @@ mod tests {
     #[test]
     fn the_rules_are_the_rows_of_one_table() {
         let rule = |phrase: &str| (phrase.to_owned(), "it".to_owned());
-        assert_eq!(rules(GUIDE).unwrap(), [rule("the lead"), rule("anew")]);
-        assert!(rules("## Other\n").is_err());
+        assert_eq!(
+            rules(GUIDE, WORDS).unwrap(),
+            [rule("the lead"), rule("anew")]
+        );
+        assert!(rules("## Other\n", WORDS).is_err());
     }
 
     #[test]
     fn prose_is_checked_but_not_code() {
         let text = "Read it Anew, `the lead` is fine.\n```sh\necho anew\n```\nThe leader leads.\n";
         assert_eq!(
-            markdown_faults(&rules(GUIDE).unwrap(), "a.md", text),
+            markdown_faults(&rules(GUIDE, WORDS).unwrap(), "a.md", text),
             ["a.md:1: avoid \"anew\"; write: it"]
         );
     }
@@ -168,13 +207,24 @@ mod tests {
     #[test]
     fn comments_and_printed_text_are_checked() {
         let text = "/// `anew`\nlet anew = '\"'; // anew\nfail(\"starts \\\n    anew\");\n#[cfg(test)]\n\"anew\"\n// Anew";
-        let rules = rules(GUIDE).unwrap();
+        let rules = rules(GUIDE, WORDS).unwrap();
         let comment = "a.rs:7: avoid \"anew\"; write: it";
         assert_eq!(
             rust_faults(&rules, "a.rs", text, true),
             ["a.rs:4: avoid \"anew\"; write: it", comment]
         );
         assert_eq!(rust_faults(&rules, "a.rs", text, false), [comment]);
+    }
+
+    #[test]
+    fn identifiers_are_checked_word_by_word() {
+        let (words, names) = (rules(GUIDE, WORDS).unwrap(), [("room".into(), "it".into())]);
+        let text =
+            "let room = take_the_lead();\nconst ROOM_MAX;\nenum BigRoom;\ntype Broom; // anew";
+        let faults = name_faults(&words, &names, "src/my_room.rs", text);
+        let expected = [(1, "room"), (1, "the lead"), (2, "room"), (3, "room")];
+        let line = |(number, word)| format!("src/my_room.rs:{number}: avoid \"{word}\"; write: it");
+        assert_eq!(faults, expected.map(line));
     }
 
     #[test]

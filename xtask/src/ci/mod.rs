@@ -7,6 +7,7 @@
 
 mod background;
 mod bare;
+mod circles;
 mod examples;
 mod graph;
 mod language;

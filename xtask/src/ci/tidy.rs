@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-use super::references;
+use super::{circles, language, references};
 use crate::cargo;
 
 /// Files that must exist and must not be empty.
@@ -98,7 +98,9 @@ pub(super) fn check() -> Result<()> {
     wrong.extend(crate::bugs::faults(&root)?);
     let style_guide = fs::read_to_string(root.join(STYLE_GUIDE))
         .with_context(|| format!("cannot read {STYLE_GUIDE}"))?;
-    let rules = super::language::rules(&style_guide)?;
+    let rules = language::rules(&style_guide, language::WORDS)?;
+    let name_rules = language::rules(&style_guide, language::NAMES)?;
+    let mut imports = circles::Imports::default();
     let mut files = Vec::new();
     text_files(&root, &mut files)?;
     let mut tested_faults = BTreeSet::new();
@@ -114,7 +116,7 @@ pub(super) fn check() -> Result<()> {
         if name.ends_with(".md") {
             // The style guide has to name the words to avoid.
             if name != STYLE_GUIDE {
-                wrong.extend(super::language::markdown_faults(&rules, &name, &text));
+                wrong.extend(language::markdown_faults(&rules, &name, &text));
             }
             continue;
         }
@@ -127,9 +129,11 @@ pub(super) fn check() -> Result<()> {
         }
         wrong.extend(file_faults(&name, &text));
         let is_program = name.contains("/src/") && !is_test_file(&name);
-        wrong.extend(super::language::rust_faults(
-            &rules, &name, &text, is_program,
-        ));
+        wrong.extend(language::rust_faults(&rules, &name, &text, is_program));
+        if is_program {
+            wrong.extend(language::name_faults(&rules, &name_rules, &name, &text));
+            imports.add(&name, &text);
+        }
         let lines = text.lines().count();
         if lines > LINES_BEFORE_A_WARNING {
             println!(
@@ -137,6 +141,7 @@ pub(super) fn check() -> Result<()> {
             );
         }
     }
+    wrong.extend(imports.circle());
     let known_faults = fs::read_to_string(root.join(references::KNOWN_FAULTS))
         .with_context(|| format!("cannot read {}", references::KNOWN_FAULTS))?;
     wrong.extend(references::untested_faults(&known_faults, &tested_faults));

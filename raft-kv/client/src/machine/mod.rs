@@ -361,7 +361,8 @@ impl Machine {
         self.advance(now);
     }
 
-    /// Returns the next action for the I/O layer. None if there is nothing to do until the next input.
+    /// Returns the next action for the I/O layer. None if there is nothing to do until the next
+    /// input.
     pub fn next_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }

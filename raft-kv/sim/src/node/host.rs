@@ -346,7 +346,7 @@ impl<A: App> World<A> {
         &mut self,
         host: usize,
         reader: &raft_log::Reader<SimDisk>,
-        disk: Option<&raft_kv::node::FormedDisk>,
+        disk: Option<&raft_kv::node::replica::FormedDisk>,
     ) -> Result<StoredLog, String> {
         let Some(disk) = disk else {
             return Ok(StoredLog::default());
@@ -458,7 +458,7 @@ fn needs_newer_release(error: &std::io::Error) -> bool {
 }
 
 /// Returns the first entry of each term in the log, and the last entry.
-fn starts_of_terms(disk: &raft_kv::node::FormedDisk) -> Vec<LogId> {
+fn starts_of_terms(disk: &raft_kv::node::replica::FormedDisk) -> Vec<LogId> {
     let starts = disk
         .term_starts
         .iter()

@@ -198,8 +198,8 @@ impl Lines {
         match &record.what {
             TraceEvent::Started { boot, log } => {
                 let state = record.state.as_ref();
-                let stands = state.map(|state| (state.commit, state.applied));
-                let (commit, applied) = stands.unwrap_or_default();
+                let indexes = state.map(|state| (state.commit, state.applied));
+                let (commit, applied) = indexes.unwrap_or_default();
                 self.follow.started(node, log, commit, applied);
                 let log = Field::list(log.iter().copied());
                 vec![("boot", (*boot).into()), ("log", log)]

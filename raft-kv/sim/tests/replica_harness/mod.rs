@@ -310,7 +310,7 @@ impl World {
         };
         let (log, recovery) = Log::open_with(host.disk.clone(), dir(), options).map_err(disk)?;
         let reader = log.reader();
-        let disk = convert::recovered(&recovery, &reader, |_| {
+        let disk = raft_kv::node::recovered(&recovery, &reader, |_| {
             Err(std::io::Error::other("no snapshots here"))
         })
         .map_err(|error| format!("disk: {error}"))?;

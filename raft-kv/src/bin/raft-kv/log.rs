@@ -8,7 +8,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 use std::path::Path;
 
 use raft_kv::api::escape_json;
-use raft_kv::{convert, wire};
+use raft_kv::wire;
 use raft_log::inspect::{InspectError, Inspection, Verified};
 use raft_log::{OpenError, OsFiles, Position};
 use serde::Serialize;
@@ -190,7 +190,7 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<Line, String> {
         Some(mut snapshot) => wire::read_snapshot_head(&mut snapshot),
         None => Err(std::io::ErrorKind::NotFound.into()),
     };
-    let disk = convert::recovered(recovery, &verified.reader, head).map_err(|error| {
+    let disk = raft_kv::node::recovered(recovery, &verified.reader, head).map_err(|error| {
         format!("the log is intact, but its content does not belong to a node: {error}")
     })?;
     let mut line = Line::new("log");

@@ -1,11 +1,10 @@
 //! Messages to systemd (`sd_notify(3)`), for a unit with `Type=notify`.
 
-use std::env;
-use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
+use std::{env, io};
 
-use raft_kv::node::server::Server;
+use raft_kv::node::Server;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::warn;
 

@@ -11,7 +11,7 @@ use super::health;
 use super::routes::SendRequest;
 use crate::api::NodeStatus;
 use crate::client::{Client, Health, Member, MemberProblem, Options, Overview, shell_word};
-use crate::node::handle::reachable;
+use crate::node::config::reachable;
 use crate::node::monitoring::NodeState;
 
 /// How long the members may take to answer, as in `raft-cli status`.

@@ -13,8 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::routes::{self, HttpResponse, SendRequest};
-use crate::node::monitoring::Liveness;
-use crate::node::monitoring::{MonitorRequest, NodeState};
+use crate::node::monitoring::{Liveness, MonitorRequest, NodeState};
 
 /// Time limit for the read of `/health`.
 const READ_MAX: Duration = Duration::from_secs(1);

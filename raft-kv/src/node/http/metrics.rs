@@ -10,9 +10,10 @@ use std::fmt::Write;
 use std::fs;
 use std::time::Duration;
 
-use crate::node::monitoring::Histogram;
-use crate::node::monitoring::{NodeMetrics, PeerMetrics, StoreMetrics};
-use crate::node::status::DiskSpace;
+use crate::node::disk_use::DiskSpace;
+use crate::node::histogram::Histogram;
+use crate::node::monitoring::{NodeMetrics, PeerMetrics};
+use crate::node::server::metrics::StoreMetrics;
 
 /// The content type of the text format.
 pub(super) const TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -515,7 +516,7 @@ mod tests {
 
     use super::*;
     use crate::api::NodeStatus;
-    use crate::node::monitoring::AtomicHistogram;
+    use crate::node::histogram::AtomicHistogram;
     use crate::node::server::metrics::Traffic;
 
     fn all(peers: u64) -> All {

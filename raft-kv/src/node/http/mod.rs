@@ -18,11 +18,10 @@ mod stranger_tests;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use hyper::server::conn::http1;
 use hyper::service::service_fn;

@@ -17,20 +17,17 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::cluster::Members;
-use super::health;
 use super::host::KnownHosts;
 use super::metrics::{self, All, Process};
-use super::page;
+use super::{health, page};
 use crate::access::{Caller, NODE, Token, may_monitor};
 use crate::base64;
 use crate::client::{Member, MemberRow, Overview};
 use crate::node::config::NodeConfig;
+use crate::node::disk_use::{Cached, DiskUse};
 use crate::node::handshake::HandshakePolicy;
-use crate::node::monitoring::Liveness;
-use crate::node::monitoring::{MonitorRequest, NodeState};
+use crate::node::monitoring::{Liveness, MonitorRequest, NodeState};
 use crate::node::security::NodeSecurity;
-use crate::node::status::Cached;
-use crate::node::status::DiskUse;
 
 /// How long to wait for an answer of the node's loop, which usually takes a few milliseconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,11 +6,12 @@ use raft_log::writer::SubmitError;
 use tokio::time::Instant;
 
 use super::{NodeLoop, Parts, log};
-use crate::node::inbox::Context;
+use crate::node::disk::restored_state;
 use crate::node::replica::{Action, Freshness, Notice, ReadRequest, SnapshotAction};
+use crate::node::server::requests::Context;
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::snapshot::worker::Task;
-use crate::node::{EntryReply, Exit, StateMachine, restored_state};
+use crate::node::{EntryReply, Exit, StateMachine};
 
 impl NodeLoop {
     pub(super) fn carry_out(

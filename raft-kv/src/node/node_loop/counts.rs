@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft_core::{Envelope, Event, Message, NodeId, RequestId, Term};
 use tokio::time::Instant;
 
-use crate::node::monitoring::{AtomicHistogram, Histogram};
+use crate::node::histogram::{AtomicHistogram, Histogram};
 use crate::node::replica::{NotDone, Notice, WriteFailure};
 
 /// After this number of ticks, a heartbeat without an answer counts as lost.

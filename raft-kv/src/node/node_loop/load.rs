@@ -7,9 +7,8 @@ use raft_log::Counters;
 
 use crate::api::Activity;
 use crate::node::config::tick_times;
-use crate::node::monitoring::Histogram;
-use crate::node::monitoring::StoreMetrics;
-use crate::node::server::metrics::{Kind, KindMetrics};
+use crate::node::histogram::Histogram;
+use crate::node::server::metrics::{Kind, KindMetrics, StoreMetrics};
 
 /// Time between two samples, in ticks: one second.
 const SAMPLE_TICKS: u64 = 100;

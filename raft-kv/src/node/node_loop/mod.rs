@@ -20,8 +20,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use raft_core::{FetchJob, LogId, ProposalId};
@@ -31,22 +30,19 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
+use super::accept::Port;
 use super::config::tick_times;
-use super::handle::ClusterView;
 use super::handshake::HandshakePolicy;
-use super::inbox::{
-    ChangeOutcome, Context, DiskEvent, InboxReceivers, LocalEvent, PeerEvent, QueuedPeerEvent,
-    Request,
-};
-use super::launch::Port;
+use super::inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
 use super::monitoring::Liveness;
 use super::peers::Peers;
+use super::replica::events::{DiskEvent, PeerEvent};
 use super::replica::{Action, Replica};
+use super::server::requests::{ChangeOutcome, Context, Request};
 use super::server::{ClientRead, ClientWrite, LongWrites, Service};
-use super::snapshot::worker::SnapshotThreads;
-use super::snapshot::worker::Task;
-use super::{EntryReply, Exit};
-use crate::node::NodeMachine;
+use super::snapshot::worker::{SnapshotThreads, Task};
+use super::status::ClusterView;
+use super::{EntryReply, Exit, NodeMachine};
 use close::CLOSE_MAX;
 use counts::Counts;
 use health::Health;
@@ -103,7 +99,7 @@ pub(crate) struct NodeLoop {
     health: Health,
     counts: Counts,
     load: Load,
-    /// See [`Inspection`](super::inbox::Inspection).
+    /// See [`Inspection`](super::status::Inspection).
     share_percent: u64,
     /// The operators who wait for a change of the membership.
     changes: BTreeMap<ProposalId, oneshot::Sender<ChangeOutcome>>,

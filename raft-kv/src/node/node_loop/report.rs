@@ -5,13 +5,12 @@ use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use super::NodeLoop;
 use crate::api::{LeaderHint, days_until};
 use crate::convert;
-use crate::node::NodeMachine;
 use crate::node::config::tick_times;
-use crate::node::inbox::Inspection;
 use crate::node::monitoring::{MonitorRequest, NodeMetrics, NodeState, PeerMetrics};
 use crate::node::replica::{Freshness, ReadRequest};
 use crate::node::server::{ClientRead, ClientWrite};
-use crate::node::{StateMachine, status};
+use crate::node::status::Inspection;
+use crate::node::{NodeMachine, StateMachine, status};
 
 /// A node warns that no member reaches it after this number of election timeouts in which it heard
 /// no message, although it was connected to a member.

@@ -5,8 +5,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{CLIENTS_TIME, NodeLoop, REQUESTS_MAX};
-use crate::node::inbox::{ChangeOutcome, Request};
 use crate::node::replica::NotDone;
+use crate::node::server::requests::{ChangeOutcome, Request};
 use crate::node::server::{MemberCommand, check};
 
 impl NodeLoop {

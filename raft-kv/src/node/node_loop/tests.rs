@@ -9,14 +9,14 @@ use raft_core::{Index, LogId};
 use super::*;
 use crate::access::Caller;
 use crate::api::RequestError;
-use crate::node::NodeMachine;
 use crate::node::launch::launch;
 use crate::node::monitoring::MonitorRequest;
 use crate::node::replica::{Freshness, ReadFailure, ReadRequest};
-use crate::node::server::Look;
-use crate::node::{ApplyError, NodeConfig, SessionSettings, Sessions, StateMachine, StateSnapshot};
-use crate::wire::Encoded;
-use crate::wire::SnapshotHead;
+use crate::node::server::requests::Look;
+use crate::node::{
+    ApplyError, NodeConfig, NodeMachine, SessionSettings, Sessions, StateMachine, StateSnapshot,
+};
+use crate::wire::{Encoded, SnapshotHead};
 
 /// It only takes time.
 struct Nothing;

@@ -1,5 +1,7 @@
 //! What a replica asks the node loop to do.
 
+use std::path::PathBuf;
+
 use bytes::Bytes;
 use raft_core::{
     ClusterId, CompletionError, Envelope, Event, FetchJob, Index, LogId, MemberId, NodeId, Outcome,
@@ -330,4 +332,37 @@ pub enum Fatal {
          The restored data is unchanged: free some space or repair the disk, then start the node again"
     )]
     NoInitialSnapshot(LogId),
+}
+
+/// Why a node has stopped.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Exit {
+    /// The node was told to stop. Its log is closed cleanly.
+    #[error("stopped")]
+    Stopped,
+    /// The log failed. The node has acknowledged nothing since.
+    #[error(
+        "cannot use the log, so this node stopped; check the disk and start the node again: {0}"
+    )]
+    Log(String),
+    /// The data directory was deleted or replaced while the node used it.
+    #[error(
+        "the data directory {} was deleted or replaced, so this node stopped; put the directory back before you start the node again, or replace the node", .0.display()
+    )]
+    DirectoryLost(PathBuf),
+    /// The snapshot before the first log entry cannot be read.
+    #[error(
+        "cannot read the snapshot that the log continues from, so this node stopped; check the disk, or replace the node: {0}"
+    )]
+    Snapshot(String),
+    /// The node cannot continue.
+    #[error(transparent)]
+    Fatal(#[from] Fatal),
+    /// The node loop panicked outside of `apply`. The log is intact.
+    #[error("the node panicked: {0}")]
+    Panicked(String),
+    /// The tokio runtime of the node was shut down.
+    #[error("the runtime of the node was shut down")]
+    RuntimeEnded,
 }

@@ -16,10 +16,9 @@ use raft_core::{Index, LogId, MemberId, Membership, NodeId, PeerStatus, Raft, Ro
 
 use super::{Action, Fatal, Member, Phase, Replica};
 use crate::api::MemberAddresses;
-use crate::convert;
 use crate::node::StateMachine;
 use crate::node::bootstrap::{BootstrapMessage, Formed, NodeAddresses};
-use crate::wire;
+use crate::{convert, wire};
 
 /// The number of former members that this node still connects to.
 const FORMER_MAX: usize = 8;

@@ -1,14 +1,103 @@
 //! How events from the node's threads and from other nodes reach the replica.
 
-use raft_core::{Entry, Envelope, FetchId, JobId, MemberId, Message, PersistJob};
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use raft_core::{
+    Boot, Entry, Envelope, FetchId, JobId, LogId, MemberId, Message, NodeId, PersistJob,
+};
+use raft_log::FinishedSnapshot;
 use raft_log::writer::{OwnedBatch, SnapshotMark};
 
+use super::action::Exit;
 use super::{Action, Fatal, Notice, Phase, Replica};
 use crate::convert;
-use crate::node::inbox::{DiskEvent, PeerEvent};
-use crate::node::snapshot::worker::SnapshotResult;
-use crate::node::snapshot::{self, Written};
-use crate::node::{Exit, StateMachine};
+use crate::node::StateMachine;
+use crate::node::bootstrap::BootstrapMessage;
+use crate::release::Release;
+use crate::wire::{SnapshotFile, SnapshotHead, Transfer};
+
+/// A message of another node.
+pub enum PeerEvent {
+    Envelope(Envelope),
+    Bootstrap {
+        from: MemberId,
+        message: BootstrapMessage,
+    },
+    Transfer {
+        from: MemberId,
+        message: Transfer,
+    },
+    /// The release and the address of a node that has connected.
+    NodeInfo {
+        from: MemberId,
+        boot: Boot,
+        release: Release,
+        address: Option<String>,
+    },
+    /// The connection from the node has ended.
+    Disconnected {
+        from: MemberId,
+    },
+}
+
+/// An event from the threads that use the disk.
+pub enum DiskEvent<S> {
+    /// All jobs up to this one are in the log.
+    Durable(JobId),
+    /// Whether the disk has no space for new entries.
+    Full(bool),
+    /// The log has failed.
+    Failed(String),
+    /// The data directory was deleted or replaced.
+    DirectoryLost(PathBuf),
+    /// The entries that were read for a follower, or to be applied.
+    Fetched {
+        id: FetchId,
+        entries: Vec<Entry>,
+    },
+    Snapshot(SnapshotResult<S>),
+}
+
+/// The result of a task for snapshots.
+pub enum SnapshotResult<S> {
+    Taken {
+        last: LogId,
+        finished: Result<FinishedSnapshot, String>,
+    },
+    Read {
+        to: NodeId,
+        file: SnapshotFile,
+        offset: u64,
+        bytes: Result<Bytes, String>,
+    },
+    Verified {
+        file: SnapshotFile,
+        sound: Result<(), String>,
+    },
+    Written {
+        file: SnapshotFile,
+        run: u64,
+        written: Written,
+    },
+    Restored {
+        last: LogId,
+        machine: S,
+    },
+    /// The snapshot that the log refers to cannot be restored.
+    NotRestored(String),
+}
+
+/// The result of writing a received chunk.
+#[derive(Clone, Debug)]
+pub enum Written {
+    /// The file is incomplete. Contains the number of bytes received so far.
+    Part(u64),
+    /// The file is complete and durable.
+    Whole(Box<SnapshotHead>, FinishedSnapshot),
+    /// The chunk could not be written, or the file is not the announced one. The file was removed.
+    Failed(String),
+}
 
 impl<S: StateMachine> DiskEvent<S> {
     /// Passes the event to the replica. Returns the state machine that a snapshot has replaced.
@@ -36,7 +125,7 @@ impl<S: StateMachine> SnapshotResult<S> {
                 let finished = finished.ok();
                 let file = finished
                     .as_ref()
-                    .map(|finished| snapshot::file(finished.id()));
+                    .map(|finished| convert::snapshot_file(finished.id()));
                 if let Some(finished) = finished {
                     // A restored cluster begins with a snapshot. The log holds no entries before
                     // it.

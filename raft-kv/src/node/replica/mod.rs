@@ -9,14 +9,14 @@
 //! certainly not applied, or as unknown. It gets a result only after this node's state machine has
 //! applied the entry that holds the command.
 
-mod action;
+pub(crate) mod action;
 mod address_discovery;
 mod apply;
 mod backlog;
 mod bootstrap;
 mod commit_broadcast;
 mod effects;
-mod events;
+pub(crate) mod events;
 mod membership;
 mod reads;
 mod requests;

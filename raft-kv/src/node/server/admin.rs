@@ -14,20 +14,18 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::membership_change::{FoundNode, MemberCommand};
+use super::requests::{ChangeOutcome, Request, RequestQueue};
 use super::response::not_done;
 use super::{ClientRead, ClientWrite, Service};
 use crate::access::Caller;
 use crate::access::need::Need;
 use crate::api::{Admin, AdminReply, Command, RequestError};
-use crate::convert;
-use crate::node::NodeMachine;
 use crate::node::config::check_address;
-use crate::node::inbox::{ChangeOutcome, Inbox, Request};
 use crate::node::replica::{Freshness, NotDone, ReadRequest, WriteFailure};
 use crate::node::server::admission::MachineKind;
-use crate::node::status;
+use crate::node::{NodeMachine, status};
 use crate::store::AUDIT;
-use crate::wire;
+use crate::{convert, wire};
 
 /// How long a change waits for an earlier one. After that, the client has to try again.
 const EARLIER_CHANGE_MAX: Duration = Duration::from_millis(500);
@@ -35,7 +33,7 @@ const EARLIER_CHANGE_MAX: Duration = Duration::from_millis(500);
 /// Runs a command of a user.
 pub(super) async fn run(
     service: &Service,
-    inbox: &Inbox,
+    inbox: &RequestQueue,
     caller: &Caller,
     admin: Admin,
 ) -> Result<AdminReply, RequestError> {
@@ -70,7 +68,7 @@ fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
 /// Carries out a command that the user may give.
 async fn carry_out(
     service: &Service,
-    inbox: &Inbox,
+    inbox: &RequestQueue,
     caller: &Caller,
     admin: Admin,
 ) -> Result<AdminReply, RequestError> {
@@ -119,7 +117,7 @@ async fn carry_out(
 /// Waits until this node has applied everything that was acknowledged before the call (thesis
 /// §6.4), and reads the state. `freshness` says whether the node must be the leader.
 pub(super) async fn read<T: Send + 'static>(
-    inbox: &Inbox,
+    inbox: &RequestQueue,
     freshness: Freshness,
     look: impl FnOnce(&NodeMachine) -> T + Send + 'static,
 ) -> Result<T, RequestError> {
@@ -204,7 +202,10 @@ async fn find_node(
 }
 
 /// Proposes a membership change and waits until it is committed.
-async fn change_members(inbox: &Inbox, change: MemberCommand) -> Result<AdminReply, RequestError> {
+async fn change_members(
+    inbox: &RequestQueue,
+    change: MemberCommand,
+) -> Result<AdminReply, RequestError> {
     let until = Instant::now() + EARLIER_CHANGE_MAX;
     loop {
         let (answer, changed) = oneshot::channel();
@@ -231,7 +232,7 @@ async fn change_members(inbox: &Inbox, change: MemberCommand) -> Result<AdminRep
     }
 }
 
-async fn transfer_leadership(inbox: &Inbox, to: u64) -> Result<AdminReply, RequestError> {
+async fn transfer_leadership(inbox: &RequestQueue, to: u64) -> Result<AdminReply, RequestError> {
     let (answer, begun) = oneshot::channel();
     let to = (to != 0).then_some(NodeId(to));
     match ask(inbox, Request::Transfer { to, answer }, begun).await? {
@@ -241,7 +242,7 @@ async fn transfer_leadership(inbox: &Inbox, to: u64) -> Result<AdminReply, Reque
 }
 
 /// Lets every member hash its state after the same log entry.
-async fn hash_state(inbox: &Inbox, caller: &Caller) -> Result<AdminReply, RequestError> {
+async fn hash_state(inbox: &RequestQueue, caller: &Caller) -> Result<AdminReply, RequestError> {
     let (answer, applied) = oneshot::channel();
     let command = wire::encode_command(&Command {
         principal: caller.user.clone(),
@@ -260,12 +261,12 @@ async fn hash_state(inbox: &Inbox, caller: &Caller) -> Result<AdminReply, Reques
 
 /// Sends a request to the node loop and waits for the answer.
 pub(super) async fn ask<T>(
-    inbox: &Inbox,
+    inbox: &RequestQueue,
     request: Request,
     answer: oneshot::Receiver<T>,
 ) -> Result<T, RequestError> {
     let stopping = || not_done(NotDone::Stopping);
-    inbox.requests.send(request).await.map_err(|_| stopping())?;
+    inbox.send(request).await.map_err(|_| stopping())?;
     // The node loop has ended, and may have carried out the request before.
     answer.await.map_err(|_| RequestError::Unknown)
 }

@@ -14,9 +14,8 @@ use crate::api::{Admin, Command, Header, Operation, Request, RequestError, Revis
 use crate::node::StateMachine;
 use crate::node::config::COMMAND_BYTES_MAX;
 use crate::node::replica::Freshness;
-use crate::store::Store;
 use crate::store::{
-    Limits, at_most, validate_command, validate_numbers, validate_query, validate_range,
+    Limits, Store, at_most, validate_command, validate_numbers, validate_query, validate_range,
 };
 use crate::wire::{self, DecodeError};
 

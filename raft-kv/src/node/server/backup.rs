@@ -16,13 +16,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::admin::{ask, read};
+use super::requests::{Request, RequestQueue};
 use super::response::not_done;
 use crate::access::Caller;
 use crate::api::{BackupChunk, RequestError};
-use crate::node::StateSnapshot;
-use crate::node::disk;
-use crate::node::inbox::{Inbox, Request};
 use crate::node::replica::{Freshness, NotDone};
+use crate::node::{StateSnapshot, random};
 use crate::wire::{self, SnapshotHead};
 
 /// Limit on the number of backups at a time. Each may keep old values in memory until it ends.
@@ -71,7 +70,7 @@ impl Backups {
     /// again, in case the response was lost. `id` 0 starts a backup.
     pub(super) async fn chunk(
         self: &Arc<Self>,
-        inbox: &Inbox,
+        inbox: &RequestQueue,
         caller: Caller,
         id: u64,
         offset: u64,
@@ -88,13 +87,17 @@ impl Backups {
         chunk.await.map_err(|_| gone())?
     }
 
-    async fn begin(self: &Arc<Self>, inbox: &Inbox, caller: Caller) -> Result<u64, RequestError> {
+    async fn begin(
+        self: &Arc<Self>,
+        inbox: &RequestQueue,
+        caller: Caller,
+    ) -> Result<u64, RequestError> {
         // Each backup keeps a copy of the state in memory, so there may only be a few.
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| RequestError::Busy)?;
         let (head, image) = state(inbox, caller).await?;
         // The id 0 would start another backup.
-        let id = disk::random().max(1);
+        let id = random().max(1);
         let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
         // Encoding a large state takes long.
         std::thread::Builder::new()
@@ -120,7 +123,7 @@ impl Backups {
 /// Returns a state with every write that was acknowledged before the call. The rights of that state
 /// have to allow it.
 async fn state(
-    inbox: &Inbox,
+    inbox: &RequestQueue,
     caller: Caller,
 ) -> Result<(SnapshotHead, StateSnapshot), RequestError> {
     read(inbox, Freshness::Linearizable, |_| ()).await?;

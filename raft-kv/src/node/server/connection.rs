@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::admission::{Admission, Admitted, has_no_user};
 use super::metrics::{Asked, Kind};
 use super::quota::{ConnectionQuota, Permit};
+use super::requests::{Request, RequestQueue};
 use super::response::{PreparedResponse, StoreRead};
 use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
 use super::{ClientRead, ClientWrite, Service, StoreQuestion, admin};
@@ -22,11 +23,10 @@ use crate::access::{ADMIN, Caller, Rules, may_monitor};
 use crate::api::{
     Admin, CommandReply, Header, Reply, Request as ClientRequest, RequestError, Response,
 };
-use crate::node::NodeMachine;
-use crate::node::inbox::{Inbox, Inspection, Request};
 use crate::node::replica::ReadRequest;
 use crate::node::server::admission::MachineKind;
-use crate::node::status;
+use crate::node::status::Inspection;
+use crate::node::{NodeMachine, status};
 use crate::store::Store;
 
 /// How often the end of a token is checked, while its client sends nothing.
@@ -241,7 +241,7 @@ pub(super) struct Connection {
     caller: Option<Caller>,
     service: Arc<Service>,
     quota: ConnectionQuota,
-    inbox: Inbox,
+    inbox: RequestQueue,
     watcher: ConnectionWatches,
     outgoing: mpsc::UnboundedSender<Outgoing>,
 }
@@ -254,7 +254,7 @@ impl Connection {
     /// connections.
     pub(super) async fn open(
         service: Arc<Service>,
-        inbox: Inbox,
+        inbox: RequestQueue,
         caller: Option<Caller>,
         outgoing: mpsc::UnboundedSender<Outgoing>,
     ) -> Option<Self> {
@@ -469,7 +469,7 @@ impl Connection {
     async fn pass_watch(&self, change: WatchChange) -> Result<(), Closed> {
         let watches = self.watcher.handle();
         let request = Request::Watch(WatchRequest { watches, change });
-        self.inbox.requests.send(request).await.map_err(|_| Closed)
+        self.inbox.send(request).await.map_err(|_| Closed)
     }
 
     /// Runs a command of an operator in a separate task, because it may take long.
@@ -508,11 +508,7 @@ impl Connection {
         } = batch;
         if !writes.is_empty() || !reads.is_empty() {
             let request = Request::Batch { writes, reads };
-            self.inbox
-                .requests
-                .send(request)
-                .await
-                .map_err(|_| Closed)?;
+            self.inbox.send(request).await.map_err(|_| Closed)?;
         }
         if !statuses.is_empty() {
             // Measured here, because the node loop must not wait for the disk.
@@ -521,11 +517,7 @@ impl Connection {
                 disk_bytes: self.service.disk_use.bytes().await,
                 answers: statuses,
             });
-            self.inbox
-                .requests
-                .send(request)
-                .await
-                .map_err(|_| Closed)?;
+            self.inbox.send(request).await.map_err(|_| Closed)?;
         }
         // Nobody would receive the responses.
         if self.outgoing.is_closed() {
@@ -542,7 +534,7 @@ pub(super) mod tests {
     use super::*;
     use crate::access::Token;
     use crate::api::{KeyRange, KeyValue, QueryReply, Watch};
-    use crate::node::{NodeConfig, inbox};
+    use crate::node::NodeConfig;
     use crate::store::Settings;
 
     pub(in super::super) fn responder(
@@ -616,7 +608,7 @@ pub(super) mod tests {
             mpsc::channel(1).0,
         );
         service.rules.send_replace(Some(Arc::default()));
-        let (inbox, mut arrivals) = inbox::inbox();
+        let (inbox, mut arrivals) = mpsc::channel(1);
         let (outgoing, _answers) = mpsc::unbounded_channel();
         let caller = Some(Caller::default());
         let connection = Connection::open(Arc::new(service), inbox, caller, outgoing).await;
@@ -634,7 +626,7 @@ pub(super) mod tests {
         assert!(connection.process([arrived].into_iter()).await.is_ok());
         let is_free = || connection.quota.try_take(1 << 30).is_some();
         assert!(!is_free());
-        drop(arrivals.requests.try_recv().ok().unwrap());
+        drop(arrivals.try_recv().ok().unwrap());
         assert!(is_free());
     }
 

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use raft_core::RoleName;
 
-use super::response;
-use super::{ClientRead, ClientWrite, Service};
+use super::{ClientRead, ClientWrite, Service, response};
 use crate::api::RequestError;
 use crate::node::NodeMachine;
 use crate::node::replica::Replica;

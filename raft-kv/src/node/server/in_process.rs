@@ -12,13 +12,14 @@ use tokio::time::Instant;
 use super::Service;
 use super::connection::{Arrived, Connection, Held, Outgoing, Source};
 use super::metrics::Traffic;
+use super::requests::RequestQueue;
 use crate::access::{Caller, NODE, Token};
 use crate::api::{LeaderHint, Request};
 use crate::client::{Client, ConnectError, LocalNode, Options, Respond};
 use crate::node::NodeConfig;
-use crate::node::handle::{ClusterView, reachable};
-use crate::node::inbox::Inbox;
+use crate::node::config::reachable;
 use crate::node::security::NodeSecurity;
+use crate::node::status::ClusterView;
 use crate::wire;
 
 /// The most requests that are processed together.
@@ -35,7 +36,7 @@ pub(crate) struct LocalClients {
     pub(crate) address: String,
     /// Not held, because the node waits until its last connection has ended.
     service: Weak<Service>,
-    inbox: Inbox,
+    inbox: RequestQueue,
     pub(crate) security: Arc<NodeSecurity>,
     /// The newest view of the cluster.
     pub(crate) view: watch::Receiver<ClusterView>,
@@ -46,7 +47,7 @@ impl LocalClients {
         config: &NodeConfig,
         local_addr: SocketAddr,
         service: &Arc<Service>,
-        inbox: &Inbox,
+        inbox: &RequestQueue,
         security: &Arc<NodeSecurity>,
         view: &watch::Receiver<ClusterView>,
     ) -> Self {

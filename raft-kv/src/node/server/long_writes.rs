@@ -24,7 +24,8 @@ pub(crate) struct LongWrites {
     in_progress: Arc<AtomicUsize>,
 }
 
-/// Lets a long write be proposed. It is given back when dropped, which is when the write has its result.
+/// Lets a long write be proposed. It is given back when dropped, which is when the write has its
+/// result.
 #[derive(Debug)]
 pub(crate) struct Permit {
     in_progress: Arc<AtomicUsize>,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::response::PreparedResponse;
 use crate::api::{Operation, Request, RequestError};
-use crate::node::monitoring::{AtomicHistogram, Histogram};
+use crate::node::histogram::{AtomicHistogram, Histogram};
 
 /// The kind of a request, for the label `kind`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +108,23 @@ pub(crate) struct TrafficMetrics {
     /// Unix time of the last complete backup that a client fetched; 0 for none.
     pub(crate) last_backup_seconds: u64,
     pub(crate) requests: Vec<KindMetrics>,
+}
+
+/// Values from the state machine and its clients. Those about keys and leases are 0 for a state
+/// machine other than the key-value store.
+#[derive(Debug)]
+pub(crate) struct StoreMetrics {
+    pub(crate) keys: usize,
+    /// The memory of all keys and values.
+    pub(crate) state_bytes: u64,
+    /// The limit on `state_bytes` while this node leads; 0 for none.
+    pub(crate) state_max: u64,
+    /// How much of its share of the data the user has who has used most of it, in percent.
+    pub(crate) share_percent: u64,
+    pub(crate) leases: usize,
+    pub(crate) sessions: usize,
+    pub(crate) watches: usize,
+    pub(crate) traffic: TrafficMetrics,
 }
 
 impl Traffic {

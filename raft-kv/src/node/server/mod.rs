@@ -24,6 +24,7 @@ mod long_writes;
 mod membership_change;
 pub(crate) mod metrics;
 mod quota;
+pub(crate) mod requests;
 pub(crate) mod response;
 mod socket;
 #[cfg(test)]
@@ -36,39 +37,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft_core::{LogId, Term};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use super::config::TICK;
-use super::handle::{Node, NodeHandle};
-use super::inbox::{self, Context, Inbox};
-use super::launch::client_connections_max;
-use super::monitoring::StoreMetrics;
+use super::disk_use::DiskUse;
+use super::network::client_connections_max;
 use super::peers::Dialer;
-use super::replica::{Freshness, ReadFailure, View, WriteFailure};
+use super::replica::Freshness;
 use super::security::was_closed;
-use super::status::DiskUse;
-use super::{EntryReply, NodeConfig, StartError, StateMachine};
+use super::status::access_state;
+use super::{NodeConfig, NodeMachine, StateMachine, status};
 use crate::access::{Caller, Rules};
-use crate::api::{Header, MemberAddresses, Reply, Request, RequestError};
-use crate::node::NodeMachine;
-use crate::store::{CLOCK_STEP_MS, Settings, Store};
+use crate::api::{Header, MemberAddresses, Request, RequestError};
+use crate::store::{CLOCK_STEP_MS, Store};
 pub(super) use admin::check;
 use admission::{Admission, MachineKind, Observed};
 use backup::Backups;
-use connection::Responder;
-pub(super) use connection::StatusRequest;
 pub(super) use in_process::LocalClients;
 use long_reads::LongReads;
 pub(super) use long_writes::LongWrites;
 pub(super) use membership_change::MemberCommand;
-use metrics::Traffic;
+use metrics::{StoreMetrics, Traffic};
 use quota::Quota;
-use response::StoreRead;
+pub(super) use requests::{ClientRead, ClientWrite};
+use requests::{Context, RequestQueue, StoreQuestion};
 pub(super) use socket::serve;
-pub(super) use watch_streams::WatchRequest;
 use watch_streams::WatchStreams;
 
 // When the store decides whether a lease has expired, it allows for a clock that is late by one
@@ -77,19 +71,6 @@ const _: () = assert!(TICK.as_millis() <= CLOCK_STEP_MS as u128);
 
 /// The pause between the attempts of a node to catch up after its start.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
-
-/// A running node of the key-value store.
-pub type Server = NodeHandle<Store>;
-
-impl NodeHandle<Store> {
-    /// Starts a node of the key-value store. Must be called in a tokio runtime.
-    ///
-    /// # Errors
-    /// The node cannot start, see [`StartError`].
-    pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
-        Node::start(config, Store::new(Settings::default())).await
-    }
-}
 
 /// The state that all client connections share.
 #[derive(Debug)]
@@ -162,7 +143,7 @@ impl Service {
     }
 
     /// Tries until this node has applied everything that was committed.
-    async fn catch_up(&self, inbox: &Inbox) {
+    async fn catch_up(&self, inbox: &RequestQueue) {
         while !self.has_caught_up.load(Ordering::Relaxed) {
             match admin::read(inbox, Freshness::LinearizableHere, |_| ()).await {
                 Ok(()) => self.has_caught_up.store(true, Ordering::Relaxed),
@@ -173,14 +154,14 @@ impl Service {
 
     /// Wakes the node loop when it can send more changes to watchers, or have more long reads
     /// answered. Without this, they would wait for the next tick.
-    async fn wake_loop(&self, inbox: &Inbox) {
+    async fn wake_loop(&self, inbox: &RequestQueue) {
         loop {
             tokio::select! {
                 () = self.watch_streams.has_capacity() => {}
                 () = self.long_reads.ready() => {}
             }
             // An empty request starts a round.
-            if inbox.requests.send(inbox::Request::Wake).await.is_err() {
+            if inbox.send(requests::Request::Wake).await.is_err() {
                 return;
             }
         }
@@ -234,7 +215,7 @@ impl Service {
     /// should be called again soon, even if nothing happens.
     pub(super) fn observe(&self, context: &Context<'_, NodeMachine>) -> bool {
         let store = context.machine.store();
-        let header = response::header(&context.view, context.machine.store());
+        let header = status::header(&context.view, context.machine.store());
         *self.observed() = Observed {
             header,
             cluster_version: context.machine.version(),
@@ -275,10 +256,9 @@ impl Service {
                 if body == Err(RequestError::Busy) {
                     return Some(ClientRead::Client(question));
                 }
-                question.answer.send(
-                    response::header(&context.view, context.machine.store()),
-                    body,
-                );
+                question
+                    .answer
+                    .send(status::header(&context.view, context.machine.store()), body);
             }
             (read, _) => read.done(context, Ok(())),
         }
@@ -298,7 +278,7 @@ impl Service {
     /// answered.
     pub(super) fn stop(&self, context: &Context<'_, NodeMachine>) {
         self.watch_streams
-            .stop(response::header(&context.view, context.machine.store()));
+            .stop(status::header(&context.view, context.machine.store()));
     }
 
     /// Refuses the long reads that are left. Called after the last round.
@@ -354,130 +334,12 @@ impl Service {
     }
 
     /// Called once, when the node starts to accept connections. Ends when the node stops.
-    pub(super) async fn run(self: Arc<Self>, inbox: Inbox) {
+    pub(super) async fn run(self: Arc<Self>, inbox: RequestQueue) {
         let mut closing = self.closing.clone();
         let tasks = async { tokio::join!(self.catch_up(&inbox), self.wake_loop(&inbox)) };
         tokio::select! {
             _ = tasks => {}
             _ = closing.wait_for(|closing| *closing) => {}
-        }
-    }
-}
-
-/// Whether access is open or closed, in a word.
-pub(crate) fn access_state(rules: &Rules) -> &'static str {
-    match rules.is_closed() {
-        true => "closed",
-        false => "open",
-    }
-}
-
-/// Someone who waits for the result of a command.
-#[derive(Debug)]
-pub(crate) enum ClientWrite {
-    /// A client.
-    Client(Responder),
-    /// A write that has its turn.
-    Long(Box<ClientWrite>, long_writes::Permit),
-    /// A function of this process.
-    Process(oneshot::Sender<Result<(LogId, EntryReply), WriteFailure>>),
-}
-
-/// A function that gets the state, or the reason why it cannot be read.
-pub(super) type Look = Box<dyn FnOnce(Result<&NodeMachine, ReadFailure>) + Send>;
-
-/// Someone who waits for a read.
-#[allow(
-    clippy::large_enum_variant,
-    reason = "nearly all reads are from clients, and a box would cost each an allocation"
-)]
-pub(crate) enum ClientRead {
-    /// A client that waits for the answer from the store.
-    Client(StoreQuestion),
-    /// A function of this process.
-    Process(Look),
-}
-
-/// What a client asks the store.
-#[derive(Debug)]
-pub(crate) struct StoreQuestion {
-    pub(super) asking: StoreRead,
-    /// Who asks.
-    pub(super) user: Bytes,
-    pub(super) answer: Responder,
-}
-
-impl StoreQuestion {
-    fn read(
-        &self,
-        term: Term,
-        store: Option<&mut Store>,
-        result: Result<(), ReadFailure>,
-    ) -> Result<Reply, RequestError> {
-        response::read_store(term, store, &self.user, &self.asking, result)
-    }
-
-    /// Answers from the state, or passes the error on.
-    fn answer(self, view: &View, mut store: Option<&mut Store>, result: Result<(), ReadFailure>) {
-        let body = self.read(view.term, store.as_deref_mut(), result);
-        self.answer
-            .send(response::header(view, store.as_deref()), body);
-    }
-}
-
-impl ClientWrite {
-    /// Whether the client's connection has ended, so that nobody gets the result.
-    fn is_closed(&self) -> bool {
-        matches!(self, Self::Client(client) if client.is_closed())
-    }
-
-    /// Passes the result on.
-    pub(super) fn done(
-        self,
-        context: &Context<'_, NodeMachine>,
-        result: Result<(LogId, EntryReply), WriteFailure>,
-    ) {
-        let header = response::header(&context.view, context.machine.store());
-        match self {
-            Self::Client(client) if context.machine.store().is_some() => {
-                client.respond(response::for_command(header, result));
-            }
-            Self::Client(client) => client.respond(response::for_custom(header, result)),
-            // Dropping the permit lets the next long write begin.
-            Self::Long(write, _permit) => write.done(context, result),
-            Self::Process(waits) => drop(waits.send(result)),
-        }
-    }
-
-    /// The client that waits, or the function of this process.
-    fn into_client(self) -> Result<Responder, Self> {
-        match self {
-            Self::Client(client) => Ok(client),
-            Self::Long(write, _permit) => write.into_client(),
-            Self::Process(_) => Err(self),
-        }
-    }
-}
-
-impl ClientRead {
-    /// A waiter that only reports whether the read succeeds.
-    pub(super) fn notify(whether: oneshot::Sender<Result<(), ReadFailure>>) -> Self {
-        Self::Process(Box::new(move |state| {
-            drop(whether.send(state.map(|_| ())));
-        }))
-    }
-
-    /// Answers from the state machine, or passes the error on.
-    pub(super) fn done(
-        self,
-        context: &mut Context<'_, NodeMachine>,
-        result: Result<(), ReadFailure>,
-    ) {
-        match self {
-            Self::Client(question) => {
-                question.answer(&context.view, context.machine.store_mut(), result);
-            }
-            Self::Process(look) => look(result.map(|()| &*context.machine)),
         }
     }
 }

@@ -9,10 +9,11 @@
 //! Further ones wait in their connection. All connections share a thread, so without this, a user
 //! who sends requests without a pause would keep it busy for seconds.
 //!
-//! Every response, also a refusal, holds a permit for its part of the limits until it is sent. The permit of a
-//! range read includes the largest possible reply, and is taken before the reply is created. Other
-//! large replies share their memory with the store, but keep values that were overwritten. So their
-//! permit grows when the reply exists, and the client gets an error if there is no room.
+//! Every response, also a refusal, holds a permit for its part of the limits until it is sent. The
+//! permit of a range read includes the largest possible reply, and is taken before the reply is
+//! created. Other large replies share their memory with the store, but keep values that were
+//! overwritten. So their permit grows when the reply exists, and the client gets an error if there
+//! is no room.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

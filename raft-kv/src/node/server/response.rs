@@ -9,7 +9,7 @@ use crate::api::{
     QueryReply, Reply, RequestError, Response, SessionReply,
 };
 use crate::node::EntryReply;
-use crate::node::replica::{NotDone, ReadFailure, View, WriteFailure};
+use crate::node::replica::{NotDone, ReadFailure, WriteFailure};
 use crate::store::Store;
 use crate::wire::{self, Encoded};
 
@@ -30,17 +30,6 @@ const LEASES_MAX: usize = 50_000;
 const VISITED_MAX: usize = 1000;
 /// The same, if the round has no time left. A few neighbouring keys count as up to this number.
 const VISITED_LATE_MAX: usize = 128;
-
-/// The header of every response. Without a store, the node runs another state machine.
-pub fn header(view: &View, store: Option<&Store>) -> Header {
-    Header {
-        cluster: view.cluster.0,
-        node: view.node.0,
-        revision: store.map_or(0, Store::revision),
-        applied: view.applied.0,
-        term: view.term.0,
-    }
-}
 
 /// A response that waits to be encoded.
 #[derive(Debug)]

@@ -9,12 +9,11 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::Service;
-use super::admission;
 use super::connection::{Arrived, Connection, End, Held, Outgoing, Source};
 use super::metrics::Traffic;
+use super::requests::RequestQueue;
+use super::{Service, admission};
 use crate::access::Caller;
-use crate::node::inbox::Inbox;
 use crate::wire::{self, kind};
 
 /// How many responses are encoded before other tasks get a turn.
@@ -29,7 +28,7 @@ const HOLD_FROM_BYTES: usize = 4 << 10;
 const COPY_BELOW_BYTES: usize = 1024;
 
 /// Serves a connection until either side ends it.
-pub(crate) async fn serve(service: Arc<Service>, mut link: Link, inbox: Inbox) {
+pub(crate) async fn serve(service: Arc<Service>, mut link: Link, inbox: RequestQueue) {
     // Needs no limit, because the requests and the watches of a connection have limits.
     let (outgoing, responses) = mpsc::unbounded_channel();
     let traffic = service.traffic.clone();

@@ -6,6 +6,7 @@ use super::admission::{Admitted, decode};
 use super::response::REPLY_BYTES_MAX;
 use super::*;
 use crate::api::{Command, KeyRange, Query, Request, RequestError};
+use crate::store::Settings;
 use crate::wire;
 
 fn read(query: Query) -> Request {

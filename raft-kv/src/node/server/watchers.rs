@@ -24,6 +24,7 @@ use bytes::Bytes;
 
 use crate::access::{Caller, Counts, need};
 use crate::api::{Change, KeyRange, RequestError, Revision, Watch, WatchReply};
+use crate::node::config::PROGRESS_EVERY_MS;
 use crate::store::Store;
 use crate::store::range_ends::{End, is_prefix, range_ends};
 use connections::Connections;
@@ -51,8 +52,6 @@ const CHUNK_BYTES: u64 = 128 << 10;
 const WORK_MAX: usize = 10_000;
 /// About how much work a message to a watcher is.
 const MESSAGE_WORK: usize = 20;
-/// How often an idle watcher receives its progress by default, in milliseconds.
-pub(crate) const PROGRESS_EVERY_MS: u64 = 5_000;
 
 /// Limits for watchers. The simulator uses lower ones than a node, so that small changes reach
 /// them.

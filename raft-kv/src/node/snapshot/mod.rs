@@ -11,32 +11,14 @@ use std::io::{self, Read, Write};
 use bytes::Bytes;
 use raft_core::ClusterId;
 use raft_log::{
-    Files, FinishedSnapshot, SnapshotId, SnapshotReadError, SnapshotReader, SnapshotReceiver,
-    Snapshots,
+    Files, FinishedSnapshot, SnapshotReadError, SnapshotReader, SnapshotReceiver, Snapshots,
 };
 
+use crate::convert::snapshot_id;
+use crate::node::replica::events::Written;
 use crate::node::replica::panic_message;
 use crate::node::{StateMachine, StateSnapshot};
 use crate::wire::{self, SnapshotFile, SnapshotHead};
-
-/// Converts the id of a file for the log.
-pub(crate) fn id(file: SnapshotFile) -> SnapshotId {
-    SnapshotId {
-        index: file.last.index.0,
-        term: file.last.term.0,
-        bytes: file.bytes,
-        checksum: file.checksum,
-    }
-}
-
-/// Converts the id of a file from the log.
-pub(crate) fn file(id: SnapshotId) -> SnapshotFile {
-    SnapshotFile {
-        last: raft_core::LogId::new(id.index, id.term),
-        bytes: id.bytes,
-        checksum: id.checksum,
-    }
-}
 
 /// Writes a snapshot. It is durable when this returns, but the log does not refer to it yet. Ends
 /// early with an error if `is_cancelled` returns true.
@@ -121,7 +103,7 @@ impl<F: Files> Sender<F> {
         let reader = match self.open.entry(file) {
             std::collections::btree_map::Entry::Occupied(open) => open.into_mut(),
             std::collections::btree_map::Entry::Vacant(place) => {
-                place.insert(self.snapshots.open(&id(file))?)
+                place.insert(self.snapshots.open(&snapshot_id(file))?)
             }
         };
         let left = file.bytes.saturating_sub(offset);
@@ -142,17 +124,6 @@ impl<F: Files> Sender<F> {
     pub(crate) fn close(&mut self, file: SnapshotFile) {
         self.open.remove(&file);
     }
-}
-
-/// The result of writing a received chunk.
-#[derive(Clone, Debug)]
-pub enum Written {
-    /// The file is incomplete. Contains the number of bytes received so far.
-    Part(u64),
-    /// The file is complete and durable.
-    Whole(Box<SnapshotHead>, FinishedSnapshot),
-    /// The chunk could not be written, or the file is not the announced one. The file was removed.
-    Failed(String),
 }
 
 /// The snapshot file that is being received.
@@ -194,10 +165,13 @@ impl<F: Files> Receiver<F> {
             // Dropping the old draft removes its temporary file, which must happen before the next
             // one is created.
             self.draft = None;
-            let draft = self.snapshots.receive(id(file));
+            let draft = self.snapshots.receive(snapshot_id(file));
             self.draft = Some(draft.map_err(|error| error.to_string())?);
         }
-        let draft = self.draft.as_mut().filter(|draft| draft.id() == id(file));
+        let draft = self
+            .draft
+            .as_mut()
+            .filter(|draft| draft.id() == snapshot_id(file));
         let Some(draft) = draft.filter(|draft| draft.received() == offset) else {
             return Err("it does not continue where the previous part ended".into());
         };
@@ -224,7 +198,7 @@ impl<F: Files> Receiver<F> {
         if self
             .draft
             .as_ref()
-            .is_some_and(|draft| draft.id() == id(file))
+            .is_some_and(|draft| draft.id() == snapshot_id(file))
         {
             self.draft = None;
         }
@@ -236,7 +210,9 @@ pub(crate) fn read_head<F: Files>(
     snapshots: &Snapshots<F>,
     file: SnapshotFile,
 ) -> io::Result<SnapshotHead> {
-    let mut reader = snapshots.open(&id(file)).map_err(io::Error::other)?;
+    let mut reader = snapshots
+        .open(&snapshot_id(file))
+        .map_err(io::Error::other)?;
     check_head(wire::read_snapshot_head(&mut reader)?, file)
 }
 
@@ -280,7 +256,9 @@ pub fn restore<F: Files, S: StateMachine>(
     machine: &mut S,
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<()> {
-    let mut reader = snapshots.open(&id(file)).map_err(io::Error::other)?;
+    let mut reader = snapshots
+        .open(&snapshot_id(file))
+        .map_err(io::Error::other)?;
     check_head(wire::read_snapshot_head(&mut reader)?, file)?;
     let watched = Cancellable {
         inner: reader,

@@ -6,17 +6,16 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use bytes::Bytes;
-use raft_core::{LogId, NodeId};
-use raft_log::{Files, FinishedSnapshot, SnapshotReader, Snapshots};
+use raft_log::{Files, SnapshotReader, Snapshots};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
-use super::{Receiver, Sender, Written};
-use crate::node::NodeMachine;
-use crate::node::inbox::{DiskEvent, LocalEvent};
+use super::{Receiver, Sender};
+use crate::convert;
+use crate::node::inbox::LocalEvent;
 use crate::node::replica::SnapshotJob;
-use crate::node::{StateMachine, snapshot};
+use crate::node::replica::events::{DiskEvent, SnapshotResult, Written};
+use crate::node::{NodeMachine, StateMachine, snapshot};
 use crate::wire::SnapshotFile;
 
 /// Work on snapshots.
@@ -48,35 +47,6 @@ impl<S> Task<S> {
             | Self::Forget(_) => Lane::Receive,
         }
     }
-}
-
-/// The result of a task.
-pub enum SnapshotResult<S> {
-    Taken {
-        last: LogId,
-        finished: Result<FinishedSnapshot, String>,
-    },
-    Read {
-        to: NodeId,
-        file: SnapshotFile,
-        offset: u64,
-        bytes: Result<Bytes, String>,
-    },
-    Verified {
-        file: SnapshotFile,
-        sound: Result<(), String>,
-    },
-    Written {
-        file: SnapshotFile,
-        run: u64,
-        written: Written,
-    },
-    Restored {
-        last: LogId,
-        machine: S,
-    },
-    /// The snapshot that the log refers to cannot be restored.
-    NotRestored(String),
 }
 
 /// Runs the tasks of one thread, in their order.
@@ -142,7 +112,7 @@ impl<F: Files> Worker<F> {
             SnapshotJob::Verify { file } => {
                 let sound = self
                     .files
-                    .open(&snapshot::id(file))
+                    .open(&convert::snapshot_id(file))
                     .and_then(SnapshotReader::verify);
                 let sound = sound.map_err(|error| error.to_string());
                 Some(SnapshotResult::Verified { file, sound })

@@ -24,11 +24,11 @@ const INLINE: u8 = 1;
 const REFERENCE: u8 = 2;
 
 pub(super) fn write(out: &mut FieldWriter<'_>, history: &History) -> io::Result<()> {
-    let mut stands = current_values(history).into_iter();
+    let mut is_current = current_values(history).into_iter();
     for (_, events) in history.iter() {
         out.u64(events.len() as u64)?;
         for past in events {
-            let stands = stands.next().unwrap_or(false);
+            let is_current = is_current.next().unwrap_or(false);
             let Some(item) = past.item() else {
                 continue;
             };
@@ -36,7 +36,7 @@ pub(super) fn write(out: &mut FieldWriter<'_>, history: &History) -> io::Result<
             // Then the change that created the item is in the snapshot too, before this one.
             let was_left = |item: &Item| item.metadata().mod_revision >= history.oldest();
             let before_at = encoding_of(before.as_ref(), was_left);
-            let after_at = encoding_of(after.as_ref(), |_| stands);
+            let after_at = encoding_of(after.as_ref(), |_| is_current);
             out.bytes(&[before_at, after_at])?;
             out.counted(item.key())?;
             for (item, at) in [(before, before_at), (after, after_at)] {
@@ -59,19 +59,19 @@ pub(crate) fn current_values(history: &History) -> Vec<bool> {
         begins.push(count);
         count += events.len();
     }
-    let mut stands = vec![true; count];
+    let mut is_current = vec![true; count];
     // Each change knows the item that it replaced. That one is not current any more.
     for past in history.iter().flat_map(|(_, events)| events) {
         if let Some(found) = &past.before
             && let Some((nth, events)) = history.at(found.metadata().mod_revision)
             && let Some(begin) = begins.get(nth)
             && let Some(at) = which_left(events, found)
-            && let Some(stands) = stands.get_mut(begin + at)
+            && let Some(is_current) = is_current.get_mut(begin + at)
         {
-            *stands = false;
+            *is_current = false;
         }
     }
-    stands
+    is_current
 }
 
 /// The position of the change that created this item, among the changes of one revision.

@@ -28,7 +28,7 @@ rm -f root/var/lib/man-db/auto-update
 "#;
 
 /// Directories in which a package may leave something.
-const PLACES: [&str; 5] = ["/etc", "/usr/bin", "/usr/lib", "/usr/share", "/var/lib"];
+const DIRECTORIES: [&str; 5] = ["/etc", "/usr/bin", "/usr/lib", "/usr/share", "/var/lib"];
 
 /// A copy of this machine. It disappears with the mounts of this process.
 pub(super) struct Machine {
@@ -89,7 +89,7 @@ impl Machine {
     /// All files and directories with our name.
     pub(super) fn traces(&self) -> Result<BTreeSet<String>> {
         let mut find = self.command("find");
-        find.args(PLACES)
+        find.args(DIRECTORIES)
             .args(["-name", "*raft*", "-not", "-path", "/var/lib/dpkg/*"]);
         Ok(output(&mut find)?.lines().map(str::to_owned).collect())
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::access::{NAMES_MAX, Token};
+use crate::node::status;
 
 #[test]
 fn only_admin_changes_the_document_even_while_access_is_open() {
@@ -188,7 +189,7 @@ fn a_snapshot_contains_the_users() {
     assert!(!Arc::ptr_eq(restored.rules(), node.machine.rules()));
     assert_eq!(restored.leases_for(b"other", 0).count(), 0);
     assert_eq!(restored.leases_for(b"web", 0).count(), 1);
-    let header = response::header(&node.view(), Some(&restored));
+    let header = status::header(&node.view(), Some(&restored));
     assert_eq!(header.revision, node.machine.revision());
     // The owner of the file can read it anyway.
     restored.open_access();

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use raft_core::{Incarnation, LogId, NodeId, Raft};
 use raft_log::{FileHandle, Files, Options, SnapshotEncoder, SnapshotReader, peek_identity_with};
 
-use super::bootstrap::NodeAddresses;
-use super::disk::{self, DirectoryError};
-use super::snapshot;
+use super::DirectoryError;
+use crate::convert;
+use crate::node::bootstrap::NodeAddresses;
 use crate::node::{StateMachine, StateSnapshot};
 use crate::wire::{self, RestoredState, RestoredStateHead};
 
@@ -59,7 +59,7 @@ pub(crate) fn create<F: Files>(
         restored: true,
     };
     // The open log locks the directory until the file has its final name.
-    let directory = disk::open_as(files.clone(), dir, &identity, options)?;
+    let directory = super::open_as(files.clone(), dir, &identity, options)?;
     // The log of the new cluster begins after this entry, in the first term.
     let last = LogId {
         index: raft_core::Index(index),
@@ -103,7 +103,7 @@ fn write<F: Files>(
     out.file.sync_all()?;
     files.rename(&path, &dir.join(NAME))?;
     files.sync_dir(dir)?;
-    Ok(snapshot::file(id))
+    Ok(convert::snapshot_file(id))
 }
 
 /// Loads the restored state from a directory that belongs to no cluster yet, into a state machine
@@ -134,7 +134,7 @@ fn read<F: Files, S: StateMachine>(
     reader: SnapshotReader<F>,
     machine: &mut S,
 ) -> io::Result<LoadedState> {
-    let file = snapshot::file(reader.id());
+    let file = convert::snapshot_file(reader.id());
     let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, reader);
     let RestoredStateHead {
         source_cluster: _,

@@ -3,9 +3,10 @@
 //! The node loop never waits for the disk. The log writer's thread writes all waiting jobs together
 //! and syncs once. The log reader's thread reads entries.
 
-use std::collections::hash_map::RandomState;
+mod recovered;
+pub(crate) mod restored_state;
+
 use std::fs::{File, Permissions};
-use std::hash::{BuildHasher, Hasher};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -22,13 +23,14 @@ use raft_log::{
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
-use super::inbox::{DiskEvent, LocalEvent};
-use super::restored_state::{self, LoadedState};
-use super::snapshot;
-use super::status::DiskSpace;
-use super::{FormedDisk, StateMachine};
-use crate::convert::{self, DiskError};
+use super::inbox::LocalEvent;
+use super::replica::FormedDisk;
+use super::replica::events::DiskEvent;
+use super::{StateMachine, random, snapshot};
+use crate::convert;
 use crate::wire::{self, DecodeError, DirectoryIdentity};
+pub use recovered::{DiskError, recovered};
+use restored_state::LoadedState;
 
 /// Why the node cannot use a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -218,7 +220,7 @@ pub(crate) fn open_as<F: Files>(
     let (log, recovery) = Log::open_with(files, dir, options).map_err(failed)?;
     let (reader, snapshots) = (log.reader(), log.snapshots());
     // The membership at a snapshot is in the head of its file, and not in the log.
-    let disk = convert::recovered(&recovery, &reader, |file| {
+    let disk = recovered(&recovery, &reader, |file| {
         snapshot::read_head(&snapshots, file)
     })
     .map_err(|source| DirectoryError::Content {
@@ -304,24 +306,6 @@ pub(crate) fn is_new(dir: &Path) -> Result<bool, DirectoryError> {
 /// Draws an incarnation for a new directory.
 pub(crate) fn draw_incarnation() -> Incarnation {
     Incarnation(random().max(1))
-}
-
-/// A random number. The keys of a `RandomState` come from the operating system.
-pub(crate) fn random() -> u64 {
-    RandomState::new().build_hasher().finish()
-}
-
-/// Measures the files in a directory and the free space of its file system.
-pub(crate) fn space(dir: &Path) -> DiskSpace {
-    // Files can disappear while this runs, so errors are ignored.
-    let files = std::fs::read_dir(dir).into_iter().flatten();
-    let sizes = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
-    // `f_bavail` leaves out the blocks that only root may use.
-    let free = rustix::fs::statvfs(dir).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-    DiskSpace {
-        used_bytes: sizes.sum(),
-        free_bytes: free,
-    }
 }
 
 /// Starts the thread that writes the log. It reports through `answers` what is durable, and whether

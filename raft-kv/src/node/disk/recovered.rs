@@ -1,0 +1,143 @@
+//! Converts the recovered state of a log into the initial state of a replica.
+
+use bytes::Bytes;
+use raft_core::{ClusterId, Entry, Index, LogId, Membership, Payload, Term};
+
+use crate::convert::{self, entries};
+use crate::node::replica::FormedDisk;
+use crate::wire::{self, DecodeError, Metadata, SnapshotFile, SnapshotHead};
+
+/// The record kind of a membership. [`wire::encode_payload`] assigns it.
+const MEMBERSHIP_KIND: u8 = 2;
+
+/// Why the content of an intact log does not belong to a node.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DiskError {
+    /// A stored value cannot be decoded.
+    #[error("{what} does not decode: {source}")]
+    Decode {
+        /// The stored value.
+        what: &'static str,
+        /// What is wrong with it.
+        source: DecodeError,
+    },
+    /// The log lacks something that a node always writes together with the rest.
+    #[error("the log is inconsistent: it contains {0}")]
+    Partial(&'static str),
+    /// A membership could not be read.
+    #[error("a membership in the log cannot be read: {0}")]
+    Read(#[from] raft_log::ReadError),
+    /// The header of the snapshot could not be read.
+    #[error("the snapshot cannot be read: {0}")]
+    Snapshot(#[source] std::io::Error),
+    /// The snapshot belongs to another cluster.
+    #[error("the snapshot is of cluster {found}, and the data directory of {stored}")]
+    SnapshotOfOtherCluster {
+        /// The cluster in the metadata.
+        stored: ClusterId,
+        /// The cluster in the snapshot.
+        found: ClusterId,
+    },
+}
+
+/// Converts the recovered state of a log into the initial state of a replica. None if the node has
+/// not joined a cluster yet. `head` reads the header of the snapshot, if there is one.
+///
+/// # Errors
+/// See [`DiskError`].
+pub fn recovered<F: raft_log::Files>(
+    recovery: &raft_log::Recovery,
+    reader: &raft_log::Reader<F>,
+    head: impl FnOnce(SnapshotFile) -> std::io::Result<SnapshotHead>,
+) -> Result<Option<FormedDisk>, DiskError> {
+    let empty = recovery.last_index == 0;
+    let Some(metadata) = &recovery.metadata else {
+        return if empty {
+            Ok(None)
+        } else {
+            Err(DiskError::Partial("entries without a term or a vote"))
+        };
+    };
+    let metadata = Bytes::copy_from_slice(metadata);
+    let Metadata {
+        cluster,
+        hard_state,
+    } = wire::decode_metadata(metadata).map_err(|source| DiskError::Decode {
+        what: "the metadata",
+        source,
+    })?;
+    let memberships = memberships(recovery, reader)?;
+    let snapshot = match recovery.snapshot.map(convert::snapshot_file) {
+        None => None,
+        Some(file) => {
+            let head = head(file).map_err(DiskError::Snapshot)?;
+            if head.snapshot.last != file.last {
+                return Err(DiskError::Partial(
+                    "a snapshot whose header names another last entry",
+                ));
+            }
+            if head.cluster != cluster {
+                let (stored, found) = (cluster, head.cluster);
+                return Err(DiskError::SnapshotOfOtherCluster { stored, found });
+            }
+            Some((file, head))
+        }
+    };
+    let initial_membership = match &snapshot {
+        Some((_, head)) => Some(head.initial_membership.clone()),
+        // Every cluster begins with an entry that contains its first membership.
+        None => memberships
+            .first()
+            .filter(|(at, _)| at.index == Index(1))
+            .map(|(_, membership)| membership.clone()),
+    };
+    // A node that joins a cluster stores its term before it receives the first entry.
+    if initial_membership.is_none() && !empty {
+        return Err(DiskError::Partial(
+            "entries without the cluster's first membership",
+        ));
+    }
+    Ok(Some(FormedDisk {
+        cluster,
+        initial_membership,
+        snapshot: snapshot.map(|(file, head)| (file, head.snapshot)),
+        base: LogId::new(recovery.first_index.saturating_sub(1), recovery.term_before),
+        hard_state,
+        term_starts: recovery
+            .term_starts
+            .iter()
+            .map(|&(index, term)| (Index(index), Term(term)))
+            .collect(),
+        last: Index(recovery.last_index),
+        memberships,
+    }))
+}
+
+/// Reads the memberships in the log.
+fn memberships<F: raft_log::Files>(
+    recovery: &raft_log::Recovery,
+    reader: &raft_log::Reader<F>,
+) -> Result<Vec<(LogId, Membership)>, DiskError> {
+    let mut memberships = Vec::new();
+    for &(index, kind) in &recovery.kinds {
+        if kind != MEMBERSHIP_KIND {
+            continue;
+        }
+        // Even with a limit of 0 bytes, this returns one record.
+        let records = reader.read(index, 0)?.into_iter().take(1).collect();
+        let entries = entries(records).map_err(|source| DiskError::Decode {
+            what: "a membership",
+            source,
+        })?;
+        memberships.extend(entries.into_iter().filter_map(membership));
+    }
+    Ok(memberships)
+}
+
+fn membership(entry: Entry) -> Option<(LogId, Membership)> {
+    match entry.payload {
+        Payload::Membership(membership) => Some((entry.id, membership)),
+        _ => None,
+    }
+}

@@ -1,0 +1,105 @@
+//! Histograms of durations, for metrics.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// Number of ranges. The first one ends at [`FIRST`]. Each further range ends at twice the time,
+/// and the last one has no end.
+const RANGES: usize = 17;
+/// The end of the first range.
+const FIRST: Duration = Duration::from_micros(100);
+
+/// A histogram that threads can update at the same time. An update takes two relaxed additions.
+#[derive(Debug, Default)]
+pub(crate) struct AtomicHistogram {
+    counts: [AtomicU64; RANGES],
+    micros: AtomicU64,
+}
+
+/// The values of a histogram at one moment.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Histogram {
+    /// The end of the first range. Each further range ends at twice the time, and the last one has
+    /// no end.
+    pub(crate) first: Duration,
+    /// The number of durations in each range.
+    pub(crate) counts: Vec<u64>,
+    /// The sum of all durations.
+    pub(crate) total: Duration,
+}
+
+impl AtomicHistogram {
+    pub(crate) fn record(&self, duration: Duration) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        // The number of bits says how often to double the end of the first range.
+        let units = micros.saturating_sub(1) / FIRST.as_micros() as u64;
+        let range = (u64::BITS - units.leading_zeros()) as usize;
+        if let Some(count) = self.counts.get(range.min(RANGES - 1)) {
+            count.fetch_add(1, Ordering::Relaxed);
+            self.micros.fetch_add(micros, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn histogram(&self) -> Histogram {
+        let counts = self.counts.iter();
+        Histogram {
+            first: FIRST,
+            counts: counts.map(|count| count.load(Ordering::Relaxed)).collect(),
+            total: Duration::from_micros(self.micros.load(Ordering::Relaxed)),
+        }
+    }
+}
+
+impl Histogram {
+    /// 99 % took no longer than this. It is the end of a range: the true value may be half of it.
+    pub(crate) fn p99(&self) -> Option<Duration> {
+        let all: u64 = self.counts.iter().sum();
+        let (mut count, mut end) = (0, self.first);
+        for more in &self.counts {
+            count += more;
+            if count > 0 && count * 100 >= all * 99 {
+                return Some(end);
+            }
+            end *= 2;
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_histogram_range_belongs_to_the_range() {
+        let times = AtomicHistogram::default();
+        for micros in [0, 100, 101, 200, 801, 3_276_800, 3_276_801] {
+            times.record(Duration::from_micros(micros));
+        }
+        let mut counts = vec![0; RANGES];
+        (counts[0], counts[1], counts[4]) = (2, 2, 1);
+        (counts[15], counts[16]) = (1, 1);
+        let total = Duration::from_micros(6_554_803);
+        assert_eq!(
+            times.histogram(),
+            Histogram {
+                first: FIRST,
+                counts,
+                total
+            }
+        );
+    }
+
+    #[test]
+    fn the_99th_percentile_ignores_the_slowest_of_100() {
+        let times = AtomicHistogram::default();
+        assert_eq!(times.histogram().p99(), None);
+        for _ in 0..99 {
+            times.record(Duration::from_micros(300));
+        }
+        times.record(Duration::from_secs(1));
+        assert_eq!(times.histogram().p99(), Some(Duration::from_micros(400)));
+        times.record(Duration::from_secs(1));
+        assert!(times.histogram().p99() > Some(Duration::from_secs(1)));
+    }
+}

@@ -1,0 +1,105 @@
+//! Derives the settings of the network from those of the node.
+
+use std::time::Duration;
+
+use raft_net_tcp::Backoff;
+
+use super::config::NodeConfig;
+use crate::wire::CLIENT_FRAME_BYTES_MAX;
+
+/// The number of files that connections leave to the rest of the node. A log that cannot open a
+/// file stops it.
+const FILES_RESERVED: u64 = 200;
+
+/// The least time for an attempt to connect with TLS, which takes more round trips.
+const TLS_CONNECT_MAX: Duration = Duration::from_millis(500);
+
+/// The limit on the connections of all clients.
+pub(super) fn client_connections_max(config: &NodeConfig) -> usize {
+    network_with(config, false).client.connections_max
+}
+
+/// Network settings for a node with or without TLS.
+pub(super) fn network_with(config: &NodeConfig, tls: bool) -> raft_net_tcp::Config {
+    let mut net = network(config.election_timeout, config.heartbeat);
+    if tls {
+        net.connect_timeout = net.connect_timeout.max(TLS_CONNECT_MAX);
+    }
+    limit_sockets(&mut net, open_files_max());
+    net
+}
+
+/// Adapts the limits on connections to that on open files. Clients, those of etcd, which have the
+/// same limit, and handshakes together leave room for the other nodes.
+fn limit_sockets(net: &mut raft_net_tcp::Config, open_files_max: u64) {
+    let sockets = open_files_max.saturating_sub(FILES_RESERVED);
+    let sockets = usize::try_from(sockets).unwrap_or(usize::MAX).max(64);
+    net.sockets_max = net.sockets_max.min(sockets);
+    net.client.connections_max = net.client.connections_max.min(sockets * 3 / 8);
+    net.pending_handshakes_max = net.pending_handshakes_max.min(sockets / 8);
+}
+
+/// The number of files and sockets that this process may open.
+fn open_files_max() -> u64 {
+    #[cfg(target_os = "linux")]
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(target_os = "linux"))]
+    let limit = Some(1024);
+    // None means that there is no limit.
+    limit.unwrap_or(1 << 20)
+}
+
+/// Network settings that fit the node's times. A silent connection is closed after half an election
+/// timeout, and a peer that returns is found within two heartbeat intervals.
+pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp::Config {
+    let mut net = raft_net_tcp::Config::default();
+    let silence = (election_timeout / 2).max(Duration::from_millis(30));
+    for role in [&mut net.peer, &mut net.bulk] {
+        role.silence_timeout = silence;
+        role.ping_interval = silence / 3;
+    }
+    net.client.frame_bytes_max = CLIENT_FRAME_BYTES_MAX;
+    // There may be thousands of clients that do not read.
+    net.client.send_queue_bytes = 1 << 20;
+    // A connection processes all requests in this queue before others get a turn.
+    net.client.receive_queue_bytes = 64 << 10;
+    let soon = (heartbeat * 2).max(Duration::from_millis(20));
+    // This time includes the handshake, which takes longer with TLS.
+    net.connect_timeout = soon.max(Duration::from_millis(200));
+    net.backoff = Backoff {
+        min: Duration::from_millis(10).min(soon),
+        max: soon,
+    };
+    net
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise, nodes with short election timeouts could not connect over a slow network.
+    #[test]
+    fn an_attempt_to_connect_has_time_for_tls() {
+        let config = NodeConfig {
+            heartbeat: Duration::from_millis(20),
+            ..NodeConfig::new(1, "", [(1, "127.0.0.1:1")])
+        };
+        let limit = |tls| network_with(&config, tls).connect_timeout;
+        assert_eq!(limit(false), Duration::from_millis(200));
+        assert_eq!(limit(true), Duration::from_millis(500));
+    }
+
+    #[test]
+    fn connections_leave_files_for_the_log_and_for_other_nodes() {
+        for open_files_max in [1024, 20_000, 1 << 20] {
+            let mut net = raft_net_tcp::Config::default();
+            limit_sockets(&mut net, open_files_max);
+            net.validate().unwrap();
+            assert!(net.sockets_max as u64 + FILES_RESERVED <= open_files_max);
+            let clients = net.client.connections_max + net.pending_handshakes_max;
+            assert!(clients <= net.sockets_max / 2);
+            let etcd_clients = net.client.connections_max;
+            assert!(clients + etcd_clients < net.sockets_max);
+        }
+    }
+}
