@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv::access::Token;
-use raft_kv::client::{Client, ConnectError, Options};
+use raft_kv_client::access::Token;
+use raft_kv_client::{Client, ConnectError, Options};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::Instant;

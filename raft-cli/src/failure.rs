@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use raft_kv::api::{
+use raft_kv_client::api::{
     Condition, Denied, DeniedAction, KeyValue, Refusal, RequestError, RevisionError, Token,
 };
-use raft_kv::client::{
+use raft_kv_client::{
     AdminError, Cause, ConnectError, EndpointState, Failure as ClientFailure, ReadError,
     WatchError, WriteError, WriteRefusal,
 };
@@ -472,8 +472,8 @@ pub(crate) fn no_answer_hint<'a>(answers: impl Iterator<Item = &'a EndpointState
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::api::KeyRange;
-    use raft_kv::client::EndpointReport;
+    use raft_kv_client::EndpointReport;
+    use raft_kv_client::api::KeyRange;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use raft_kv::api::{KeyRange, LeaseId, TTL_MS_MAX, TTL_MS_MIN, Token};
+use raft_kv_client::api::{KeyRange, LeaseId, TTL_MS_MAX, TTL_MS_MIN, Token};
 
 use crate::failure::Failure;
 use crate::output::DisplayKey;

@@ -3,12 +3,11 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 
-use raft_kv::api::{Operation, Put, Step, Transaction};
+use raft_kv::api::{Operation, Put, STEPS_MAX, Step, Transaction};
 use raft_kv::client::raw::write;
 use raft_kv::client::{Client, Options};
 use raft_kv::fake::Fault;
 use raft_kv::store::DELETED_MAX;
-use raft_kv::store::command::STEPS_MAX;
 use serde_json::json;
 
 use crate::common::{Ran, World, command, run};

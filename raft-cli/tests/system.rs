@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use raft_kv::backup::Backup;
+use raft_kv::client::backup_file::Backup;
 use raft_kv::client::{Client, Options};
 use raft_kv::node::{NodeConfig, Server};
 use rustix::process::{Pid, Signal, kill_process};

@@ -43,13 +43,9 @@
 //! - [`node`]: runs a node for any state machine. All decisions are made by synchronous code
 //!   ([`node::replica`]), with a thin layer of tokio around it. [`node::Server`] is a node of the
 //!   store.
-//! - [`backup`]: saves the state of a cluster to a file, and creates a new cluster from it.
+//! - [`backup`]: recovers the state of stopped nodes, and creates a new cluster from a backup.
 //! - [`convert`]: conversions between the types of the core, the log, the network and the wire
 //!   format.
-//! - [`environment`]: environment variables for command-line options.
-//! - [`documentation`]: completion scripts and manual pages.
-//! - [`certificates`]: the names in the certificates of nodes and users.
-//! - [`base64`]: text for keys and values that are not text.
 //!
 //! The replicated state, its commands and encodings are in `raft-kv-store` ([`store`], [`api`],
 //! [`access`], [`wire`] and [`release`]). The client library is `raft-kv-client` ([`client`]).
@@ -63,13 +59,7 @@
 #![cfg_attr(not(feature = "test-util"), allow(unreachable_pub))]
 
 pub mod backup;
-pub mod base64;
-pub mod certificates;
 pub mod convert;
-#[cfg(feature = "clap")]
-pub mod documentation;
-#[cfg(feature = "clap")]
-pub mod environment;
 #[cfg(feature = "etcd")]
 mod etcd;
 #[cfg(any(test, feature = "test-util"))]

@@ -13,10 +13,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
 use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply};
-use raft_kv::backup::{
-    Backup, BackupError, BackupWriteError, BackupWriter, RecoverError, RestoreError,
-    RestoreOptions, recover, restore,
-};
+use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
+use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
 use raft_kv::client::{Client, Options};
 use raft_kv::node::{Exit, NodeConfig, Server, Sessions, StateMachine};
 use raft_kv::store::{self, Settings, Store};

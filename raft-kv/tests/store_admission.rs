@@ -2,8 +2,8 @@
 
 use crate::store_machine::{bytes, command, put, put_if, raise};
 use bytes::Bytes;
+use raft_kv::api::CONDITIONS_MAX;
 use raft_kv::api::*;
-use raft_kv::store::command::CONDITIONS_MAX;
 use raft_kv::store::{Limits, validate_command, validate_query};
 
 fn query(keys: KeyRange, limit: u64) -> Query {

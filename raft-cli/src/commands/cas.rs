@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv::client::WriteError;
+use raft_kv_client::WriteError;
 
 use super::put::print_written;
 use crate::context::Context;

@@ -1,7 +1,7 @@
 //! `check`.
 
 use clap::Args;
-use raft_kv::client::{Comparison, ComparisonError};
+use raft_kv_client::{Comparison, ComparisonError};
 use serde_json::{Value, json};
 
 use super::status::no_answer;

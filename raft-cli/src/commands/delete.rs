@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv::api::KeyRange;
+use raft_kv_client::api::KeyRange;
 use serde_json::json;
 
 use crate::context::Context;

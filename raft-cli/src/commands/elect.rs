@@ -6,8 +6,8 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
-use raft_kv::api::KeyValue;
-use raft_kv::client::{Cause, WatchError};
+use raft_kv_client::api::KeyValue;
+use raft_kv_client::{Cause, WatchError};
 use serde_json::json;
 
 use super::lock::{ExitResult, HoldArgs, Request};

@@ -1,8 +1,8 @@
 //! `leader`.
 
 use clap::{Args, Subcommand};
-use raft_kv::api::{Admin, AdminReply};
-use raft_kv::client::{Member, Overview};
+use raft_kv_client::api::{Admin, AdminReply};
+use raft_kv_client::{Member, Overview};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use raft_kv::api::{LeaseId, LeaseInfo, Refusal};
-use raft_kv::client::{Cause, Client, Lease, LeaseError, WriteError, WriteRefusal};
+use raft_kv_client::api::{LeaseId, LeaseInfo, Refusal};
+use raft_kv_client::{Cause, Client, Lease, LeaseError, WriteError, WriteRefusal};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

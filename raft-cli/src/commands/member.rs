@@ -1,8 +1,8 @@
 //! `member`.
 
 use clap::Subcommand;
-use raft_kv::api::{Admin, AdminReply, MemberStatus};
-use raft_kv::client::Overview;
+use raft_kv_client::Overview;
+use raft_kv_client::api::{Admin, AdminReply, MemberStatus};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv::api::LeaseId;
-use raft_kv::client::{Lease, Put, Written};
+use raft_kv_client::api::LeaseId;
+use raft_kv_client::{Lease, Put, Written};
 use serde_json::{Value, json};
 
 use super::lease::{add_lease, grant_for_write, is_no_such_lease, not_found, write_failed};

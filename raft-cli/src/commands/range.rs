@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv::api::{KeyRange, KeyValue};
-use raft_kv::client::{Listed, ReadError};
+use raft_kv_client::api::{KeyRange, KeyValue};
+use raft_kv_client::{Listed, ReadError};
 use serde_json::{Value, json};
 
 use crate::context::Context;

@@ -1,7 +1,7 @@
 //! `role`.
 
 use clap::Subcommand;
-use raft_kv::api::{Access, KeyGrant, Role};
+use raft_kv_client::api::{Access, KeyGrant, Role};
 use serde_json::{Value, json};
 
 use super::access::{allow, deny, format_grants, format_limit, grant, read, update};

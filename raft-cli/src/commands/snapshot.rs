@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
-use raft_kv::backup::{Backup, BackupError, BackupWriteError, BackupWriter, Summary, is_stdout};
-use raft_kv::client::{BackupFailure, BackupStream};
+use raft_kv_client::backup_file::{
+    Backup, BackupError, BackupWriteError, BackupWriter, Summary, is_stdout,
+};
+use raft_kv_client::{BackupFailure, BackupStream};
 use serde_json::json;
 
 use crate::context::Context;

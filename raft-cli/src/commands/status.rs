@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raft_kv::client::{COLUMNS, Member, NUMBER_COLUMNS, Overview};
+use raft_kv_client::{COLUMNS, Member, NUMBER_COLUMNS, Overview};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
@@ -178,8 +178,8 @@ fn wrap(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::api::{MemberStatus, NodeStatus};
-    use raft_kv::client::EndpointState;
+    use raft_kv_client::EndpointState;
+    use raft_kv_client::api::{MemberStatus, NodeStatus};
 
     use super::*;
 

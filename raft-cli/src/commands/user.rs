@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
 use clap::{Args, Subcommand};
-use raft_kv::access::{ADMIN, Token, check_name};
-use raft_kv::api::{Access, AccessToken, KeyGrant, User, bytes_text, ends_in};
+use raft_kv_client::access::{ADMIN, Token, check_name};
+use raft_kv_client::api::{Access, AccessToken, KeyGrant, User, bytes_text, ends_in};
 use serde_json::{Value, json};
 
 use super::access::{allow, deny, format_grants, format_limit, grant, read, replace, update};

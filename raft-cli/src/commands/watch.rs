@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv::api::{Event, KeyRange};
-use raft_kv::client::{Client, ReadError};
+use raft_kv_client::api::{Event, KeyRange};
+use raft_kv_client::{Client, ReadError};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -45,7 +45,7 @@ pub enum BackupFailure {
 
 /// A backup that is being fetched from a node: the bytes of a snapshot file
 /// (`raft-log/src/snapshot_format.rs`). They are not verified. To do that, write them to a file
-/// with `raft_kv::backup::BackupWriter`.
+/// with `raft_kv::client::backup_file::BackupWriter`.
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
 #[derive(Debug)]

@@ -22,6 +22,11 @@
 mod access_document;
 mod admin;
 mod backup;
+#[cfg(feature = "backup-file")]
+pub mod backup_file;
+#[cfg(feature = "clap")]
+#[doc(hidden)]
+pub mod command_line;
 mod compact;
 mod comparison;
 mod delete;

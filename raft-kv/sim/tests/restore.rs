@@ -11,7 +11,7 @@ use raft_log::{Batch, Log, Options, Reader, peek_identity_with};
 use raft_log_sim::{Keep, SimDisk};
 
 use raft_kv::api::{Command, KeyRange, Operation, Put, Query};
-use raft_kv::backup::{Backup, BackupState};
+use raft_kv::client::backup_file::{Backup, BackupState};
 use raft_kv::internals::backup::restore_with;
 use raft_kv::internals::config::tick_times;
 use raft_kv::internals::disk::{self, LoadedState};

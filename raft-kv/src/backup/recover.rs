@@ -13,13 +13,15 @@ use raft_core::{ClusterId, Index, LogId, MemberId, Membership, Payload, Snapshot
 use raft_log::inspect::{InspectError, Inspection};
 use raft_log::{Files, OpenError, OsFiles, Reader, SnapshotEncoder, SnapshotReader};
 
-use super::writer::directory_of;
-use super::{BUFFER_BYTES, BackupWriteError, BackupWriter, Summary};
+use crate::client::backup_file::{BackupWriteError, BackupWriter, Summary, directory_of};
 use crate::convert;
 use crate::node::replica::FormedDisk;
 use crate::node::{DiskError, NodeMachine, SessionSettings, Sessions, StateMachine};
 use crate::store::{Settings, Store};
 use crate::wire::{self, Encoded, SnapshotHead};
+
+/// The size of read and write buffers.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// The most bytes of entries that are read at once.
 const READ_BYTES: usize = 1 << 20;

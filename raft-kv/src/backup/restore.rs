@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use raft_core::{Incarnation, Index, NodeId};
 use raft_log::{Files, OsFiles};
 
-use super::{Backup, BackupError};
+use crate::client::backup_file::{Backup, BackupError, Summary};
 use crate::node::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
 use crate::node::disk::restored_state;
 use crate::node::{DirectoryError, NodeConfig, NodeConfigError, disk};
@@ -40,7 +40,7 @@ pub struct RestoreOptions {
 #[derive(Clone, Debug)]
 pub struct Restored {
     /// The backup.
-    pub backup: super::Summary,
+    pub backup: Summary,
     /// The initial state of the new cluster.
     pub state: RestoredState,
     /// The initial revision of a store. None for another state machine.

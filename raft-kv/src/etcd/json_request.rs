@@ -9,7 +9,7 @@ use serde::de::{
     DeserializeSeed, Deserializer, Error, Expected, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
 
-use crate::base64;
+use crate::api::base64;
 
 /// The bytes of the length of an inner message, which is known only after its content. This is
 /// enough for 256 MiB.

@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes};
 use prost::encoding::{decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
-use crate::base64;
+use crate::api::base64;
 
 /// A message that this program has encoded, and that becomes a JSON object.
 #[derive(Default)]

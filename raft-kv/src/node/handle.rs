@@ -29,7 +29,7 @@ use super::status::ClusterView;
 use super::{Exit, NodeConfig, NodeMachine, SessionSettings, Sessions, StartError, StateMachine};
 use crate::access::ADMIN;
 use crate::api::{Admin, AdminReply, Custom, MemberStatus, NodeStatus, RequestError};
-use crate::backup::{BackupWriter, Summary};
+use crate::client::backup_file::{BackupWriter, Summary};
 use crate::client::{AdminError, Client, Comparison, Options, Overview, WriteError, WriteRefusal};
 use crate::store::{AppliedCommand, Settings, Store};
 use crate::wire::Encoded;

@@ -1,7 +1,7 @@
 //! The replicated state of a raft-kv cluster, without disks and connections.
 //!
 //! - [`Store`]: the key-value store, a deterministic state machine. Its commands are in
-//!   [`command`], one file each.
+//!   `command`, one file each.
 //! - [`Sessions`]: make retries safe, for any [`StateMachine`].
 //! - [`api`]: the requests of clients and the replies.
 //! - [`access`]: users, and what they may do.
@@ -19,7 +19,7 @@ pub mod access;
 pub mod api;
 mod audit;
 mod authorization;
-pub mod command;
+mod command;
 mod cow_map;
 mod cow_queue;
 mod data_share;
@@ -49,9 +49,8 @@ pub mod work;
 mod tests;
 
 use std::any::Any;
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};

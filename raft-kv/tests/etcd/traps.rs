@@ -412,7 +412,7 @@ async fn a_lock_outlives_a_second_request_for_it() {
         key
     });
     sleep(Duration::from_millis(200)).await;
-    let held = client.get(raft_kv::base64::decode(key.as_str().unwrap()).unwrap());
+    let held = client.get(raft_kv::api::base64::decode(key.as_str().unwrap()).unwrap());
     assert_eq!(held.await.unwrap().kv.map(|kv| kv.version), Some(1));
 }
 

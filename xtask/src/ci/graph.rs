@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// The packages of the workspace, each with the packages of the workspace on which it depends.
-/// Tests may also use the simulators, and those of the client a node.
+/// Tests may also use the simulators, and those of the clients a node.
 const EXPECTED: [(&str, &[&str]); 13] = [
     ("raft-core", &[]),
     ("raft-core-search", &["raft-core"]),
@@ -19,7 +19,10 @@ const EXPECTED: [(&str, &[&str]); 13] = [
     ("raft-log-sim", &["raft-log"]),
     ("raft-net-tcp", &[]),
     ("raft-kv-store", &["raft-core", "raft-net-tcp"]),
-    ("raft-kv-client", &["raft-kv-store", "raft-net-tcp"]),
+    (
+        "raft-kv-client",
+        &["raft-core", "raft-kv-store", "raft-log", "raft-net-tcp"],
+    ),
     (
         "raft-kv",
         &[
@@ -40,7 +43,10 @@ const EXPECTED: [(&str, &[&str]); 13] = [
             "raft-net-tcp",
         ],
     ),
-    ("raft-cli", &["raft-kv"]),
+    (
+        "raft-cli",
+        &["raft-kv-client", "raft-kv-store", "raft-net-tcp"],
+    ),
     ("xtask", &["xtask-cluster"]),
     ("xtask-cluster", &[]),
     ("xtask-start", &[]),
@@ -109,8 +115,9 @@ fn package_faults(package: &Value, ours: &BTreeSet<&str>, expected: &[&str]) -> 
             ));
         }
         // Tests may also use a simulator, and enable features of their own package. Those of the
-        // client need a node.
-        let is_for_tests = on.ends_with("-sim") || (name, on) == ("raft-kv-client", "raft-kv");
+        // clients need a node.
+        let is_for_tests = on.ends_with("-sim")
+            || (["raft-kv-client", "raft-cli"].contains(&name) && on == "raft-kv");
         let is_used_by_tests = dependency["kind"].as_str() == Some("dev") && is_for_tests;
         if on != name && !is_used_by_tests {
             found.insert(on);

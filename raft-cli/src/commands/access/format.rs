@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use raft_kv::access::TokenHash;
-use raft_kv::api::{Access, AccessToken, KeyGrant, Rights, Role, User};
+use raft_kv_client::access::TokenHash;
+use raft_kv_client::api::{Access, AccessToken, KeyGrant, Rights, Role, User};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -179,7 +179,7 @@ pub(super) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raft_kv::api::KeyRange;
+    use raft_kv_client::api::KeyRange;
 
     use super::*;
 

@@ -5,8 +5,8 @@ mod format;
 use std::ffi::OsString;
 
 use clap::Subcommand;
-use raft_kv::api::{Access, AccessReply, KeyGrant, Refusal, counted};
-use raft_kv::client::{WriteError, WriteRefusal};
+use raft_kv_client::api::{Access, AccessReply, KeyGrant, Refusal, counted};
+use raft_kv_client::{WriteError, WriteRefusal};
 use serde_json::{Value, json};
 
 use super::status::overview;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
-use raft_kv::api::KeyRange;
-use raft_kv::client::{Client, WriteError};
+use raft_kv_client::api::KeyRange;
+use raft_kv_client::{Client, WriteError};
 use tokio::time::{Instant, sleep};
 
 use self::load::{Connection, Found, Keys, Load, Op, RequestFailure, Results, value};

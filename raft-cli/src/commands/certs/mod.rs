@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use raft_kv::certificates::is_user_name;
+use raft_net_tcp::is_user_name;
 
 #[cfg(not(feature = "tls"))]
 use crate::failure::Failure;
@@ -140,7 +140,7 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
 
 #[cfg(not(feature = "tls"))]
 pub(crate) fn certs(_: CertsCommand, _: &mut Output) -> Outcome {
-    Err(Failure::usage(raft_kv::release::NO_TLS))
+    Err(Failure::usage(raft_kv_store::release::NO_TLS))
 }
 
 /// The node that a certificate is for.

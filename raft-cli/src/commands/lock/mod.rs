@@ -38,16 +38,15 @@ mod signals;
 mod watchdog;
 
 use std::ffi::OsString;
-use std::io;
-use std::mem;
 use std::os::unix::ffi::OsStringExt;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
+use std::{io, mem};
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv::client::{Acquire, Lock, LockError};
+use raft_kv_client::{Acquire, Lock, LockError};
 use rustix::system::uname;
 use serde_json::json;
 use tokio::sync::watch;

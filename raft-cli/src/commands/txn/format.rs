@@ -6,10 +6,9 @@
 use std::fmt;
 
 use bytes::Bytes;
-use raft_kv::api::{
-    Condition, Delete, Field, KeyRange, LeaseId, Put, Query, Relation, Step, Transaction,
+use raft_kv_client::api::{
+    Condition, Delete, Field, KeyRange, LeaseId, Put, Query, Relation, Step, Transaction, base64,
 };
-use raft_kv::base64;
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};

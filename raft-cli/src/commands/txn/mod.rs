@@ -7,8 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use clap::Args;
-use raft_kv::api::{LeaseId, Put, Step, StepReply};
-use raft_kv::client::{Lease, Transacted};
+use raft_kv_client::api::{LeaseId, Put, Step, StepReply};
+use raft_kv_client::{Lease, Transacted};
 use serde_json::{Value, json};
 
 use super::lease::{add_lease, grant_for_write, revoke_unused, write_failed};
@@ -205,7 +205,7 @@ fn done_json(done: &Transacted) -> Value {
 }
 
 fn steps_json(steps: &[StepReply]) -> Vec<Value> {
-    let kvs = |kvs: &[raft_kv::api::KeyValue]| kvs.iter().map(kv_json).collect::<Vec<_>>();
+    let kvs = |kvs: &[raft_kv_client::api::KeyValue]| kvs.iter().map(kv_json).collect::<Vec<_>>();
     let step = |step: &StepReply| match step {
         StepReply::Put { previous } => {
             json!({ "put": true, "previous": previous.as_ref().map_or(Value::Null, kv_json) })

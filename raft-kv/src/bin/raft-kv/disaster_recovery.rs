@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use raft_kv::api::counted;
 use raft_kv::backup::{
-    BackupError, BackupWriter, Candidate, RecoverError, Recovered, RestoreError, RestoreOptions,
-    Restored, Summary, is_stdout, recover, restore,
+    Candidate, RecoverError, Recovered, RestoreError, RestoreOptions, Restored, recover, restore,
 };
+use raft_kv::client::backup_file::{BackupError, BackupWriter, Summary, is_stdout};
 use raft_kv::node::DirectoryError;
 use serde_json::{Value, json};
 

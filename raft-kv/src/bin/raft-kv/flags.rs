@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Parser, Subcommand, ValueEnum};
-use raft_kv::documentation::Shell;
+use raft_kv::client::command_line::documentation::Shell;
 use raft_kv::node::NodeConfig;
 
 /// Fault-tolerant key-value store for locks, leader election and configuration

@@ -20,7 +20,7 @@ use std::thread;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
-use raft_kv::documentation;
+use raft_kv::client::command_line::documentation;
 use tokio::signal::unix::{SignalKind, signal};
 
 use flags::{Cli, LogVerb, Verb};
@@ -80,8 +80,8 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Failure> {
     let words: Vec<_> = std::env::args_os().collect();
-    let matches =
-        raft_kv::environment::parse(Cli::command(), &words).map_err(|error| wrong_usage(&error))?;
+    let matches = raft_kv::client::command_line::environment::parse(Cli::command(), &words)
+        .map_err(|error| wrong_usage(&error))?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| wrong_usage(&error))?;
     match cli.verb {
         // The configuration file may set more options.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use raft_kv::environment;
+use raft_kv::client::command_line::environment;
 use raft_kv::node::NodeConfig;
 use toml::{Table, Value};
 

@@ -21,7 +21,7 @@ use super::host::KnownHosts;
 use super::metrics::{self, All, Process};
 use super::{health, page};
 use crate::access::{Caller, NODE, Token, may_monitor};
-use crate::base64;
+use crate::api::base64;
 use crate::client::{Member, MemberRow, Overview};
 use crate::node::config::NodeConfig;
 use crate::node::disk_use::{Cached, DiskUse};

@@ -3,6 +3,7 @@
 //! These types are sent as they are. A change of a field changes the format that `wire_format.rs`
 //! specifies.
 
+pub mod base64;
 mod coordination;
 mod reply;
 mod status;
@@ -21,10 +22,10 @@ pub use crate::access::{
     Access, AccessToken, Denied, DeniedAction, KeyGrant, Rights, Role, User, WouldRefuse,
 };
 pub use crate::command::{
-    CommandReply, Compact, CompactReply, Condition, Custom, Delete, DeleteReply, Expire, Field,
-    Grant, GrantReply, LeaseCheckpoint, Operation, Put, PutReply, Refusal, Relation, Revoke,
-    RevokeReply, SetAccess, SetClusterVersion, Step, StepReply, TTL_MS_MAX, TTL_MS_MIN,
-    Transaction, TransactionReply,
+    CONDITIONS_MAX, CommandReply, Compact, CompactReply, Condition, Custom, DEPTH_MAX, Delete,
+    DeleteReply, Expire, Field, Grant, GrantReply, LeaseCheckpoint, Operation, Put, PutReply,
+    Refusal, Relation, Revoke, RevokeReply, STEPS_MAX, SetAccess, SetClusterVersion, Step,
+    StepReply, TTL_MS_MAX, TTL_MS_MIN, Transaction, TransactionReply,
 };
 pub use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub use crate::range_set::RangeSet;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use hdrhistogram::Histogram;
-use raft_kv::client::WriteError;
+use raft_kv_client::WriteError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

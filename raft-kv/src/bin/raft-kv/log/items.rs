@@ -5,9 +5,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raft_core::{HardState, MemberId, Membership, Payload};
-use raft_kv::api::{Command, KeyRange, Operation};
+use raft_kv::api::{Command, KeyRange, Operation, base64};
 use raft_kv::release::CLUSTER_VERSION_MAX;
-use raft_kv::{base64, wire};
+use raft_kv::wire;
 use raft_log::inspect::{
     Checkpoint, Content, Gap, Inspection, Item, RecordItem, RecordStatus, SegmentItem,
     SnapshotItem, SuperblockItem, Unreadable,

@@ -41,7 +41,7 @@ mod manual {
     use clap_mangen::Man;
     use clap_mangen::roff::{Roff, roman};
 
-    use crate::release::RELEASE;
+    use raft_kv_store::release::RELEASE;
 
     /// Writes the pages of a command and of its subcommands.
     pub(super) fn write_pages(

@@ -4,10 +4,10 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
-
-use crate::node::{ApplyError, SessionSettings, Sessions, StateMachine, StateSnapshot};
-use crate::store::{JumpTooFar, Store};
-use crate::wire::Encoded;
+use raft_kv_store::wire::Encoded;
+use raft_kv_store::{
+    ApplyError, JumpTooFar, SessionSettings, Sessions, StateMachine, StateSnapshot, Store,
+};
 
 /// The state in a backup.
 #[derive(Clone, Debug)]
@@ -32,11 +32,10 @@ impl BackupState {
 
     /// Makes this the initial state of another cluster, after its entry `at`. Returns the revision
     /// of a store. See [`Sessions::start_new_cluster`].
-    pub(super) fn start_new_cluster(
-        &mut self,
-        at: Index,
-        jump: u64,
-    ) -> Result<Option<u64>, JumpTooFar> {
+    ///
+    /// # Errors
+    /// If the index or the revision would be too high.
+    pub fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<Option<u64>, JumpTooFar> {
         match self {
             Self::Store(store) => {
                 store.start_new_cluster(at, jump)?;
@@ -52,13 +51,15 @@ impl BackupState {
     }
 
     /// Opens access to a store. Other state machines have no access document.
-    pub(super) fn open_access(&mut self) {
+    pub fn open_access(&mut self) {
         if let Self::Store(store) = self {
             store.open_access();
         }
     }
 
-    pub(super) fn snapshot(&self) -> StateSnapshot {
+    /// The state, to be written to a snapshot.
+    #[must_use]
+    pub fn snapshot(&self) -> StateSnapshot {
         match self {
             Self::Store(store) => store.snapshot(),
             Self::Other(state) => state.snapshot(),
@@ -83,7 +84,7 @@ impl StateMachine for EncodedState {
 
     fn state_hash(&self) -> u64 {
         // Writing to memory cannot fail.
-        crate::store::hash_of_snapshot(self.snapshot()).unwrap_or_default()
+        raft_kv_store::hash_of_snapshot(self.snapshot()).unwrap_or_default()
     }
 
     fn snapshot(&self) -> StateSnapshot {

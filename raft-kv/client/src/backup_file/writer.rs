@@ -236,7 +236,8 @@ fn stdout_if(found: &Metadata) -> Option<File> {
 }
 
 /// The directory of a path.
-pub(super) fn directory_of(path: &Path) -> &Path {
+#[must_use]
+pub fn directory_of(path: &Path) -> &Path {
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),

@@ -1,0 +1,248 @@
+//! Backup files: the whole state of a cluster, from which `raft-kv restore` creates a new one.
+//!
+//! A backup is a snapshot in a separate file (`raft-log/src/snapshot_format.rs`,
+//! `raft-kv/store/src/snapshot_format.rs`). [`Client::backup`](crate::Client::backup) fetches its
+//! bytes. The file gets its name only when it is durable and has been read back and verified.
+
+mod state;
+mod writer;
+
+use std::io::{self, BufReader};
+use std::path::{Path, PathBuf};
+
+use raft_core::{ClusterId, LogId};
+use raft_kv_store::wire::{self, DecodeError, SnapshotFile, SnapshotHead};
+use raft_kv_store::{self as store, Settings, StateMachine, StoreSnapshotError};
+use raft_log::{OsFiles, SnapshotReadError, SnapshotReader};
+
+pub use state::{BackupState, EncodedState};
+pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};
+
+crate::debug_like_display!(BackupError, BackupWriteError);
+
+/// The size of the buffer for reading.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// A verified backup: all checksums and the hash of the state are correct.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    /// The header, with the cluster and its membership.
+    pub head: SnapshotHead,
+    /// The identity of the file. Files with equal identities have equal content.
+    pub file: SnapshotFile,
+    /// The state.
+    pub state: BackupState,
+}
+
+/// A summary of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Summary {
+    /// The cluster id.
+    pub cluster: ClusterId,
+    /// The last applied entry.
+    pub last: LogId,
+    /// The revision of the store. None for another state machine.
+    pub revision: Option<u64>,
+    /// The number of keys. None for another state machine.
+    pub keys: Option<u64>,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The CRC-32C of the whole file.
+    pub checksum: u32,
+    /// The hash of the state, which `raft-cli check` compares.
+    pub state_hash: u64,
+}
+
+impl Backup {
+    /// Reads and verifies a backup. The whole state must fit into memory.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn read(path: &Path) -> Result<Self, BackupError> {
+        let (head, file, mut reader) = open(path)?;
+        let foreign = |detail| BackupError::Foreign {
+            file: path.to_path_buf(),
+            detail,
+        };
+        if head.snapshot.last != file.last {
+            return Err(foreign("its header names another last entry"));
+        }
+        if wire::cluster_id(&head.initial_membership) != head.cluster {
+            return Err(foreign("its first membership belongs to another cluster"));
+        }
+        let mut store = store::with_sessions(Settings::default());
+        let state = match store.restore(file.last, &mut reader) {
+            Ok(()) => Ok(BackupState::Store(store)),
+            // It belongs to another program.
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                // The first attempt has already read a part of it.
+                BackupState::read_other(file.last, &mut open(path)?.2)
+            }
+            Err(error) => Err(error),
+        };
+        let state = state.map_err(|error| BackupError::of_state(path, error))?;
+        Ok(Self { head, file, state })
+    }
+
+    /// Summarizes the backup.
+    #[must_use]
+    pub fn summary(&self) -> Summary {
+        let store = match &self.state {
+            BackupState::Store(store) => Some(store),
+            BackupState::Other(_) => None,
+        };
+        Summary {
+            cluster: self.head.cluster,
+            last: self.file.last,
+            revision: store.map(|store| store.revision()),
+            keys: store.map(|store| store.key_count() as u64),
+            bytes: self.file.bytes,
+            checksum: self.file.checksum,
+            state_hash: self.state.hash(),
+        }
+    }
+}
+
+/// Opens a backup and reads its header. The state follows.
+fn open(path: &Path) -> Result<(SnapshotHead, SnapshotFile, impl io::Read + use<>), BackupError> {
+    let reader = SnapshotReader::open_file(&OsFiles, path)
+        .map_err(|error| BackupError::of_file(path, error))?;
+    let id = reader.id();
+    let file = SnapshotFile {
+        last: LogId::new(id.index, id.term),
+        bytes: id.bytes,
+        checksum: id.checksum,
+    };
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
+    let head =
+        wire::read_snapshot_head(&mut reader).map_err(|error| BackupError::of_read(path, error))?;
+    Ok((head, file, reader))
+}
+
+/// Why a backup cannot be read.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The file does not exist.
+    #[error("{}: there is no such file", file.display())]
+    Missing {
+        /// The file.
+        file: PathBuf,
+    },
+    /// The file is damaged or incomplete, or not a backup.
+    #[error("{}: damaged or not a backup: at byte {offset}: {what}; use another copy", file.display())]
+    Damaged {
+        /// The file.
+        file: PathBuf,
+        /// The offset of the first part whose checksum is wrong.
+        offset: u64,
+        /// What is wrong.
+        what: String,
+    },
+    /// All checksums are correct, but the content cannot belong to a backup.
+    #[error("{}: not a backup of raft-kv: {detail}", file.display())]
+    Foreign {
+        /// The file.
+        file: PathBuf,
+        /// What is wrong.
+        detail: &'static str,
+    },
+    /// All checksums are correct, but the header or the state cannot be decoded.
+    #[error("{}: all checksums are correct, but {what}; it was written by another program or a faulty release", file.display())]
+    Content {
+        /// The file.
+        file: PathBuf,
+        /// What is wrong.
+        what: String,
+    },
+    /// A newer release has created the file.
+    #[error("{}: {what}; use the release that created it, or a newer one", file.display())]
+    Newer {
+        /// The file.
+        file: PathBuf,
+        /// What this release does not support.
+        what: String,
+    },
+    /// The file cannot be read.
+    #[error("{}: {what}", file.display())]
+    Io {
+        /// The file.
+        file: PathBuf,
+        /// The error of the operating system.
+        what: String,
+    },
+}
+
+impl BackupError {
+    pub(super) fn of_file(path: &Path, error: SnapshotReadError) -> Self {
+        let file = path.to_path_buf();
+        match error {
+            SnapshotReadError::Missing { .. } => Self::Missing { file },
+            SnapshotReadError::Corrupt { offset, what, .. } => Self::Damaged {
+                file,
+                offset,
+                what: what.to_string(),
+            },
+            SnapshotReadError::UnknownVersion { found, known, .. } => Self::Newer {
+                file,
+                what: format!(
+                    "it has snapshot format version {found}, but this release supports versions up to {known}"
+                ),
+            },
+            SnapshotReadError::Io(failure) => Self::Io {
+                file,
+                what: failure.source.to_string(),
+            },
+            other => Self::Io {
+                file,
+                what: other.to_string(),
+            },
+        }
+    }
+
+    /// Converts an error of reading the header: damage, or an error of the decoder.
+    pub(super) fn of_read(path: &Path, error: io::Error) -> Self {
+        let file = path.to_path_buf();
+        if error.kind() == io::ErrorKind::UnexpectedEof {
+            let what = "it ends inside its header".into();
+            return Self::Content { file, what };
+        }
+        let what = error.to_string();
+        let is_content = error.kind() == io::ErrorKind::InvalidData;
+        let Some(inner) = error.into_inner() else {
+            return Self::Io { file, what };
+        };
+        // The reader of the file wraps its own errors in those of I/O.
+        let inner = match inner.downcast::<SnapshotReadError>() {
+            Ok(error) => return Self::of_file(path, *error),
+            Err(inner) => inner,
+        };
+        match inner.downcast_ref::<DecodeError>() {
+            Some(DecodeError::UnknownVersion { .. }) => Self::Newer { file, what },
+            Some(_) => Self::Content { file, what },
+            None if is_content => Self::Content { file, what },
+            None => Self::Io { file, what },
+        }
+    }
+
+    /// Converts an error of restoring the state.
+    pub(super) fn of_state(path: &Path, error: io::Error) -> Self {
+        let file = path.to_path_buf();
+        let error = match error.downcast::<StoreSnapshotError>() {
+            Ok(error) => error,
+            Err(error) => return Self::of_read(path, error),
+        };
+        match error {
+            StoreSnapshotError::Io { source, .. } => Self::of_read(path, source),
+            error @ (StoreSnapshotError::UnknownVersion { .. }
+            | StoreSnapshotError::ClusterVersionTooNew { .. }) => Self::Newer {
+                file,
+                what: error.to_string(),
+            },
+            error => Self::Content {
+                file,
+                what: error.to_string(),
+            },
+        }
+    }
+}
