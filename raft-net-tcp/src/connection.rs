@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 
+use crate::codec::{Decoder, Encoder};
 use crate::config::{Config, RoleConfig};
-use crate::decoder::Decoder;
-use crate::encoder::Encoder;
 use crate::error::{CloseReason, SendError};
 use crate::frame::{Body, Frame, KIND_CLOSE, KIND_HELLO, KIND_MAX, KIND_PING};
 use crate::handshake::{HELLO_BYTES_MAX, Hello, Local, Role};

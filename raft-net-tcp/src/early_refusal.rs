@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::encoder::Encoder;
+use crate::codec::Encoder;
 use crate::error::CloseReason;
 use crate::frame::KIND_CLOSE;
 use crate::refusal::Refusal;

@@ -1,13 +1,12 @@
 #![doc = include_str!("../README.md")]
 
 mod client;
+mod codec;
 mod config;
 mod connection;
 mod connection_task;
-mod decoder;
 mod dial;
 mod early_refusal;
-mod encoder;
 mod error;
 mod frame;
 #[cfg(doc)]

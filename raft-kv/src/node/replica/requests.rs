@@ -1,60 +1,11 @@
-//! Requests of clients: writes and reads.
+//! Takes the reads of clients, and says why a node refuses requests.
 
-use bytes::Bytes;
-use raft_core::{ProposeError, ReadError, RoleName};
+use raft_core::{ReadError, RoleName};
 
-use super::{Action, Freshness, NotDone, Phase, ReadFailure, ReadRequest, Replica, WriteFailure};
+use super::{Action, Freshness, NotDone, ReadFailure, ReadRequest, Replica};
 use crate::node::StateMachine;
 
 impl<S: StateMachine, W, R> Replica<S, W, R> {
-    /// Passes commands to replicate, in order, each with its waiter.
-    pub fn write(&mut self, mut batch: Vec<(Bytes, W)>) {
-        if let Some(why) = self.refusal() {
-            return self.refuse_writes(batch, &why);
-        }
-        let capacity = self.config.writes_max.saturating_sub(self.writes.len());
-        let excess = batch.split_off(capacity.min(batch.len()));
-        self.refuse_writes(excess, &NotDone::Busy);
-        if !batch.is_empty() {
-            self.propose(batch);
-        }
-    }
-
-    fn propose(&mut self, mut batch: Vec<(Bytes, W)>) {
-        // `refusal` has excluded the other phases.
-        let Phase::Formed(member) = &mut self.phase else {
-            return;
-        };
-        let commands = batch.iter().map(|(command, _)| command.clone()).collect();
-        match member.core.propose(commands) {
-            Ok(ids) => self
-                .writes
-                .propose(ids, batch.into_iter().map(|(_, waiter)| waiter)),
-            // A command that does not fit must not take the others with it.
-            Err(ProposeError::Busy | ProposeError::BadBatch) if batch.len() > 1 => {
-                let rest = batch.split_off(batch.len() / 2);
-                self.propose(batch);
-                self.propose(rest);
-            }
-            Err(error) => {
-                let why = match error {
-                    ProposeError::NotLeader { .. } => self.not_leader(),
-                    ProposeError::BadBatch => NotDone::TooLarge,
-                    ProposeError::Full => NotDone::Full,
-                    _ => NotDone::Busy,
-                };
-                self.refuse_writes(batch, &why);
-            }
-        }
-    }
-
-    fn refuse_writes(&mut self, batch: Vec<(Bytes, W)>, why: &NotDone) {
-        for (_, waiter) in batch {
-            let why = WriteFailure::NotApplied(why.clone());
-            self.actions.push_back(Action::WriteFailed { waiter, why });
-        }
-    }
-
     /// Passes questions to the state machine, each with its waiter.
     pub fn read(&mut self, batch: Vec<ReadRequest<R>>) {
         if batch.is_empty() {

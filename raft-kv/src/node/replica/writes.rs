@@ -1,9 +1,63 @@
-//! Open writes. The waiter of a write is found by the number of its proposal first, and by its log
-//! index once it is committed.
+//! Proposes the commands of clients. The waiter of a write is found by the number of its proposal
+//! first, and by its log index once it is committed.
 
 use std::collections::VecDeque;
 
-use raft_core::{Index, LogId, Outcome, ProposalId, ProposalIds};
+use bytes::Bytes;
+use raft_core::{Index, LogId, Outcome, ProposalId, ProposalIds, ProposeError};
+
+use super::{Action, NotDone, Phase, Replica, WriteFailure};
+use crate::node::StateMachine;
+
+impl<S: StateMachine, W, R> Replica<S, W, R> {
+    /// Passes commands to replicate, in order, each with its waiter.
+    pub fn write(&mut self, mut batch: Vec<(Bytes, W)>) {
+        if let Some(why) = self.refusal() {
+            return self.refuse_writes(batch, &why);
+        }
+        let capacity = self.config.writes_max.saturating_sub(self.writes.len());
+        let excess = batch.split_off(capacity.min(batch.len()));
+        self.refuse_writes(excess, &NotDone::Busy);
+        if !batch.is_empty() {
+            self.propose(batch);
+        }
+    }
+
+    fn propose(&mut self, mut batch: Vec<(Bytes, W)>) {
+        // `refusal` has excluded the other phases.
+        let Phase::Formed(member) = &mut self.phase else {
+            return;
+        };
+        let commands = batch.iter().map(|(command, _)| command.clone()).collect();
+        match member.core.propose(commands) {
+            Ok(ids) => self
+                .writes
+                .propose(ids, batch.into_iter().map(|(_, waiter)| waiter)),
+            // A command that does not fit must not take the others with it.
+            Err(ProposeError::Busy | ProposeError::BadBatch) if batch.len() > 1 => {
+                let rest = batch.split_off(batch.len() / 2);
+                self.propose(batch);
+                self.propose(rest);
+            }
+            Err(error) => {
+                let why = match error {
+                    ProposeError::NotLeader { .. } => self.not_leader(),
+                    ProposeError::BadBatch => NotDone::TooLarge,
+                    ProposeError::Full => NotDone::Full,
+                    _ => NotDone::Busy,
+                };
+                self.refuse_writes(batch, &why);
+            }
+        }
+    }
+
+    fn refuse_writes(&mut self, batch: Vec<(Bytes, W)>, why: &NotDone) {
+        for (_, waiter) in batch {
+            let why = WriteFailure::NotApplied(why.clone());
+            self.actions.push_back(Action::WriteFailed { waiter, why });
+        }
+    }
+}
 
 /// A queue of values with rising numbers. Most values are removed in the order of their numbers.
 #[derive(Clone, Debug)]
