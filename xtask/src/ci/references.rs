@@ -8,6 +8,9 @@ use std::path::Path;
 /// Lists faults of other systems.
 pub(super) const KNOWN_FAULTS: &str = "docs/faults.md";
 
+/// Quotes code.
+pub(super) const TOUR: &str = "docs/tour.md";
+
 /// The start of a path in this repository.
 const DIRECTORIES: [&str; 7] = [
     "raft-core/",
@@ -18,6 +21,26 @@ const DIRECTORIES: [&str; 7] = [
     "xtask/",
     "docs/",
 ];
+
+/// The quotes in the tour that are not in their files any more, one line each. A quote begins with
+/// a comment that names the file, and `// …` marks a gap. White space does not count.
+pub(super) fn outdated_quotes(tour: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
+    let dense = |text: &str| text.split_whitespace().collect::<String>();
+    let mut wrong = Vec::new();
+    for block in tour.split("```").skip(1).step_by(2) {
+        let block = block.trim_start_matches("rust\n// ");
+        let (file, quote) = block.split_once('\n').unwrap_or_default();
+        let code = dense(&read(file).unwrap_or_default());
+        let mut rest = code.as_str();
+        for part in quote.split("// …") {
+            match rest.split_once(&dense(part)) {
+                Some((_, after)) => rest = after,
+                None => wrong.push(format!("{TOUR}: {file} does not contain: {}", part.trim())),
+            }
+        }
+    }
+    wrong
+}
 
 /// The references in a file to missing files and functions, one line each.
 pub(super) fn dangling(root: &Path, name: &str, text: &str) -> Vec<String> {
@@ -82,6 +105,17 @@ pub(super) fn untested_faults(list: &str, named: &BTreeSet<String>) -> Vec<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_quote_must_be_in_its_file_in_order() {
+        let read = |file: &str| (file == "a.rs").then(|| "one(\n);\ntwo();\nthree();".to_owned());
+        let faults =
+            |quote| outdated_quotes(&format!("A\n```rust\n// {quote}\n```\nB"), read).len();
+        assert_eq!(faults("a.rs\none();\n// …\nthree();"), 0);
+        assert_eq!(faults("a.rs\none();\nthree();"), 1);
+        assert_eq!(faults("a.rs\nthree();\n// …\none();"), 1);
+        assert_eq!(faults("b.rs\none();"), 1);
+    }
 
     #[test]
     fn only_paths_are_references() {

@@ -113,6 +113,10 @@ pub(super) fn check() -> Result<()> {
             .display()
             .to_string();
         wrong.extend(references::dangling(&root, &name, &text));
+        if name == references::TOUR {
+            let read = |file: &str| fs::read_to_string(root.join(file)).ok();
+            wrong.extend(references::outdated_quotes(&text, read));
+        }
         if name.ends_with(".md") {
             // The style guide has to name the words to avoid.
             if name != STYLE_GUIDE {
