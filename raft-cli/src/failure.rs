@@ -284,7 +284,7 @@ impl Conditions {
         };
         let at = current.mod_revision;
         if self.absent || self.revision == Some(0) {
-            return Some(format!("key {key} exists already (revision {at})"));
+            return Some(format!("key {key} already exists (revision {at})"));
         }
         match self.revision {
             Some(revision) if revision != at => {
@@ -525,12 +525,12 @@ mod tests {
             lease: 0,
         };
         let cases = [
-            (true, None, None, "key \"a\" exists already (revision 6)"),
+            (true, None, None, "key \"a\" already exists (revision 6)"),
             (
                 false,
                 Some(0),
                 None,
-                "key \"a\" exists already (revision 6)",
+                "key \"a\" already exists (revision 6)",
             ),
             (false, Some(4), None, "key \"a\" is at revision 6, not 4"),
             (

@@ -143,7 +143,7 @@ fn a_certificate_is_renewed_and_a_ca_is_not() {
     let ran = certificates.run(&["ca"]);
     assert_eq!((ran.status, ran.out.as_str()), (2, ""));
     assert!(
-        ran.err.contains("certs/ca/ca.key exists already"),
+        ran.err.contains("certs/ca/ca.key already exists"),
         "{}",
         ran.err
     );

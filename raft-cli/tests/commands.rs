@@ -280,7 +280,7 @@ fn a_failed_condition_exits_with_4() {
     for (arguments, why) in [
         (
             &["--if-absent"][..],
-            "key \"a\" exists already (revision 2)",
+            "key \"a\" already exists (revision 2)",
         ),
         (&["--if-rev", "9"], "key \"a\" is at revision 2, not 9"),
         (

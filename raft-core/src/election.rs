@@ -286,7 +286,7 @@ impl Raft {
         // One vote per term, for the first candidate with an up-to-date log (paper §5.2, §5.4.1).
         let granted = self.may_vote()
             && term == self.term
-            // A leader of this term exists already. A late candidate could not win.
+            // A leader of this term already exists. A late candidate could not win.
             && self.leader.is_none()
             && matches!(self.role, Role::Follower | Role::PreCandidate(_))
             && self.voted_for.is_none_or(|vote| vote == from)

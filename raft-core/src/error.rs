@@ -378,7 +378,7 @@ impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeader { leader } => not_leader(f, *leader),
-            Self::Busy => f.write_str("too many reads wait; try again soon"),
+            Self::Busy => f.write_str("too many pending reads; try again later"),
         }
     }
 }

@@ -142,7 +142,7 @@ async fn users_may_do_only_what_is_granted() {
     assert!(is_kept_out(&stranger).await);
     let stranger = nodes.client(Some(nodes.ca.user("stranger")));
     let refused = soon(stranger.put("/web/a", "2")).await.unwrap_err();
-    assert_eq!(refused.to_string(), "this cluster knows no user stranger");
+    assert_eq!(refused.to_string(), "unknown user stranger");
 
     // A right is taken away while a watch runs and writes go on.
     let mut watch = web.watch(KeyRange::Prefix("/web/".into())).await.unwrap();
@@ -420,7 +420,10 @@ async fn a_stranger_gets_one_answer() {
     fs::remove_file(stranger.join("tls.key")).unwrap();
     let token = Token::generate("admin").unwrap();
     for (hello, reason) in [
-        (encode_hello("admin", None), "give a certificate or a token"),
+        (
+            encode_hello("admin", None),
+            "log in with a certificate or a token",
+        ),
         (encode_hello("admin", Some(&token)), "token is not valid"),
     ] {
         let refused = connect(hello).await.err().unwrap();

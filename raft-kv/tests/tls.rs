@@ -288,7 +288,10 @@ async fn clients_need_a_certificate() {
     let client = nodes.client(Some(stranger.clone()));
     let client = client.timeout(Duration::from_secs(1));
     let error = client.get("a").await.unwrap_err().to_string();
-    assert!(error.contains("give a certificate or a token"), "{error}");
+    assert!(
+        error.contains("log in with a certificate or a token"),
+        "{error}"
+    );
     client.put("a", "2").await.unwrap_err();
     // A claim in the hello does not help.
     let claims = || Local {
@@ -299,7 +302,9 @@ async fn clients_need_a_certificate() {
     let dial = Dial::new(Config::default(), Role::Client, claims).transport(tls);
     let error = soon(dial.connect(&nodes.cluster[&1])).await.unwrap_err();
     assert!(
-        error.to_string().contains("give a certificate or a token"),
+        error
+            .to_string()
+            .contains("log in with a certificate or a token"),
         "{error}"
     );
     assert_eq!(known.get("a").await.unwrap().kv.unwrap().value, "1");

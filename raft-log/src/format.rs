@@ -182,7 +182,8 @@ pub(crate) fn checked_block<'a>(
 /// The kind of a snapshot mark that keeps the log, because the log contains the last entry of the
 /// snapshot.
 pub(crate) const MARK_KEEPS: u8 = 0;
-/// The kind of a snapshot mark that replaces the log. The log continues after the snapshot.
+/// The kind of a snapshot mark that discards all earlier records. The log resumes after the
+/// snapshot.
 pub(crate) const MARK_REPLACES: u8 = 1;
 
 /// The type of a record. It decides what `index` and `term` mean.

@@ -370,7 +370,7 @@ pub trait Policy: Send + Sync + 'static {
     /// clients are refused.
     fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
         let _ = remote;
-        let message = "give a certificate or a token".into();
+        let message = "log in with a certificate or a token".into();
         Err(Refusal::WrongCertificate { message })
     }
 

@@ -142,7 +142,7 @@ async fn both_sides_know_who_the_other_is() {
         let refused = connect(&listener, with(wrong), client(&token)).await;
         let refused = reason(refused).to_string();
         assert!(
-            refused.contains("give a certificate or a token"),
+            refused.contains("log in with a certificate or a token"),
             "{refused}"
         );
     }

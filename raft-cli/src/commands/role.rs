@@ -65,7 +65,7 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
             // `update` repeats this if somebody else has changed the document meanwhile.
             let change = |access: &mut Access| {
                 if access.roles.contains_key(&name) {
-                    let message = format!("role {name} exists already");
+                    let message = format!("role {name} already exists");
                     return Err(Failure::new(Exit::Refused, message)
                         .hint("change it with `raft-cli role allow` and `role deny`"));
                 }

@@ -157,7 +157,7 @@ async fn add(
     check_name(name).map_err(Failure::usage)?;
     let change = |access: &mut Access| {
         if name == ADMIN || access.users.contains_key(name) {
-            let message = format!("user {name} exists already");
+            let message = format!("user {name} already exists");
             return Err(Failure::new(Exit::Refused, message)
                 .hint("change the rights with `raft-cli user allow` and `user deny`"));
         }

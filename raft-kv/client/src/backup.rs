@@ -56,7 +56,7 @@ pub struct BackupStream {
     address: String,
     id: u64,
     received: u64,
-    /// The chunk in the reply to the first request.
+    /// The first chunk, which arrives with the reply that opens the stream.
     first: Option<BackupChunk>,
     ended: bool,
 }

@@ -175,7 +175,7 @@ struct Disagreement {
     silent_ticks: u32,
 }
 
-/// The state of a node that belongs to no cluster yet.
+/// The state of a node that has not joined a cluster yet.
 #[derive(Clone, Debug)]
 pub struct Bootstrap {
     me: MemberId,
@@ -314,7 +314,7 @@ impl Bootstrap {
         }
     }
 
-    /// Processes the answer of a node whose cluster exists already.
+    /// Processes the answer of a node whose cluster already exists.
     ///
     /// # Errors
     /// The node cannot start, see [`BootstrapError`].
@@ -417,7 +417,7 @@ impl Bootstrap {
             .map(|(node, _)| *node)
             .collect();
         if behind.is_empty() {
-            return "checking whether the cluster exists already".into();
+            return "checking whether the cluster already exists".into();
         }
         format!(
             "waiting until {} can reach every node in --cluster",

@@ -158,7 +158,7 @@ impl Policy for SharedHandshakePolicy {
         let message = match token.and_then(|(_, token)| token) {
             Some(token) if self.0.has_token(&token) => return Ok(()),
             Some(_) => "the token is not valid, or not any more",
-            None => "give a certificate or a token",
+            None => "log in with a certificate or a token",
         };
         let message = message.into();
         Err(Refusal::WrongCertificate { message })

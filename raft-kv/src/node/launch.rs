@@ -194,7 +194,7 @@ async fn open_directory(
         opened.map_err(|error| StartError::Thread(io::Error::other(error)))??;
     match &loaded {
         Some(loaded) => check_initial_members(config, &loaded.initial_members)?,
-        // An earlier start created the directory, but the node belongs to no cluster yet.
+        // An earlier start created the directory, but the node has not joined a cluster yet.
         None if directory.disk.is_none() && nowhere => {
             return Err(NodeConfigError::NoCluster.into());
         }
@@ -255,8 +255,8 @@ fn log_list_differences(config: &NodeConfig, membership: Option<&Membership>) {
         info!(
             membership = format_addresses(&members),
             cluster = format_addresses(&config.initial_members()),
-            "--cluster differs from the membership: it adds no members, and its addresses are tried only when a member does not answer at \
-             its own; `raft-cli member add` and `raft-cli member update` change the membership"
+            "--cluster differs from the membership and does not change it; its addresses are only a fallback; \
+             use `raft-cli member add` or `raft-cli member update`"
         );
     }
 }

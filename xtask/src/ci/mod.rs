@@ -44,7 +44,6 @@ pub struct Arguments {
     list: bool,
 }
 
-/// One part of the checks.
 struct Part {
     name: &'static str,
     what: &'static str,

@@ -36,7 +36,7 @@ pub(super) fn ca(dir: &Path, days: u32) -> Result<PathBuf, Failure> {
         let file = home.join(name);
         if file.symlink_metadata().is_ok() {
             let message = format!(
-                "{} exists already, and a CA is never replaced",
+                "{} already exists, and a CA is never replaced",
                 file.display()
             );
             return Err(Failure::usage(message).hint(CHANGE_CA));

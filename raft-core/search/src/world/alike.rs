@@ -78,9 +78,9 @@ fn permutations(count: usize) -> Vec<Vec<usize>> {
 }
 
 impl World {
-    /// Hashes of what the safety properties look at in a state, independent of node ids. With
-    /// `stepped_down`, also of the same state after some leaders have stepped down: the properties
-    /// require more of a leader than of other nodes.
+    /// Hashes the parts of a state that the safety properties read, whatever the node ids.
+    /// `stepped_down` adds the states in which some leaders have stepped down, because the
+    /// properties demand more of a leader.
     pub fn sights(&self, state: &State, stepped_down: bool) -> Vec<u64> {
         let leading = (0..self.members.len()).filter(|&at| self.facts(state, at).leads());
         let leading = leading.fold(0, |mask, at| mask | 1_u32 << at);

@@ -106,8 +106,8 @@ fn write<F: Files>(
     Ok(convert::snapshot_file(id))
 }
 
-/// Loads the restored state from a directory that belongs to no cluster yet, into a state machine
-/// that has applied nothing. This verifies the whole file.
+/// Loads the restored state from a directory that has not joined a cluster yet, into a state
+/// machine that has applied nothing. This verifies the whole file.
 ///
 /// # Errors
 /// [`DirectoryError::Unfinished`] if the file is missing, or [`DirectoryError::RestoredState`] if

@@ -175,13 +175,13 @@ impl Problems {
                 }
                 if let Some(why) = in_vain {
                     waiting.logged = LogLevel::Warning;
-                    warn!("this node belongs to no cluster yet: {what_for} ({why})");
+                    warn!("this node has not joined a cluster yet: {what_for} ({why})");
                 } else if waited >= WARN_TICKS {
                     waiting.logged = LogLevel::Warning;
-                    warn!("this node still belongs to no cluster: {what_for}");
+                    warn!("this node has still not joined a cluster: {what_for}");
                 } else if waiting.logged == LogLevel::Nothing {
                     waiting.logged = LogLevel::Info;
-                    info!("this node belongs to no cluster yet: {what_for}");
+                    info!("this node has not joined a cluster yet: {what_for}");
                 }
             }
             // The reason is new, so the time begins again.

@@ -175,8 +175,8 @@ pub enum SnapshotJob {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotDone {
-    /// This node belongs to no cluster yet. Says what it waits for.
-    #[error("this node belongs to no cluster yet: {0}")]
+    /// This node has not joined a cluster yet. Says what it waits for.
+    #[error("this node has not joined a cluster yet: {0}")]
     NotFormed(String),
     /// This node is not the leader.
     #[error("{}", match .leader {

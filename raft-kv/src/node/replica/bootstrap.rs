@@ -73,7 +73,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         }
     }
 
-    /// Tells a node that tries to bootstrap that the cluster exists already.
+    /// Tells a node that tries to bootstrap that the cluster already exists.
     fn answer_hello(&mut self, from: MemberId, hello: &Hello) {
         let Phase::Formed(member) = &self.phase else {
             return;

@@ -68,7 +68,7 @@ pub struct Start {
     pub boot: Boot,
     /// How the node gets into a cluster. Used only while its data directory belongs to none.
     pub origin: Origin,
-    /// The content of the data directory. None if it belongs to no cluster yet.
+    /// The content of the data directory. None if the node has not joined a cluster yet.
     pub disk: Option<FormedDisk>,
 }
 

@@ -52,7 +52,7 @@ impl fmt::Display for Denied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.action, self.user.as_str()) {
             (action, "") => write!(f, "a request without a user may not {action}"),
-            (DeniedAction::Anything, user) => write!(f, "this cluster knows no user {user}"),
+            (DeniedAction::Anything, user) => write!(f, "unknown user {user}"),
             (action, user) => write!(f, "user {user} may not {action}"),
         }
     }

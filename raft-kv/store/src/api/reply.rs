@@ -145,8 +145,8 @@ pub enum RequestError {
         "the data has reached its size limit: delete keys, or raise --state-max of every node (see `raft-cli status`)"
     )]
     StateFull,
-    /// The node belongs to no cluster yet. Says what it waits for. Not applied.
-    #[error("this node belongs to no cluster yet: {0}")]
+    /// The node has not joined a cluster yet. Says what it waits for. Not applied.
+    #[error("this node has not joined a cluster yet: {0}")]
     NotFormed(String),
     /// The node lost its leadership or is stopping. The command may have been applied, or may still
     /// be.
@@ -178,7 +178,7 @@ pub enum RequestError {
     #[error("the lease no longer exists")]
     NoSuchLease,
     /// The client has not proven who it is, or its token has ended. Not applied.
-    #[error("give a certificate or a token")]
+    #[error("log in with a certificate or a token")]
     Unauthenticated,
     /// The user may not do this. Not applied.
     #[error("{0}")]

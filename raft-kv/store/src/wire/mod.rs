@@ -121,7 +121,7 @@ pub struct DirectoryIdentity {
 /// A message about the bootstrap of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapMessage {
-    /// From a node that belongs to no cluster yet.
+    /// From a node that has not joined a cluster yet.
     Hello(Hello),
     /// From a member of a cluster.
     Formed(Formed),
@@ -141,7 +141,7 @@ pub struct Hello {
     pub known: BTreeMap<NodeId, Incarnation>,
 }
 
-/// The answer of a node whose cluster exists already.
+/// The answer of a node whose cluster already exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Formed {
     /// The cluster's id, which is the hash of `initial_membership`.

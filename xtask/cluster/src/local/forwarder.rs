@@ -320,7 +320,8 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
             reporter.read(bytes);
         }
         let mut report = |lost| reporter.as_mut().into_iter().for_each(|to| to.report(lost));
-        // The end of a connection does not pass either while the nodes are disconnected.
+        // While the nodes are disconnected, hold back the close of a connection too, not only its
+        // data.
         if !gate.pass(from, to, || report(true)) {
             break;
         }
