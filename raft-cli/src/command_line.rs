@@ -197,6 +197,7 @@ fn prefix_hint<L: CommandLine>(words: &[OsString], error: &clap::Error) -> Optio
         try_parse::<L>(others).ok().and_then(L::shell_command)
     };
     match (error.kind(), text(ContextKind::InvalidArg)) {
+        // clap only reports that the value is missing. Most likely it came before the option.
         (ErrorKind::InvalidValue, "--prefix <PREFIX>") => {
             let prefix = match command_without_prefix() {
                 Some(ShellCommand::Range(range)) if range.to.is_none() => range.from,

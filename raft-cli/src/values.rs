@@ -87,6 +87,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     };
     match millis {
         Some(0) => Err("must be longer than zero".to_owned()),
+        // A duration can become the time to live of a lease, so it has that limit.
         Some(millis) if millis <= TTL_MS_MAX => Ok(Duration::from_millis(millis)),
         _ => Err(format!("must be at most {}d", TTL_MS_MAX / 86_400_000)),
     }

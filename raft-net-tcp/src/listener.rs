@@ -201,6 +201,7 @@ impl Listener {
             address: "a given socket".into(),
             source,
         })?;
+        // A semaphore panics if it gets more permits than this.
         let sockets_max = config.sockets_max.min(Semaphore::MAX_PERMITS);
         let acceptor = Arc::new(Acceptor {
             sockets: Arc::new(Semaphore::new(sockets_max)),

@@ -111,6 +111,7 @@ impl Peer {
     ) -> Result<Peer, ConfigError> {
         // The task could only repeat this error forever.
         dial.config.validate()?;
+        // The queue outlives each connection, so frames can be sent before the first one exists.
         let queue = Arc::new(SendQueue::new(dial.config.role(dial.role), overflow));
         let (addresses, dialled) = watch::channel(Addresses {
             first: address.into(),

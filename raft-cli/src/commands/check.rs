@@ -90,6 +90,7 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
         missing => format!("; {missing} could not be asked"),
     };
     match hashes.as_slice() {
+        // One hash is always equal to itself, which must not sound like a successful check.
         [(id, _)] => output.line(format_args!(
             "node {id} is the only member; there is nothing to compare"
         ))?,

@@ -70,6 +70,8 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
         ..Conditions::default()
     };
     let client = context.client();
+    // One command can delete only a limited number of keys, so `delete_all` may send several.
+    // Conditions and --prev need a single one.
     let is_atomic = args.prev || args.if_rev.is_some() || conditions.lock.is_some();
     let deleted = if is_atomic {
         let mut delete = client.delete(keys);

@@ -71,6 +71,7 @@ pub(crate) enum MemberCommand {
 pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Outcome {
     match command {
         MemberCommand::List => {
+            // Only the leader is sure to know the newest membership.
             let overview = wait_for_leader(context).await?;
             let members = overview.leader().map_or(&[][..], |leader| &leader.members);
             print(context, None, members)

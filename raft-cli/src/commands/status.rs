@@ -106,6 +106,7 @@ fn render(overview: &Overview, wide: bool) -> String {
     };
     let row = |member| {
         let cells = heading.iter().map(|name| overview.cell(member, name));
+        // The text comes from the nodes, and must not control the terminal.
         cells.map(|cell| printable(&cell)).collect::<Vec<String>>()
     };
     let mut rows: Vec<Vec<String>> = overview.members.iter().map(row).collect();

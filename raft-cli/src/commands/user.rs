@@ -156,6 +156,7 @@ async fn add(
 ) -> Outcome {
     check_name(name).map_err(Failure::usage)?;
     let change = |access: &mut Access| {
+        // `admin` always exists, even if the document does not list it.
         if name == ADMIN || access.users.contains_key(name) {
             let message = format!("user {name} already exists");
             return Err(Failure::new(Exit::Refused, message)

@@ -84,6 +84,7 @@ pub(super) async fn watch(context: &mut Context, args: WatchArgs) -> Outcome {
             remaining = remaining.map(|remaining| remaining - 1);
             print_event(context, update.revision, event, args.prev)?;
         }
+        // A program that reads from a pipe must see each change at once.
         context.output.flush()?;
         if remaining == Some(0) {
             return Ok(());

@@ -267,6 +267,7 @@ fn verify<F: Files>(
     });
     let disk = disk.map_err(content(dir))?;
     let disk = disk.ok_or_else(|| RecoverError::NotFormed(owned()))?;
+    // A log without entries ends where its snapshot does.
     let term = disk
         .term_starts
         .last()
@@ -334,6 +335,7 @@ fn rebuild<F: Files>(
                 Payload::Command(command) => {
                     machine.apply(entry.id, command).map_err(content(dir))?;
                 }
+                // The sessions count every entry, and accept no gap.
                 Payload::Noop | Payload::Membership(_) => machine.skip(entry.id),
             }
         }

@@ -428,6 +428,8 @@ impl hyper::body::Body for Body {
             }
             Content::Document { part, rest, .. } => {
                 let mut part = std::mem::take(part);
+                // Further parts are written only when they can be sent, so the whole document is
+                // never in memory.
                 if part.is_empty() {
                     rest.write(&mut part, DOCUMENT_PART_BYTES);
                 }

@@ -96,6 +96,7 @@ pub(super) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
         return Err(SET_ALARM);
     }
     let header = call.now().await?;
+    // No alarms are stored. They follow from the status that each member has now.
     let overview = call.client.overview().await;
     let answered = overview
         .members

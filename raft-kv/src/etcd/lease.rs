@@ -98,6 +98,8 @@ pub(super) async fn keep_alive(
                 let renewed = renewed.map_err(|_| UNEXPECTED)?;
                 replies.send(&renewed?).await;
             }
+            // A client that sends faster than its leases are renewed is not read until there is
+            // capacity.
             request = requests.next::<LeaseKeepAliveRequest>(),
                 if !is_ended && waiting.len() < WAITING_MAX =>
             {

@@ -619,6 +619,7 @@ where
             () = call.token_ended() => Err(INVALID_TOKEN),
         };
         if let Err(error) = ended {
+            // After the messages that are still in the queue, so the client gets those first.
             let _ = replies.send(Err(error)).await;
         }
     });

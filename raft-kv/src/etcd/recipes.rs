@@ -256,6 +256,7 @@ async fn change(
     }
     let step = match value {
         Some(value) => Step::Put(Put {
+            // Without its lease, the key would remain after the leader has died.
             keep_lease: true,
             ..Put::new(key.clone(), value)
         }),
@@ -264,6 +265,7 @@ async fn change(
             want_previous: false,
         }),
     };
+    // The create revision tells this leader's key from a later one with the same name.
     let transaction = Transaction {
         conditions: vec![
             Condition::create_revision(key.clone(), at_least_0(leader.rev)),

@@ -131,6 +131,7 @@ async fn read_each(call: &Call, reads: Vec<&Query>) -> Result<TxnResponse, Statu
         };
         let (_, found) = read_all(call, &query, false).await?;
         bytes += size(&found);
+        // Each read has its own limit, but all replies stay in memory until the last one.
         if bytes > READ_BYTES_MAX {
             return Err(READ_TOO_LARGE);
         }
@@ -457,6 +458,7 @@ fn response(header: Option<ResponseHeader>, reply: TransactionReply) -> TxnRespo
 /// first change.
 fn responses(replies: Vec<StepReply>, revision: &mut Revision, after: Revision) -> Vec<ResponseOp> {
     let response = |reply: StepReply| {
+        // A nested transaction may read before it writes, so its own steps decide.
         if has_changes(std::slice::from_ref(&reply))
             && !matches!(reply, StepReply::Transaction { .. })
         {

@@ -57,6 +57,7 @@ impl Port {
             service.clone(),
             connections.clone(),
         );
+        // Not on the thread of the node loop, which must not wait for files or certificates.
         handshakes.runtime.spawn(security.clone().watch_files());
         tokio::spawn(service.clone().run(inbox.requests.clone()));
         Self {
@@ -272,6 +273,7 @@ pub fn decode_frame(
             Ok(PeerEvent::Envelope(envelope))
         }
         kind::BOOTSTRAP => Ok(PeerEvent::Bootstrap {
+            // These messages take their sender from the handshake, so it cannot be forged in them.
             from: convert::member_from_net(named),
             message: wire::decode_bootstrap(frame.body)?,
         }),

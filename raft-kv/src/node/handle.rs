@@ -336,6 +336,8 @@ impl<M: StateMachine> NodeHandle<M> {
             match answer {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err(Some((unused, why)))) => {
+                    // There is no time for another attempt, and this reason says more than a
+                    // timeout would.
                     if Instant::now() + PAUSE >= deadline {
                         return Err(NodeError::NotDone(why.to_string()));
                     }

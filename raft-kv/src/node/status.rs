@@ -185,6 +185,7 @@ pub(crate) fn members(status: &Status) -> Vec<MemberStatus> {
                 None if member == me && status.role == RoleName::Leader => {
                     (status.durable.0, Some(0))
                 }
+                // Only the leader knows how far the members are.
                 None => (0, None),
             };
             MemberStatus {

@@ -32,6 +32,7 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
     let mut running = T::default();
     let mut restarted = T::default();
     for (command, number) in commands.into_iter().zip(1..) {
+        // Each copy gets its own decoded command, as each node does.
         let command = to_bytes("command", &command);
         let apply = |state: &mut T| {
             let output = state.apply(from_bytes("command", &command));
@@ -76,6 +77,7 @@ pub fn assert_convertible<Old: State, New: State>(
             "after {number} commands, `convert` returns another state than the new program has"
         );
     };
+    // A node may be upgraded before the first command, too.
     check(&old, &new, 0);
     for (command, number) in commands.into_iter().zip(1..) {
         let command = to_bytes("command", &command);

@@ -201,6 +201,8 @@ impl<T: State> StateMachine for Machine<T> {
             _ => T::convert(&old),
         };
         self.state = state.map_err(|error| unsupported(error.to_string()))?;
+        // The version in force stays that of the snapshot, although the state is converted. Only a
+        // command raises it, at the same entry on all nodes.
         self.version = version;
         Ok(())
     }

@@ -56,6 +56,7 @@ impl Store {
         let Some((_, changes)) = self.history.at(revision) else {
             return;
         };
+        // One line for all keys, because a single command could otherwise flood the audit log.
         if changes.len() > KEYS_MAX {
             let (keys, count) = (operation.keys(), changes.len());
             let keys = keys.map(|keys| keys.to_string());

@@ -136,6 +136,7 @@ impl Store {
         user: &'a [u8],
         after: LeaseId,
     ) -> impl Iterator<Item = (LeaseId, u64)> + use<'a> {
+        // While access is open, every user may do everything.
         let sees_all = !self.rules.is_closed() || user == ADMIN.as_bytes();
         let leases = self.leases.after(after);
         leases

@@ -130,6 +130,7 @@ impl Store {
         let users = users.filter(|(user, _)| has_limited_share(user));
         let percent = users.map(|(user, own)| {
             let share = self.rules.data_percent(user);
+            // A user without a limit of its own is measured against the space that is still free.
             let share = share.map_or(left, |percent| part(max, percent));
             (own as u64).saturating_mul(100) / (share as u64).max(1)
         });

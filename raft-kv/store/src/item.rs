@@ -226,6 +226,7 @@ impl Item {
         };
         let mod_revision = self.long(MOD_REVISION_AT);
         Metadata {
+            // The item holds the distance between the two revisions, which usually fits in 4 bytes.
             create_revision: mod_revision.wrapping_sub(small(0)),
             mod_revision,
             version: small(1),

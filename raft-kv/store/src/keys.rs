@@ -98,6 +98,7 @@ impl Keys {
         key: &[u8],
         next: impl Fn(Option<&Item>) -> Item,
     ) -> (Option<Item>, Item) {
+        // For a key that exists, one search both finds and replaces the item.
         let mut after = None;
         let before = self
             .map
@@ -107,6 +108,8 @@ impl Keys {
             self.map.insert(item.clone());
             item
         });
+        // The hash is a sum over all items, so one item can be exchanged without visiting the
+        // others.
         self.hash.add(after.hash());
         self.bytes.add(&after);
         if let Some(before) = &before {

@@ -173,6 +173,7 @@ impl Leases {
     /// Changes a lease, if it exists.
     fn change(&mut self, id: LeaseId, change: impl FnOnce(&mut Lease)) {
         let before = self.map.replace(&id.to_be_bytes(), |lease| {
+            // A snapshot may share the lease, so a copy is changed.
             let mut lease = lease.clone();
             change(&mut lease);
             self.hash.add(lease.hash());
@@ -215,6 +216,7 @@ impl Leases {
         self.hash.remove(lease.hash());
         self.owners.remove(&lease.owner);
         let mut keys = Vec::new();
+        // Each entry begins with the id of its lease, so the keys of one lease are one range.
         self.keys
             .extract(&bound(&[], id), Some(&end_of(id)), |bound| {
                 keys.push(Bytes::from_owner(bound).slice(size_of::<LeaseId>()..));

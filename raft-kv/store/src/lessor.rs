@@ -136,9 +136,12 @@ impl Lessor {
         leases: &Leases,
     ) -> Vec<Vec<LeaseId>> {
         self.now += u64::from(elapsed_ms);
+        // Renewals count from this tick. Before it, the clock may have been behind, and the lease
+        // would end too early.
         for (lease, ttl_ms) in std::mem::take(&mut self.renewed) {
             self.set(lease, ttl_ms, self.checkpoint_every(ttl_ms));
         }
+        // Deadlines belong to one term. Another leader may have renewed any lease in between.
         if self.leading != leading {
             self.leading = leading;
             self.ends = CowMap::default();
@@ -148,6 +151,8 @@ impl Lessor {
             self.checkpoint.clear();
             self.access_version = None;
             if leading.is_some() {
+                // Renewals are not logged, so each lease starts again with the time that the state
+                // records.
                 for (lease, found) in leases.iter() {
                     let every = self.checkpoint_every(found.ttl_ms);
                     self.set(lease, found.remaining_ms, every);
@@ -218,12 +223,14 @@ impl Lessor {
     /// Lets the leases of removed users end soon.
     pub(super) fn end_removed(&mut self, leases: &Leases, rules: &Rules) {
         let version = Some(rules.version());
+        // This visits all leases, so it runs only once for each access document.
         if self.leading.is_none() || self.access_version == version {
             return;
         }
         self.access_version = version;
         let removed = |(_, lease): &(LeaseId, &Lease)| rules.is_removed(&lease.owner);
         for (id, _) in leases.iter().filter(removed) {
+            // The time of a lease is only ever shortened here.
             if self.remaining_ms(id).is_some_and(|left| left > REMOVED_MS) {
                 self.renewed.insert(id, REMOVED_MS);
             }
@@ -260,11 +267,15 @@ impl Lessor {
         self.unrecorded.remove(&id);
         let proposed = self.checkpoint.binary_search_by_key(&id, |(id, _)| *id);
         let proposed = proposed.ok().and_then(|at| self.checkpoint.get(at));
+        // A checkpoint that was proposed may still be applied, so its value counts instead of the
+        // state's.
         let recorded_ms = proposed.map_or(lease.remaining_ms, |(_, left_ms)| *left_ms);
         let is_full = recorded_ms == ttl_ms;
         if is_full && proposed.is_none() {
             return Ok(());
         }
+        // The next checkpoint records the full time. Only then is the renewal safe with a new
+        // leader.
         if !is_full {
             self.unrecorded.insert(id, ttl_ms);
         }
@@ -311,6 +322,7 @@ impl Lessor {
     /// Records when a lease ends, and when to look at it next.
     fn watch(&mut self, lease: LeaseId, at: u64, checkpoint_every: Option<u64>) {
         let checkpoint_at = checkpoint_every.map(|every| self.now.saturating_add(every));
+        // One entry in the timetable serves both events: whichever comes first.
         let look_at = checkpoint_at.map_or(at, |checkpoint_at| checkpoint_at.min(at));
         let look = Look::new(look_at, lease);
         self.unwatch(lease);

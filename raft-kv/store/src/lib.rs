@@ -375,6 +375,7 @@ impl Store {
         query: &Query,
         reply_bytes_max: usize,
     ) -> Result<QueryReply, RevisionError> {
+        // Most reads are of the current state, and do not need the history.
         if query.revision == 0 || query.revision == self.revision {
             return Ok(query::query(&self.keys, query, reply_bytes_max));
         }
@@ -593,6 +594,7 @@ impl Default for Settings {
 impl Settings {
     /// The settings as input of the state hash.
     fn words(&self) -> [u64; 6] {
+        // No `..` here, so that the compiler reports a new setting that the hash would miss.
         let Self {
             cluster_version,
             deleted_bytes_max,

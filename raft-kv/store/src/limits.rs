@@ -90,6 +90,7 @@ pub fn validate_query(query: &Query, limits: &Limits) -> Result<(), RequestError
 pub fn validate_range(range: &KeyRange, limits: &Limits) -> Result<(), RequestError> {
     match range {
         KeyRange::Key(key) => validate_key(key, limits),
+        // Unlike a key, a prefix or the end of a range may be empty.
         KeyRange::Prefix(prefix) => at_most("the prefix", prefix.len(), limits.key_bytes_max),
         KeyRange::Range(from, to) => {
             at_most("the range's start", from.len(), limits.key_bytes_max)?;

@@ -39,6 +39,8 @@ impl RangeSet {
         let Some((mut from, mut to)) = keys.bounds() else {
             return;
         };
+        // Absorb the ranges that touch the new one, from the last to the first. An end of `None` is
+        // after all keys.
         loop {
             let last = match &to {
                 Some(to) => self.ranges.range::<Bytes, _>(..=to).next_back(),

@@ -45,6 +45,7 @@ impl Store {
             Some(Operation::Transaction(transaction)) => self.work_of_transaction(transaction),
             _ => 1,
         };
+        // Large values take time too, although they belong to few keys.
         keys + command.len() / BYTES_PER_KEY
     }
 

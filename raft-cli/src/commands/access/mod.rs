@@ -180,6 +180,7 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
                 "accepts connections without TLS",
                 "restart all nodes with --tls-dir and without --tls-migrate, or use --force",
             ),
+            // Its settings are unknown, and it could not rejoin without TLS.
             Err(_) => (
                 "does not answer, and may need to be restarted with --tls-dir",
                 "start it first, or use --force",
@@ -288,6 +289,7 @@ pub(super) fn deny(grants: &mut Vec<KeyGrant>, less: &[KeyGrant], whose: &str) -
             return Err(Failure::new(Exit::NotFound, message)
                 .hint("take rights away for the same keys for which they were granted"));
         };
+        // The grant keeps its position, if any of its rights remain.
         let mut known = grants.remove(at);
         let read = known.rights.read() && !grant.rights.read();
         let write = known.rights.write() && !grant.rights.write();

@@ -34,6 +34,7 @@ pub(super) fn ca(dir: &Path, days: u32) -> Result<PathBuf, Failure> {
     let home = dir.join("ca");
     for name in ["ca.key", "ca.crt"] {
         let file = home.join(name);
+        // Unlike `exists`, this also finds a symbolic link whose target is missing.
         if file.symlink_metadata().is_ok() {
             let message = format!(
                 "{} already exists, and a CA is never replaced",
@@ -111,6 +112,7 @@ impl Ca {
         let old = home.join("tls.crt");
         let mut names = vec![format!("{label}.{ANY_NODE}"), ANY_NODE.to_owned()];
         names.extend(LOCAL_HOSTS.map(str::to_owned));
+        // Renewing a certificate must not take away the names under which the node is reached.
         let hosts = match hosts.is_empty() && old.exists() {
             true => show::read(&old)?
                 .first()
@@ -156,6 +158,7 @@ impl Ca {
         }
         let mut params = CertificateParams::new(unique).map_err(not_created)?;
         params.distinguished_name.push(DnType::CommonName, subject);
+        // So that the owner of this certificate cannot sign others.
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;

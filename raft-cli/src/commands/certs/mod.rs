@@ -135,6 +135,7 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
             return show::warn(&found);
         }
     };
+    // Read from the new files, so the output shows what they really contain.
     show::print(&show::find(&created)?, output)
 }
 

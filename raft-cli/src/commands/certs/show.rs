@@ -121,6 +121,7 @@ pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
             let days = days_until(info.ends).to_string();
             let file = file.display().to_string();
             let cells = [file, owner(info), date, days, hosts(info).join(" ")];
+            // A certificate can contain any text, also escape sequences for the terminal.
             cells.map(|cell: String| printable(&cell)).to_vec()
         });
         let rows: Vec<Vec<String>> = rows.collect();

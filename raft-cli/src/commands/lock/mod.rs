@@ -212,6 +212,7 @@ impl Request {
             .patient_client()
             .lock(bytes(&self.name))
             .ttl(self.hold.ttl);
+        // Clients that find the lock taken show this value.
         acquire = acquire.value(match &self.value {
             Some(value) => bytes(value),
             None => describe_holder().into(),
@@ -223,6 +224,8 @@ impl Request {
             acquire = acquire.try_once();
         }
         let mut interrupt = None;
+        // Instead of dropping the future, which would leave the queue only in the background, while
+        // the process ends.
         let interruption = async { interrupt = Some(signals.next().await) };
         let result = acquire.acquire_unless(interruption).await;
         match (result, interrupt) {

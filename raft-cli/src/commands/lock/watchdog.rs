@@ -86,6 +86,8 @@ fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>>
         return Ok(None);
     };
     holder.set_nonblocking(true)?;
+    // The holder may have been paused since it got the lock. A command must not start when it would
+    // have to end.
     if Moment::now() >= deadlines.terminate {
         return Ok(None);
     }

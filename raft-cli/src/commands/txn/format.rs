@@ -130,6 +130,7 @@ fn condition(value: &Value, place: &str) -> Result<Condition, String> {
     }
     compared.extend(fields.lease()?.map(Field::Lease));
     let exists = fields.flag("exists")?;
+    // A misspelled field must not be ignored, because that would change the condition.
     fields.end()?;
     let relation_given = relation != Relation::Equal;
     // `pop` runs before `is_empty`, which then tells whether there was only one field.
@@ -176,6 +177,7 @@ fn step(value: &Value, place: &str) -> Result<Step, String> {
             "{place}: \"put\", \"delete\", \"get\" or \"txn\" is missing"
         ));
     };
+    // A field that is left over is misspelled, or belongs to another kind of step.
     fields.end()?;
     Ok(step)
 }

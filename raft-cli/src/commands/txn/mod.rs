@@ -65,6 +65,7 @@ pub(crate) struct TxnArgs {
 
 pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     let file = args.file.unwrap_or_else(|| "-".into());
+    // Otherwise, the error would be about a missing file with a strange name.
     if file.as_bytes().starts_with(b"{") {
         let message = "the transaction is read from a file or standard input, not from an argument";
         return Err(Failure::usage(message).hint("type: echo '{…}' | raft-cli txn"));
@@ -141,6 +142,7 @@ fn unbound(steps: &mut [Step]) -> Vec<&mut LeaseId> {
 
 /// Prints the results. `lease` is the new lease of `--ttl`.
 fn print(context: &mut Context, done: &Transacted, lease: Option<Lease>) -> Outcome {
+    // The lease must outlive this command, so it is not revoked here.
     let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));
     if context.output.is_json() {
         let mut answer = done_json(done);

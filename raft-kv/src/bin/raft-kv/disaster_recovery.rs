@@ -182,6 +182,7 @@ fn recovered_json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         json!({
             "data_dir": dir.display().to_string(),
             "id": member.node.0,
+            // As text, because many programs read numbers of this size inexactly.
             "incarnation": format!("{:016x}", member.incarnation.0),
             "last_index": last.index.0,
             "last_term": last.term.0,
@@ -240,6 +241,7 @@ fn missing(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
         "" => writeln!(out, "all of them are included")?,
         missing => writeln!(out, "missing: {missing}")?,
     }
+    // Each acknowledged write is on a majority, and any two majorities have a node in common.
     match recovered.is_majority() {
         true => writeln!(
             out,

@@ -122,6 +122,7 @@ fn node(flags: Flags) -> Result<NodeConfig, Failure> {
     let cluster = flags.cluster.unwrap_or_default().0;
     let default = NodeConfig::new(id, data_dir, cluster);
     Ok(NodeConfig {
+        // Without --listen, the node listens on its own address in --cluster.
         listen: flags.listen.unwrap_or_else(|| default.listen.clone()),
         join: flags.join,
         advertise: flags.advertise,

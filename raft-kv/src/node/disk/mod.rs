@@ -405,6 +405,7 @@ pub(crate) fn fetcher(
                 let answer = if is_due && dir.is_lost() {
                     DiskEvent::DirectoryLost(dir.path.clone())
                 } else {
+                    // The wait ends in time for the next check, even if no job arrives.
                     let wait = check_at.saturating_duration_since(Instant::now());
                     match inbox.recv_timeout(wait) {
                         Ok(job) => match fetch(&reader, job) {
@@ -418,6 +419,7 @@ pub(crate) fn fetcher(
                         Err(RecvTimeoutError::Disconnected) => return,
                     }
                 };
+                // The node loop has ended.
                 if answers.send(LocalEvent::Disk(answer)).is_err() {
                     return;
                 }

@@ -52,6 +52,7 @@ pub fn recovered<F: raft_log::Files>(
     head: impl FnOnce(SnapshotFile) -> std::io::Result<SnapshotHead>,
 ) -> Result<Option<FormedDisk>, DiskError> {
     let empty = recovery.last_index == 0;
+    // A node stores its term with its first entries or before them.
     let Some(metadata) = &recovery.metadata else {
         return if empty {
             Ok(None)
@@ -72,6 +73,7 @@ pub fn recovered<F: raft_log::Files>(
         None => None,
         Some(file) => {
             let head = head(file).map_err(DiskError::Snapshot)?;
+            // Checksums show that the file is intact, but not that it belongs to this log.
             if head.snapshot.last != file.last {
                 return Err(DiskError::Partial(
                     "a snapshot whose header names another last entry",

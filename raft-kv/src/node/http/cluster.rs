@@ -81,6 +81,7 @@ impl Members {
         let own = (self.own_address(&state.node), state.node.clone());
         let overview = match self.client() {
             Some(client) => {
+                // A member that does not answer must not hold up the page.
                 let client = client.until(Instant::now() + ASK_MAX);
                 self.named(client.overview_with(Some(own)).await)
             }

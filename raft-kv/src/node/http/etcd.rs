@@ -93,6 +93,8 @@ impl Etcd {
             security: security(),
         };
         let users = handshake.clone();
+        // Functions, because the answers change while the node runs, and the etcd API does not know
+        // the types of the node.
         Login {
             knows_host: Box::new(move |target, headers| match hosts.knows(target, headers) {
                 true => Ok(()),

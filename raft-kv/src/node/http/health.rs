@@ -71,6 +71,7 @@ pub(super) fn readyz(state: Option<&NodeState>, liveness: &Liveness) -> Report {
         report.add(false, routes::NO_RESPONSE.into());
         return report;
     };
+    // So that load balancers take the node out before it has stopped.
     if state.stopping {
         report.add(false, STOPPING.into());
     }
@@ -136,6 +137,7 @@ pub(super) fn health(
             (StatusCode::SERVICE_UNAVAILABLE, "false", reason)
         }
     };
+    // etcd sends "true" and "false" as strings.
     let body = json!({ "health": health, "reason": reason });
     routes::answer(status, routes::JSON, body.to_string())
 }

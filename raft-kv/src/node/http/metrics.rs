@@ -442,6 +442,7 @@ fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample
     let comma = if labels.is_empty() { "" } else { "," };
     let (mut end, mut count) = (histogram.first, 0);
     for (range, more) in histogram.counts.iter().enumerate() {
+        // In Prometheus, each bucket includes all smaller ones.
         count += more;
         let end_seconds = match range + 1 == histogram.counts.len() {
             true => "+Inf".to_owned(),
@@ -482,6 +483,7 @@ impl Process {
             let fields = fields.split(' ');
             fields.map(|field| field.parse().unwrap_or(0)).collect()
         });
+        // proc(5) numbers the fields from 1, and the first two were skipped.
         let field = |number: usize| fields.get(number - 3).copied();
         let ticks = |ticks| {
             Duration::from_secs(ticks)

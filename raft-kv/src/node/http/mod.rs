@@ -250,10 +250,12 @@ async fn serve(
         // An error only concerns this client.
         _ = connection.as_mut() => return,
         _ = closing.changed() => {}
+        // The rights of a connection can end while it is open.
         () = site.node_security.closes() => {}
         () = site.node_security.removed(&client_security) => {}
         () = sleep(CONNECTION_TIME_MAX) => {}
     }
+    // A request in progress may still finish, but a slow client cannot keep the connection.
     connection.as_mut().graceful_shutdown();
     let _ = timeout(LAST_RESPONSE_MAX, connection).await;
 }

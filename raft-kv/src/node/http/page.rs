@@ -92,6 +92,7 @@ impl Verdict {
             return verdict(level, sign, format!("Works: {summary}"), reserve);
         }
         match &report.state.waits_for {
+            // A cluster that has not formed yet is no failure.
             Some(waits_for) if health.voters == 0 => {
                 let words = format!("No cluster yet: {}", waits_for.replace('`', ""));
                 verdict("warn", "▲", words, String::new())
@@ -160,6 +161,7 @@ fn table(report: &ClusterReport) -> String {
     let row = |member: &Member| {
         let cell = |(position, column): (usize, &&str)| {
             let cell = report.overview.cell(member, column);
+            // Cells contain addresses and messages from other nodes, so they are escaped.
             let (cell, class) = (text(&with_separators(&cell)), class(column));
             match position {
                 0 => format!("<th scope=\"row\"{class}>{cell}</th>"),
@@ -171,6 +173,8 @@ fn table(report: &ClusterReport) -> String {
             let role = text(member.role());
             return format!("<tr class=\"{role}\">{}</tr>\n", cells.collect::<String>());
         }
+        // Of a member that does not answer, only the first columns are known. The reason fills the
+        // rest.
         let known: String = cells.take(KNOWN_COLUMNS).collect();
         let (rest, why) = (COLUMNS.len() - KNOWN_COLUMNS, silence(report, member));
         format!("<tr class=\"silent\">{known}<td colspan=\"{rest}\">{why}</td></tr>\n")
@@ -222,6 +226,7 @@ fn facts(report: &ClusterReport) -> String {
         now.push(format!("99 % of writes within {p99}"));
     }
     let mut held = vec![
+        // Leases are replicated, so one node knows them all. Each node has its own watches.
         count(state.node.activity.leases, "lease", "leases"),
         count(sum(|activity| activity.watches), "watch", "watches"),
     ];

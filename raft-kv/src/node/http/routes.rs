@@ -205,6 +205,8 @@ impl Site {
             let why = "only GET and HEAD are allowed";
             return Some((StatusCode::METHOD_NOT_ALLOWED, why));
         }
+        // Before the checks of the user, because probes of load balancers and Kubernetes have no
+        // certificate.
         if is_about_health(request.uri().path()) {
             return None;
         }
@@ -273,6 +275,7 @@ impl Site {
             HEALTH => {
                 let site = self.clone();
                 let read = || async move { health::read(&site.send).await };
+                // Checks that arrive together share one read, so they cannot load the cluster.
                 let read = self.read.get(self.health_runtime.clone(), read).await;
                 let read = read.unwrap_or_else(|| Err(health::STOPPING.into()));
                 health::health(&read, &self.liveness, verbose)
@@ -292,6 +295,7 @@ impl Site {
                     .status_page
                     .get(Handle::current(), || site.draw_status_page());
                 match page.await.flatten() {
+                    // The script of the page fetches only the part that changes.
                     Some(page) if uri.query() == Some("part=main") => {
                         answer(StatusCode::OK, HTML, page.main)
                     }
@@ -346,6 +350,7 @@ impl Site {
             seen,
             status: Ok(node),
         };
+        // An overview of this one node, so that the row has the same form as that of raft-cli.
         let overview = Overview {
             members: vec![member.clone()],
         };

@@ -212,6 +212,8 @@ impl NodeLoop {
             self.on_peer_message(event);
         }
         self.on_requests();
+        // The time comes last. A heartbeat that waited in the queue must count before an election
+        // timeout does.
         let now = self.started.elapsed();
         self.parts.liveness.record_round(self.started + now);
         let elapsed = self.parts.replica.advance(now);
@@ -270,6 +272,7 @@ impl NodeLoop {
             let me = self.parts.replica.identity().member;
             self.parts.port.security.set_members(me, raft.membership());
         }
+        // Connections cannot access the replica, so they get what they need after each round.
         self.update_view();
         let service = self.parts.service.clone();
         self.service_is_busy = service.observe(&self.context());

@@ -37,6 +37,8 @@ impl NodeLoop {
                 }
                 Request::Backup { caller, answer } => {
                     let replica = &self.parts.replica;
+                    // Checked against the state that is copied, because the rights may have changed
+                    // since admission.
                     let allowed = check(replica.machine(), &caller);
                     let _ = answer.send(allowed.map(|()| replica.backup()));
                 }
@@ -44,11 +46,14 @@ impl NodeLoop {
                 Request::Transfer { to, answer } => {
                     let _ = answer.send(self.parts.replica.transfer_leadership(to));
                 }
+                // It has begun a round, which is all that it is for.
                 Request::Wake => {}
             }
         }
         let parts = &mut self.parts;
         if let Some(store) = parts.replica.machine().store() {
+            // This also adds long writes of earlier rounds. So it comes first, and they are limited
+            // too.
             self.long_writes.take_turns(&mut all_writes, store);
             parts.service.limit_data(&mut all_writes, &parts.replica);
         }

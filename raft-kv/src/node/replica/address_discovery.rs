@@ -150,6 +150,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if !is_meant || wire::cluster_id(&formed.initial_membership) != formed.cluster {
             return;
         }
+        // A node that waits to be added learns its cluster in this way.
         if matches!(self.phase, Phase::Joining) {
             self.identity.cluster = formed.cluster;
             match Raft::join(self.config.core.clone(), self.identity) {
@@ -163,6 +164,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 Err(error) => return self.fail(Fatal::Bootstrap(error)),
             }
         }
+        // A node that has a cluster never changes to another one.
         if self.identity.cluster == formed.cluster {
             self.learn_addresses(from, formed);
         }

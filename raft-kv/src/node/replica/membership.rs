@@ -19,6 +19,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         change: MembershipChange,
         expect: LogId,
     ) -> Result<ProposalId, NotDone> {
+        // Computed first, because the core is borrowed where it is needed.
         let not_leader = self.not_leader();
         if let Some(why) = self.refusal() {
             return Err(why);
@@ -31,6 +32,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         match core.change_membership(change, expect) {
             Ok(id) => {
+                // Commands and changes share the ids of proposals. This tells the outcome apart.
                 self.changes.insert(id);
                 Ok(id)
             }

@@ -194,6 +194,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         replica.refresh_addresses();
         if let Some((file, snapshot)) = found {
             replica.set_snapshot_interval_factor(file);
+            // The log no longer has the entry of this membership, so applying it will not announce
+            // the members.
             replica.announce_members(snapshot.membership_at.index, &snapshot.membership);
         }
         Ok(replica)

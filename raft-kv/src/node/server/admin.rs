@@ -209,6 +209,7 @@ async fn change_members(
     let until = Instant::now() + EARLIER_CHANGE_MAX;
     loop {
         let (answer, changed) = oneshot::channel();
+        // Each attempt is planned again, on the membership that is in force then.
         let change = change.clone();
         match ask(inbox, Request::Change { change, answer }, changed).await? {
             ChangeOutcome::Done { changed, status } => {

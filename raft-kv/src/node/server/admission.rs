@@ -107,6 +107,7 @@ impl Admission<'_> {
     /// Checks a request. `encoded` is the command in it, if there is one. Everything that
     /// the state machine does not answer is refused.
     pub fn admit(&self, encoded: Bytes, request: Request) -> Result<Admitted, RequestError> {
+        // First, so that a user without the right learns nothing from other errors.
         self.authorize(&request)?;
         let limits = &Limits::default();
         match request {

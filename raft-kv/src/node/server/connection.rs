@@ -390,6 +390,7 @@ impl Connection {
                 waiter: self.reader(asking, answer),
             }),
             Ok(Admitted::Status) => batch.statuses.push(answer),
+            // These two may take long. They run in other tasks, so the connection goes on.
             Ok(Admitted::Admin(admin)) => self.administer(admin, answer),
             Ok(Admitted::Backup { id, offset }) => self.back_up(id, offset, answer),
             Ok(Admitted::Watch(watch)) => {
@@ -415,6 +416,7 @@ impl Connection {
                 self.pass_watch(WatchChange::End { answer: last }).await?;
             }
             Ok(Admitted::WatchProgress { request, revision }) => {
+                // Progress is a message of the watch, so it has the id of that request.
                 let answer = Responder {
                     request_id: request,
                     ..answer

@@ -32,6 +32,7 @@ impl Service {
             };
             let answer = match waiter.into_client() {
                 Ok(answer) => answer,
+                // Commands of the node itself are never refused.
                 Err(process) => {
                     batch.push((command, process));
                     continue;

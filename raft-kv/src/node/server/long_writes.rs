@@ -48,9 +48,11 @@ impl LongWrites {
         while self.is_ready()
             && let Some((user, (command, waiter))) = self.waiting.pop()
         {
+            // Nobody would get the reply. The command was not proposed, so dropping it is safe.
             if waiter.is_closed() {
                 continue;
             }
+            // Estimated only now, because the state may have changed while the write waited.
             let work = store.work_of(&command);
             self.waiting.add_work(&user, work as u64);
             self.in_progress.fetch_add(work, Ordering::Relaxed);

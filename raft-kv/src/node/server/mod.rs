@@ -253,6 +253,8 @@ impl Service {
             (ClientRead::Client(question), _) => {
                 let (view, machine) = (&context.view, &mut *context.machine);
                 let body = question.read(view.term, machine.store_mut(), Ok(()));
+                // Only the renewal of a long lease is busy here. It is tried again after the next
+                // entry.
                 if body == Err(RequestError::Busy) {
                     return Some(ClientRead::Client(question));
                 }

@@ -81,6 +81,7 @@ pub fn encode_hello(user: &str, token: Option<&Token>) -> Bytes {
 pub fn decode_hello(hello: &Bytes) -> Result<(String, Option<Token>), DecodeError> {
     let what = "client's part of the handshake";
     let malformed = |detail| DecodeError::Malformed { what, detail };
+    // Anybody can send this, so it is limited before anything is decoded.
     if hello.len() > HELLO_BYTES_MAX {
         return Err(malformed("it is too long"));
     }

@@ -160,6 +160,7 @@ fn of_delete<'a>(delete: &'a Delete, check: Check<'_, 'a>) -> Result<(), Denied>
         want_previous,
     } = delete;
     check(Need::Write(Keys::Range(keys)))?;
+    // The reply would show the deleted values, which needs the right to read them.
     match want_previous {
         true => check(Need::Read(Keys::Range(keys))),
         false => Ok(()),
@@ -173,6 +174,7 @@ fn of_transaction<'a>(transaction: &'a Transaction, check: Check<'_, 'a>) -> Res
         otherwise,
     } = transaction;
     of_conditions(conditions, check)?;
+    // Both branches count, so the rights that a transaction needs do not depend on the data.
     then.iter()
         .chain(otherwise)
         .try_for_each(|step| match step {

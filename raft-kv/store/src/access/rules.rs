@@ -138,6 +138,7 @@ impl Default for Rules {
 impl Rules {
     /// Prepares a document. `now_ms` is as in [`pass_time`](Self::pass_time).
     pub(crate) fn new(version: u64, access: Access, now_ms: u64) -> Self {
+        // Computed once for each document, because requests are far more frequent than changes.
         let users = granted(&access);
         let of_users = access.users.values().map(|user| user.data_percent);
         let of_roles = access.roles.values().map(|role| role.data_percent);

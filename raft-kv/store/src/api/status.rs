@@ -132,6 +132,7 @@ impl NodeStatus {
         self.state_bytes = match state_percent(self.state_bytes, self.state_max) {
             ..80 => 0,
             percent => {
+                // Rounded up, so that the warning computes the same percentage from it.
                 let bytes = (percent.min(100) * u128::from(self.state_max)).div_ceil(100);
                 u64::try_from(bytes).unwrap_or(u64::MAX)
             }

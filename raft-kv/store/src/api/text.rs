@@ -97,6 +97,7 @@ fn unescape(mut text: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(text.len());
     while let [first, rest @ ..] = text {
         let escaped = escaped_byte(text);
+        // A backslash that starts no valid escape is an ordinary byte.
         bytes.push(escaped.unwrap_or(*first));
         text = match escaped {
             Some(_) => text.get(4..).unwrap_or_default(),

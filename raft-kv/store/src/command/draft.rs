@@ -108,6 +108,7 @@ impl Draft {
     ) {
         let gaps = self.deleted.gaps(range).into_iter();
         let kept = gaps.flat_map(|gap| keys.range(&gap));
+        // The second sequence has the newer items of these keys.
         let kept = kept.filter(|item| !self.put.contains_key(item.key()));
         (kept, self.put_in(range).map(|(_, put)| &put.item))
     }

@@ -137,6 +137,7 @@ impl Transaction {
     }
 
     fn validate_at(&self, depth: usize, limits: &Limits) -> Result<(), RequestError> {
+        // First, because this limit ends the recursion.
         count_at_most("transactions in each other", depth, DEPTH_MAX)?;
         for branch in [&self.then, &self.otherwise] {
             count_at_most("steps in a branch", branch.len(), STEPS_MAX)?;
@@ -179,7 +180,9 @@ impl Execute for Transaction {
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         let mut run = Run::new(store, origin.user);
+        // All conditions, also nested ones, refer to the state before the first step.
         self.decide(store, &mut run.decisions);
+        // The steps change only a draft. So a step that is refused leaves the store as it was.
         let (succeeded, steps) = match run.transaction(store, self) {
             Ok(done) => done,
             Err(refusal) => return CommandReply::Refused(refusal),
@@ -284,9 +287,11 @@ impl<'a> Run<'a> {
         delete: &Delete,
     ) -> Result<(u64, Vec<KeyValue>), Refusal> {
         let count = self.count(store, &delete.keys)?;
+        // The limit is for the whole transaction, because the node applies it without a pause.
         let left = self.deletions_left.checked_sub(count);
         self.deletions_left = left.ok_or(Refusal::TooManyDeleted)?;
         let previous = match delete.want_previous {
+            // Read before the deletion below, and counted for the size of the reply.
             true => self.get(store, &Query::new(delete.keys.clone()))?.kvs,
             false => Vec::new(),
         };

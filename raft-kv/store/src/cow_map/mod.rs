@@ -278,6 +278,7 @@ impl<T: Keyed + Clone> CowMap<T> {
         if this + next <= JOINED_KEYS_MAX {
             let next = self.chunks.take(at + 1..at + 2).pop();
             if let (Some(this), Some(next)) = (self.chunks.get_mut(at), next) {
+                // The items are copied only if a clone of the map still shares them.
                 this.change(|items| items.append(Arc::unwrap_or_clone(next.items)));
             }
         }

@@ -448,6 +448,8 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
         self.applied = at.index;
         self.recent_hashes.clear();
         self.compared = Arc::default();
+        // Checked first, because another program's state might decode as nonsense instead of
+        // failing.
         let mut tag = [0];
         from.read_exact(&mut tag)?;
         if tag != [self.machine.snapshot_tag()] {
@@ -456,6 +458,7 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
                 _ => "a state machine of another program",
             };
             let why = format!("it contains the state of {whose}");
+            // By this kind of error, the reader of a backup knows that the file is not damaged.
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
         self.machine.restore(at, from)

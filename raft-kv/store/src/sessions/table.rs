@@ -51,6 +51,7 @@ impl Kept {
     fn new(session: SessionId, sequence: u64, reply: Option<Encoded>) -> Self {
         let hash = ItemHash::new(Kind::Reply).word(session).word(sequence);
         let hash = match &reply {
+            // Only the start is hashed, so that a large reply takes no longer than a small one.
             Some(reply) => hash.bytes(&reply.start(HASHED_REPLY_BYTES)),
             None => hash,
         };
@@ -231,6 +232,7 @@ impl Users {
         of_user.heavy.remove(&session.last_used);
         of_user.reply_bytes -= session.reply_bytes;
         let count = of_user.by_use.len();
+        // Otherwise, the map would grow with every user who ever had a session.
         if count == 0 {
             self.map.remove(&session.owner);
         }
@@ -586,6 +588,7 @@ fn read_packed<T: for<'a> Deserialize<'a>>(from: &mut dyn io::Read) -> io::Resul
 impl Table {
     /// Compares what is kept up to date step by step with a new calculation.
     pub(super) fn check(&self) {
+        // Comparing replicas would not find a mistake in an update, because all of them make it.
         let (mut hash, mut reply_bytes) = (HashSum::default(), 0);
         let mut of_users = BTreeMap::<&Bytes, (usize, usize, u64)>::new();
         for (&id, session) in &self.map {

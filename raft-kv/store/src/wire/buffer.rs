@@ -238,6 +238,7 @@ impl Encoded {
 
     /// The first bytes in one piece, at most this number.
     pub(crate) fn start(&self, bytes_max: usize) -> Bytes {
+        // Usually the first chunk is enough, and nothing is copied.
         if self.rest.is_empty() || self.first.len() >= bytes_max {
             return self.first.slice(..self.first.len().min(bytes_max));
         }

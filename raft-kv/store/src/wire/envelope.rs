@@ -79,6 +79,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
         } => {
             put_log_id(&mut out, *prev);
             out.put_u64_le(commit.0);
+            // Only entries can be large, so only they may need further chunks.
             return put_entries(out, entries);
         }
         Message::AppendResponse { result, .. } => match result {
@@ -99,6 +100,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
         Message::ReadRequest { .. } => {}
         Message::ReadResponse { index, .. } => {
             out.put_u8(u8::from(index.is_some()));
+            // The field is always there. It is 0 if the read was refused.
             out.put_u64_le(index.unwrap_or_default().0);
         }
         Message::SnapshotRequest { snapshot, .. } => {
@@ -117,6 +119,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             out.put_u8(u8::from(*full));
             out.put_u8(u8::from(*unusable));
         }
+        // `Message` is non-exhaustive, so the compiler does not report a new kind here.
         _ => unreachable!("{UNKNOWN_MESSAGE}"),
     }
     vec![out.into()]
@@ -282,6 +285,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             index: match (reader.bool()?, reader.u64()?) {
                 (true, index) => Some(Index(index)),
                 (false, 0) => None,
+                // Only one encoding is valid for each message.
                 (false, _) => return Err(reader.malformed("it names an index that it refuses")),
             },
         },

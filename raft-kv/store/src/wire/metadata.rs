@@ -43,6 +43,7 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
         node: NodeId(reader.u64()?),
         incarnation: Incarnation(reader.u64()?),
     };
+    // The encoder never writes this. Ignoring a vote could let the node vote twice in a term.
     if !voted && (vote.node.0, vote.incarnation.0) != (0, 0) {
         return Err(reader.malformed("it contains a vote, but is marked as having none"));
     }

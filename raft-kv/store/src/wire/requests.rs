@@ -132,6 +132,7 @@ pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), Dec
     let what = "command";
     let packed = command.get(COMMAND_HEADER_BYTES..);
     let packed = packed.ok_or(DecodeError::Truncated { what })?;
+    // The operation stays encoded, because only the state machine knows its format.
     let (front, rest) = postcard::take_from_bytes::<Front<'_>>(packed)
         .map_err(|_| DecodeError::Truncated { what })?;
     let (session, sequence, first_outstanding, user, has_operation) = front;

@@ -50,6 +50,7 @@ pub fn decode_transfer(body: Bytes) -> Result<Transfer, DecodeError> {
     let kind = reader.u8()?;
     reader.reserved(2)?;
     let file = read_file(&mut reader)?;
+    // All kinds have these two fields. `number` is a term or an offset, depending on the kind.
     let (number, sent) = (reader.u64()?, reader.u64()?);
     if sent > file.bytes || (sent > 0 && ![OFFER, READY].contains(&kind)) {
         return Err(reader.malformed(
