@@ -400,6 +400,7 @@ fn denied_hint(denied: &Denied) -> String {
         }
         _ => return "use --tls-dir with the certificate of the user admin".to_owned(),
     };
+    // A key can contain characters that the shell would interpret.
     let grant = quote(grant);
     format!("an admin can allow it: raft-cli user allow {user} {grant}")
 }

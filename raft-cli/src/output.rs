@@ -59,6 +59,8 @@ impl Output {
     /// Writes text or a value. At a terminal, it keeps its line breaks and tabs.
     pub(crate) fn text(&mut self, text: impl AsRef<[u8]>) -> io::Result<()> {
         let text = text.as_ref();
+        // Pipes and files get the exact bytes. Only a terminal would act on escape sequences in
+        // them.
         if !self.is_terminal {
             return self.raw(text);
         }

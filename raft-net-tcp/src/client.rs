@@ -174,6 +174,7 @@ impl Requests {
         id: u64,
     ) -> Result<oneshot::Receiver<Result<Frame, RequestError>>, RequestError> {
         let mut inner = lock(&self.inner);
+        // Checked under the lock, so no request is added after the open ones have been failed.
         if let Some(reason) = &inner.closed {
             return Err(RequestError::NotSent(NotSent::Closed(reason.clone())));
         }

@@ -124,6 +124,7 @@ impl ConnectionTask {
                 if self.connection.transmit_bytes() > 0 {
                     ready!(self.poll_write(cx));
                 } else if self.unflushed {
+                    // A TLS stream may still hold bytes that it has accepted.
                     ready!(self.poll_flush(cx));
                 } else {
                     break;

@@ -306,13 +306,17 @@ async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, sock
 async fn next_connection(socket: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match socket.accept().await {
+            // Small frames must leave at once. Their senders batch them already.
             Ok((stream, remote)) => match stream.set_nodelay(true) {
                 Ok(()) => return (stream, remote),
                 Err(error) => debug!(%remote, %error, "the connection closed at once"),
             },
+            // The other side has given up while it waited in the kernel's queue.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 warn!(%error, "cannot accept connections; trying again (check the limit on open files)");
+                // The error would most likely return at once, in a loop that takes all processor
+                // time.
                 sleep(ACCEPT_PAUSE).await;
             }
         }

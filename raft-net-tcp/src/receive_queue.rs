@@ -86,6 +86,7 @@ impl ReceiveQueue {
         let frames = std::mem::take(&mut inner.frames);
         inner.bytes = 0;
         let wake = inner.task.take();
+        // Released first, so that the woken task does not have to wait for the lock.
         drop(inner);
         wake.wake();
         Poll::Ready(Ok(frames))

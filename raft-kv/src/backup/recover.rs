@@ -348,6 +348,7 @@ fn head(disk: &FormedDisk, last: LogId) -> Option<SnapshotHead> {
     let in_snapshot = disk.snapshot.as_ref();
     let in_snapshot =
         in_snapshot.map(|(_, snapshot)| (snapshot.membership_at, snapshot.membership.clone()));
+    // A membership is in force as soon as it is in the log, so the last one counts.
     let newest: Option<(LogId, Membership)> = disk.memberships.last().cloned().or(in_snapshot);
     let (membership_at, membership) = newest?;
     Some(SnapshotHead {

@@ -529,6 +529,7 @@ impl Format {
     fn stream_frame(&self, message: Option<Result<Bytes, Status>>) -> Option<Frame<Bytes>> {
         Some(match (self, message) {
             (Self::Grpc, Some(Ok(message))) => Frame::data(message),
+            // The HTTP status was sent long ago, so gRPC reports the result in trailers.
             (Self::Grpc, Some(Err(error))) => Frame::trailers(grpc_trailers(Some(&error))),
             (Self::Grpc, None) => Frame::trailers(grpc_trailers(None)),
             (Self::Json(method), Some(Ok(message))) => {

@@ -311,6 +311,7 @@ pub(super) async fn compact(
             let header = call.header(&header, header.revision);
             Ok(CompactionResponse { header })
         }
+        // etcd reports an error if the history is compacted that far already.
         (_, CommandReply::Compacted(_)) => Err(COMPACTED),
         _ => Err(UNEXPECTED),
     }

@@ -387,6 +387,8 @@ impl FrontEnd {
     /// Whether this node knows a leader. All streams share an answer, because there may be
     /// thousands of them.
     async fn knows_leader(&self) -> bool {
+        // Held during the request below, so that other streams wait for its result instead of
+        // asking too.
         let mut known = self.leader_known.lock().await;
         if let Some((since, is_known)) = *known
             && since.elapsed() < LOOK_EVERY
@@ -635,6 +637,7 @@ fn is_grpc(headers: &HeaderMap) -> bool {
 fn duration(header: &HeaderValue) -> Option<Duration> {
     let text = header.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    // The limit on the digits also keeps the products below from overflowing.
     let count: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
     Some(match unit {
         "H" => Duration::from_secs(count * 3600),

@@ -172,6 +172,7 @@ async fn wait_for_end(
     let exit = node.await.unwrap_or_else(Exit::of);
     if exit == Exit::Stopped {
         let _ = closing.send(true);
+        // Nothing is ever sent on this channel. It closes when the last connection has ended.
         let _ = timeout(LAST_RESPONSES_MAX, connections.recv()).await;
     }
     exit

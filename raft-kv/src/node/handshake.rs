@@ -133,6 +133,8 @@ impl PolicyState {
             }
             Entry::Occupied(mut seen) => *seen.get_mut() = boot,
             Entry::Vacant(place) if has_capacity => drop(place.insert(boot)),
+            // Accepted, but not remembered. Otherwise, a node that makes up incarnations could fill
+            // the memory.
             Entry::Vacant(_) => {}
         }
         Ok(())

@@ -309,6 +309,7 @@ fn serve_http(
 /// The etcd API, which needs the key-value store.
 #[cfg(feature = "etcd")]
 fn etcd(config: &NodeConfig, dialer: &Dialer, clients: &LocalClients) -> http::Etcd {
+    // This node comes first, because it is reached without a socket.
     let own = clients.address.clone();
     let others = config.cluster.iter().filter(|(id, _)| **id != config.id);
     let endpoints = std::iter::once(own).chain(others.map(|(_, address)| address.clone()));

@@ -115,6 +115,7 @@ impl Peers {
                 let peer = self.dial(node, Role::Peer)?;
                 self.peers.insert(node, peer);
             }
+            // Also for a known node, because its address may have changed.
             self.update_addresses(node);
         }
         Ok(())

@@ -183,6 +183,7 @@ fn refusal(
         .verify_client_cert(certificate, between, now)
         .err()?;
     let why = explain(&io::Error::other(error)).unwrap_or_default();
+    // Here, the certificate is that of this side.
     Some(why.replace(" of the other side", ""))
 }
 

@@ -81,6 +81,7 @@ impl ServerCertVerifier for ShortChains<WebPkiServerVerifier> {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        // First, because checking the signatures of a long chain takes much processor time.
         check_length(intermediates)?;
         self.0
             .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)

@@ -190,6 +190,7 @@ fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
         .collect();
     let subject = format!("raft-kv CA {id}");
     params.distinguished_name.push(DnType::CommonName, subject);
+    // The CA signs nodes and users directly, so no further CA may follow it in a chain.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)

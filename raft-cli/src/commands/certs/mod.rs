@@ -184,9 +184,11 @@ fn host(name: &str) -> Result<String, String> {
     if name.parse::<IpAddr>().is_ok() {
         return Ok(name.to_owned());
     }
+    // Names ignore case, so capitals must not get around the reserved names below.
     let name = name.to_ascii_lowercase();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let mut labels = name.strip_prefix("*.").unwrap_or(&name).split('.');
+    // The limits of DNS (RFC 1035 §2.3.4).
     if name.len() > 253
         || !labels.all(|label| (1..=63).contains(&label.len()) && label.chars().all(is_allowed))
     {

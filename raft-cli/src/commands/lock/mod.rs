@@ -277,6 +277,7 @@ impl Request {
         } else {
             output.line(lock.token())?;
         }
+        // A script may wait for the token, while this process goes on to hold the lock.
         output.flush()
     }
 

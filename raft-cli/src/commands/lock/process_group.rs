@@ -72,6 +72,7 @@ impl ProcessGroup {
     /// happened to the leader, if anything.
     pub(super) fn reap(self) -> Option<Change> {
         let mut change = None;
+        // One signal can report several children, so wait until none is left.
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
             if pid != self.id {
                 continue;

@@ -367,6 +367,7 @@ impl Site {
     async fn read_metrics(self: Arc<Self>) -> Option<Bytes> {
         let disk = self.disk_use.space().await;
         let node = self.ask(MonitorRequest::Metrics).await?;
+        // Reading `/proc` blocks, and this thread serves other connections too.
         let text = spawn_blocking(move || {
             let process = Process::read();
             metrics::render(&All {

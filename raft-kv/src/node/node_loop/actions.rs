@@ -98,6 +98,7 @@ impl NodeLoop {
         match action {
             SnapshotAction::Do(job) => self.parts.snapshots.submit(Task::Job(job)),
             SnapshotAction::Restore { file } => {
+                // The current state machine stays in use until the new one is complete.
                 let machine = self.parts.replica.machine().empty();
                 let task = Task::Restore { file, machine };
                 self.parts.snapshots.submit(task);

@@ -122,6 +122,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let Phase::Formed(member) = &self.phase else {
             return;
         };
+        // The receiver checks the cluster id against it. A node that was added may not have it yet.
         let Some(initial_membership) = &member.initial_membership else {
             return;
         };

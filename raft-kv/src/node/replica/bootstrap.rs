@@ -197,6 +197,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 membership_at: last,
             },
         };
+        // The core starts only when this snapshot is durable, because its log continues from it.
         self.phase = Phase::Restoring(Box::new(head.clone()));
         let image = self.machine.snapshot();
         self.do_snapshot_job(SnapshotJob::Take {

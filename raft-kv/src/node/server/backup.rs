@@ -80,6 +80,7 @@ impl Backups {
             id => id,
         };
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());
+        // A clone, so that the lock is not held while the chunk is encoded.
         let requests = self.open().get(&id).cloned().ok_or_else(gone)?;
         let (answer, chunk) = oneshot::channel();
         let request = ChunkRequest { offset, answer };

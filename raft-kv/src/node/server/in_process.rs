@@ -123,6 +123,7 @@ impl LocalNode for ForCaller {
         mut requests: mpsc::UnboundedReceiver<(u64, Request)>,
         respond: Box<Respond>,
     ) {
+        // The node has stopped. Its own clients must not keep it alive, so they hold it weakly.
         let Some(service) = self.clients.service.upgrade() else {
             return;
         };
@@ -146,6 +147,7 @@ impl Source for mpsc::UnboundedReceiver<(u64, Request)> {
         }
         let arrived = |(request_id, request)| {
             let command = match &request {
+                // Encoded even without a socket, because the log needs the bytes.
                 Request::Write(command) => wire::encode_command(command),
                 _ => Bytes::new(),
             };

@@ -255,6 +255,7 @@ impl Permit {
         let free = permit.of.bytes_max / FREE_PART;
         match permit.of.take(&permit.own, more, free) {
             Some(mut added) => {
+                // Taken out, so that dropping `added` does not give the bytes back.
                 permit.bytes += std::mem::take(&mut added.bytes);
                 true
             }

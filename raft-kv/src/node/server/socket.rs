@@ -129,6 +129,7 @@ impl CommandBuffer {
 fn identify(link: &Link) -> Option<Caller> {
     let caller = Caller::identify(&link.hello.application, &link.security);
     match &caller {
+        // Without TLS, there are no users to log.
         Some(caller) if caller.user.is_empty() => {}
         Some(caller) => {
             let proof = match caller.token {

@@ -114,6 +114,7 @@ impl WatchStreams {
         for connection in connections {
             shared.send_members(connection, header, members.clone());
         }
+        // For clients that connect later.
         shared.members = Some(members);
     }
 
