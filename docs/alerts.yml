@@ -34,7 +34,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "log syncs of {{ $labels.instance }} take up to {{ $value | humanizeDuration }}"
-          description: "Every write waits for the disks of the leader and of a majority. Let another node lead with `raft-cli leader move`, or move the data directory to a faster disk."
+          description: "Every write waits for the disks of a majority. Move the data directory to a faster disk."
+
+      - alert: RaftKvSlowMember
+        expr: raft_kv_slow_member_seconds{job="etcd-raft-kv"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "node {{ $labels.member }} waits {{ $value | humanizeDuration }} for its {{ $labels.cause }}, much longer than most members"
+          description: "If another node fails, all writes wait for this one. Give it a faster disk, or more processor time."
 
       - alert: RaftKvSlowNetwork
         expr: histogram_quantile(0.99, rate(raft_kv_peer_round_trip_seconds_bucket{job="etcd-raft-kv"}[5m])) > 0.15

@@ -1,9 +1,9 @@
-//! Hands committed entries to the state machine: in order, each once, and only those on this node's
-//! disk.
+//! Hands committed entries to the state machine: in order, and each once.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
+use crate::config::StateMachineKind;
 use crate::effect::{ApplyJob, Effect, FetchId, FetchJob};
 use crate::entries::Entries;
 use crate::entry::Entry;
@@ -85,9 +85,7 @@ impl Raft {
         if self.apply.handed >= self.commit || self.snapshots.replaces_state() {
             return;
         }
-        // A majority may have committed an entry before this node's disk has it. If it were applied
-        // now, a crash could leave the state machine ahead of the log.
-        let to = self.commit.min(self.durable_index());
+        let to = self.applicable_index();
         // The limit keeps a slow state machine from collecting all entries in memory.
         while self.apply.handed < to
             && self.apply.pending_bytes < self.config.apply_bytes_max
@@ -97,12 +95,23 @@ impl Raft {
             if let Some((entries, bytes)) = self.log.slice(from, to, self.config.batch_bytes_max) {
                 self.hand_out(entries, bytes);
             } else if self.now >= self.apply.fetch_not_before {
-                // The entries are not in memory any more, for example after a restart.
+                // The entries are not in memory any more, for example after a restart. Those that
+                // are not durable yet still are.
                 self.apply.fetching = true;
-                self.fetch(Purpose::Apply, from, to);
+                self.fetch(Purpose::Apply, from, to.min(self.durable_index()));
             } else {
                 return;
             }
+        }
+    }
+
+    /// The last entry that may be applied. A majority can commit an entry before this node's disk
+    /// has it (thesis §10.2.1).
+    fn applicable_index(&self) -> Index {
+        match self.config.state_machine {
+            StateMachineKind::InMemory => self.commit,
+            // A crash must not leave the state machine ahead of the log.
+            StateMachineKind::OnDisk => self.commit.min(self.durable_index()),
         }
     }
 
@@ -161,7 +170,7 @@ impl Raft {
     /// Hands out fetched entries, unless a snapshot has replaced the state machine in the meantime.
     fn hand_out_fetched(&mut self, entries: Vec<Entry>) {
         // Some of the fetched entries may not be committed yet.
-        let to = self.commit.min(self.durable_index());
+        let to = self.applicable_index();
         let next = self.apply.handed.next();
         let entries: Vec<Entry> = entries
             .into_iter()

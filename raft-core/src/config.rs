@@ -48,6 +48,24 @@ pub struct Config {
     /// When to take snapshots. The default is none: the log grows forever, and the driver needs no
     /// support for snapshots.
     pub snapshots: Option<SnapshotPolicy>,
+    /// Whether the state machine survives a crash. The default is [`StateMachineKind::OnDisk`],
+    /// which is safe for all state machines.
+    pub state_machine: StateMachineKind,
+}
+
+/// What a crash does to the state machine. This decides when a node may apply an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum StateMachineKind {
+    /// After a crash, it starts again from the last snapshot that the log has recorded.
+    ///
+    /// It receives an entry as soon as a majority has committed it. So clients do not wait for the
+    /// leader's disk if the disks of its followers are faster.
+    InMemory,
+    /// It stores what it has applied, and continues from there after a crash
+    /// ([`Recovered::applied`](crate::Recovered::applied)).
+    ///
+    /// It receives a committed entry only when this node's log has it on disk.
+    OnDisk,
 }
 
 /// When to take a snapshot, and how much of the log to keep.
@@ -138,6 +156,7 @@ impl Config {
             reads_max: 1 << 16,
             disk_stall_ticks: 200,
             snapshots: None,
+            state_machine: StateMachineKind::OnDisk,
         }
     }
 

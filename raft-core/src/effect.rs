@@ -124,8 +124,8 @@ pub struct PersistJob {
     pub use_reserve: bool,
 }
 
-/// Committed entries to apply. They are durable on this node, and each is handed out only once per
-/// boot.
+/// Committed entries to apply. Each is handed out only once per boot.
+/// [`StateMachineKind`](crate::StateMachineKind) says whether they are durable on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ApplyJob {
     /// The entries, at least one. They include no-ops and memberships, so that there are no gaps.
@@ -182,6 +182,20 @@ pub enum Event {
     DiskStalled {
         /// The oldest pending write.
         job: JobId,
+    },
+    /// The leader has found that a member is much slower than a majority. If that is the leader
+    /// itself, a leadership transfer usually follows. See
+    /// [`Raft::set_delays`](crate::Raft::set_delays).
+    MemberSlow {
+        /// The slow member.
+        node: NodeId,
+        /// What it has reported last.
+        delays: crate::Delays,
+    },
+    /// A member of an [`Event::MemberSlow`] is no longer slow, or no longer answers.
+    MemberNoLongerSlow {
+        /// The member.
+        node: NodeId,
     },
     /// A node has the id of a member, but another incarnation: it has lost its data directory, or
     /// uses a wrong one. Its votes and acknowledgements are ignored.

@@ -394,6 +394,7 @@ impl Raft {
             change: None,
             catching_up: BTreeMap::new(),
             transfer: None,
+            slow: BTreeMap::new(),
         }));
         // The leader does not know yet how far the other logs match its own (nextIndex and
         // matchIndex, paper fig. 2).

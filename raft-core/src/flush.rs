@@ -61,6 +61,8 @@ impl Raft {
             self.flush_replication();
             self.flush_transfer();
         }
+        // Before applying: then the record of a snapshot is in a later write than its entries, and
+        // cannot become durable without them.
         self.flush_writes();
         // The snapshot comes before the entries that follow it.
         self.flush_install_snapshot();

@@ -139,6 +139,7 @@ impl Raft {
                 match_index,
                 full: self.full,
                 unusable: self.unusable,
+                delays: self.delays,
             },
             Some(match_index),
         );

@@ -25,6 +25,7 @@
 //! | [`change_membership`], [`transfer_leadership`] | an operator wants a change |
 //! | [`storage_full`] | the disk is full, or has space again |
 //! | [`set_unusable`] | clients cannot connect to this node, or can again |
+//! | [`set_delays`] | how long this node waits for its disk and its processor (optional) |
 //!
 //! After each input, or better after each batch of inputs, call [`next_effect`] until it returns
 //! none. Each [`Effect`] is something to do. Some need an answer:
@@ -55,6 +56,7 @@
 //! [`propose`]: Raft::propose
 //! [`read`]: Raft::read
 //! [`receive`]: Raft::receive
+//! [`set_delays`]: Raft::set_delays
 //! [`set_unusable`]: Raft::set_unusable
 //! [`snapshot_failed`]: Raft::snapshot_failed
 //! [`snapshot_installed`]: Raft::snapshot_installed
@@ -115,8 +117,8 @@
 //! # Guarantees
 //!
 //! - Each accepted proposal has exactly one [`Outcome`], which may be [`Outcome::Unknown`].
-//! - [`Effect::Apply`] contains only entries that are committed and durable on this node, each once
-//!   per boot.
+//! - [`Effect::Apply`] contains only committed entries, each once per boot. By default, they are
+//!   also durable on this node ([`StateMachineKind`]).
 //! - Reads are linearizable without trusting clocks (ReadIndex, thesis §6.4).
 //! - A node that lost its disk does not count under its old identity ([`MemberId`]).
 //! - No envelope causes a panic, and a [`Rejected`] one changes nothing.
@@ -161,6 +163,7 @@ mod removed_members;
 mod replication;
 mod rng;
 mod role;
+mod slow_members;
 mod small_map;
 mod snapshot;
 mod start;
@@ -173,7 +176,7 @@ mod transfer;
 mod types;
 mod wait_for_disk;
 
-pub use config::{Config, ConfigError, SnapshotPolicy};
+pub use config::{Config, ConfigError, SnapshotPolicy, StateMachineKind};
 pub use effect::{
     AbortReason, ApplyJob, Effect, Event, FetchId, FetchJob, Outcome, PersistJob, ProposalId,
     ProposalIds, ReadId,
@@ -189,6 +192,7 @@ pub use membership_change::{ChangeStep, MemberRole, MembershipChange};
 pub use message::{AppendResult, Envelope, Message, RequestId, Sender};
 pub use raft::Raft;
 pub use role::RoleName;
+pub use slow_members::Delays;
 pub use snapshot::Snapshot;
 pub use start::Recovered;
 pub use status::{PeerState, PeerStatus, Status};

@@ -3,6 +3,7 @@
 use core::fmt;
 
 use crate::entries::Entries;
+use crate::slow_members::Delays;
 use crate::snapshot::Snapshot;
 use crate::types::{Boot, ClusterId, Index, LogId, MemberId, Term};
 
@@ -159,12 +160,16 @@ pub enum Message {
         full: bool,
         /// Whether clients cannot connect to the follower.
         unusable: bool,
+        /// How long the follower waits for its machine, if it has measured that.
+        delays: Option<Delays>,
     },
     /// Asks the target of a leadership transfer to start an election at once (thesis §3.10).
     TimeoutNow {
         /// Identifies this request. It is valid until the target receives a later request of the
         /// leader.
         id: RequestId,
+        /// Whether the leader is much slower than a majority.
+        slow: bool,
     },
 }
 

@@ -5,6 +5,7 @@
 use alloc::collections::VecDeque;
 
 use crate::config::Config;
+use crate::slow_members::Delays;
 use crate::types::{Index, LogId, MemberId};
 
 /// An append that was not answered yet.
@@ -71,6 +72,8 @@ pub(crate) struct Progress {
     /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
     /// before the first one.
     pub(crate) unusable: Option<bool>,
+    /// The delays in its last heartbeat response.
+    pub(crate) delays: Option<Delays>,
     /// Whether the driver is reading entries for this peer.
     pub(crate) fetching: bool,
     /// When the next such request is allowed.
@@ -96,6 +99,7 @@ impl Progress {
             sent_commit: Index::ZERO,
             full: false,
             unusable: None,
+            delays: None,
             fetching: false,
             fetch_not_before: 0,
         }

@@ -12,12 +12,13 @@ use crate::progress::{Mode, Progress};
 use crate::quorum;
 use crate::raft::Raft;
 use crate::role::Role;
+use crate::slow_members::Delays;
 use crate::types::{Index, LogId, MemberId, NodeId};
 
 impl Raft {
     pub(crate) fn on_leader_tick(&mut self) {
-        // Until its disk completes a write, this leader can apply nothing new. A voter with a
-        // working disk should lead instead.
+        // Until its disk completes a write, new entries collect in this leader's memory, and it
+        // soon has to refuse proposals. A voter with a working disk should lead instead.
         if let Some((job, waiting_since)) = self.pending_writes.oldest()
             && self.now - waiting_since >= u64::from(self.config.disk_stall_ticks)
         {
@@ -30,6 +31,7 @@ impl Raft {
             // Nobody else could lead. Report the disk again after the same time.
             self.pending_writes.completed_at = self.now;
         }
+        self.find_slow_members();
         self.transfer_if_impaired();
         // CheckQuorum: a leader that no majority answers may have been replaced already. It steps
         // down, so that its clients look for the new leader (thesis §6.2).
@@ -106,6 +108,7 @@ impl Raft {
         match_index: Index,
         full: bool,
         unusable: bool,
+        delays: Option<Delays>,
     ) {
         let (now, base, last) = (self.now, self.log.base().index, self.log.last().index);
         let newest = self.last_number;
@@ -120,6 +123,7 @@ impl Raft {
         peer.round = peer.round.max(id.number);
         peer.full = full;
         peer.unusable = Some(unusable);
+        peer.delays = delays;
         let advanced = peer.note_matched(match_index, last, newest);
         // The response to the snapshot may be lost. This one shows that the snapshot has arrived.
         if matches!(peer.mode, Mode::Snapshot { .. }) {

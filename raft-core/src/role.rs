@@ -7,6 +7,7 @@ use crate::membership_change::OpenChange;
 use crate::progress::Progress;
 use crate::promote::CatchUp;
 use crate::read_index::Reads;
+use crate::slow_members::SlowMember;
 use crate::small_map::SmallMap;
 use crate::transfer::Transfer;
 use crate::types::{Index, JobId, NodeId};
@@ -81,6 +82,8 @@ pub(crate) struct Leadership {
     /// The learners that will be promoted.
     pub(crate) catching_up: BTreeMap<NodeId, CatchUp>,
     pub(crate) transfer: Option<Transfer>,
+    /// The members that are much slower than a majority at present, including this node.
+    pub(crate) slow: BTreeMap<NodeId, SlowMember>,
 }
 
 /// A proposal that is not committed yet.

@@ -257,6 +257,8 @@ impl Raft {
             snapshots: Snapshots::new(None, applied),
             full: false,
             unusable: false,
+            delays: None,
+            probation: None,
             transfer_attempts: SmallMap::default(),
             rejected_append: None,
             forwarded: ForwardedReads::default(),

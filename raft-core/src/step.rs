@@ -57,7 +57,7 @@ impl Raft {
                 self.on_vote_request(from, term, id, last, transfer);
             }
             // The leader has chosen this node as its successor (thesis §3.10).
-            &mut Message::TimeoutNow { id } => self.on_timeout_now(from, term, id),
+            &mut Message::TimeoutNow { id, slow } => self.on_timeout_now(from, term, id, slow),
             &mut Message::ReadRequest { id } => self.on_read_request(from, term, id),
             &mut Message::AppendRequest {
                 id,
@@ -89,6 +89,7 @@ impl Raft {
                         match_index: Index::ZERO,
                         full: self.full,
                         unusable: self.unusable,
+                        delays: self.delays,
                     };
                     self.send(from, message, None);
                 } else if self.accept_leader(from, term, id) {
@@ -238,8 +239,9 @@ impl Raft {
                 match_index,
                 full,
                 unusable,
+                delays,
             } => {
-                self.on_heartbeat_response(from, id, match_index, full, unusable);
+                self.on_heartbeat_response(from, id, match_index, full, unusable, delays);
             }
             _ => {}
         }
@@ -383,7 +385,7 @@ fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
                 valid_id(*last)
             }
             // Nobody forwards a `TimeoutNow`, so its id is always the sender's.
-            Message::TimeoutNow { id } => id.boot == envelope.from.boot,
+            Message::TimeoutNow { id, .. } => id.boot == envelope.from.boot,
             Message::AppendRequest {
                 prev,
                 entries,

@@ -9,6 +9,7 @@ use crate::message::{Message, RequestId};
 use crate::progress::{Mode, Progress};
 use crate::raft::Raft;
 use crate::role::{Leadership, Role};
+use crate::slow_members::Probation;
 use crate::types::{MemberId, NodeId, Term};
 
 /// After how many election timeouts a leader that cannot serve all requests tries another transfer.
@@ -42,8 +43,8 @@ impl Raft {
     /// Transfers leadership to `to`, or to the best voter if `to` is none. Returns the target.
     ///
     /// The best voter has answered recently, is open to clients, has free disk space, has all
-    /// committed entries, has not failed to take over, has the highest priority, and has the
-    /// longest log, in this order.
+    /// committed entries, has not failed to take over, has the highest priority, has the shortest
+    /// [delays](Raft::set_delays), and has the longest log, in this order.
     ///
     /// The leader refuses proposals and membership changes until the target leads, for at most an
     /// election timeout. It still serves reads. If the transfer fails, [`Event::TransferAborted`]
@@ -119,6 +120,8 @@ impl Raft {
                     // After a failure, try each of the others first.
                     core::cmp::Reverse(self.last_attempt(peer.member).map(|last| last.at)),
                     member.map_or(0, |member| member.priority),
+                    peer.delays
+                        .map(|delays| core::cmp::Reverse(delays.total_micros())),
                     peer.match_index,
                     core::cmp::Reverse(peer.member),
                 )
@@ -197,7 +200,8 @@ impl Raft {
     fn send_timeout_now(&mut self, to: MemberId) {
         let number = self.next_number();
         let id = self.request_id(number);
-        self.send(to, Message::TimeoutNow { id }, None);
+        let slow = self.is_slow_leader();
+        self.send(to, Message::TimeoutNow { id, slow }, None);
     }
 
     /// Asks the best voter that has the whole log to start an election, for a leader that is about
@@ -210,13 +214,16 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership if this node's disk is full, or if clients cannot connect to it, and
-    /// another voter can serve more requests. If the transfer fails, this node continues to lead.
+    /// Transfers leadership if this node's disk is full, if clients cannot connect to it, or if it
+    /// is slow, and another voter can serve more requests. If the transfer fails, this node
+    /// continues to lead.
     pub(crate) fn transfer_if_impaired(&mut self) {
         let is_free = self
             .leadership()
             .is_some_and(|leadership| leadership.transfer.is_none());
-        if !is_free || !(self.full || self.unusable) {
+        // On probation, the load is the likely cause, and would slow the next leader too.
+        let slow = self.is_slow_leader() && self.probation.is_none();
+        if !is_free || !(self.full || self.unusable || slow) {
             return;
         }
         // This also counts attempts in earlier terms. The target may have deposed this node without
@@ -231,9 +238,10 @@ impl Raft {
             // The target must have none of the problems that this node does not have. Otherwise
             // nodes with different problems would depose each other forever.
             let unusable = peer.unusable.unwrap_or(true);
+            let is_faster = slow && self.is_much_slower_than(peer);
             peer.full <= self.full
                 && unusable <= self.unusable
-                && (peer.full, unusable) != (self.full, self.unusable)
+                && ((peer.full, unusable) != (self.full, self.unusable) || is_faster)
                 // It needs only entries that are in flight, so clients do not wait long. Under
                 // load, a slower peer never has all committed entries.
                 && peer.mode == Mode::Replicate
@@ -303,7 +311,7 @@ impl Raft {
 
     /// The leader asks this node to take over. It starts an election without pre-votes, and marks
     /// its requests, so that voters do not refuse them because they still hear the leader.
-    pub(crate) fn on_timeout_now(&mut self, from: MemberId, term: Term, id: RequestId) {
+    pub(crate) fn on_timeout_now(&mut self, from: MemberId, term: Term, id: RequestId, slow: bool) {
         // A later message of the leader shows that it may have given up the transfer.
         let is_current =
             term == self.term && self.leader == Some(from) && id.number > self.leader_number;
@@ -317,6 +325,7 @@ impl Raft {
             // The requests would have to wait for the disk, and might leave too late.
             && self.pending_writes.state_job().is_none()
         {
+            self.probation = slow.then(|| Probation::new(self.now));
             self.become_candidate(true);
         }
     }

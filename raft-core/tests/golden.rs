@@ -43,6 +43,7 @@ impl goldenscript::Runner for Script {
             | "unusable" | "usable" | "has-space" | "damaged" | "snapshot-interval" => {
                 self.disk(command)?
             }
+            "delays" => self.delays(command)?,
             "join" | "wipe" => self.arrive(command)?,
             "change" | "transfer" => self.rule(command)?,
             "isolate" | "disconnect" | "heal" => self.links(command)?,
@@ -109,6 +110,9 @@ impl Script {
         config.inflight_bytes_max = args.take_key("window").map_or(Ok(1 << 20), parse)?;
         config.uncommitted_bytes_max = args.take_key("uncommitted").map_or(Ok(1 << 20), parse)?;
         config.disk_stall_ticks = args.take_key("stall").map_or(Ok(20), parse)?;
+        if args.take_key("machine") == Some("memory") {
+            config.state_machine = raft_core::StateMachineKind::InMemory;
+        }
         config.snapshots = args
             .take_key("snapshots")
             .map(snapshot_policy)
@@ -214,6 +218,19 @@ impl Script {
                 format!("refused: {error}\n")
             }
         })
+    }
+
+    fn delays(&mut self, command: &Command) -> Res<String> {
+        let mut args = command.consume_args();
+        let delays = raft_core::Delays {
+            sync_micros: 1000 * args.take_key("sync").map_or(Ok(1), parse::<u32>)?,
+            wake_up_micros: 1000 * args.take_key("wake-up").map_or(Ok(0), parse::<u32>)?,
+        };
+        while let Some(id) = args.next_pos() {
+            self.cluster().raft(parse(id)?).set_delays(delays);
+        }
+        args.reject_next()?;
+        Ok(String::new())
     }
 
     fn arrive(&mut self, command: &Command) -> Res<String> {

@@ -132,7 +132,7 @@ fn message() -> impl Strategy<Value = Message> {
         1 => (id.clone(), any::<bool>()).prop_map(|(id, granted)| Message::PreVoteResponse { id, granted }),
         1 => (id.clone(), log_id(), any::<bool>())
             .prop_map(|(id, last, transfer)| Message::VoteRequest { id, last, transfer }),
-        1 => id.clone().prop_map(|id| Message::TimeoutNow { id }),
+        1 => id.clone().prop_map(|id| Message::TimeoutNow { id, slow: false }),
         2 => (id.clone(), log_id()).prop_map(|(id, at)| Message::NotAMember { id, at }),
         1 => (id.clone(), any::<bool>()).prop_map(|(id, granted)| Message::VoteResponse { id, granted }),
         4 => (id.clone(), entries(), number())
@@ -151,6 +151,7 @@ fn message() -> impl Strategy<Value = Message> {
             match_index: Index(match_index),
             full,
             unusable: match_index % 2 == 1,
+            delays: None,
         }),
     ]
 }

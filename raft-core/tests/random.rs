@@ -56,6 +56,9 @@ fn run(seed: u64) -> [u64; 6] {
     config.batch_bytes_max = [1, 100, 1 << 20][rng.below(3) as usize];
     config.inflight_appends_max = 1 + rng.below(4) as usize;
     config.apply_bytes_max = [1, 1 << 20][rng.below(2) as usize];
+    if rng.chance(50) {
+        config.state_machine = raft_core::StateMachineKind::InMemory;
+    }
     if rng.chance(60) {
         config.snapshots = Some(SnapshotPolicy {
             entries_max: 1 + rng.below(20),
@@ -117,6 +120,10 @@ fn disturb(cluster: &mut Cluster, rng: &mut Rng, faults: &Faults, id: u64) {
         cluster.raft(id).storage_full(full);
         let unusable = rng.chance(faults.full);
         cluster.raft(id).set_unusable(unusable);
+        cluster.raft(id).set_delays(raft_core::Delays {
+            sync_micros: 1000,
+            wake_up_micros: 50_000 * u32::from(rng.chance(faults.slow)),
+        });
     }
     if rng.chance(2) {
         let least = rng.below(4) as u32;
@@ -298,6 +305,7 @@ fn heal(cluster: &mut Cluster) {
         }
         cluster.node(id).hold = false;
         cluster.node(id).slow = false;
+        cluster.raft(id).set_delays(raft_core::Delays::default());
         while !cluster.nodes[&id].chores.is_empty() {
             cluster.chore(id, true);
         }

@@ -27,6 +27,7 @@ tests:
       - {eval_time: 100m, alertname: RaftKvMemberDown}
       - {eval_time: 100m, alertname: RaftKvUnstableLeader}
       - {eval_time: 100m, alertname: RaftKvSlowDisk}
+      - {eval_time: 100m, alertname: RaftKvSlowMember}
       - {eval_time: 100m, alertname: RaftKvSlowNetwork}
       - {eval_time: 100m, alertname: RaftKvDiskFullSoon}
       - {eval_time: 100m, alertname: RaftKvCertificateEnds}
@@ -57,6 +58,7 @@ tests:
       - {series: 'raft_kv_peer_round_trip_seconds_bucket{job="etcd-raft-kv", instance="a", To="2", le="+Inf"}', values: '0+100x3000'}
       - {series: 'raft_kv_disk_bytes{job="etcd-raft-kv", instance="a"}', values: '9600000000x3000'}
       - {series: 'raft_kv_disk_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '10000000000x3000'}
+      - {series: 'raft_kv_slow_member_seconds{job="etcd-raft-kv", instance="a", member="2", cause="disk"}', values: '0.05x3000'}
       # Little room on a small disk.
       - {series: 'raft_kv_disk_bytes{job="etcd-raft-kv", instance="b"}', values: '300000000x3000'}
       - {series: 'raft_kv_disk_limit_bytes{job="etcd-raft-kv", instance="b"}', values: '400000000x3000'}
@@ -75,6 +77,7 @@ tests:
           - {labels: '{alertname="RaftKvMemberDown"}', value: 1}
           - {labels: '{alertname="RaftKvUnstableLeader"}', value: 1}
           - {labels: '{alertname="RaftKvSlowDisk"}', value: 1}
+          - {labels: '{alertname="RaftKvSlowMember"}', value: 1}
           - {labels: '{alertname="RaftKvSlowNetwork"}', value: 1}
           - {labels: '{alertname="RaftKvDiskFullSoon"}', value: 2}
           - {labels: '{alertname="RaftKvCertificateEnds"}', value: 1}

@@ -116,7 +116,10 @@ fn message() -> impl Strategy<Value = Message> {
                     last,
                     transfer: granted
                 }),
-                Just(Message::TimeoutNow { id }),
+                Just(Message::TimeoutNow {
+                    id,
+                    slow: id.number % 2 == 1
+                }),
                 Just(Message::NotAMember { id, at: last }),
                 Just(Message::VoteResponse { id, granted }),
                 Just(Message::AppendRequest {
@@ -144,7 +147,11 @@ fn message() -> impl Strategy<Value = Message> {
                     id,
                     match_index: index,
                     full: granted,
-                    unusable: index.0 % 2 == 1
+                    unusable: index.0 % 2 == 1,
+                    delays: (index.0 % 3 == 1).then_some(raft_core::Delays {
+                        sync_micros: index.0 as u32,
+                        wake_up_micros: id.number as u32
+                    })
                 }),
                 Just(Message::AppendResponse {
                     id,

@@ -35,6 +35,8 @@ pub fn config() -> Config {
         inflight_appends_max: 1,
         // Entries that are durable and applied are read from disk, as after a restart.
         log_cache_bytes_max: 1,
+        // This kind applies the same entries as the other one, but sooner.
+        state_machine: raft_core::StateMachineKind::InMemory,
         ..Config::new(0)
     }
 }
@@ -409,13 +411,15 @@ impl Effects {
         });
     }
 
-    /// Checks that applied entries are durable.
+    /// Checks that applied entries are committed, and are in the log once all writes are complete.
     fn check_applied(&mut self, node: &Node, entries: &[Entry]) {
+        let mut disk = node.disk.clone();
+        node.jobs.iter().for_each(|job| disk.write(job));
         for entry in entries {
-            let on_disk = node.disk.log.get(entry.id.index.0 as usize - 1);
-            self.expect(on_disk == Some(entry), || {
+            let in_log = disk.log.get(entry.id.index.0 as usize - 1) == Some(entry);
+            self.expect(in_log && entry.id.index <= node.raft.commit(), || {
                 format!(
-                    "n{} applies {}, which is not on its disk",
+                    "n{} applies {}, which is not a committed entry of its log",
                     node.member().node,
                     entry.id
                 )

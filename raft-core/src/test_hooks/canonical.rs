@@ -90,7 +90,7 @@ impl Envelope {
             | Message::SnapshotRequest { id, .. }
             | Message::ReadRequest { id }
             | Message::HeartbeatRequest { id, .. }
-            | Message::TimeoutNow { id } => (from, id),
+            | Message::TimeoutNow { id, .. } => (from, id),
             Message::PreVoteResponse { id, .. }
             | Message::VoteResponse { id, .. }
             | Message::AppendResponse { id, .. }

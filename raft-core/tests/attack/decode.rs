@@ -149,6 +149,10 @@ impl Source<'_> {
                 match_index: self.index(),
                 full: granted,
                 unusable: id.number % 2 == 1,
+                delays: Some(raft_core::Delays {
+                    sync_micros: u32::MAX >> (id.number % 32),
+                    wake_up_micros: u32::MAX >> (id.number % 31),
+                }),
             },
             10 => Message::ReadRequest { id },
             11 => Message::ReadResponse {
@@ -167,7 +171,10 @@ impl Source<'_> {
                 id,
                 at: self.log_id(),
             },
-            _ => Message::TimeoutNow { id },
+            _ => Message::TimeoutNow {
+                id,
+                slow: id.number % 2 == 1,
+            },
         }
     }
 

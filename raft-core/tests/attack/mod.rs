@@ -439,6 +439,7 @@ impl Victim {
                 match_index: if granted { commit } else { Index::ZERO },
                 full: false,
                 unusable: false,
+                delays: None,
             },
             Message::ReadRequest { id } => Message::ReadResponse {
                 id,

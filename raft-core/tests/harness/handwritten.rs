@@ -51,7 +51,7 @@ pub fn handwritten(kind: &str, id: RequestId, fields: Fields) -> Option<Message>
         },
         "heartbeat" => Message::HeartbeatRequest { id, commit },
         "vote" => Message::VoteRequest { id, last, transfer },
-        "timeout-now" => Message::TimeoutNow { id },
+        "timeout-now" => Message::TimeoutNow { id, slow: false },
         "not-a-member" => Message::NotAMember { id, at: last },
         "read" => Message::ReadRequest { id },
         "read-response" => Message::ReadResponse {
@@ -77,6 +77,7 @@ pub fn handwritten(kind: &str, id: RequestId, fields: Fields) -> Option<Message>
             match_index,
             full: false,
             unusable: false,
+            delays: None,
         },
         _ => return None,
     })

@@ -465,6 +465,11 @@ impl Cluster {
                 Effect::Apply(job) => {
                     let last = job.entries.last().unwrap().id.index;
                     self.checker.check_apply(id, &job.entries);
+                    assert!(
+                        self.config.state_machine == raft_core::StateMachineKind::InMemory
+                            || job.entries.iter().all(|entry| node.disk.holds(entry.id)),
+                        "n{id} applies entries that are not on its disk"
+                    );
                     node.applied.extend(job.entries);
                     node.raft.as_mut().unwrap().applied(last).unwrap();
                 }

@@ -73,6 +73,14 @@ marks! {
     LongPause,
     /// A leader stepped down because its disk hung.
     StalledLeader,
+    /// A leader applied entries before its own disk had them.
+    AppliedBeforeDurable,
+    /// A slow leader transferred leadership.
+    SlowLeaderReplaced,
+    /// The successor of a slow leader was slow too, and stayed.
+    SlowSuccessorStayed,
+    /// A follower or all nodes were slow, and the leader stayed.
+    SlowNodesTolerated,
     /// A membership change was committed.
     MembershipChanged,
     /// A joint membership was committed.

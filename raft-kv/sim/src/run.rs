@@ -132,7 +132,7 @@ impl<A: App> World<A> {
         Ok(self.app.check_history(&mut self.marks))
     }
 
-    /// Checks liveness (L1 to L6). The faults end, and a majority of the nodes continues. The
+    /// Checks liveness (L1 to L7). The faults end, and a majority of the nodes continues. The
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up.
     fn recover(&mut self) -> Checked {
@@ -166,10 +166,7 @@ impl<A: App> World<A> {
         self.wait_for(Duration::from_secs(120), "L2 requests succeed", |world| {
             world.app.acknowledged() >= ENOUGH
         })?;
-        self.app.set_resting(true);
-        self.wait_for(ENDS_WITHIN, "I19 every operation ends", |world| {
-            world.app.open() == 0
-        })?;
+        self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
         self.wait_for(timeout * 20, "L3 all nodes catch up", |world| {
             world.have_caught_up(&core)
@@ -203,6 +200,15 @@ impl<A: App> World<A> {
         })?;
         self.wait_for(timeout * 20, "L6 the cluster version rises", |world| {
             world.is_version_raised(&good)
+        })?;
+        self.check_slow_nodes()
+    }
+
+    /// Lets the clients finish their operations, and begin no new ones.
+    pub(crate) fn stop_clients(&mut self) -> Checked {
+        self.app.set_resting(true);
+        self.wait_for(ENDS_WITHIN, "I19 every operation ends", |world| {
+            world.app.open() == 0
         })
     }
 

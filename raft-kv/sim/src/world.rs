@@ -94,6 +94,7 @@ pub(crate) enum Heal {
     Links,
     Resume { host: usize, epoch: u64 },
     Disk { host: usize },
+    Process { host: usize },
 }
 
 /// The complete state of a run.

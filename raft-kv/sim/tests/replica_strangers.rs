@@ -113,8 +113,12 @@ fn messages(to: &Status, term: Term) -> Vec<Message> {
             match_index,
             full: true,
             unusable: true,
+            delays: None,
         },
-        Message::TimeoutNow { id: newest },
+        Message::TimeoutNow {
+            id: newest,
+            slow: true,
+        },
     ]
 }
 
@@ -271,4 +275,143 @@ fn a_node_that_was_away_ignores_a_removed_member_once_it_hears_the_leader() {
     assert_eq!(world.replica(leader).view().term, term);
     assert_ignores(world.replica_mut(away), stranger(4));
     world.check();
+}
+
+fn change(world: &mut World, step: ChangeStep) {
+    let replica = world.replica_mut(world.leader().unwrap());
+    let seen = replica.status().unwrap().membership_at;
+    let change = replica.change_membership(MembershipChange::of(step), seen);
+    change.unwrap();
+    world.run(LONG);
+}
+
+fn add(world: &mut World, member: MemberId) {
+    let address = format!("host{}:1", member.node).into();
+    change(
+        world,
+        ChangeStep::add(member, address, MemberRole::Promotable),
+    );
+}
+
+fn lead(world: &mut World, node: u64) {
+    let leader = world.leader().unwrap();
+    if leader != node {
+        let replica = world.replica_mut(leader);
+        replica.transfer_leadership(Some(NodeId(node))).unwrap();
+    }
+    world.run(LONG);
+    assert_eq!(world.leader(), Some(node));
+}
+
+/// While node 3 is away, node 4 takes the place of node 2. Node 1 leads. Returns the former node 2.
+fn replace_node_2() -> (World, MemberId) {
+    let mut world = World::new(3);
+    world.start_all();
+    world.elect();
+    world.run(LONG);
+    lead(&mut world, 1);
+    world.crash(3);
+    let (new, removed) = (world.join(4), world.replica(2).identity().member);
+    add(&mut world, new);
+    change(&mut world, ChangeStep::Remove(removed));
+    world.crash(2);
+    (world, removed)
+}
+
+/// The removed member is heard first, and leads in ever later terms. Each of them would depose the
+/// real leader. Node 3 knows only one other member, so it needs the new one as its second witness.
+#[test]
+fn a_node_that_was_away_leaves_a_removed_member_that_it_heard_first() {
+    for commit in [Index::ZERO, Index(1 << 40)] {
+        let (mut world, removed) = replace_node_2();
+        world.start(3);
+        let attack = |world: &mut World| {
+            for _ in 0..LONG {
+                let to = world.replica(3).status().unwrap();
+                let (member, boot) = (removed, Boot(9));
+                let id = RequestId { boot, number: 1 };
+                world.replica_mut(3).receive(Envelope {
+                    cluster: to.identity.cluster,
+                    from: Sender { member, boot },
+                    to: to.identity.member,
+                    term: to.term.next(),
+                    message: Message::HeartbeatRequest { id, commit },
+                });
+                world.run(1);
+            }
+        };
+        attack(&mut world);
+        let leader = world.leader().unwrap();
+        let term = world.replica(leader).view().term;
+        attack(&mut world);
+        assert_eq!(world.replica(leader).view().term, term);
+        assert_eq!(
+            world.replica(3).view().applied,
+            world.replica(leader).view().applied
+        );
+        assert_ignores(world.replica_mut(3), removed);
+        world.check();
+    }
+}
+
+/// The removed member says that the leader was removed. It is only one witness.
+#[test]
+fn one_witness_does_not_remove_the_leader() {
+    let (mut world, removed) = replace_node_2();
+    let forged = {
+        let mut other = World::new(3);
+        other.start_all();
+        other.elect();
+        other.run(LONG);
+        lead(&mut other, 2);
+        let leader = other.replica(1).identity().member;
+        change(&mut other, ChangeStep::Remove(leader));
+        other.replica(2).status().unwrap().membership
+    };
+    assert_eq!(forged.removed(), [NodeId(1)]);
+    world.start(3);
+    let formed = Formed {
+        cluster: world.replica(3).identity().cluster,
+        initial_membership: forged.clone(),
+        current: forged,
+        current_at: LogId::new(1 << 40, 1 << 40),
+    };
+    for _ in 0..LONG {
+        let message = BootstrapMessage::Formed(formed.clone());
+        world.replica_mut(3).receive_bootstrap(removed, message);
+        assert!(world.replica(3).listens_to(NodeId(1)));
+        world.run(1);
+    }
+    assert_eq!(
+        world.replica(3).view().applied,
+        world.replica(1).view().applied
+    );
+}
+
+/// Node 3 knows that node 2 was removed, and then goes away. Node 2 returns and leads, and all
+/// other members that node 3 knows are replaced.
+#[test]
+fn a_node_that_was_away_follows_a_leader_that_was_added_again() {
+    let (mut world, _) = replace_node_2();
+    world.start(3);
+    world.run(LONG);
+    world.crash(3);
+    world.wipe(2);
+    for node in [2, 5, 6] {
+        let member = world.join(node);
+        add(&mut world, member);
+    }
+    lead(&mut world, 2);
+    for node in [1, 4] {
+        let member = world.replica(node).identity().member;
+        change(&mut world, ChangeStep::Remove(member));
+        world.crash(node);
+    }
+    world.start(3);
+    world.run(LONG);
+    assert_eq!(world.leader(), Some(2));
+    assert_eq!(
+        world.replica(3).view().applied,
+        world.replica(2).view().applied
+    );
 }

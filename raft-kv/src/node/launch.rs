@@ -34,6 +34,7 @@ use super::server::admission::MachineKind;
 use super::server::{ClientRead, ClientWrite, LocalClients, Service};
 use super::snapshot::worker::SnapshotThreads;
 use super::status::ClusterView;
+use super::wake_up_timer::WakeUpTimer;
 use super::{Exit, NodeMachine, random};
 
 /// Limit on the HTTP connections that wait to be served.
@@ -81,6 +82,7 @@ pub(crate) async fn launch(
     let (inbox, arrivals) = inbox();
     let liveness = Arc::new(Liveness::new());
     let handshakes = HandshakeThread::start().map_err(StartError::Thread)?;
+    let wake_up_timer = WakeUpTimer::start().map_err(StartError::Thread)?;
     let dialer = dialer(&config, &security, &handshake, &handshakes);
     let _ = service.dialer.set(dialer.clone());
     // A node has one port, so the listener passes the connections of HTTP on.
@@ -125,6 +127,7 @@ pub(crate) async fn launch(
         fetches,
         snapshots,
         restored_state_in,
+        wake_up_timer,
         port,
         liveness: liveness.clone(),
         view,

@@ -39,6 +39,7 @@ mod security;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+mod wake_up_timer;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raft_core::ClusterId;
+use raft_core::{ClusterId, Delays, NodeId};
 use raft_log::Counters;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -71,6 +71,10 @@ pub(crate) struct NodeMetrics {
     pub(crate) proposals_pending: usize,
     pub(crate) log: Counters,
     pub(crate) peers: Vec<PeerMetrics>,
+    /// On a leader: the members that are much slower than a majority.
+    pub(crate) slow_members: Vec<(NodeId, Delays)>,
+    /// How late the process typically wakes up from a sleep.
+    pub(crate) wake_up_micros: u32,
     /// Open connections, by role.
     pub(crate) connections: [(&'static str, u64); 3],
     /// Open connections without TLS.

@@ -8,7 +8,7 @@ use xtask::local::{Shell, wait_for};
 
 use crate::browser::http;
 use crate::durability::can_trace;
-use crate::harness::{PATIENCE, T, TestCluster, binaries, started_with};
+use crate::harness::{PATIENCE, T, TestCluster, binaries, started, started_with};
 use crate::looks::put;
 
 const KIB: u64 = 1 << 10;
@@ -129,6 +129,52 @@ fn a_stopped_follower_costs_the_leader_no_memory() {
     cluster.assert_equal();
 }
 
+/// Restarts a node so that each of its syncs takes this much longer.
+fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
+    cluster.node(id).unwrap().kill().unwrap();
+    let mut command = Command::new("strace");
+    command
+        .args(["-D", "-f", "-qq", "--seccomp-bpf", "-o", "/dev/null"])
+        .args(["-e", "trace=fdatasync", "-e", "signal=none"])
+        .args(["-e", &format!("inject=fdatasync:delay_enter={millis}000")])
+        .arg(binaries().server)
+        .args(cluster.serve_arguments(id));
+    let node = cluster.node(id).unwrap();
+    node.start_command(&mut command).unwrap();
+    cluster.wait_for_row(id, "it to have caught up", |row| row["lag"] == 0);
+}
+
+/// The leader's disk is slow. It transfers leadership, and its successor names it. F-O7.
+#[test]
+fn a_leader_with_a_slow_disk_is_replaced_and_named() {
+    if !can_trace() {
+        return;
+    }
+    let mut cluster = started(3);
+    let slow = cluster.follower();
+    restart_with_slow_disk(&mut cluster, slow, 120);
+    wait_for("the slow node to lead", PATIENCE, || {
+        let moved = cluster.client().run(&["leader", "move", &slow.to_string()]);
+        moved?.success()
+    })
+    .unwrap();
+    let mut shell = cluster.patient_shell();
+    let named = format!("node {slow} is much slower than most members: a sync takes");
+    wait_for("another leader to name the slow node", PATIENCE, || {
+        // Only writes show how fast the disks are.
+        (0..10).for_each(|_| drop(put(&mut shell, "key", "value")));
+        let leader = cluster.client().leader()?;
+        let row = cluster.row(leader)?;
+        anyhow::ensure!(leader != slow && row.to_string().contains(&named), "{row}");
+        let sample = format!("raft_kv_slow_member_seconds{{member=\"{slow}\",cause=\"disk\"}} 0.");
+        anyhow::ensure!(metrics(&cluster, leader).contains(&sample), "no {sample}");
+        Ok(())
+    })
+    .unwrap();
+    let log = std::fs::read_to_string(cluster.log_file(slow)).unwrap();
+    assert!(log.contains(&named), "{log}");
+}
+
 /// One of three disks is slow. The other two nodes acknowledge writes while it falls behind.
 /// There is no election, memory stays limited, and the slow node catches up in the end. Its metrics
 /// show the slow disk. F-O7.
@@ -139,18 +185,7 @@ fn a_slow_disk_of_a_follower_slows_no_other_node() {
     }
     let mut cluster = three();
     let slow = cluster.follower();
-    cluster.node(slow).unwrap().kill().unwrap();
-    let mut command = Command::new("strace");
-    command
-        .args(["-D", "-f", "-qq", "--seccomp-bpf", "-o", "/dev/null"])
-        .args(["-e", "trace=fdatasync", "-e", "signal=none"])
-        // Each sync takes half a second longer.
-        .args(["-e", "inject=fdatasync:delay_enter=500000"])
-        .arg(binaries().server)
-        .args(cluster.serve_arguments(slow));
-    let node = cluster.node(slow).unwrap();
-    node.start_command(&mut command).unwrap();
-    cluster.wait_for_row(slow, "it to have caught up", |row| row["lag"] == 0);
+    restart_with_slow_disk(&mut cluster, slow, 500);
     let (leader, term) = (cluster.leader(), cluster.term());
 
     let mut shell = cluster.patient_shell();
@@ -182,10 +217,14 @@ fn a_slow_disk_of_a_follower_slows_no_other_node() {
 
 /// The number of syncs of a node that took at most this many seconds, from its metrics.
 fn syncs_within(cluster: &TestCluster, id: u8, seconds: &str) -> u64 {
-    let endpoint = cluster.endpoint(id);
-    let port = endpoint.rsplit(':').next().unwrap().parse().unwrap();
-    let (_, text) = http(port, "GET /metrics", &[("Host", "localhost")], "");
+    let text = metrics(cluster, id);
     let name = format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{seconds}\"}} ");
     let mut values = text.lines().filter_map(|line| line.strip_prefix(&name));
     values.next().unwrap().parse().unwrap()
+}
+
+fn metrics(cluster: &TestCluster, id: u8) -> String {
+    let endpoint = cluster.endpoint(id);
+    let port = endpoint.rsplit(':').next().unwrap().parse().unwrap();
+    http(port, "GET /metrics", &[("Host", "localhost")], "").1
 }

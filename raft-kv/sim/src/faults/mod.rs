@@ -3,6 +3,7 @@
 mod forgery;
 mod nemesis;
 mod operator;
+mod slow_nodes;
 pub(crate) mod upgrade;
 
 use std::fmt;
@@ -63,11 +64,13 @@ pub enum Fault {
     Upgrade,
     /// Nodes are told to stop, as with SIGTERM, and started again.
     Stop,
+    /// Processes get little processor time, so that each round begins late.
+    SlowProcess,
 }
 
 impl Fault {
     /// All classes.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Loss,
         Self::Duplicate,
         Self::Reorder,
@@ -90,6 +93,7 @@ impl Fault {
         Self::Garble,
         Self::Upgrade,
         Self::Stop,
+        Self::SlowProcess,
     ];
 
     /// Returns the name for the command line.
@@ -118,6 +122,7 @@ impl Fault {
             Self::Garble => "garble",
             Self::Upgrade => "upgrade",
             Self::Stop => "stop",
+            Self::SlowProcess => "slow-process",
         }
     }
 }

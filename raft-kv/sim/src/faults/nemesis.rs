@@ -33,7 +33,7 @@ fn mean(fault: Fault) -> Option<Duration> {
         Fault::Power => ms(7000),
         Fault::Pause => ms(8000),
         Fault::Clock => ms(10_000),
-        Fault::SlowDisk => ms(9000),
+        Fault::SlowDisk | Fault::SlowProcess => ms(9000),
         Fault::StalledDisk => ms(12_000),
         Fault::DiskError => ms(12_000),
         Fault::FullDisk => ms(15_000),
@@ -113,12 +113,8 @@ impl<A: App> World<A> {
                     .schedule_in(time, Event::Heal(Heal::Resume { host, epoch }));
             }
             Fault::Clock => self.change_clock(host, amount, time),
-            Fault::SlowDisk => {
-                self.record_fault(format!("node {}: slow disk for {time:?}", host + 1));
-                self.hosts[host].slow = 10 + amount as u32 % 100;
-                self.events
-                    .schedule_in(time, Event::Heal(Heal::Disk { host }));
-            }
+            Fault::SlowDisk => self.slow_down_disk(host, amount, time),
+            Fault::SlowProcess => self.slow_down_process(host, amount, time),
             Fault::StalledDisk => {
                 self.record_fault(format!("node {}: the disk hangs for {time:?}", host + 1));
                 self.hosts[host].stalled_until = self.now() + time;
@@ -181,6 +177,7 @@ impl<A: App> World<A> {
                     self.resume(host);
                 }
             }
+            Heal::Process { host } => self.hosts[host].wakes_late = Duration::ZERO,
             Heal::Disk { host } => {
                 self.hosts[host].slow = 1;
                 self.hosts[host].disk.set_capacity(None);
@@ -451,6 +448,7 @@ impl<A: App> World<A> {
         let now = self.now();
         for host in 0..self.hosts.len() {
             self.hosts[host].slow = 1;
+            self.hosts[host].wakes_late = Duration::ZERO;
             self.hosts[host].stalled_until = Time::ZERO;
             self.hosts[host].disk.set_capacity(None);
             self.hosts[host].disk.forgive();

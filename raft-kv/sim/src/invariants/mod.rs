@@ -25,7 +25,9 @@
 //! | I19 | Every client operation ends, and a node answers every request that it took |
 //! | I20 | A damaged data directory is refused, or has lost nothing |
 //! | I21 | A user learns and does only what the access document allows, also while an admin changes it |
+//! | I22 | A leader applies committed entries without waiting for its own disk |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
+//! | L7 | Leadership moves once if the leader is slow. It stays if a follower is slow, or if all nodes are |
 //!
 //! Some violations have a name instead of a number. Examples are a panic, a node that does not
 //! survive a crash, a reused boot number, a wiped node that rejoins by itself, and a node that does
@@ -141,6 +143,11 @@ impl Checks {
     /// Returns the number of committed entries.
     pub(crate) fn committed(&self) -> u64 {
         self.committed.len() as u64
+    }
+
+    /// Returns the last index on the disk of a node.
+    pub(crate) fn durable(&self, host: usize) -> Index {
+        self.images[host].last()
     }
 
     /// Returns the last known commit index of a node.

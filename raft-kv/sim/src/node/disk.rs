@@ -51,6 +51,7 @@ impl<A: App> World<A> {
             return;
         }
         process.writing = process.jobs.len().min(GROUP_MAX);
+        process.write_began = self.events.now();
         let delay = self.disk_time(host);
         self.events
             .schedule_in(delay, Event::WriteDone { host, epoch });
@@ -118,7 +119,10 @@ impl<A: App> World<A> {
         process.full = false;
         let rotations = process.reader.counters().rotations;
         let turned = std::mem::replace(&mut process.rotations, rotations) != rotations;
-        process.inbox.disk.push(DiskEvent::Durable(JobId(job)));
+        process.inbox.disk.push(DiskEvent::Durable {
+            job: JobId(job),
+            took: self.events.now() - process.write_began,
+        });
         process.report_full(full);
         if turned {
             self.hit(Mark::SegmentChanged);

@@ -75,6 +75,8 @@ pub(crate) struct Host<A: App> {
     pub(crate) wiped: bool,
     /// How many times as long disk operations take.
     pub(crate) slow: u32,
+    /// How long the process waits for a processor before each round, on average.
+    pub(crate) wakes_late: Duration,
     /// The disk hangs until this time.
     pub(crate) stalled_until: Time,
 }
@@ -98,6 +100,7 @@ impl<A: App> Host<A> {
             member: None,
             wiped: false,
             slow: 1,
+            wakes_late: Duration::ZERO,
             stalled_until: Time::ZERO,
         }
     }

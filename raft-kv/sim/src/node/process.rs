@@ -73,6 +73,7 @@ pub(crate) struct Process<A: App> {
     /// The writes for the disk, in order. The first `writing` of them are in progress.
     pub(crate) jobs: VecDeque<OwnedBatch>,
     pub(crate) writing: usize,
+    pub(crate) write_began: Time,
     pub(crate) commits: u64,
     /// Whether the disk was full. Then writes wait for the next check.
     pub(crate) full: bool,
@@ -114,6 +115,7 @@ impl<A: App> Process<A> {
             wakes_at: None,
             jobs: VecDeque::new(),
             writing: 0,
+            write_began: Time::ZERO,
             commits: 0,
             full: false,
             reported_full: false,
@@ -151,7 +153,9 @@ impl<A: App> World<A> {
         }
         // As in a real node, other events can arrive before the round begins.
         let most = Duration::from_micros(100);
-        let delay = between(&mut self.rngs.node_loop, Duration::ZERO, most);
+        let late = machine.wakes_late;
+        let delay = between(&mut self.rngs.node_loop, late / 2, late * 3 / 2 + most);
+        process.replica.set_wake_up_delay(late.as_micros() as u32);
         self.events
             .schedule(now + delay, Event::Round { host, epoch });
     }
@@ -288,6 +292,7 @@ impl<A: App> World<A> {
         }
         self.check_state(host)?;
         self.check_applied(host)?;
+        self.check_leader_applies(host)?;
         self.report_changes(host)?;
         self.schedule_next_round(host);
         Ok(())

@@ -236,6 +236,7 @@ fn content(message: &Message) -> (&'static str, RequestId, Vec<(&'static str, Fi
             match_index,
             full,
             unusable,
+            ..
         } => (
             "heartbeat_response",
             *id,
@@ -245,7 +246,7 @@ fn content(message: &Message) -> (&'static str, RequestId, Vec<(&'static str, Fi
                 ("unusable", (*unusable).into()),
             ],
         ),
-        Message::TimeoutNow { id } => ("timeout_now", *id, Vec::new()),
+        Message::TimeoutNow { id, .. } => ("timeout_now", *id, Vec::new()),
         Message::NotAMember { id, at } => ("not_a_member", *id, vec![("at", (*at).into())]),
         // A message of a later release. The line still shows that it was sent.
         other => unknown(other),

@@ -326,7 +326,10 @@ pub(crate) fn writer(
     Writer::spawn_with(log, options, move |completion| {
         let (event, space) = match completion {
             Completion::Durable(commit) => {
-                let durable = DiskEvent::Durable(JobId(commit.job));
+                let durable = DiskEvent::Durable {
+                    job: JobId(commit.job),
+                    took: commit.took,
+                };
                 (Some(durable), Some(commit.space))
             }
             Completion::Failed { error, .. } => (Some(dir.failed(error.to_string())), None),

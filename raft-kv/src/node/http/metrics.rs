@@ -279,6 +279,22 @@ const METRICS: &[Metric] = &[
             all.node.peers.iter().filter_map(lag).collect()
         },
     ),
+    gauge(
+        &["raft_kv_slow_member_seconds"],
+        "On the leader: how long a member waits for its disk or its processor if it is much slower than a majority, otherwise 0",
+        |all| {
+            let node = &all.node.node;
+            let members = node.members.iter().filter(|_| node.role == "leader");
+            members
+                .flat_map(|member| slow_member(all, member.id))
+                .collect()
+        },
+    ),
+    gauge(
+        &["raft_kv_wake_up_delay_seconds"],
+        "How late this process typically wakes up from a sleep; high if it gets too little processor time",
+        |all| vec![Sample::micros(String::new(), all.node.wake_up_micros)],
+    ),
     gauge(&["raft_kv_keys"], "Keys in the store", |all| {
         store(all, |store| store.keys as u64)
     }),
@@ -364,6 +380,12 @@ const METRICS: &[Metric] = &[
 ];
 
 impl Sample {
+    /// A time in seconds.
+    fn micros(labels: String, micros: u32) -> Self {
+        let value = Value::Number(f64::from(micros) / 1e6);
+        Self { labels, value }
+    }
+
     fn number(labels: String, value: u64) -> Self {
         let value = Value::Number(value as f64);
         Self { labels, value }
@@ -393,6 +415,18 @@ fn store(all: &All, read: fn(&StoreMetrics) -> u64) -> Vec<Sample> {
 
 fn peers(all: &All, read: fn(&PeerMetrics) -> Sample) -> Vec<Sample> {
     all.node.peers.iter().map(read).collect()
+}
+
+/// One sample for each cause. Only the main cause of a slow member is above 0.
+fn slow_member(all: &All, id: u64) -> [Sample; 2] {
+    let slow = all.node.slow_members.iter().find(|(node, _)| node.0 == id);
+    let (disk, processor) = match slow {
+        Some((_, delays)) if delays.is_disk_slower() => (delays.sync_micros, 0),
+        Some((_, delays)) => (0, delays.wake_up_micros),
+        None => (0, 0),
+    };
+    [("disk", disk), ("processor", processor)]
+        .map(|(cause, micros)| Sample::micros(format!("member=\"{id}\",cause=\"{cause}\""), micros))
 }
 
 fn to(peer: &PeerMetrics) -> String {
@@ -517,7 +551,7 @@ mod tests {
     use raft_log::Counters;
 
     use super::*;
-    use crate::api::NodeStatus;
+    use crate::api::{MemberStatus, NodeStatus};
     use crate::node::histogram::AtomicHistogram;
     use crate::node::server::metrics::Traffic;
 
@@ -534,6 +568,8 @@ mod tests {
             node: NodeMetrics {
                 node: NodeStatus {
                     version: "0.1.0 \"x\"\\".into(),
+                    role: "leader".into(),
+                    members: vec![MemberStatus::default(); 1 + peers as usize],
                     ..NodeStatus::default()
                 },
                 cluster: ClusterId([255; 16]),
@@ -547,6 +583,8 @@ mod tests {
                 certificate_ends: Some(1 << 50),
                 certificates_failed: false,
                 unusable: false,
+                slow_members: Vec::new(),
+                wake_up_micros: 100,
                 store: StoreMetrics {
                     keys: 1 << 50,
                     state_bytes: 1 << 50,

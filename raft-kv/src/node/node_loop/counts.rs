@@ -135,6 +135,7 @@ mod tests {
                 match_index: Index(1),
                 full: false,
                 unusable: false,
+                delays: None,
             };
             counts.heard(&envelope(2, 1, message));
         };

@@ -3,6 +3,7 @@
 use raft_core::{Event, MemberId, NodeId, RoleName};
 use tracing::{debug, info, warn};
 
+use super::problems::slow_member;
 use crate::node::replica::Notice;
 use crate::store::AUDIT;
 
@@ -38,6 +39,8 @@ fn core_event(event: &Event) {
         Event::DiskStalled { job } => {
             warn!(%job, "a disk write is taking too long; the disk may be overloaded or failing");
         }
+        Event::MemberSlow { node, delays } => warn!("{}", slow_member(*node, *delays)),
+        Event::MemberNoLongerSlow { node } => info!("node {node} no longer counts as slow"),
         Event::PeerReplaced { member, now } => lost(*member, *now),
         // `Problems` logs these, but not each time.
         Event::EntriesLost { .. } | Event::ProtocolViolation { .. } => {}

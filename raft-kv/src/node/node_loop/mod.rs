@@ -42,6 +42,7 @@ use super::server::requests::{ChangeOutcome, Context, Request};
 use super::server::{ClientRead, ClientWrite, LongWrites, Service};
 use super::snapshot::worker::{SnapshotThreads, Task};
 use super::status::ClusterView;
+use super::wake_up_timer::WakeUpTimer;
 use super::{EntryReply, Exit, NodeMachine};
 use close::CLOSE_MAX;
 use counts::Counts;
@@ -70,6 +71,7 @@ pub(crate) struct Parts {
     /// Set while the data directory holds a restored state. The file with that state is removed
     /// when the cluster is formed.
     pub(crate) restored_state_in: Option<PathBuf>,
+    pub(crate) wake_up_timer: WakeUpTimer,
     pub(crate) port: Port,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) view: watch::Sender<ClusterView>,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::MemberId;
+use raft_core::{Delays, MemberId, NodeId};
 use tracing::{info, warn};
 
 use crate::api::{DISK_IS_FULL, NodeStatus, state_percent};
@@ -204,9 +204,22 @@ impl Problems {
 
 fn slow_disk(sync_time: Duration) -> String {
     format!(
-        "the disk is slow: a sync takes {} ms; if this node leads, all writes wait for it, and `raft-cli leader move` helps",
+        "the disk is slow: a sync takes {} ms; move the data directory to a faster disk",
         sync_time.as_millis()
     )
+}
+
+/// Describes a member that is much slower than a majority, and says what helps.
+pub(super) fn slow_member(node: NodeId, delays: Delays) -> String {
+    let sync_ms = delays.sync_micros.div_ceil(1000);
+    let why = match delays.is_disk_slower() {
+        true => format!("a sync takes {sync_ms} ms; move its data directory to a faster disk"),
+        false => format!(
+            "it waits {} ms for a processor, and a sync takes {sync_ms} ms; give it more processor time",
+            delays.wake_up_micros / 1000
+        ),
+    };
+    format!("node {node} is much slower than most members: {why}")
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 
 use super::NodeLoop;
+use super::problems::slow_member;
 use crate::api::{LeaderHint, days_until};
 use crate::convert;
 use crate::node::config::tick_times;
@@ -36,6 +37,8 @@ impl NodeLoop {
         let unheard = self.unheard();
         self.problems.unheard(unheard);
         self.sample();
+        let wake_up_micros = self.parts.wake_up_timer.delay_micros();
+        self.parts.replica.set_wake_up_delay(wake_up_micros);
         self.parts.replica.set_moved(self.parts.peers.moved_nodes());
         for node in self.parts.peers.connected_without_cluster() {
             self.parts.replica.on_node_without_cluster(node);
@@ -167,6 +170,12 @@ impl NodeLoop {
             proposals_pending: status.as_ref().map_or(0, |status| status.open_proposals),
             log: self.parts.reader.counters(),
             peers: peers.collect(),
+            slow_members: replica
+                .raft()
+                .into_iter()
+                .flat_map(Raft::slow_members)
+                .collect(),
+            wake_up_micros: self.parts.wake_up_timer.delay_micros(),
             connections: self.parts.port.connections.count(),
             plain_connections: self.parts.port.connections.plain(),
             certificate_ends: self.parts.port.security.certificate_ends(),
@@ -198,6 +207,8 @@ impl NodeLoop {
             ));
         }
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
+        let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
+        problems.extend(slow.map(|(node, delays)| slow_member(node, delays)));
         let contradictions = self.problems.contradictions_at(replica.ticks());
         problems.extend(contradictions.cloned());
         for now in replica.wiped() {

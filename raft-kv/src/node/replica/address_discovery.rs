@@ -67,13 +67,15 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let core = &self.config.core;
         match self.raft()? {
             raft if raft.role() == RoleName::Leader => Some(core.heartbeat_ticks),
-            raft if raft.leader().is_none() => Some(core.election_timeout_ticks),
+            raft if raft.leader().is_none() || self.doubts_leader() => {
+                Some(core.election_timeout_ticks)
+            }
             _ => None,
         }
     }
 
     /// Announces the membership if it is time: a leader to silent members, and a member without a
-    /// leader to all others.
+    /// leader, or with doubts about it, to all others.
     pub(super) fn announce_membership(&mut self) {
         let Some(every) = self.announcement_interval() else {
             return;
@@ -97,6 +99,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if status.member_role.is_none() {
             return;
         }
+        // Witnesses may have to be connected first.
+        self.refresh_addresses();
         let me = self.identity.member.node;
         let others = self.addresses.keys().copied().filter(|node| *node != me);
         let others: Vec<NodeId> = others.collect();
@@ -140,6 +144,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// Another node has announced the membership to this node.
     pub(super) fn on_membership_announced(&mut self, from: MemberId, formed: &Formed) {
+        self.note_statement(from.node, formed);
         if !self.listens_to(from.node) {
             return;
         }
@@ -194,8 +199,10 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 }
                 // Of several memberships, the latest one has the addresses of the nodes that moved.
                 let status = member.core.status();
-                let is_later =
-                    formed.current_at > status.membership_at && formed.current_at >= learned.at;
+                let is_later = formed.current_at > status.membership_at
+                    && formed.current_at >= learned.at
+                    // A node that was added again counts only while another one vouches for it.
+                    && !status.membership.removed().contains(&from.node);
                 if is_later {
                     (learned.at, learned.by) = (formed.current_at, Some(from.node));
                 }
@@ -265,6 +272,9 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             return;
         }
         all.extend(self.learned_addresses.addresses.clone());
+        for (node, address) in self.witness_addresses() {
+            all.entry(node).or_insert(address);
+        }
         let until = self.former_until();
         let before: Vec<NodeId> = self.former_members.keys().copied().collect();
         let left = self.addresses.iter();

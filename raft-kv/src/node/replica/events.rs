@@ -43,8 +43,11 @@ pub enum PeerEvent {
 
 /// An event from the threads that use the disk.
 pub enum DiskEvent<S> {
-    /// All jobs up to this one are in the log.
-    Durable(JobId),
+    /// All jobs up to this one are in the log. `took` is the time of the last write and its sync.
+    Durable {
+        job: JobId,
+        took: std::time::Duration,
+    },
     /// Whether the disk has no space for new entries.
     Full(bool),
     /// The log has failed.
@@ -107,7 +110,10 @@ impl<S: StateMachine> DiskEvent<S> {
     /// Why the node must stop.
     pub fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S>, Exit> {
         match self {
-            Self::Durable(job) => replica.persisted(job),
+            Self::Durable { job, took } => {
+                replica.sync_times.add(took);
+                replica.persisted(job);
+            }
             Self::Full(full) => replica.storage_full(full),
             Self::Failed(why) => return Err(Exit::Log(why)),
             Self::DirectoryLost(dir) => return Err(Exit::DirectoryLost(dir)),

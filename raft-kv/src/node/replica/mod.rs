@@ -15,6 +15,7 @@ mod apply;
 mod backlog;
 mod bootstrap;
 mod commit_broadcast;
+mod delays;
 mod effects;
 pub(crate) mod events;
 mod membership;
@@ -27,6 +28,7 @@ mod start;
 mod strangers;
 mod time;
 mod upgrade;
+mod witnesses;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,6 +44,7 @@ pub use action::{
 };
 pub(crate) use address_discovery::addresses;
 pub(crate) use apply::panic_message;
+pub(crate) use delays::RecentTimes;
 pub use reads::{Freshness, ReadRequest};
 pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};
 
@@ -56,6 +59,7 @@ use shutdown::Shutdown;
 use snapshots::Snapshots;
 use strangers::CatchingUp;
 use upgrade::Upgrade;
+use witnesses::Statement;
 use writes::Writes;
 
 /// How far the node is on its way into a cluster.
@@ -99,6 +103,9 @@ where
     writes: Writes<W>,
     reads: Reads<R>,
     backlog: Backlog,
+    sync_times: RecentTimes,
+    /// How late this process typically wakes up from a sleep.
+    wake_up_micros: u32,
     unapplied: Unapplied,
     snapshots: Snapshots,
     upgrade: Upgrade,
@@ -112,6 +119,8 @@ where
     /// For how many ticks this node has known no leader.
     leaderless_ticks: u32,
     catching_up: Option<CatchingUp>,
+    /// The newest announcement of each node that is ahead of this node's log.
+    statements: BTreeMap<NodeId, Statement>,
     announce_in_ticks: u32,
     /// Nodes that answer at another address than the one in the membership.
     moved: NodeAddresses,

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raft_core::{
     Boot, ClusterId, Config, ConfigError, HardState, Identity, Index, LogId, MemberId, Membership,
-    Raft, RecoverError, Recovered, Snapshot, Term,
+    Raft, RecoverError, Recovered, Snapshot, StateMachineKind, Term,
 };
 
 use super::{
-    Action, Backlog, LearnedAddresses, Member, Phase, Reads, Replica, Snapshots, Unapplied,
-    Upgrade, Writes, address_discovery,
+    Action, Backlog, LearnedAddresses, Member, Phase, Reads, RecentTimes, Replica, Snapshots,
+    Unapplied, Upgrade, Writes, address_discovery,
 };
 use crate::node::StateMachine;
 use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
@@ -47,7 +47,11 @@ impl ReplicaConfig {
     pub const fn new(core: Config) -> Self {
         let read_wait_ticks = core.election_timeout_ticks.saturating_mul(2);
         Self {
-            core,
+            core: Config {
+                // A node always starts from its last snapshot, and applies the log from there.
+                state_machine: StateMachineKind::InMemory,
+                ..core
+            },
             writes_max: 1 << 16,
             reads_max: 1 << 16,
             backlog_bytes_max: 16 << 20,
@@ -224,10 +228,13 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             former_members: BTreeMap::new(),
             leaderless_ticks: 0,
             catching_up: None,
+            statements: BTreeMap::new(),
             announce_in_ticks: 0,
             changes: BTreeSet::new(),
             reads: Reads::new(),
             backlog: Backlog::default(),
+            sync_times: RecentTimes::default(),
+            wake_up_micros: 0,
             unapplied: Unapplied::default(),
             snapshots: Snapshots::new(snapshot),
             actions: VecDeque::new(),

@@ -14,7 +14,8 @@
 //! do not learn that its removal is committed, so they still listen to it.
 //!
 //! A node that was away may also take a removed node for a member. So it stays with the first
-//! leader that it hears, until it has caught up with it. Meanwhile, it ignores all others.
+//! leader that it hears, until it has caught up with it. Meanwhile, it ignores all others. If
+//! that leader is the removed node, the members correct it (`witnesses.rs`).
 //!
 //! This is all that an ignored node can cause:
 //!
@@ -24,7 +25,7 @@
 //! | all other messages of the core | none |
 //! | messages about snapshot files | none |
 //! | `BootstrapMessage::Hello` | an answer with the addresses of the members |
-//! | `BootstrapMessage::Formed` | none |
+//! | `BootstrapMessage::Formed` | a node that has had no leader for long asks the members in it |
 //! | a handshake as a node | members connect to its former address for a while, for the answers |
 //! | a handshake as a client, or HTTP | the same as without a certificate (`security.rs`) |
 
@@ -61,6 +62,9 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             return true;
         };
         let (core, learned) = (&member.core, &self.learned_addresses);
+        if self.is_witnessed_as_removed(node) {
+            return false;
+        }
         // A leader's log may show that it was removed, before it shows that it was added again.
         if core.may_know_as_member(node) || self.catches_up_with() == Some(node) {
             return true;
@@ -79,17 +83,24 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// The leader that this node has to catch up with, if it is not silent.
     fn catches_up_with(&self) -> Option<NodeId> {
-        let (known, raft) = (self.catching_up?, self.raft()?);
+        let known = self.catching_up?;
         let timeout = u64::from(self.config.core.election_timeout_ticks);
-        let is_current = raft.leader() == Some(known.leader)
-            && raft.commit() < known.commit
+        let is_current = self.is_behind_leader()
             && self.ticks - known.heard_at < timeout
             && self.ticks - known.since < u64::from(CATCH_UP_TIMEOUTS) * timeout;
         is_current.then_some(known.leader)
     }
 
+    /// Whether this node lacks entries that were committed when it first heard its leader.
+    pub(super) fn is_behind_leader(&self) -> bool {
+        let both = self.catching_up.zip(self.raft());
+        both.is_some_and(|(known, raft)| {
+            raft.leader() == Some(known.leader) && raft.commit() < known.commit
+        })
+    }
+
     /// Whether this node may know no member any more, because it has had no leader for long.
-    fn is_lost(&self) -> bool {
+    pub(super) fn is_lost(&self) -> bool {
         let has_leader = self.raft().is_some_and(|raft| raft.leader().is_some());
         let patience = LEADERLESS_TIMEOUTS * self.config.core.election_timeout_ticks;
         !has_leader && self.leaderless_ticks >= patience

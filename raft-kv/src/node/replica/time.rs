@@ -55,6 +55,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if self.stopped {
             return;
         }
+        self.report_delays();
         match &mut self.phase {
             Phase::Forming(bootstrap) => bootstrap.tick(elapsed_ticks),
             Phase::Restoring(_) | Phase::Joining => {}
@@ -63,6 +64,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.announce_in_ticks = self.announce_in_ticks.saturating_sub(elapsed_ticks);
         self.tick_leaderless(elapsed_ticks);
         self.expire_learned_addresses(elapsed_ticks);
+        self.expire_statements(elapsed_ticks);
         self.forget_former_members();
         self.upgrade.tick(elapsed_ticks);
         self.tick_transfers(elapsed_ticks);

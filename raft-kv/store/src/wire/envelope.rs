@@ -5,8 +5,8 @@
 
 use bytes::{BufMut, Bytes};
 use raft_core::{
-    AppendResult, Boot, ClusterId, Entry, Envelope, Incarnation, Index, LogId, MemberId, Message,
-    NodeId, Payload, RequestId, Sender, Snapshot, Term,
+    AppendResult, Boot, ClusterId, Delays, Entry, Envelope, Incarnation, Index, LogId, MemberId,
+    Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
 };
 
 use super::buffer::{Chunks, Reader, SHARE_BYTES_MIN};
@@ -67,7 +67,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             out.put_u8(u8::from(*transfer));
         }
         // It has only an id.
-        Message::TimeoutNow { .. } => {}
+        Message::TimeoutNow { slow, .. } => out.put_u8(u8::from(*slow)),
         Message::PreVoteResponse { granted, .. } | Message::VoteResponse { granted, .. } => {
             out.put_u8(u8::from(*granted));
         }
@@ -113,11 +113,13 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             match_index,
             full,
             unusable,
+            delays,
             ..
         } => {
             out.put_u64_le(match_index.0);
             out.put_u8(u8::from(*full));
             out.put_u8(u8::from(*unusable));
+            put_delays(&mut out, *delays);
         }
         // `Message` is non-exhaustive, so the compiler does not report a new kind here.
         _ => unreachable!("{UNKNOWN_MESSAGE}"),
@@ -140,7 +142,7 @@ fn kind_and_id(message: &Message) -> (u8, RequestId) {
         Message::SnapshotRequest { id, .. } => (SNAPSHOT_REQUEST, *id),
         Message::HeartbeatRequest { id, .. } => (HEARTBEAT_REQUEST, *id),
         Message::HeartbeatResponse { id, .. } => (HEARTBEAT_RESPONSE, *id),
-        Message::TimeoutNow { id } => (TIMEOUT_NOW, *id),
+        Message::TimeoutNow { id, .. } => (TIMEOUT_NOW, *id),
         Message::NotAMember { id, .. } => (NOT_A_MEMBER, *id),
         _ => unreachable!("{UNKNOWN_MESSAGE}"),
     }
@@ -247,7 +249,10 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             last: read_log_id(reader)?,
             transfer: reader.bool()?,
         },
-        TIMEOUT_NOW => Message::TimeoutNow { id },
+        TIMEOUT_NOW => Message::TimeoutNow {
+            id,
+            slow: reader.bool()?,
+        },
         NOT_A_MEMBER => Message::NotAMember {
             id,
             at: read_log_id(reader)?,
@@ -306,10 +311,29 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             match_index: Index(reader.u64()?),
             full: reader.bool()?,
             unusable: reader.bool()?,
+            delays: read_delays(reader)?,
         },
         // A newer release sends new messages only to nodes that know them.
         kind => return Err(DecodeError::UnknownKind { what: WHAT, kind }),
     })
+}
+
+fn put_delays(out: &mut Vec<u8>, delays: Option<Delays>) {
+    out.put_u8(u8::from(delays.is_some()));
+    if let Some(delays) = delays {
+        out.put_u32_le(delays.sync_micros);
+        out.put_u32_le(delays.wake_up_micros);
+    }
+}
+
+fn read_delays(reader: &mut Reader) -> Result<Option<Delays>, DecodeError> {
+    if !reader.bool()? {
+        return Ok(None);
+    }
+    Ok(Some(Delays {
+        sync_micros: reader.u32()?,
+        wake_up_micros: reader.u32()?,
+    }))
 }
 
 fn read_member(reader: &mut Reader) -> Result<MemberId, DecodeError> {

@@ -1,0 +1,73 @@
+//! Tells the core how long this node waits for its disk and its processor. The leader compares
+//! these delays to find slow members.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raft_core::Delays;
+
+use super::Replica;
+use crate::node::StateMachine;
+
+/// The number of measurements behind a median. A few slow ones change nothing.
+const SAMPLES: usize = 15;
+
+/// The last measurements of a time, in microseconds.
+#[derive(Debug, Default)]
+pub(crate) struct RecentTimes(VecDeque<u32>);
+
+impl RecentTimes {
+    pub(crate) fn add(&mut self, time: Duration) {
+        if self.0.len() == SAMPLES {
+            self.0.pop_front();
+        }
+        let micros = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+        self.0.push_back(micros);
+    }
+
+    /// None until there are enough measurements. The first ones after a start are often slow.
+    pub(crate) fn median_micros(&self) -> Option<u32> {
+        let mut sorted: Vec<u32> = self.0.iter().copied().collect();
+        sorted.sort_unstable();
+        let median = sorted.get(SAMPLES / 2).copied();
+        median.filter(|_| sorted.len() == SAMPLES)
+    }
+}
+
+impl<S: StateMachine, W, R> Replica<S, W, R> {
+    /// Sets how late this process typically wakes up from a sleep, in microseconds.
+    pub fn set_wake_up_delay(&mut self, micros: u32) {
+        self.wake_up_micros = micros;
+    }
+
+    pub(super) fn report_delays(&mut self) {
+        let wake_up_micros = self.wake_up_micros;
+        // A node that has not measured its disk must not seem faster than the others.
+        if let Some(sync_micros) = self.sync_times.median_micros()
+            && let Some(core) = self.core()
+        {
+            core.set_delays(Delays {
+                sync_micros,
+                wake_up_micros,
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_median_follows_most_of_the_last_measurements() {
+        let mut times = RecentTimes::default();
+        let mut after = |count, millis| {
+            (0..count).for_each(|_| times.add(Duration::from_millis(millis)));
+            times.median_micros()
+        };
+        assert_eq!(after(14, 1), None);
+        assert_eq!(after(7, 50), Some(1_000));
+        assert_eq!(after(1, 50), Some(50_000));
+        assert_eq!(after(8, u64::MAX), Some(u32::MAX));
+    }
+}
