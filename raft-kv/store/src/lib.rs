@@ -192,7 +192,7 @@ impl AnyStateMachine {
         self.downcast_ref()
     }
 
-    /// See [`store`](Self::store).
+    /// Like `store`, for changing it.
     pub fn store_mut(&mut self) -> Option<&mut Store> {
         (self as &mut dyn Any).downcast_mut()
     }
