@@ -96,6 +96,14 @@ groups:
           summary: "the data of {{ $labels.instance }} has reached --state-max"
           description: "The leader refuses new keys and longer values. Delete keys, or restart every node with a higher --state-max."
 
+      - alert: RaftKvHistoryFullSoon
+        expr: raft_kv_history_bytes{job="etcd-raft-kv"} > 0.8 * raft_kv_history_limit_bytes{job="etcd-raft-kv"}
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the history of {{ $labels.instance }} takes over 80 % of --history-max"
+          description: "At the limit, the node discards the oldest revisions, and watches that need them fail. Run `raft-cli compact` more often, or restart the node with a higher --history-max."
+
       - alert: RaftKvShareUsedSoon
         expr: raft_kv_share_used_percent{job="etcd-raft-kv"} > 80
         for: 5m

@@ -21,6 +21,7 @@ use crate::api::{
     NodeStatus, Operation, Reply, Request, RequestError, Response, Watch, WatchReply,
 };
 use crate::node::Sessions;
+use crate::node::history::Archive;
 use crate::node::server::watchers::{Notification, Watchers};
 use crate::store::{
     self, Limits, Settings, Store, validate_command, validate_query, validate_range,
@@ -641,7 +642,10 @@ impl FakeState {
         loop {
             let now = self.watchers.begun.elapsed().as_millis();
             let now = u64::try_from(now).unwrap_or(u64::MAX);
-            let (notifications, more) = self.watchers.watches.poll(&self.store, now);
+            let (notifications, more) =
+                self.watchers
+                    .watches
+                    .poll(&self.store, &Archive::default(), now);
             for (watch, Notification { body, bytes }) in notifications {
                 self.send(watch, body.map(Reply::Watch));
                 self.watchers.watches.taken(watch.0, bytes);

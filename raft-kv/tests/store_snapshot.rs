@@ -219,14 +219,14 @@ fn small() -> Store {
 /// and computed the same state hash. It has a header, an empty access document, one lease, two
 /// keys, the changes of three revisions, and the hash.
 const GOLDEN: &str = "
-    01000000010001000000100000000000a086010000000000e09304000000000050c30000000000000000000100000000
-    060000000000000004000000000000000100000000000000020000000000000000000000000000000400000000000000
-    010000000000000088130000000000008813000000000000000100000003000000030000000000000004000000000000
-    0002000000000000000000000000000000006b74776f0100000006000000060000000000000006000000000000000100
-    0000000000000100000000000000037765626c6c656173656401000000000000000102010000006b0300000000000000
-    03000000000000000100000000000000000000000000000003776562030000006f6e6501000000000000000100040000
-    00676f6e6502000000000000000200000000000000010000000000000000000000000000000001000000310100000000
-    0000000002010000006c969ef079f8c02f43
+    01000000010001000000100000000000a086010000000000e09304000000000050c300000000000000000001000000
+    0006000000000000000400000000000000010000000000000002000000000000000400000000000000000000000000
+    0000040000000000000001000000000000008813000000000000881300000000000000010000000300000003000000
+    00000000040000000000000002000000000000000000000000000000006b74776f0100000006000000060000000000
+    0000060000000000000001000000000000000100000000000000037765626c6c656173656401000000000000000102
+    010000006b030000000000000003000000000000000100000000000000000000000000000003776562030000006f6e
+    650100000000000000010004000000676f6e6502000000000000000200000000000000010000000000000000000000
+    0000000000010000003101000000000000000002010000006c489a4eadc5eac4d6
 ";
 
 #[test]
@@ -273,7 +273,7 @@ fn with(bytes: &[u8], at: usize, number: u64) -> Vec<u8> {
 }
 
 /// The offset of the lease of [`small`], after the header and the access document.
-const LEASE: usize = 80 + 16;
+const LEASE: usize = 88 + 16;
 /// The offset of its keys.
 const KEYS: usize = LEASE + 25;
 
@@ -286,18 +286,19 @@ fn impossible_states_are_refused_with_a_reason() {
         (48, u64::MAX, "no log leads to such a revision"),
         (56, 0, "the oldest revision is above the newest"),
         (56, 9, "the oldest revision is above the newest"),
+        (80, 9, "the compacted revision is above the oldest"),
         (64, 1 << 20, "more leases than the settings allow"),
         (
-            88,
+            96,
             u64::MAX,
-            "access, byte 92: 4294967295 bytes are over the limit of 16777216",
+            "access, byte 100: 4294967295 bytes are over the limit of 16777216",
         ),
         (LEASE, 0, "the leases do not ascend"),
         (LEASE + 16, 5001, "more time is left than it had"),
         (
             KEYS,
             u64::MAX,
-            "key 1, byte 125: 4294967295 bytes are over the limit of 16777216",
+            "key 1, byte 133: 4294967295 bytes are over the limit of 16777216",
         ),
         (KEYS + 32, 5, "it lives by a lease that is not there"),
         (KEYS + 8, 0, "it was changed before it was created"),
@@ -330,7 +331,7 @@ fn a_snapshot_contains_each_item_once() {
     let bytes = write(&small());
     let (first, second) = (&bytes[KEYS..KEYS + 45], &bytes[KEYS + 45..KEYS + 96]);
     let swapped = [&bytes[..KEYS], second, first, &bytes[KEYS + 96..]].concat();
-    assert!(refusal(&swapped).contains("key 2, byte 217: the keys do not ascend"));
+    assert!(refusal(&swapped).contains("key 2, byte 225: the keys do not ascend"));
 }
 
 /// Known fault F-L22.

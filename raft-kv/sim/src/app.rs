@@ -17,7 +17,9 @@ use crate::trace::TraceEvent;
 use raft_kv::api::MemberAddresses;
 use raft_kv::internals::inbox::{Context, Inspection};
 use raft_kv::node::StateMachine;
+use raft_kv::node::history::Archive;
 use raft_kv::node::replica::{ReadFailure, ReadRequest, WriteFailure};
+use raft_kv::store::Store;
 
 /// The output of the application's state machine.
 pub(crate) type Output<A> = <<A as App>::Machine as StateMachine>::Output;
@@ -41,6 +43,11 @@ pub(crate) trait App: Sized {
 
     /// Returns a hash of the whole state. Equal states must have equal hashes.
     fn state_hash(machine: &Self::Machine) -> u64;
+
+    /// Returns the key-value store, if the state machine is one.
+    fn store(_: &Self::Machine) -> Option<&Store> {
+        None
+    }
 
     /// Wakes a client at the time that it requested. Each client is woken once at the start.
     fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>);
@@ -169,7 +176,8 @@ pub(crate) trait App: Sized {
     }
 
     /// Checks the whole history at the end of a run. Hits the coverage marks that it finds.
-    fn check_history(&mut self, marks: &mut Marks) -> HistoryResult;
+    /// `stores` are the key-value stores of the undamaged nodes, with their history files.
+    fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult;
 }
 
 /// Counts the spans that overlap with another one.

@@ -123,6 +123,10 @@ marks! {
     Compacted,
     /// A client tried to read a compacted revision.
     ReadCompacted,
+    /// A node had revisions that were only in files at the end of a run.
+    HistoryInFiles,
+    /// A node fetched a history file from another one.
+    HistoryFetched,
     /// A lease expired.
     LeaseExpired,
     /// A client held a lock.

@@ -5,6 +5,8 @@ use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use raft_kv::store::Store;
+
 use crate::app::{App, HistoryResult};
 use crate::coverage::Marks;
 use crate::event_queue::Time;
@@ -129,10 +131,36 @@ impl<A: App> World<A> {
         let horizon = self.setup.horizon;
         self.run_until(horizon)?;
         self.recover()?;
-        Ok(self.app.check_history(&mut self.marks))
+        let hosts = self.hosts.iter().filter(|host| !host.damaged);
+        let stores = hosts.filter_map(|host| {
+            let replica = &host.process.as_ref()?.replica;
+            let store = A::store(&replica.machine().inner)?.clone();
+            Some((store, replica.history().archive().clone()))
+        });
+        let stores: Vec<_> = stores.collect();
+        Ok(self.app.check_history(&stores, &mut self.marks))
     }
 
-    /// Checks liveness (L1 to L7). The faults end, and a majority of the nodes continues. The
+    /// Checks that the nodes get the whole history since the last compaction.
+    fn wait_for_history(&mut self, good: &[usize]) -> Checked {
+        if self.setup.may_lose_history() {
+            return Ok(());
+        }
+        // A node that has asked in vain during the faults pauses for a long time.
+        let invariant = "L8 every node has the history since the last compaction";
+        self.wait_for(Duration::from_secs(240), invariant, |world| {
+            let processes = good
+                .iter()
+                .filter_map(|&host| world.hosts[host].process.as_ref());
+            processes.into_iter().all(|process| {
+                let archive = process.replica.history().archive();
+                let memory = A::store(&process.replica.machine().inner).map(Store::history);
+                memory.is_none_or(|memory| archive.oldest(memory) == memory.compacted())
+            })
+        })
+    }
+
+    /// Checks liveness (L1 to L8). The faults end, and a majority of the nodes continues. The
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up.
     fn recover(&mut self) -> Checked {
@@ -201,7 +229,8 @@ impl<A: App> World<A> {
         self.wait_for(timeout * 20, "L6 the cluster version rises", |world| {
             world.is_version_raised(&good)
         })?;
-        self.check_slow_nodes()
+        self.check_slow_nodes()?;
+        self.wait_for_history(&good)
     }
 
     /// Lets the clients finish their operations, and begin no new ones.

@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use crate::event_queue::Time;
+use raft_kv::node::history::HistoryConfig;
+
 use crate::faults::{Fault, Faults, Occurrence};
 use crate::random::{Purpose, between, stream};
 
@@ -40,7 +42,7 @@ pub struct Coordination {
     pub lockers: usize,
     /// The number of clients that watch keys.
     pub watchers: usize,
-    /// The number of revisions that the store keeps.
+    /// The number of revisions in the replicated state. Older ones are in files.
     pub history_revisions_max: u64,
 }
 
@@ -69,7 +71,11 @@ impl Coordination {
             transactors: rng.usize(0..=2),
             lockers: [0, 2, 3, 4][rng.usize(0..4)],
             watchers: rng.usize(0..=2),
-            history_revisions_max: if rng.bool() { rng.u64(20..300) } else { 50_000 },
+            history_revisions_max: match rng.u8(0..4) {
+                0 => 50_000,
+                1 => rng.u64(20..300),
+                _ => rng.u64(2..20),
+            },
         }
     }
 }
@@ -99,6 +105,8 @@ pub struct Tuning {
     /// The size of the chunks in which a snapshot is sent, and the maximum number of them in
     /// flight.
     pub chunks: (usize, u64),
+    /// The limits of the history files.
+    pub history: HistoryConfig,
     /// The minimum and maximum latency of a message.
     pub latency: (Duration, Duration),
     /// The minimum and maximum duration of a disk operation.
@@ -106,6 +114,14 @@ pub struct Tuning {
 }
 
 impl Setup {
+    /// Returns whether a limit or a fault may destroy all copies of a part of the history.
+    pub(crate) fn may_lose_history(&self) -> bool {
+        use Fault::{DiskError, FullDisk, Membership, Rot, Wipe};
+        let faults = [DiskError, FullDisk, Membership, Rot, Wipe];
+        self.tuning.history.bytes_max < u64::MAX
+            || faults.into_iter().any(|fault| self.faults.has(fault))
+    }
+
     /// Returns the setup of a seed: 1, 3 or 5 nodes, with clients, faults and settings.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
@@ -235,8 +251,25 @@ impl Tuning {
                 let mut rng = stream(seed, Purpose::Setup, 4);
                 (rng.usize(100..4000), rng.u64(1..6))
             },
+            history: draw_history(seed),
             latency: (near, near * u32::from(rng.u8(2..=10))),
             write: (fast, fast * u32::from(rng.u8(2..=10))),
         }
+    }
+}
+
+/// Files have up to a few hundred changes. A third of the runs reaches the limits.
+fn draw_history(seed: u64) -> HistoryConfig {
+    let mut rng = stream(seed, Purpose::Setup, 17);
+    let file_bytes = rng.u64(5_000..100_000);
+    let (bytes_max, unsaved_bytes_max) = match rng.u8(0..3) {
+        0 => (file_bytes + rng.u64(0..20_000), rng.u64(2_000..50_000)),
+        _ => (u64::MAX, u64::MAX),
+    };
+    HistoryConfig {
+        bytes_max,
+        file_bytes,
+        chunk_bytes: rng.u64(500..5_000),
+        unsaved_bytes_max,
     }
 }

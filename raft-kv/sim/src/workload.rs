@@ -20,7 +20,9 @@ use crate::run::{Report, run};
 use crate::setup::{Coordination, Setup};
 use raft_kv::internals::inbox::{Context, Inspection};
 use raft_kv::node::StateMachine;
+use raft_kv::node::history::Archive;
 use raft_kv::node::replica::{Freshness, NotDone, ReadFailure, ReadRequest, WriteFailure};
+use raft_kv::store::Store;
 
 /// The timeout of a request. Afterwards its outcome is unknown.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -308,7 +310,11 @@ impl<W: Workload> App for Custom<W> {
         self.open.len()
     }
 
-    fn check_history(&mut self, _marks: &mut crate::coverage::Marks) -> HistoryResult {
+    fn check_history(
+        &mut self,
+        _: &[(Store, Archive)],
+        _marks: &mut crate::coverage::Marks,
+    ) -> HistoryResult {
         match check(&self.workload.model(), &self.history, BUDGET) {
             Verdict::Linearizable => HistoryResult::Good,
             Verdict::NotLinearizable(violation) => HistoryResult::Bad(Violation {

@@ -7,9 +7,11 @@
     reason = "a test may fail by a panic"
 )]
 
+mod history_harness;
 mod linearizability_harness;
 mod replica_harness;
 
+mod history;
 mod linearizability_brute_force;
 mod linearizability_histories;
 mod linearizability_revisions;

@@ -11,6 +11,7 @@ use raft_kv::api::{
     VALUE_BYTES_MAX, Watch, WatchReply,
 };
 use raft_kv::internals::watchers::{Bounds, Notification, WatchId, Watchers};
+use raft_kv::node::history::Archive;
 use raft_kv::store::{Settings, Store};
 
 fn bounds() -> Bounds {
@@ -71,7 +72,9 @@ impl World {
     fn poll(&mut self) -> Vec<(u64, Notification)> {
         let mut all = Vec::new();
         loop {
-            let (sent, more) = self.watchers.poll(&self.store, self.now_ms);
+            let (sent, more) = self
+                .watchers
+                .poll(&self.store, &Archive::default(), self.now_ms);
             all.extend(sent.into_iter().map(|(id, sent)| (id.0, sent)));
             if !more {
                 return all;
@@ -321,7 +324,7 @@ fn a_poll_scans_a_limited_number_of_changes() {
     }
     // Each poll has time to scan the changes for two watchers.
     let mut polls = 1;
-    while world.watchers.poll(&world.store, 0).1 {
+    while world.watchers.poll(&world.store, &Archive::default(), 0).1 {
         polls += 1;
     }
     assert_eq!(polls, 2);
@@ -397,7 +400,7 @@ fn a_poll_creates_a_limited_number_of_messages() {
         world.put("hot", 1);
         world.put("calm", 1);
         // The watches of one user do not delay those of another.
-        let (first, more) = world.watchers.poll(&world.store, 0);
+        let (first, more) = world.watchers.poll(&world.store, &Archive::default(), 0);
         let first: Vec<_> = first.into_iter().map(|(id, sent)| (id.0, sent)).collect();
         few(first.len());
         assert!(more);
@@ -410,7 +413,9 @@ fn a_poll_creates_a_limited_number_of_messages() {
     world.now_ms += bounds().progress_every_ms;
     world.poll();
     world.now_ms += bounds().progress_every_ms;
-    let (sent, more) = world.watchers.poll(&world.store, world.now_ms);
+    let (sent, more) = world
+        .watchers
+        .poll(&world.store, &Archive::default(), world.now_ms);
     few(sent.len());
     assert!(more);
     assert_eq!(sent.len() + world.poll().len(), 5002);
@@ -420,7 +425,9 @@ fn a_poll_creates_a_limited_number_of_messages() {
         let id = (request_id % 10, request_id);
         world.watchers.request_progress(id, revision);
     }
-    let (sent, more) = world.watchers.poll(&world.store, world.now_ms);
+    let (sent, more) = world
+        .watchers
+        .poll(&world.store, &Archive::default(), world.now_ms);
     few(sent.len());
     assert!(more);
     assert_eq!(sent.len() + world.poll().len(), 5000);
@@ -530,7 +537,7 @@ fn a_revision_with_many_events_for_many_watchers_is_read_one_after_the_other() {
         want_previous: false,
     };
     world.run(Operation::Delete(delete, vec![]));
-    let (first, more) = world.watchers.poll(&world.store, 0);
+    let (first, more) = world.watchers.poll(&world.store, &Archive::default(), 0);
     assert!(more && first.len() < 50, "{}", first.len());
     let sent = world.poll();
     for id in 1..=200 {
@@ -539,7 +546,7 @@ fn a_revision_with_many_events_for_many_watchers_is_read_one_after_the_other() {
     }
     // They are synced again.
     world.put("k", 1);
-    let (sent, more) = world.watchers.poll(&world.store, 0);
+    let (sent, more) = world.watchers.poll(&world.store, &Archive::default(), 0);
     assert!(!more && sent.len() == 200);
 }
 

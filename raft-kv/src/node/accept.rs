@@ -281,6 +281,10 @@ pub fn decode_frame(
             from: convert::member_from_net(named),
             message: wire::decode_transfer(frame.body)?,
         }),
+        kind::HISTORY => Ok(PeerEvent::History {
+            from: convert::member_from_net(named),
+            message: wire::decode_history(frame.body)?,
+        }),
         kind => Err(DecodeError::UnknownKind {
             what: "frame between nodes",
             kind,

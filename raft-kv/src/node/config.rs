@@ -81,6 +81,10 @@ pub struct NodeConfig {
     /// add data while it is the leader. Each key counts 160 bytes in addition to its name and
     /// value. 0 for no limit. Default 2 GiB.
     pub state_max: u64,
+    /// Limit on the disk space for the history of the key-value store, in bytes. Above it, this
+    /// node discards the oldest revisions, even if no client has compacted them. With 0, it keeps
+    /// only the last 50,000 revisions or 16 MiB, in memory. Default 2 GiB.
+    pub history_max: u64,
     /// How often a watch without changes tells its client up to which revision there were none. At
     /// most 10 s, because clients leave a node that is silent for longer. Default 5 s.
     pub watch_progress_notify_interval: Duration,
@@ -217,6 +221,7 @@ impl NodeConfig {
             snapshot_bytes: 64 << 20,
             snapshot_tail: 5_000,
             state_max: 2 << 30,
+            history_max: super::history::HISTORY_BYTES_MAX,
             watch_progress_notify_interval: Duration::from_millis(PROGRESS_EVERY_MS),
             segment_bytes: 16 << 20,
             tls_dir: None,

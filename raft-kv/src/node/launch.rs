@@ -21,6 +21,7 @@ use super::disk::restored_state::LoadedState;
 use super::disk::{self, Directory, DirectoryError, OpenedDirectory};
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use super::handshake_thread::HandshakeThread;
+use super::history::HistoryConfig;
 #[cfg(feature = "http")]
 use super::http::{self, Members, Site};
 use super::inbox::{Inbox, LocalEvent, inbox};
@@ -73,7 +74,7 @@ pub(crate) async fn launch(
         origin: origin(loaded, &config),
         disk: directory.disk,
     };
-    let mut replica = Replica::start(ReplicaConfig::new(core), start, machine)?;
+    let mut replica = Replica::start(replica_config(&config, core), start, machine)?;
     // The first client may be a removed node.
     if let Some(raft) = replica.raft() {
         security.set_members(member, raft.membership());
@@ -142,6 +143,13 @@ pub(crate) async fn launch(
     })
 }
 
+fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig {
+    ReplicaConfig {
+        history: HistoryConfig::new(config.history_max),
+        ..ReplicaConfig::new(core)
+    }
+}
+
 /// The threads that read and write the data directory.
 type DiskThreads = (SnapshotThreads, Writer, std::sync::mpsc::Sender<FetchJob>);
 
@@ -154,7 +162,7 @@ fn disk_threads(
 ) -> io::Result<DiskThreads> {
     let dir = Arc::new(OpenedDirectory::new(config.data_dir.clone())?);
     Ok((
-        SnapshotThreads::spawn(&log.snapshots(), events)?,
+        SnapshotThreads::spawn(&log.snapshots(), &config.data_dir, events)?,
         disk::writer(log, dir.clone(), events.clone())?,
         disk::fetcher(reader.clone(), dir, events.clone())?,
     ))

@@ -2,7 +2,7 @@
 //!
 //! Its modules are layers. Each uses only those before it, and CI finds any circle.
 //!
-//! 1. Settings: `config`, `network`.
+//! 1. `history` (old revisions of the store, in files), and settings: `config`, `network`.
 //! 2. Decisions, without a clock, a file or a socket: [`bootstrap`] (the first membership) and
 //!    [`replica`] (the core, the state machine, and the clients that wait).
 //! 3. Other nodes: `security` (certificates), `handshake` (which nodes may connect) and `peers`
@@ -26,6 +26,8 @@ mod handle;
 pub(crate) mod handshake;
 mod handshake_thread;
 mod histogram;
+#[doc(hidden)]
+pub mod history;
 #[cfg(feature = "http")]
 mod http;
 pub(crate) mod inbox;

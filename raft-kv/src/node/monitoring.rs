@@ -86,6 +86,7 @@ pub(crate) struct NodeMetrics {
     /// Whether clients cannot connect to the node.
     pub(crate) unusable: bool,
     pub(crate) store: StoreMetrics,
+    pub(crate) history: HistoryMetrics,
 }
 
 /// Values for another node.
@@ -98,6 +99,16 @@ pub(crate) struct PeerMetrics {
     pub(crate) round_trips: Option<Histogram>,
     /// On a leader: the number of entries that the node lacks.
     pub(crate) lag: Option<u64>,
+}
+
+/// The history of the key-value store.
+#[derive(Debug)]
+pub(crate) struct HistoryMetrics {
+    /// The size of its files, and the limit in force.
+    pub(crate) bytes: u64,
+    pub(crate) bytes_max: u64,
+    pub(crate) oldest_revision: u64,
+    pub(crate) compacted_revision: u64,
 }
 
 /// A loop that completes no round for this time hangs. Even an idle loop completes one a second.

@@ -13,7 +13,7 @@ use tracing::{debug, trace};
 use super::bootstrap::{BootstrapMessage, NodeAddresses};
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use crate::convert;
-use crate::wire::{self, MEMBERS_MAX, Transfer, kind};
+use crate::wire::{self, HistoryMessage, MEMBERS_MAX, Transfer, kind};
 
 /// How a node connects to others.
 #[derive(Clone)]
@@ -267,6 +267,16 @@ impl Peers {
         let body = wire::encode_envelope(envelope);
         if let Err(error) = peer.try_send(kind::ENVELOPE, 0, body) {
             trace!(to = %envelope.to, %error, "an envelope was not sent");
+        }
+    }
+
+    /// Sends a message about a history file. A lost request is sent again.
+    pub(crate) fn send_history(&self, to: NodeId, message: &HistoryMessage) {
+        let Some(peer) = self.peers.get(&to) else {
+            return;
+        };
+        if let Err(error) = peer.try_send(kind::HISTORY, 0, wire::encode_history(message)) {
+            trace!(%to, %error, "a history message was not sent");
         }
     }
 

@@ -58,15 +58,11 @@ impl<T: Clone> CowQueue<T> {
             None => (0, count),
             Some(behind) => (1 + behind / BLOCK_LEN, behind % BLOCK_LEN),
         };
-        let mut blocks = self.blocks.iter().skip(block);
-        let first = blocks.next().into_iter().flat_map(|first| first.iter());
-        first
-            .skip(within)
-            .chain(blocks.flat_map(|block| block.iter()))
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.after(0)
+        let mut blocks = self.blocks.range(block.min(self.blocks.len())..);
+        let first = blocks.next();
+        let first = first.map(|first| first.range(within.min(first.len())..));
+        let others = blocks.flat_map(|block| block.iter());
+        first.unwrap_or_default().chain(others)
     }
 }
 

@@ -1,20 +1,26 @@
 //! The changes of the last revisions, for watches and for reads at an older revision.
 //!
-//! The history is part of the replicated state. So are its limits: a number of revisions, a number
-//! of bytes, and what `compact` discards. So all nodes have the same history, and a watch can
-//! continue on another node, even on one that has restored a snapshot.
+//! ```text
+//!  compacted               first            replicated            newest
+//!      │ in the node's files │ being released   │ in every snapshot  │
+//! ```
+//!
+//! The newest changes are part of the replicated state. So are their limits, a number of revisions
+//! and of bytes, and the revision that a client has compacted. A node keeps older changes in files.
+//! For that, it lets the store [keep](crate::Store::keep_history) them until it has saved them. The
+//! result of a command never depends on them.
 //!
 //! The history has no gaps. It includes the changes of the oldest and of the newest readable
 //! revision, so a client can read at any readable revision and watch from there.
 
 use std::collections::BTreeMap;
-use std::hint::black_box;
+use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
 use super::Settings;
 use super::cow_queue::CowQueue;
-use super::item::Item;
+pub use super::item::{Item, Metadata};
 
 use crate::api::{Change, Event, KeyRange, Revision, RevisionError};
 use crate::hash::{HashSum, ItemHash, Kind};
@@ -24,9 +30,11 @@ const CHANGE_OVERHEAD_BYTES: u64 = 96;
 
 /// A change of a key at one revision: the item before and after. At least one of them exists.
 #[derive(Clone)]
-pub(super) struct KeyChange {
-    pub(super) before: Option<Item>,
-    pub(super) after: Option<Item>,
+pub struct KeyChange {
+    /// None if the key was created.
+    pub before: Option<Item>,
+    /// None if the key was deleted.
+    pub after: Option<Item>,
 }
 
 impl KeyChange {
@@ -49,7 +57,8 @@ impl KeyChange {
         self.after.as_ref().or(self.before.as_ref())
     }
 
-    pub(super) fn key(&self) -> Option<&[u8]> {
+    /// The key that was changed.
+    pub fn key(&self) -> Option<&[u8]> {
         self.item().map(Item::key)
     }
 
@@ -57,7 +66,8 @@ impl KeyChange {
         self.item().is_some_and(|item| keys.contains(item.key()))
     }
 
-    fn event(&self) -> Option<Event> {
+    /// The change as a watcher receives it.
+    pub fn event(&self) -> Option<Event> {
         let before = self.before.as_ref().map(Item::to_key_value);
         Some(match &self.after {
             Some(after) => Event::Put {
@@ -103,59 +113,123 @@ impl Deref for KeyChanges {
     }
 }
 
-/// The changes of one revision, with their hash.
+/// The changes of one revision. The numbers spare a look at the items when the revision is old.
 #[derive(Clone)]
 struct RevisionChanges {
     events: KeyChanges,
     hash: u64,
+    /// The memory that the changes retain.
+    bytes: u64,
+    /// The [size](History::size) of all earlier revisions that were in memory.
+    size_before: u64,
 }
 
 impl RevisionChanges {
-    fn bytes(&self) -> u64 {
-        self.events.iter().map(KeyChange::bytes).sum()
+    /// The size of the changes with their old and new items.
+    fn size(&self) -> u64 {
+        let after = self.events.iter().flat_map(|change| &change.after);
+        self.bytes + after.map(Item::bytes).sum::<u64>()
     }
 }
 
-/// The changes of the last revisions. Clones share them.
+/// Changes that have left the history. Dropping them may take long.
+pub struct Released(#[expect(dead_code, reason = "it is only dropped")] Vec<RevisionChanges>);
+
+impl fmt::Debug for Released {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Released").finish_non_exhaustive()
+    }
+}
+
+/// The changes that are in memory. Clones are cheap, and share them.
 #[derive(Clone)]
-pub(super) struct History {
-    /// The oldest revision that can be read and watched. It is the first one in `kept`.
-    oldest: Revision,
+pub struct History {
+    compacted: Revision,
+    /// The first revision in `kept`.
+    first: Revision,
+    /// The first revision whose changes are part of the replicated state.
+    replicated: Revision,
     kept: CowQueue<RevisionChanges>,
+    /// The memory and the hash of the replicated changes.
     bytes: u64,
     hash: HashSum,
+    /// The [size](Self::size) of all revisions that were in memory.
+    size: u64,
+    /// Whether changes stay until they are released. Not part of the state.
+    pub(super) keeps: bool,
+}
+
+impl fmt::Debug for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "History({}..={})", self.first, self.newest())
+    }
 }
 
 impl History {
     /// The history of a store at this revision, without changes.
     pub(super) fn beginning_at(revision: Revision) -> Self {
-        let mut history = Self::empty(revision);
+        let mut history = Self::empty(revision, revision);
         history.restore(Vec::new());
         history
     }
 
-    /// A history that still lacks the changes of its oldest revision. Add them with
+    /// A history that still lacks the changes of its first revision. Add them with
     /// [`restore`](Self::restore).
-    pub(super) fn empty(oldest: Revision) -> Self {
+    pub(super) fn empty(compacted: Revision, first: Revision) -> Self {
         Self {
-            oldest,
+            compacted,
+            first,
+            replicated: first,
             kept: CowQueue::default(),
             bytes: 0,
             hash: HashSum::default(),
+            size: 0,
+            keeps: false,
         }
     }
 
-    pub(super) fn oldest(&self) -> Revision {
-        self.oldest
+    /// The revision before which a client has discarded the history.
+    pub fn compacted(&self) -> Revision {
+        self.compacted
     }
 
-    pub(super) fn newest(&self) -> Revision {
+    /// The first revision whose changes are in memory. It may be compacted.
+    pub fn first(&self) -> Revision {
+        self.first
+    }
+
+    /// The oldest revision that can be read and watched from memory.
+    pub fn oldest(&self) -> Revision {
+        self.first.max(self.compacted)
+    }
+
+    /// The first revision whose changes are part of the replicated state.
+    pub fn replicated(&self) -> Revision {
+        self.replicated
+    }
+
+    /// The revision of the store.
+    pub fn newest(&self) -> Revision {
         self.next() - 1
     }
 
     /// The revision of the next changes.
     fn next(&self) -> Revision {
-        self.oldest + self.kept.len() as u64
+        self.first + self.kept.len() as u64
+    }
+
+    /// The revisions in memory from this one on.
+    fn starting_at(&self, revision: Revision) -> impl Iterator<Item = &RevisionChanges> {
+        let skipped = usize::try_from(revision.saturating_sub(self.first));
+        self.kept.after(skipped.unwrap_or(usize::MAX))
+    }
+
+    /// About how many bytes the revisions `from..to` take with their old and new items, as far as
+    /// they are in memory. Takes constant time.
+    pub fn size(&self, from: Revision, to: Revision) -> u64 {
+        let before = |revision| self.starting_at(revision).next().map(|at| at.size_before);
+        let before = |revision| before(revision).unwrap_or(self.size);
+        before(to).saturating_sub(before(from))
     }
 
     pub(super) fn hash(&self) -> u64 {
@@ -181,51 +255,39 @@ impl History {
         self.bytes
     }
 
-    /// All revisions with their changes, in ascending order.
+    /// The replicated revisions with their changes, in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (Revision, &[KeyChange])> {
-        let revisions = self.oldest..;
-        revisions.zip(self.kept.iter().map(|changes| &*changes.events))
+        self.iter_from(self.replicated)
     }
 
-    /// Adds the changes of the next revision, and discards the oldest revisions that exceed the
-    /// limits. The newest revision is always kept.
+    /// The revisions in memory from this one on, with their changes.
+    pub fn iter_from(&self, from: Revision) -> impl Iterator<Item = (Revision, &[KeyChange])> {
+        let revisions = from.max(self.first)..;
+        revisions.zip(self.starting_at(from).map(|changes| &*changes.events))
+    }
+
+    /// Adds the changes of the next revision. The oldest revisions that exceed the limits leave the
+    /// replicated state. The newest revision always stays.
     pub(super) fn push(&mut self, events: impl Into<KeyChanges>, settings: &Settings) {
         self.restore(events);
         let over = |history: &Self| {
-            history.kept.len() as u64 > settings.history_revisions_max
+            history.len() as u64 > settings.history_revisions_max
                 || history.bytes > settings.history_bytes_max
         };
-        while self.kept.len() > 1 && over(self) {
-            self.forget_one();
+        while self.len() > 1 && over(self) {
+            self.retire_one();
         }
     }
 
-    /// Loads up to `count` of the oldest changes into the processor's caches, if the next changes
-    /// will displace them.
-    pub(super) fn prefetch(&self, count: usize, settings: &Settings) {
-        let limit = settings.history_bytes_max;
-        if self.bytes < limit - limit / 16 {
-            return;
-        }
-        let oldest = self.kept.iter().flat_map(|c| c.events.iter()).take(count);
-        let read = |change: &KeyChange| {
-            let items = change.before.iter().chain(&change.after);
-            items.map(Item::hash).fold(0, u64::wrapping_add)
-        };
-        // Keeps the compiler from removing the reads.
-        black_box(oldest.map(read).fold(0, u64::wrapping_add));
-    }
-
-    /// The number of revisions.
+    /// The number of replicated revisions.
     pub(super) fn len(&self) -> usize {
-        self.kept.len()
+        (self.next() - self.replicated) as usize
     }
 
-    /// The changes of a revision, and its position. None if it is no longer kept.
+    /// The changes of a replicated revision, and its position.
     pub(super) fn at(&self, revision: Revision) -> Option<(usize, &[KeyChange])> {
-        let nth = usize::try_from(revision.checked_sub(self.oldest)?).ok()?;
-        let changes = self.kept.after(nth).next()?;
-        Some((nth, &changes.events))
+        let nth = usize::try_from(revision.checked_sub(self.replicated)?).ok()?;
+        Some((nth, &self.starting_at(revision).next()?.events))
     }
 
     /// Adds the changes of the next revision. Discards nothing, because a snapshot is within the
@@ -236,31 +298,47 @@ impl History {
         let hashes = events.iter().map(|change| change.hash(revision));
         let changes = RevisionChanges {
             hash: hashes.fold(0, u64::wrapping_add),
+            bytes: events.iter().map(KeyChange::bytes).sum(),
+            size_before: self.size,
             events,
         };
-        self.bytes += changes.bytes();
+        self.size += changes.size();
+        self.bytes += changes.bytes;
         self.hash.add(changes.hash);
         self.kept.push_back(changes);
     }
 
     /// Discards the changes before a revision, which must not be higher than the newest.
     pub(super) fn compact(&mut self, revision: Revision) {
-        while self.oldest < revision && self.forget_one() {}
+        self.compacted = self.compacted.max(revision);
+        for _ in self.replicated..revision {
+            self.retire_one();
+        }
     }
 
-    fn forget_one(&mut self) -> bool {
-        let Some(changes) = self.kept.pop_front() else {
-            return false;
-        };
-        self.oldest += 1;
-        self.bytes -= changes.bytes();
-        self.hash.remove(changes.hash);
-        true
+    /// Takes the oldest revision out of the replicated state.
+    fn retire_one(&mut self) {
+        let oldest = self.starting_at(self.replicated).next();
+        let (bytes, hash) = oldest.map_or((0, 0), |changes| (changes.bytes, changes.hash));
+        self.replicated += 1;
+        self.bytes -= bytes;
+        self.hash.remove(hash);
+        if !self.keeps {
+            self.kept.pop_front();
+            self.first += 1;
+        }
+    }
+
+    /// Removes the changes before a revision from memory, except for the replicated ones.
+    pub(super) fn release(&mut self, before: Revision) -> Released {
+        let revisions = self.first..before.min(self.replicated);
+        self.first = self.first.max(revisions.end);
+        Released(revisions.filter_map(|_| self.kept.pop_front()).collect())
     }
 
     /// Checks that a revision can be read.
     pub(super) fn check(&self, revision: Revision) -> Result<(), RevisionError> {
-        let (oldest, newest) = (self.oldest, self.newest());
+        let (oldest, newest) = (self.oldest(), self.newest());
         match revision {
             _ if revision < oldest => Err(RevisionError::Compacted { oldest }),
             _ if revision > newest => Err(RevisionError::Future { newest }),
@@ -277,9 +355,7 @@ impl History {
     ) -> BTreeMap<&[u8], Option<&Item>> {
         let mut found = BTreeMap::new();
         // The changes of the revision itself have already happened at that time.
-        let since = (revision + 1).saturating_sub(self.oldest);
-        let since = usize::try_from(since).unwrap_or(usize::MAX);
-        for change in self.kept.after(since).flat_map(|c| c.events.iter()) {
+        for change in self.starting_at(revision + 1).flat_map(|c| c.events.iter()) {
             if let Some(item) = change.item()
                 && keys.contains(item.key())
             {
@@ -292,11 +368,8 @@ impl History {
 
     /// The number of changes in the revisions `from..to`.
     pub(super) fn count(&self, from: Revision, to: Revision) -> usize {
-        let number = |revisions: u64| usize::try_from(revisions).unwrap_or(usize::MAX);
-        let skipped = number(from.saturating_sub(self.oldest));
-        let kept = self.kept.after(skipped);
-        let between = kept.take(number(to.saturating_sub(from)));
-        between.map(|changes| changes.events.len()).sum()
+        let between = (from..to).zip(self.starting_at(from));
+        between.map(|(_, changes)| changes.events.len()).sum()
     }
 
     /// The changes from a revision on, of the given keys or of all keys, and the revision to
@@ -309,14 +382,12 @@ impl History {
         bytes_max: u64,
         scanned_max: usize,
     ) -> Result<(Vec<Change>, Revision), RevisionError> {
-        if from < self.oldest {
-            return Err(RevisionError::Compacted {
-                oldest: self.oldest,
-            });
+        let oldest = self.oldest();
+        if from < oldest {
+            return Err(RevisionError::Compacted { oldest });
         }
-        let skipped = usize::try_from(from - self.oldest).unwrap_or(usize::MAX);
         let (mut found, mut bytes, mut scanned, mut next) = (Vec::new(), 0, 0, from);
-        for changes in self.kept.after(skipped) {
+        for changes in self.starting_at(from) {
             // Checked between revisions, because each is returned as a whole.
             if bytes >= bytes_max || scanned >= scanned_max {
                 break;
@@ -328,9 +399,7 @@ impl History {
                 .filter(|change| keys.is_none_or(|keys| change.concerns(keys)));
             let events: Vec<Event> = concerned.filter_map(KeyChange::event).collect();
             if !events.is_empty() {
-                // `bytes` counts only the replaced items, but the reply also has the new ones.
-                let after = |change: &KeyChange| change.after.as_ref().map_or(0, Item::bytes);
-                bytes += changes.bytes() + changes.events.iter().map(after).sum::<u64>();
+                bytes += changes.size();
                 found.push(Change {
                     revision: next,
                     events,

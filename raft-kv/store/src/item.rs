@@ -38,16 +38,20 @@ const OWNER_LENGTH_MAX: u32 = 63;
 
 /// The metadata of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Metadata {
-    pub(super) create_revision: Revision,
-    pub(super) mod_revision: Revision,
-    pub(super) version: u64,
-    pub(super) lease: LeaseId,
+pub struct Metadata {
+    /// The revision that created the key.
+    pub create_revision: Revision,
+    /// The revision that last changed the key.
+    pub mod_revision: Revision,
+    /// The number of puts since the key was created.
+    pub version: u64,
+    /// The lease that the key is bound to; 0 for none.
+    pub lease: LeaseId,
 }
 
 impl Metadata {
     /// In the order of all encodings and hashes.
-    pub(super) const fn all(self) -> [u64; 4] {
+    pub const fn all(self) -> [u64; 4] {
         [
             self.create_revision,
             self.mod_revision,
@@ -64,7 +68,7 @@ const fn owner_at(wide: bool) -> usize {
 
 /// A key-value, shared by the map, its clones and the history.
 #[derive(Clone)]
-pub(super) struct Item(Parts);
+pub struct Item(Parts);
 
 #[derive(Clone)]
 enum Parts {
@@ -126,7 +130,7 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
 impl Item {
     /// Copies the key and the value. They may be slices of a received frame, and keeping them would
     /// keep the whole frame in memory. `owner` is the user who wrote them; empty without TLS.
-    pub(super) fn new(key: &[u8], value: &[u8], owner: &[u8], numbers: Metadata) -> Self {
+    pub fn new(key: &[u8], value: &[u8], owner: &[u8], numbers: Metadata) -> Self {
         let hash = ItemHash::new(Kind::Key).bytes(key).bytes(value);
         if value.len() < LARGE_VALUE_BYTES {
             return Self(Parts::One(layout(hash, key, value, owner, numbers)));
@@ -195,7 +199,7 @@ impl Item {
     }
 
     /// The user who wrote it; empty without TLS.
-    pub(super) fn owner(&self) -> &[u8] {
+    pub fn owner(&self) -> &[u8] {
         let owner_at = owner_at(self.is_wide());
         self.fields()
             .get(owner_at..self.parts_at().0)
@@ -206,19 +210,22 @@ impl Item {
         self.short(LENGTHS_AT) & WIDE != 0
     }
 
-    pub(super) fn key(&self) -> &[u8] {
+    /// The key.
+    pub fn key(&self) -> &[u8] {
         let (key_at, value_at) = self.parts_at();
         self.fields().get(key_at..value_at).unwrap_or_default()
     }
 
-    pub(super) fn value(&self) -> &[u8] {
+    /// The value.
+    pub fn value(&self) -> &[u8] {
         match &self.0 {
             Parts::One(all) => all.get(self.parts_at().1..).unwrap_or_default(),
             Parts::Two(parts) => &parts.1.bytes,
         }
     }
 
-    pub(super) fn metadata(&self) -> Metadata {
+    /// The revisions, the version and the lease.
+    pub fn metadata(&self) -> Metadata {
         let wide = self.is_wide();
         let small = |nth: usize| match wide {
             true => self.long(SMALL_AT + 8 * nth),

@@ -24,7 +24,7 @@ mod cow_map;
 mod cow_queue;
 mod data_share;
 mod hash;
-mod history;
+pub mod history;
 mod item;
 mod keys;
 mod leases;
@@ -48,7 +48,6 @@ pub mod work;
 #[cfg(test)]
 mod tests;
 
-use std::any::Any;
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -63,7 +62,7 @@ use api::{
 };
 use command::Origin;
 use hash::{ItemHash, Kind};
-use history::{History, KeyChange, KeyChanges};
+use history::{History, KeyChange, KeyChanges, Released};
 use item::Item;
 use keys::Keys;
 use leases::Leases;
@@ -79,6 +78,7 @@ pub use limits::{
     DELETED_MAX, Limits, at_most, validate_command, validate_numbers, validate_query,
     validate_range,
 };
+pub use query::SORTED_MAX;
 pub use sessions::{
     AppliedCommand, EntryReply, SessionReply, SessionSettings, Sessions, hash_of_snapshot,
 };
@@ -194,7 +194,7 @@ impl AnyStateMachine {
 
     /// Like `store`, for changing it.
     pub fn store_mut(&mut self) -> Option<&mut Store> {
-        (self as &mut dyn Any).downcast_mut()
+        self.as_store()
     }
 }
 
@@ -248,7 +248,6 @@ impl StateMachine for Store {
         // A single command gains nothing, because it waits for memory anyway.
         if keys.len() > 1 {
             self.keys.prefetch(&keys);
-            self.history.prefetch(keys.len(), &self.settings);
         }
     }
 
@@ -297,6 +296,10 @@ impl StateMachine for Store {
 
     fn snapshot_tag(&self) -> u8 {
         SNAPSHOT_TAG
+    }
+
+    fn as_store(&mut self) -> Option<&mut Store> {
+        Some(self)
     }
 }
 
@@ -369,7 +372,7 @@ impl Store {
     /// since then.
     ///
     /// # Errors
-    /// If the revision is compacted or does not exist yet.
+    /// If the revision is not in memory, or does not exist yet.
     pub fn query(
         &self,
         query: &Query,
@@ -383,12 +386,8 @@ impl Store {
         if range_ends(&query.keys).is_none() {
             return Ok(QueryReply::default());
         }
-        Ok(query::query_past(
-            &self.keys,
-            &self.history,
-            query,
-            reply_bytes_max,
-        ))
+        let (count, items) = self.items_at(query.revision, query);
+        Ok(query.answer(items, count as u64, reply_bytes_max))
     }
 
     /// The changes of keys from a revision on, and the revision to continue from. Returns whole
@@ -424,10 +423,27 @@ impl Store {
         self.history.changes(from, None, bytes_max, scanned_max)
     }
 
-    /// The oldest revision that can be read and watched.
+    /// The oldest revision that can be read and watched from memory.
     #[must_use]
     pub fn oldest_revision(&self) -> Revision {
         self.history.oldest()
+    }
+
+    /// The changes that are in memory.
+    #[must_use]
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Keeps the changes that leave the replicated state in memory, until
+    /// [`release_history`](Self::release_history) is called for them.
+    pub fn keep_history(&mut self) {
+        self.history.keeps = true;
+    }
+
+    /// Removes the changes before a revision from memory, except for the replicated ones.
+    pub fn release_history(&mut self, before: Revision) -> Released {
+        self.history.release(before)
     }
 
     /// Describes a lease. Lists its keys after `after`, up to about this many bytes.
@@ -544,7 +560,8 @@ impl Store {
             .word(self.cluster_version.into())
             .word(self.keys.hash())
             .word(self.leases.hash())
-            .word(self.history.oldest())
+            .word(self.history.compacted())
+            .word(self.history.replicated())
             .word(self.history.hash())
             .word(self.rules.hash());
         match self.raised_by.as_str() {
@@ -570,7 +587,7 @@ pub struct Settings {
     /// Leases with at least this time to live, in milliseconds, keep their remaining time when the
     /// leader changes. Others start again. Default 5 minutes.
     pub long_ttl_ms: u64,
-    /// The most revisions that can be read and watched. Default 50,000.
+    /// The most revisions whose changes are part of the state. Default 50,000.
     pub history_revisions_max: u64,
     /// The most memory for overwritten and deleted key-values in the history, in bytes. A snapshot
     /// needs about the same size for them. The changes of the newest revision are always kept, even

@@ -1,8 +1,8 @@
 //! Reads of keys, at the current or at an older revision.
 
+use std::borrow::Borrow;
 use std::cmp::Ordering;
 
-use super::history::History;
 use super::item::Item;
 use super::keys::{KEY_VALUE_OVERHEAD_BYTES, Keys};
 use super::range_ends::range_ends;
@@ -15,15 +15,18 @@ use crate::wire::KEY_VALUES_MAX;
 /// longer only on the thread for long reads, because transactions have a limit.
 const SORTED_VALUES: usize = 4096;
 
+/// The most keys that a query may sort or filter.
+pub const SORTED_MAX: usize = 100_000;
+
 /// Answers a query about the current keys. The reply has at most `reply_bytes_max` bytes of
 /// key-values, but at least one key-value if there is one.
 pub(super) fn query(keys: &Keys, query: &Query, reply_bytes_max: usize) -> QueryReply {
     let count = keys.count(&query.keys) as u64;
     let range = keys.range(&query.keys);
-    if is_key_order_reversed(query) {
-        answer(range.rev(), count, query, reply_bytes_max)
+    if query.is_key_order_reversed() {
+        query.answer(range.rev(), count, reply_bytes_max)
     } else {
-        answer(range, count, query, reply_bytes_max)
+        query.answer(range, count, reply_bytes_max)
     }
 }
 
@@ -35,63 +38,60 @@ impl Store {
         let is_now = query.revision == 0 || query.revision == self.revision;
         match &query.keys {
             KeyRange::Key(_) if is_now => return 1,
-            keys if range_ends(keys).is_none() => return 0,
-            // All changes since then.
+            // The changes since then, which may be in files.
             _ if !is_now => return usize::MAX,
+            keys if range_ends(keys).is_none() => return 0,
             _ => {}
         }
         let (chunks, keys) = self.keys.chunks(&query.keys);
         let returned = match usize::try_from(query.limit) {
             _ if query.count_only => 0,
-            Ok(limit @ 1..) if !looks_at_all(query) => limit.min(keys),
+            Ok(limit @ 1..) if !query.looks_at_all() => limit.min(keys),
             _ => keys,
         };
         let sorted = usize::from(sorts_values(query)) * SORTED_VALUES;
         // Counting the keys of a chunk takes much less time than visiting one.
         returned + chunks / 8 + sorted
     }
-}
 
-/// Whether a query visits all keys of its range, even if it returns few.
-pub(super) fn looks_at_all(query: &Query) -> bool {
-    let bounds = [
-        query.min_create_revision,
-        query.max_create_revision,
-        query.min_mod_revision,
-        query.max_mod_revision,
-    ];
-    // A query that only counts ignores the order and the bounds.
-    !query.count_only && (query.sort_by != SortBy::Key || bounds != [0; 4])
+    /// Whether a query would sort or filter too many keys, which blocks the node for too long.
+    pub fn sorts_too_many(&self, query: &Query) -> bool {
+        let count = || match query.revision {
+            0 => self.keys.count(&query.keys),
+            revision if self.history.check(revision).is_ok() => self.items_at(revision, query).0,
+            _ => 0,
+        };
+        query.looks_at_all() && count() > SORTED_MAX
+    }
+
+    /// The number of keys that the range of a query had at a revision, and their items as
+    /// [`Query::answer`] needs them. All changes after the revision must be in memory.
+    pub fn items_at(
+        &self,
+        revision: Revision,
+        query: &Query,
+    ) -> (usize, Box<dyn Iterator<Item = &Item> + '_>) {
+        let past = self.history.differences(revision, &query.keys);
+        let is_current = |key: &&&[u8]| self.keys.item(key).is_some();
+        let changed = past.keys().filter(is_current).count();
+        let other: Vec<&Item> = past.values().flatten().copied().collect();
+        // Replace the changed keys of today by those that existed at the revision.
+        let count = self.keys.count(&query.keys) - changed + other.len();
+        let same = self.keys.range(&query.keys);
+        let same = same.filter(move |item| !past.contains_key(item.key()));
+        let other = other.into_iter();
+        if query.is_key_order_reversed() {
+            let merged = Merged::new(same.rev(), other.rev(), Ordering::Greater);
+            (count, Box::new(merged))
+        } else {
+            (count, Box::new(Merged::new(same, other, Ordering::Less)))
+        }
+    }
 }
 
 /// Whether a query compares values, which can be large.
 pub(super) fn sorts_values(query: &Query) -> bool {
     !query.count_only && query.sort_by == SortBy::Value
-}
-
-/// Answers a query about an older revision, which the history must include.
-pub(super) fn query_past(
-    keys: &Keys,
-    history: &History,
-    query: &Query,
-    reply_bytes_max: usize,
-) -> QueryReply {
-    let past = history.differences(query.revision, &query.keys);
-    let now = keys.count(&query.keys);
-    let gone = past
-        .iter()
-        .filter(|(key, _)| keys.item(key).is_some())
-        .count();
-    let stood = past.values().flatten().count();
-    // Replace the changed keys of today by those that existed at the revision.
-    let count = (now - gone + stood) as u64;
-    // Keys that did not change since then are read from the current keys. The others come from the
-    // history.
-    let same = keys
-        .range(&query.keys)
-        .filter(|entry| !past.contains_key(entry.key()));
-    let other = past.values().flatten().copied();
-    query_merged(same, other, count, query, reply_bytes_max)
 }
 
 /// Answers a query from two sorted sequences, which have no key in common. `count` is the number of
@@ -103,12 +103,12 @@ pub(super) fn query_merged<'a>(
     query: &Query,
     reply_bytes_max: usize,
 ) -> QueryReply {
-    if is_key_order_reversed(query) {
+    if query.is_key_order_reversed() {
         let merged = Merged::new(one.rev(), other.rev(), Ordering::Greater);
-        answer(merged, count, query, reply_bytes_max)
+        query.answer(merged, count, reply_bytes_max)
     } else {
         let merged = Merged::new(one, other, Ordering::Less);
-        answer(merged, count, query, reply_bytes_max)
+        query.answer(merged, count, reply_bytes_max)
     }
 }
 
@@ -150,46 +150,63 @@ where
     }
 }
 
-/// Whether keys are read from last to first. Other orders sort an ascending range.
-fn is_key_order_reversed(query: &Query) -> bool {
-    query.reverse && query.sort_by == SortBy::Key
-}
-
-/// Answers from the keys of the range. `count` is their number.
-fn answer<'a>(
-    range: impl Iterator<Item = &'a Item>,
-    count: u64,
-    query: &Query,
-    bytes_max: usize,
-) -> QueryReply {
-    if query.count_only {
-        return QueryReply {
-            kvs: Vec::new(),
-            count,
-            more: false,
-        };
-    }
-    // 0 means no limit. The reply has a limit of its own in any case.
-    let limit = match usize::try_from(query.limit) {
-        Ok(0) | Err(_) => KEY_VALUES_MAX,
-        Ok(limit) => limit.min(KEY_VALUES_MAX),
-    };
-    let within = range.filter(|item| {
-        let numbers = item.metadata();
-        query.is_within_bounds(numbers.create_revision, numbers.mod_revision)
-    });
-    let (kvs, more) = match query.sort_by {
-        SortBy::Key => gather(within, query.keys_only, limit, bytes_max),
-        // Every other order needs all keys before the first one is known.
-        _ => {
-            let sorted = sort(within.collect(), query, limit);
-            gather(sorted.into_iter(), query.keys_only, limit, bytes_max)
-        }
-    };
-    QueryReply { kvs, count, more }
-}
-
 impl Query {
+    /// Whether the query visits all keys of its range, even if it returns few.
+    #[doc(hidden)]
+    pub fn looks_at_all(&self) -> bool {
+        let bounds = [
+            self.min_create_revision,
+            self.max_create_revision,
+            self.min_mod_revision,
+            self.max_mod_revision,
+        ];
+        // A query that only counts ignores the order and the bounds.
+        !self.count_only && (self.sort_by != SortBy::Key || bounds != [0; 4])
+    }
+
+    /// Whether keys are read from last to first. Other orders sort an ascending range.
+    #[doc(hidden)]
+    pub fn is_key_order_reversed(&self) -> bool {
+        self.reverse && self.sort_by == SortBy::Key
+    }
+
+    /// Answers from the items of the range, in the order of their keys. `count` is their number.
+    /// Takes no more of them than the reply needs.
+    #[doc(hidden)]
+    pub fn answer(
+        &self,
+        range: impl Iterator<Item = impl Borrow<Item>>,
+        count: u64,
+        bytes_max: usize,
+    ) -> QueryReply {
+        if self.count_only {
+            return QueryReply {
+                kvs: Vec::new(),
+                count,
+                more: false,
+            };
+        }
+        // 0 means no limit. The reply has a limit of its own in any case.
+        let limit = match usize::try_from(self.limit) {
+            Ok(0) | Err(_) => KEY_VALUES_MAX,
+            Ok(limit) => limit.min(KEY_VALUES_MAX),
+        };
+        let within = range.filter(|item| {
+            let numbers = item.borrow().metadata();
+            self.is_within_bounds(numbers.create_revision, numbers.mod_revision)
+        });
+        let (kvs, more) = match self.sort_by {
+            SortBy::Key => gather(within, self.keys_only, limit, bytes_max),
+            // Every other order needs all keys before the first one is known.
+            _ => {
+                let all: Vec<_> = within.collect();
+                let sorted = sort(all.iter().map(Borrow::borrow).collect(), self, limit);
+                gather(sorted.into_iter(), self.keys_only, limit, bytes_max)
+            }
+        };
+        QueryReply { kvs, count, more }
+    }
+
     /// Whether a key with these revisions is within the bounds of the query.
     pub fn is_within_bounds(&self, created: Revision, modified: Revision) -> bool {
         let within = |revision, min, max| min <= revision && (max == 0 || revision <= max);
@@ -238,8 +255,8 @@ fn sort<'a>(mut items: Vec<&'a Item>, query: &Query, limit: usize) -> Vec<&'a It
 }
 
 /// Copies items until a limit is reached. Returns whether there are more.
-fn gather<'a>(
-    items: impl Iterator<Item = &'a Item>,
+fn gather(
+    items: impl Iterator<Item = impl Borrow<Item>>,
     keys_only: bool,
     limit: usize,
     bytes_max: usize,
@@ -247,6 +264,7 @@ fn gather<'a>(
     let mut kvs = Vec::new();
     let mut bytes = 0;
     for item in items {
+        let item = item.borrow();
         let value_bytes = if keys_only { 0 } else { item.value().len() };
         bytes += item.key().len() + value_bytes + KEY_VALUE_OVERHEAD_BYTES;
         // The first one is returned in any case. Otherwise a client could never read past it.

@@ -42,7 +42,7 @@
 //!
 //! | Part | Bytes |
 //! |---|---|
-//! | head | 80 and the name in it |
+//! | head | 88 and the name in it |
 //! | access | 12 and the document |
 //! | leases | 25 for each, and the name of its owner; sorted by number |
 //! | keys | 41 and more each, ascending in byte order, each once |
@@ -67,9 +67,10 @@
 //! | 32 + *n* | 8 | settings: revisions in the history at most |
 //! | 40 + *n* | 8 | settings: bytes in the history at most |
 //! | 48 + *n* | 8 | revision; at least 1, below 2⁶³ - 1 |
-//! | 56 + *n* | 8 | oldest revision that can be read, at least 1, not above the revision; the history begins with it |
+//! | 56 + *n* | 8 | oldest revision of the history below, at least 1, not above the revision |
 //! | 64 + *n* | 8 | count of leases |
 //! | 72 + *n* | 8 | count of keys |
+//! | 80 + *n* | 8 | compacted revision, at least 1, not above the oldest; nodes keep the changes between the two in files |
 //!
 //! The first 8 + *n* bytes are the same in every version, so that an older release can say which
 //! release to start. The name is part of the state. If it is not empty, it is also part of the
@@ -160,7 +161,7 @@
 //! | 2 | a session | number, last use, oldest without an answer, lowest and highest refused or 0, as words; the owner's name as bytes, if there is an owner |
 //! | 3 | a kept reply | the session's number, sequence as words; the first 4096 bytes of the reply as bytes, if it was kept |
 //! | 4 | the sessions | the four settings; the sum of all items of kinds 2 and 3 |
-//! | 4 | the store | the six settings, in the order of bytes 6 to 47; revision, current cluster version; the sums of all items of kind 1 and of kind 5; oldest revision; the sum of all of kind 6; the hash of the access document; the name of the release as bytes, if there is one |
+//! | 4 | the store | the six settings, in the order of bytes 6 to 47; revision, current cluster version; the sums of all items of kind 1 and of kind 5; compacted revision; oldest revision; the sum of all of kind 6; the hash of the access document; the name of the release as bytes, if there is one |
 //! | 4 | the whole state | applied index, the hash of the sessions, the hash of the store |
 //! | 5 | a lease | its number, time to live and remaining time as words; then its owner's name as bytes, if it has an owner |
 //! | 6 | a change | its revision; the hash of the old item of kind 1, or 0; the hash of the new one, or 0 |

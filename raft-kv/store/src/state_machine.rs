@@ -6,6 +6,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use raft_core::{LogId, Term};
 
+use crate::Store;
 use crate::release::Release;
 use crate::wire::Encoded;
 
@@ -160,6 +161,12 @@ pub trait StateMachine: Any + Send {
     /// A number that tells the snapshots of this program from those of others. The default is 0.
     fn snapshot_tag(&self) -> u8 {
         0
+    }
+
+    /// The key-value store, if this is one or wraps one. The node keeps its history in files.
+    #[doc(hidden)]
+    fn as_store(&mut self) -> Option<&mut Store> {
+        None
     }
 }
 

@@ -446,7 +446,7 @@ fn the_hash_is_the_same_on_every_platform() {
             Operation::Put(put(2, 20), vec![]),
         ],
     );
-    assert_eq!(store.state_hash(), 8_030_235_500_237_976_402);
+    assert_eq!(store.state_hash(), 3_535_656_357_276_710_926);
 }
 
 /// After a rolling upgrade, the newer release restores the snapshot, and the older one names the

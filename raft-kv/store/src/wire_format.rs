@@ -69,6 +69,7 @@
 //! | 1 | envelope | members, one way |
 //! | 2 | bootstrap message | future members, one way |
 //! | 3 | transfer message | members, one way |
+//! | 4 | history message | members, one way |
 //! | 16 | request | client to node |
 //! | 17 | response | node to client, with the request's id |
 //!
@@ -368,6 +369,19 @@
 //! answers an offer of the leader. A transfer of the same file (the fields at offsets 4 to 31)
 //! continues where it stopped, even under a new leader. When the follower has the whole file, the
 //! snapshot request of `raft-core` follows as an envelope.
+//!
+//! # History message
+//!
+//! A member that lacks old changes fetches history files from the others, one chunk at a time, in
+//! frames of kind 4. A message is the version, 1, and one of these in packed form:
+//!
+//! | variant | | fields |
+//! |---|---|---|
+//! | 0 | request for a chunk of the file with a revision | revision, offset |
+//! | 1 | chunk | first and last revision of the file, its length, offset, at least one byte within the file |
+//! | 2 | the sender has no file with the revision | revision |
+//!
+//! `raft-kv/src/node/history/file.rs` specifies the files.
 //!
 //! # Node information
 //!

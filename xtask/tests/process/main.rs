@@ -20,6 +20,7 @@ mod etcd;
 mod failover;
 mod full_disk;
 mod harness;
+mod history;
 mod hostile_network;
 mod kubernetes;
 mod lock;

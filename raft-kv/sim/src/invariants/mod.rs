@@ -26,8 +26,10 @@
 //! | I20 | A damaged data directory is refused, or has lost nothing |
 //! | I21 | A user learns and does only what the access document allows, also while an admin changes it |
 //! | I22 | A leader applies committed entries without waiting for its own disk |
+//! | I23 | The history in a node's files has the true keys and changes of each revision |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
 //! | L7 | Leadership moves once if the leader is slow. It stays if a follower is slow, or if all nodes are |
+//! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |
 //!
 //! Some violations have a name instead of a number. Examples are a panic, a node that does not
 //! survive a crash, a reused boot number, a wiped node that rejoins by itself, and a node that does

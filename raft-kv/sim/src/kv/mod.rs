@@ -13,6 +13,7 @@ mod oracle;
 mod plain;
 mod rights;
 mod server;
+mod stored_history;
 mod trace_events;
 mod transactor;
 mod user;
@@ -45,6 +46,7 @@ use raft_kv::internals::inbox::{Context, Inspection};
 use raft_kv::internals::response;
 use raft_kv::internals::response::StoreRead;
 use raft_kv::internals::status;
+use raft_kv::node::history::Archive;
 use raft_kv::node::replica::{ReadFailure, WriteFailure};
 use raft_kv::node::{EntryReply, SessionSettings, Sessions};
 use raft_kv::store::{Settings, Store};
@@ -85,6 +87,8 @@ pub(crate) struct Kv {
     /// them.
     applied: Option<Applied>,
     settings: Settings,
+    /// Whether a node may lack history that nobody has compacted.
+    may_lack_history: bool,
     clocks: Clocks,
     /// Whether any client watches keys.
     watches: bool,
@@ -116,6 +120,8 @@ impl Kv {
                 long_ttl_ms: long_ttl_ms(setup),
                 ..Settings::default()
             },
+            // Otherwise, the members that have it may be out of reach for too long.
+            may_lack_history: setup.hosts() > 1 || setup.may_lose_history(),
             clocks: Clocks::new(setup.hosts()),
             watches: setup.coordination.watchers + setup.coordination.lockers > 0,
             watching: Watching::new(setup.seed, setup.hosts()),
@@ -196,6 +202,10 @@ impl App for Kv {
 
     fn state_hash(store: &Sessions<Store>) -> u64 {
         store.state_hash()
+    }
+
+    fn store(machine: &Sessions<Store>) -> Option<&Store> {
+        Some(machine)
     }
 
     fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
@@ -305,7 +315,7 @@ impl App for Kv {
         sim: &mut Sim<'_, Self>,
     ) {
         let (term, store) = (context.view.term, Some(&mut **context.machine));
-        let body = response::read_store(term, store, &user, &asking, result);
+        let body = response::read_store(term, store, context.archive, &user, &asking, result);
         let response = Response {
             header: header(context),
             body,
@@ -342,7 +352,7 @@ impl App for Kv {
         self.open
     }
 
-    fn check_history(&mut self, marks: &mut Marks) -> HistoryResult {
+    fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult {
         // This was found during the run, so the rest does not matter.
         if let Some(what) = self.leak.take() {
             let invariant = "I21 a user learns only what it may read";
@@ -366,7 +376,7 @@ impl App for Kv {
         match &self.applied {
             None => history::judge(&self.history),
             Some(applied) => {
-                let oracle = Oracle::of(applied, &self.settings);
+                let oracle = Oracle::of(applied, &self.settings, self.may_lack_history);
                 let saw = HistoryChecker {
                     operations: &self.history,
                     numbers: &self.numbers,
@@ -388,7 +398,8 @@ impl App for Kv {
                     for stream in users.flat_map(User::streams) {
                         watch_checker::judge(stream, &oracle, marks)?;
                     }
-                    Ok(())
+                    let mut stores = stores.iter();
+                    stores.try_for_each(|store| stored_history::check(store, &oracle, marks))
                 });
                 match judged {
                     Ok(()) => HistoryResult::Good,

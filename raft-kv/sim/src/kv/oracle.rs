@@ -36,8 +36,12 @@ pub(super) struct LeaderCommand {
 pub(super) struct Oracle {
     /// The state after each entry. The first one is the empty store.
     states: Vec<StoreState>,
-    /// The oldest available revision after each entry.
+    /// The compacted revision after each entry.
     oldest: Vec<Revision>,
+    /// The number of revisions in the replicated state.
+    replicated: u64,
+    /// Whether a node may lack older revisions than these although nobody has compacted them.
+    may_lack: bool,
     /// When the first node applied each entry.
     whens: Vec<Time>,
     /// The replies to the commands of clients, by session and number.
@@ -52,10 +56,16 @@ pub(super) struct Oracle {
 }
 
 impl Oracle {
-    pub(super) fn of(applied: &Applied, settings: &Settings) -> Result<Self, Violation> {
+    pub(super) fn of(
+        applied: &Applied,
+        settings: &Settings,
+        may_lack: bool,
+    ) -> Result<Self, Violation> {
         let mut oracle = Self {
             states: vec![StoreState::default()],
             oldest: vec![1],
+            replicated: settings.history_revisions_max,
+            may_lack,
             whens: vec![Time::ZERO],
             executed: BTreeMap::new(),
             leader_commands: Vec::new(),
@@ -126,10 +136,7 @@ impl Oracle {
                 let changes = oracle.state(index - 1).changes_to(&state);
                 oracle.changes.push(changes);
             }
-            let kept = settings.history_revisions_max;
-            oracle
-                .oldest
-                .push(oldest.max((state.revision() + 1).saturating_sub(kept)));
+            oracle.oldest.push(oldest);
             oracle.states.push(state);
             oracle.whens.push(entry.when);
         }
@@ -217,7 +224,9 @@ impl Oracle {
         };
         let then = self.whens.partition_point(|when| *when <= by);
         let known = &self.oldest[..then];
-        if revision < oldest && known.contains(&oldest) {
+        let newest = self.state(then as u64 - 1).revision();
+        let is_lacking = self.may_lack && oldest + self.replicated <= newest + 1;
+        if revision < oldest && (known.contains(&oldest) || is_lacking) {
             return Ok(());
         }
         Err(format!(
@@ -226,7 +235,7 @@ impl Oracle {
         ))
     }
 
-    /// Returns whether a revision was available after an entry.
+    /// Returns whether a revision was not compacted after an entry.
     pub(super) fn is_kept(&self, revision: Revision, index: u64) -> bool {
         revision >= self.oldest(index)
     }

@@ -234,7 +234,13 @@ impl Kv {
     ) -> bool {
         let host = host(context);
         let now_ms = u64::try_from(sim.now.as_millis()).unwrap_or(u64::MAX);
-        let (notifications, more) = self.watching.nodes[host].poll(context.machine, now_ms);
+        let watchers = &mut self.watching.nodes[host];
+        let (notifications, mut more) = watchers.poll(context.machine, context.archive, now_ms);
+        // The result counts in the next round. Until then, the watch may end or lose its rights.
+        if let Some(read) = watchers.take_read() {
+            watchers.finish_read(read.run());
+            more = true;
+        }
         let header = header(context);
         for (id, Notification { body, bytes }) in notifications {
             self.watching.sent(host, id, bytes);

@@ -31,6 +31,8 @@ pub(super) struct Transactor {
     asked: u64,
     /// The last known version of each key.
     seen: BTreeMap<Bytes, KeyValue>,
+    /// How many revisions a compaction may leave.
+    depth: u64,
     /// The newest known revision.
     newest: Revision,
 }
@@ -41,6 +43,7 @@ impl Transactor {
             number,
             open_max: rng.usize(1..=3),
             pause: Duration::from_millis(rng.u64(150..800)),
+            depth: [20, 400, 400][rng.usize(0..3)],
             rng,
             next_at: Time::ZERO,
             asked: 0,
@@ -81,12 +84,15 @@ impl Transactor {
             0..=9 => Ask::Write(Operation::Transaction(self.transaction())),
             10..=13 if newest > 0 => {
                 // Not too old, because most of those would be compacted.
-                let revision = newest - self.rng.u64(0..newest.min(60));
+                let revision = newest - self.rng.u64(0..newest.min(self.depth * 3 / 2));
                 self.read(revision)
             }
-            14 if newest > 0 => Ask::Write(Operation::Compact(Compact {
-                revision: newest - self.rng.u64(0..newest.min(40)),
-            })),
+            // Frequent compactions would leave nothing for the history files.
+            14 if newest > 0 && self.rng.u64(0..self.depth) < 20 => {
+                Ask::Write(Operation::Compact(Compact {
+                    revision: newest - self.rng.u64(0..newest.min(self.depth)),
+                }))
+            }
             15 => Ask::Write(Operation::Delete(
                 Delete {
                     keys: self.range(),

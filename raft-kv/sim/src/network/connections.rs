@@ -329,7 +329,9 @@ impl<A: App> World<A> {
             return Ok(());
         };
         let view = process.replica.view();
+        let archive = &process.replica.history().archive().clone();
         let context = Context {
+            archive,
             machine: &mut process.replica.machine_mut().inner,
             view,
         };

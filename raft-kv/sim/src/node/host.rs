@@ -248,7 +248,9 @@ impl<A: App> World<A> {
         handshake.0.announce(address(host));
         let now = self.now();
         let started = self.hosts[host].clock.local(now);
-        self.hosts[host].process = Some(Process::new(replica, log, reader, handshake, started));
+        let disk = self.hosts[host].disk.clone();
+        self.hosts[host].process =
+            Some(Process::new(replica, log, disk, reader, handshake, started));
         self.record(
             Some(host),
             TraceEvent::Started {
@@ -282,6 +284,7 @@ impl<A: App> World<A> {
             backlog_bytes_max: tuning.backlog_bytes_max,
             snapshot_chunk_bytes: tuning.chunks.0,
             snapshot_window_bytes: tuning.chunks.0 as u64 * tuning.chunks.1,
+            history: tuning.history,
             ..ReplicaConfig::new(self.core_config(seed))
         }
     }

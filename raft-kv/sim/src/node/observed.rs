@@ -88,6 +88,10 @@ impl<S: StateMachine> StateMachine for Observed<S> {
         self.inner.snapshot()
     }
 
+    fn as_store(&mut self) -> Option<&mut raft_kv::store::Store> {
+        self.inner.as_store()
+    }
+
     fn empty(&self) -> Self {
         Self::new(self.inner.empty(), self.hash)
     }

@@ -87,13 +87,14 @@ impl<A: App> Process<A> {
     pub(crate) fn new(
         replica: AppReplica<A>,
         log: Log<SimDisk>,
+        disk: SimDisk,
         reader: Reader<SimDisk>,
         handshake: SharedHandshakePolicy,
         started: Duration,
     ) -> Self {
         Self {
             replica,
-            snapshots: Snapshots::new(&log),
+            snapshots: Snapshots::new(&log, disk),
             log,
             reader,
             handshake,
@@ -439,6 +440,7 @@ impl<A: App> World<A> {
                     .schedule_in(delay, Event::ReadDone { host, epoch, job });
             }
             Action::Snapshot(action) => self.on_snapshot_action(host, action),
+            Action::History(action) => self.on_history_action(host, action),
             Action::CompactLog { up_to } => return self.compact_log(host, up_to),
             Action::Peers(nodes) => self.update_peers(host, nodes),
             Action::Members(members) => {
@@ -520,7 +522,9 @@ impl<A: App> World<A> {
             return Ok(());
         };
         let view = process.replica.view();
+        let archive = &process.replica.history().archive().clone();
         let mut context = Context {
+            archive,
             machine: &mut process.replica.machine_mut().inner,
             view,
         };

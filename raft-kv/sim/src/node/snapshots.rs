@@ -12,26 +12,28 @@ use crate::app::{App, Machine};
 use crate::coverage::Mark;
 use crate::network::Channel;
 use crate::node::disk::lost_power;
+use crate::node::host::dir;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 use raft_kv::internals::inbox::DiskEvent;
 use raft_kv::internals::snapshot::Written;
 use raft_kv::internals::snapshot::{Lane, SnapshotResult, Task, Worker};
 use raft_kv::node::StateMachine;
+use raft_kv::node::history::{HistoryAction, HistoryResult};
 use raft_kv::node::replica::SnapshotAction;
 use raft_kv::wire;
 
 /// The snapshot threads of a process.
 pub(crate) struct Snapshots<S> {
     worker: Worker<SimDisk>,
-    lanes: [VecDeque<Task<S>>; 3],
+    lanes: [VecDeque<Task<S>>; 4],
 }
 
 impl<S> Snapshots<S> {
-    pub(crate) fn new(log: &Log<SimDisk>) -> Self {
+    pub(crate) fn new(log: &Log<SimDisk>, disk: SimDisk) -> Self {
         Self {
-            worker: Worker::new(log.snapshots()),
-            lanes: [VecDeque::new(), VecDeque::new(), VecDeque::new()],
+            worker: Worker::new(log.snapshots(), disk, dir()),
+            lanes: Default::default(),
         }
     }
 }
@@ -60,6 +62,16 @@ impl<A: App> World<A> {
         }
     }
 
+    pub(crate) fn on_history_action(&mut self, host: usize, action: HistoryAction) {
+        match action {
+            HistoryAction::Do(task) => self.add_task(host, Task::History(task)),
+            HistoryAction::Send { to, message } => {
+                let body = wire::encode_history(&message);
+                self.send_body(host, Channel::messages(to), (wire::kind::HISTORY, body));
+            }
+        }
+    }
+
     /// Adds a task to the queue of its thread.
     fn add_task(&mut self, host: usize, task: Task<Machine<A>>) {
         let lane = task.lane();
@@ -76,8 +88,8 @@ impl<A: App> World<A> {
     fn schedule_task(&mut self, host: usize, lane: Lane) {
         let epoch = self.hosts[host].epoch;
         let pace = match lane {
-            // This writes the whole state and syncs several times.
-            Lane::Take => 4,
+            // These write a whole file and sync several times.
+            Lane::Take | Lane::History => 4,
             Lane::Send | Lane::Receive => 1,
         };
         let delay: Duration = self.disk_time(host) * pace;
@@ -96,7 +108,8 @@ impl<A: App> World<A> {
         };
         let more = !snapshots.lanes[lane as usize].is_empty();
         let answer = snapshots.worker.run(task, &|| false);
-        let power_lost = answer.as_ref().and_then(failure).is_some_and(lost_power);
+        let power_lost = answer.as_ref().and_then(failure);
+        let power_lost = power_lost.is_some_and(|why| lost_power(&why));
         let answer = answer.map(DiskEvent::Snapshot);
         process.inbox.disk.extend(answer);
         self.schedule_round(host);
@@ -122,6 +135,9 @@ impl<A: App> World<A> {
             DiskEvent::Snapshot(SnapshotResult::Taken {
                 finished: Ok(_), ..
             }) => self.hit(Mark::SnapshotTaken),
+            DiskEvent::Snapshot(SnapshotResult::History(HistoryResult::Received(Ok(Some(_))))) => {
+                self.hit(Mark::HistoryFetched);
+            }
             DiskEvent::Snapshot(SnapshotResult::Restored { last, machine }) => {
                 return Some((*last, machine.state_hash()));
             }
@@ -139,7 +155,7 @@ impl<A: App> World<A> {
 }
 
 /// Returns why a task failed, if the node continues without its result.
-fn failure<S>(answer: &SnapshotResult<S>) -> Option<&str> {
+fn failure<S>(answer: &SnapshotResult<S>) -> Option<String> {
     match answer {
         SnapshotResult::Taken {
             finished: Err(why), ..
@@ -150,7 +166,12 @@ fn failure<S>(answer: &SnapshotResult<S>) -> Option<&str> {
         | SnapshotResult::Written {
             written: Written::Failed(why),
             ..
-        } => Some(why),
+        } => Some(why.clone()),
+        SnapshotResult::History(
+            HistoryResult::Opened(Err(why))
+            | HistoryResult::Written(Err(why))
+            | HistoryResult::Received(Err(why)),
+        ) => Some(why.to_string()),
         _ => None,
     }
 }

@@ -532,7 +532,7 @@ impl World {
                 }
                 Action::ReadFailed { waiter, .. } => self.answer(waiter, Answer::ReadFailed),
                 Action::Changed { id, outcome } => self.changes.push((node, id, outcome)),
-                Action::Snapshot(_) | Action::CompactLog { .. } => {
+                Action::Snapshot(_) | Action::History(_) | Action::CompactLog { .. } => {
                     panic!("no snapshots are taken here")
                 }
                 Action::Fatal(why) => {

@@ -207,6 +207,10 @@ pub(crate) struct Flags {
     /// accepted. 0 for no limit
     #[arg(long, value_name = "SIZE", env = "RAFT_KV_STATE_MAX", default_value_t = Size(defaults().state_max))]
     pub(crate) state_max: Size,
+    /// Limit for the disk space of old revisions. Above it, the oldest are discarded even if they
+    /// were not compacted. 0 to keep none on disk
+    #[arg(long, value_name = "SIZE", env = "RAFT_KV_HISTORY_MAX", default_value_t = Size(defaults().history_max))]
+    pub(crate) history_max: Size,
     /// How often a watch without changes tells its client up to which revision there were none, at
     /// most 10s
     #[arg(long, value_name = "TIME", env = "RAFT_KV_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value_t = Time(defaults().watch_progress_notify_interval))]

@@ -241,6 +241,26 @@ const METRICS: &[Metric] = &[
         },
     ),
     gauge(
+        &["raft_kv_history_bytes"],
+        "Size of the files with old revisions",
+        |all| one(all.node.history.bytes),
+    ),
+    gauge(
+        &["raft_kv_history_limit_bytes"],
+        "Limit on the files with old revisions (--history-max, or less after the disk was full), above which the oldest are discarded",
+        |all| one(all.node.history.bytes_max),
+    ),
+    gauge(
+        &["raft_kv_history_oldest_revision"],
+        "Oldest revision that this node can read and watch; above the compacted one if the node has discarded revisions, or still fetches them",
+        |all| one(all.node.history.oldest_revision),
+    ),
+    gauge(
+        &["raft_kv_history_compacted_revision"],
+        "Revision before which clients have compacted the history",
+        |all| one(all.node.history.compacted_revision),
+    ),
+    gauge(
         &["raft_kv_share_used_percent"],
         "The highest use of a share of the data by a user, in percent; at 100, the leader refuses new keys and longer values of this user",
         |all| store(all, |store| store.share_percent),
@@ -585,6 +605,12 @@ mod tests {
                 unusable: false,
                 slow_members: Vec::new(),
                 wake_up_micros: 100,
+                history: crate::node::monitoring::HistoryMetrics {
+                    bytes: 1 << 50,
+                    bytes_max: 1 << 50,
+                    oldest_revision: 1 << 50,
+                    compacted_revision: 1 << 50,
+                },
                 store: StoreMetrics {
                     keys: 1 << 50,
                     state_bytes: 1 << 50,

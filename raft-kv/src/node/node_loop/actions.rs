@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::{NodeLoop, Parts, log};
 use crate::node::disk::restored_state;
+use crate::node::history::HistoryAction;
 use crate::node::replica::{Action, Freshness, Notice, ReadRequest, SnapshotAction};
 use crate::node::server::requests::Context;
 use crate::node::server::{ClientRead, ClientWrite};
@@ -30,6 +31,12 @@ impl NodeLoop {
                 self.parts.fetches.send(job).map_err(gone)?;
             }
             Action::Snapshot(action) => self.on_snapshot_action(action),
+            Action::History(HistoryAction::Do(task)) => {
+                self.parts.snapshots.submit(Task::History(task));
+            }
+            Action::History(HistoryAction::Send { to, message }) => {
+                self.parts.peers.send_history(to, &message);
+            }
             // If the writer has stopped, the next start compacts the log.
             Action::CompactLog { up_to } => drop(self.parts.writer.compact(up_to.0)),
             Action::Peers(nodes) => {
@@ -61,9 +68,8 @@ impl NodeLoop {
                 let Parts {
                     replica, service, ..
                 } = &mut self.parts;
-                let view = replica.view();
-                let machine = replica.machine_mut();
-                let context = &mut Context { machine, view };
+                let context = &mut Context::of(replica);
+                let view = context.view;
                 let has_time = || Instant::now() < self.round.ends;
                 if let Some(waiter) = service.answer_read(waiter, context, has_time) {
                     replica.read(vec![ReadRequest {

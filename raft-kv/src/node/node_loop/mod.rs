@@ -292,11 +292,7 @@ impl NodeLoop {
     }
 
     fn context(&mut self) -> Context<'_, NodeMachine> {
-        let view = self.parts.replica.view();
-        Context {
-            machine: self.parts.replica.machine_mut(),
-            view,
-        }
+        Context::of(&mut self.parts.replica)
     }
 
     fn begin_shutdown(&mut self) {

@@ -7,7 +7,9 @@ use super::problems::slow_member;
 use crate::api::{LeaderHint, days_until};
 use crate::convert;
 use crate::node::config::tick_times;
-use crate::node::monitoring::{MonitorRequest, NodeMetrics, NodeState, PeerMetrics};
+use crate::node::monitoring::{
+    HistoryMetrics, MonitorRequest, NodeMetrics, NodeState, PeerMetrics,
+};
 use crate::node::replica::{Freshness, ReadRequest};
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::status::Inspection;
@@ -181,10 +183,22 @@ impl NodeLoop {
             certificate_ends: self.parts.port.security.certificate_ends(),
             certificates_failed: self.parts.port.security.has_failed(),
             unusable: self.parts.port.security.unusable().is_some(),
+            history: self.history_metrics(),
             store: self
                 .parts
                 .service
                 .metrics(replica.machine(), self.share_percent),
+        }
+    }
+
+    fn history_metrics(&self) -> HistoryMetrics {
+        let replica = &self.parts.replica;
+        let (keeper, store) = (replica.history(), replica.machine().store());
+        HistoryMetrics {
+            bytes: keeper.archive().bytes(),
+            bytes_max: keeper.bytes_max(),
+            oldest_revision: store.map_or(0, |store| keeper.archive().oldest(store.history())),
+            compacted_revision: store.map_or(0, |store| store.history().compacted()),
         }
     }
 

@@ -10,6 +10,7 @@ use raft_core::{
 
 use crate::api::MemberAddresses;
 use crate::node::bootstrap::{BootstrapError, BootstrapMessage, NodeAddresses};
+use crate::node::history::HistoryAction;
 use crate::node::{ApplyError, StateSnapshot};
 use crate::wire::{SnapshotFile, SnapshotHead, Transfer};
 
@@ -34,6 +35,8 @@ pub enum Action<O, W, R> {
     Fetch(FetchJob),
     /// Work with snapshots.
     Snapshot(SnapshotAction),
+    /// Work with the history files of the key-value store.
+    History(HistoryAction),
     /// Compact the log: a snapshot covers these entries.
     CompactLog {
         /// The last entry to remove.

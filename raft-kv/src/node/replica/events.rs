@@ -14,8 +14,9 @@ use super::{Action, Fatal, Notice, Phase, Replica};
 use crate::convert;
 use crate::node::StateMachine;
 use crate::node::bootstrap::BootstrapMessage;
+use crate::node::history::HistoryResult;
 use crate::release::Release;
-use crate::wire::{SnapshotFile, SnapshotHead, Transfer};
+use crate::wire::{HistoryMessage, SnapshotFile, SnapshotHead, Transfer};
 
 /// A message of another node.
 pub enum PeerEvent {
@@ -27,6 +28,10 @@ pub enum PeerEvent {
     Transfer {
         from: MemberId,
         message: Transfer,
+    },
+    History {
+        from: MemberId,
+        message: HistoryMessage,
     },
     /// The release and the address of a node that has connected.
     NodeInfo {
@@ -89,6 +94,7 @@ pub enum SnapshotResult<S> {
     },
     /// The snapshot that the log refers to cannot be restored.
     NotRestored(String),
+    History(HistoryResult),
 }
 
 /// The result of writing a received chunk.
@@ -162,6 +168,7 @@ impl<S: StateMachine> SnapshotResult<S> {
             Self::Restored { last, machine } => {
                 return Ok(Some(replica.snapshot_restored(last, machine)));
             }
+            Self::History(result) => replica.history.on_result(result),
             Self::NotRestored(why) => return Err(Exit::Snapshot(why)),
         }
         Ok(None)
@@ -175,6 +182,7 @@ impl PeerEvent {
             Self::Envelope(envelope) => replica.receive(envelope),
             Self::Bootstrap { from, message } => replica.receive_bootstrap(from, message),
             Self::Transfer { from, message } => replica.receive_transfer(from, message),
+            Self::History { from, message } => replica.receive_history(from, message),
             Self::NodeInfo {
                 from,
                 boot,
@@ -224,6 +232,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     /// Whether the disk has no space for commands. Then a leader refuses writes, and transfers
     /// leadership if another voter has space. A follower refuses the entries.
     pub fn storage_full(&mut self, full: bool) {
+        self.history.set_log_full(full);
         if let Some(core) = self.core() {
             core.storage_full(full);
         }

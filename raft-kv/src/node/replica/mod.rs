@@ -18,6 +18,7 @@ mod commit_broadcast;
 mod delays;
 mod effects;
 pub(crate) mod events;
+mod history;
 mod membership;
 mod reads;
 mod requests;
@@ -50,6 +51,7 @@ pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};
 
 use crate::node::StateMachine;
 use crate::node::bootstrap::{Bootstrap, NodeAddresses};
+use crate::node::history::Keeper;
 use crate::wire::SnapshotHead;
 use address_discovery::{FormerMember, LearnedAddresses};
 use apply::Unapplied;
@@ -108,6 +110,7 @@ where
     wake_up_micros: u32,
     unapplied: Unapplied,
     snapshots: Snapshots,
+    history: Keeper,
     upgrade: Upgrade,
     /// Membership changes that are not decided yet.
     changes: BTreeSet<ProposalId>,
@@ -292,6 +295,9 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             if let Some(action) = self.next_action() {
                 return Some(action);
             }
+        }
+        if self.poll_history() {
+            return self.next_action();
         }
         self.unapplied.end_round();
         // The next round takes them before it passes the time.

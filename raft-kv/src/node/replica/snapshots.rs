@@ -7,6 +7,7 @@ use raft_log::writer::SnapshotMark;
 
 use super::snapshot_transfer::{Receiving, Sending};
 use super::{Action, Fatal, Phase, Replica, SnapshotAction, SnapshotJob, WriteFailure};
+use crate::api::Revision;
 use crate::node::StateMachine;
 use crate::wire::{SnapshotFile, SnapshotHead};
 
@@ -28,6 +29,8 @@ pub(super) struct Snapshots {
     files: BTreeMap<Index, SnapshotFile>,
     /// Snapshots that are durable, but that the log does not refer to yet, by their last entries.
     pub(super) unrecorded: BTreeMap<LogId, SnapshotMark>,
+    /// The job that takes a snapshot, while the history before this revision is not yet in files.
+    pub(super) waiting: Option<(Revision, SnapshotJob)>,
     /// The last file that was received completely.
     pub(super) received: Option<(SnapshotFile, SnapshotHead)>,
     /// Transfers to followers.
@@ -112,10 +115,20 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         // Only a cheap copy. Another thread encodes it.
         let image = self.machine.snapshot();
-        self.do_snapshot_job(SnapshotJob::Take {
-            head: Box::new(head),
-            image,
-        });
+        let head = Box::new(head);
+        let job = SnapshotJob::Take { head, image };
+        // The snapshot lacks the older changes, and the log that has them is compacted after it.
+        let ready = match self.machine.as_store() {
+            Some(store) => {
+                let before = store.history().replicated();
+                let earlier = self.snapshots.waiting.replace((before, job));
+                earlier.map(|(_, job)| job)
+            }
+            None => Some(job),
+        };
+        if let Some(job) = ready {
+            self.do_snapshot_job(job);
+        }
     }
 
     /// The snapshot at `last` is durable in this file, or could not be written.
@@ -210,6 +223,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             self.set_snapshot_interval_factor(file);
         }
         let before = std::mem::replace(&mut self.machine, machine);
+        self.keep_history();
         (self.applied, self.applied_term) = (last.index, last.term);
         // The results of these commands are not known here.
         for waiter in self.writes.covered(last.index) {

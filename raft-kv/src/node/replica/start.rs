@@ -14,6 +14,7 @@ use super::{
 use crate::node::StateMachine;
 use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
 use crate::node::config::TICK;
+use crate::node::history::{HISTORY_BYTES_MAX, HistoryConfig, Keeper};
 use crate::wire::{RestoredState, SnapshotFile};
 
 /// The settings of a replica.
@@ -37,6 +38,8 @@ pub struct ReplicaConfig {
     /// The average rate at which a snapshot is sent to a follower, in bytes per tick. It leaves
     /// disks and network to the clients.
     pub snapshot_bytes_per_tick: u64,
+    /// The limits of the history that the key-value store keeps in files.
+    pub history: HistoryConfig,
 }
 
 impl ReplicaConfig {
@@ -59,6 +62,7 @@ impl ReplicaConfig {
             snapshot_chunk_bytes: 256 << 10,
             snapshot_window_bytes: 2 << 20,
             snapshot_bytes_per_tick: (32 << 20) * TICK.as_millis() as u64 / 1000,
+            history: HistoryConfig::new(HISTORY_BYTES_MAX),
         }
     }
 }
@@ -189,6 +193,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         let file = found.as_ref().map(|(file, _)| *file);
         let mut replica = Self::new(config, identity, phase, machine, file);
+        replica.keep_history();
         // The state machine already holds the restored state.
         replica.applied = replica.applied.max(restored_up_to);
         if !addresses.is_empty() {
@@ -215,6 +220,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     ) -> Self {
         let last = snapshot.map_or(LogId::ZERO, |file| file.last);
         Self {
+            history: Keeper::new(config.history),
             config,
             identity,
             phase,

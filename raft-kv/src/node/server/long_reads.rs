@@ -10,6 +10,7 @@ use tokio::task::spawn_blocking;
 
 use super::StoreQuestion;
 use super::fair_queue::FairQueue;
+use crate::node::history::Archive;
 use crate::node::replica::{NotDone, ReadFailure, View};
 use crate::store::Store;
 
@@ -54,7 +55,7 @@ impl LongReads {
 
     /// Begins to answer the waiting reads from the current state, unless the thread is still busy.
     /// Call it after each round of the node loop, and when [`ready`](Self::ready) returns.
-    pub(super) fn begin(&self, store: &Store, view: View) {
+    pub(super) fn begin(&self, store: &Store, archive: &Archive, view: View) {
         let mut waiting = self.waiting();
         if waiting.is_answering || waiting.reads.next().is_none() {
             return;
@@ -63,11 +64,11 @@ impl LongReads {
         waiting.copies += 1;
         drop(waiting);
         let begun = Instant::now();
-        let copy = store.clone();
+        let (copy, archive) = (store.clone(), archive.clone());
         // The node loop makes the copies, so they may take only a small share of its time.
         let next_copy = begun + begun.elapsed() * COPY_SHARE;
         let answering = Running(self.clone());
-        spawn_blocking(move || answering.run(copy, view, next_copy));
+        spawn_blocking(move || answering.run(copy, &archive, view, next_copy));
     }
 
     /// Waits until there is something to do for [`begin`](Self::begin).
@@ -81,7 +82,8 @@ impl LongReads {
             // In a statement of its own, which unlocks the queue before the read is answered.
             let next = self.waiting().reads.pop();
             let Some((_, (_, read))) = next else { return };
-            read.answer(&view, Some(store), Err(ReadFailure(NotDone::Stopping)));
+            let stopping = Err(ReadFailure(NotDone::Stopping));
+            read.answer(&view, Some(store), &Archive::default(), stopping);
         }
     }
 }
@@ -90,14 +92,14 @@ impl LongReads {
 struct Running(LongReads);
 
 impl Running {
-    fn run(self, mut copy: Store, view: View, next_copy: Instant) {
+    fn run(self, mut copy: Store, archive: &Archive, view: View, next_copy: Instant) {
         let mut now = Instant::now();
         let stop = now + COPY_AGE_MAX;
         while now < stop
             && let Some((user, read)) = self.next()
         {
             if !read.answer.is_closed() {
-                read.answer(&view, Some(&mut copy), Ok(()));
+                read.answer(&view, Some(&mut copy), archive, Ok(()));
             }
             let work = now.elapsed().as_micros();
             now = Instant::now();
@@ -162,13 +164,13 @@ mod tests {
                 answer: responder(number, &outgoing),
             });
             // The thread may still be busy with earlier reads.
-            reads.begin(&store, view);
+            reads.begin(&store, &Archive::default(), view);
         }
         for number in 1..=10 {
             let answer = loop {
                 tokio::select! {
                     answer = answers.recv() => break answer.unwrap(),
-                    () = reads.ready() => reads.begin(&store, view),
+                    () = reads.ready() => reads.begin(&store, &Archive::default(), view),
                 }
             };
             let PreparedResponse::Response(response) = answer.response else {

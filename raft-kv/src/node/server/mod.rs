@@ -225,12 +225,12 @@ impl Service {
         };
         self.observe_rules(store);
         let Some(store) = store else { return false };
-        self.long_reads.begin(store, context.view);
+        self.long_reads.begin(store, context.archive, context.view);
         // This node may not know yet who was removed. Clients continue their watches elsewhere.
         if store.rules().is_closed() && !context.view.hears_leader {
             self.watch_streams.end_all(header);
         }
-        self.watch_streams.tell(store, header)
+        self.watch_streams.tell(store, context.archive, header)
     }
 
     /// Answers a read from the current state, or has it answered by a thread. `has_time` tells
@@ -252,7 +252,7 @@ impl Service {
             }
             (ClientRead::Client(question), _) => {
                 let (view, machine) = (&context.view, &mut *context.machine);
-                let body = question.read(view.term, machine.store_mut(), Ok(()));
+                let body = question.read(view.term, machine.store_mut(), context.archive, Ok(()));
                 // Only the renewal of a long lease is busy here. It is tried again after the next
                 // entry.
                 if body == Err(RequestError::Busy) {

@@ -11,7 +11,9 @@ use super::response::{self, StoreRead};
 use super::watch_streams::WatchRequest;
 use crate::access::Caller;
 use crate::api::{Reply, RequestError};
-use crate::node::replica::{NotDone, ReadFailure, ReadRequest, View, WriteFailure};
+use crate::node::StateMachine;
+use crate::node::history::Archive;
+use crate::node::replica::{NotDone, ReadFailure, ReadRequest, Replica, View, WriteFailure};
 use crate::node::{EntryReply, NodeMachine, StateSnapshot, status};
 use crate::store::Store;
 use crate::wire::SnapshotHead;
@@ -24,6 +26,20 @@ pub(crate) type RequestQueue = mpsc::Sender<Request>;
 pub struct Context<'a, S> {
     pub machine: &'a mut S,
     pub view: View,
+    /// The history files of the key-value store.
+    pub archive: &'a Archive,
+}
+
+impl<'a, S: StateMachine> Context<'a, S> {
+    pub(crate) fn of<W, R>(replica: &'a mut Replica<S, W, R>) -> Self {
+        let view = replica.view();
+        let (machine, archive) = replica.machine_with_archive();
+        Self {
+            machine,
+            view,
+            archive,
+        }
+    }
 }
 
 /// A request of a client or an operator.
@@ -118,9 +134,10 @@ impl StoreQuestion {
         &self,
         term: Term,
         store: Option<&mut Store>,
+        archive: &Archive,
         result: Result<(), ReadFailure>,
     ) -> Result<Reply, RequestError> {
-        response::read_store(term, store, &self.user, &self.asking, result)
+        response::read_store(term, store, archive, &self.user, &self.asking, result)
     }
 
     /// Answers from the state, or passes the error on.
@@ -128,9 +145,10 @@ impl StoreQuestion {
         self,
         view: &View,
         mut store: Option<&mut Store>,
+        archive: &Archive,
         result: Result<(), ReadFailure>,
     ) {
-        let body = self.read(view.term, store.as_deref_mut(), result);
+        let body = self.read(view.term, store.as_deref_mut(), archive, result);
         self.answer
             .send(status::header(view, store.as_deref()), body);
     }
@@ -186,7 +204,12 @@ impl ClientRead {
     ) {
         match self {
             Self::Client(question) => {
-                question.answer(&context.view, context.machine.store_mut(), result);
+                question.answer(
+                    &context.view,
+                    context.machine.store_mut(),
+                    context.archive,
+                    result,
+                );
             }
             Self::Process(look) => look(result.map(|()| &*context.machine)),
         }

@@ -9,6 +9,7 @@ use crate::api::{
     QueryReply, Reply, RequestError, Response, SessionReply,
 };
 use crate::node::EntryReply;
+use crate::node::history::Archive;
 use crate::node::replica::{NotDone, ReadFailure, WriteFailure};
 use crate::store::Store;
 use crate::wire::{self, Encoded};
@@ -157,10 +158,12 @@ impl StoreRead {
     }
 }
 
-/// Answers the read of a user from the current state of the store, or passes the error on.
+/// Answers the read of a user from the current state of the store, or passes the error on. A read
+/// of an old revision may wait for the disk.
 pub fn read_store(
     term: Term,
     store: Option<&mut Store>,
+    archive: &Archive,
     user: &[u8],
     asking: &StoreRead,
     result: Result<(), ReadFailure>,
@@ -180,12 +183,9 @@ pub fn read_store(
         (allowed, _) => allowed?,
     }
     match asking {
-        StoreRead::Query(query) if store.sorts_too_many(query) => {
-            let why =
-                "a query cannot sort or filter more than 100,000 keys; choose a smaller range";
-            Err(RequestError::Invalid(why.into()))
-        }
-        StoreRead::Query(query) => Ok(Reply::Query(store.query(query, REPLY_BYTES_MAX)?)),
+        StoreRead::Query(query) => archive
+            .query(store, query, REPLY_BYTES_MAX)
+            .map(Reply::Query),
         StoreRead::Lease(question) => answer(store, user, term, question).map(Reply::Lease),
         StoreRead::Access => Ok(Reply::Access(AccessReply::of(store))),
     }
@@ -277,6 +277,7 @@ mod tests {
         match read_store(
             Term(1),
             Some(machine),
+            &Archive::default(),
             &[],
             &StoreRead::Query(query),
             Ok(()),
@@ -361,9 +362,9 @@ mod tests {
                 ..short.clone()
             };
             assert!(is_long(&past), "{past:?}");
-            // It is empty.
+            // Even an empty range may need the tables of the history files.
             let keys = KeyRange::Range("z".into(), Some("a".into()));
-            assert!(!is_long(&Query { keys, ..past }));
+            assert!(is_long(&Query { keys, ..past }));
         }
         let sorted = Query {
             sort_by: SortBy::Value,

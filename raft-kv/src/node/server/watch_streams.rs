@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc};
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::connection::{Held, Outgoing, Responder};
@@ -17,6 +18,7 @@ use crate::api::{
     Header, MemberAddresses, Reply, RequestError, Response, Revision, Watch, WatchReply,
 };
 use crate::node::NodeMachine;
+use crate::node::history::Archive;
 use crate::node::replica::Replica;
 use crate::store::Store;
 use crate::wire::NOT_ASKED;
@@ -44,7 +46,7 @@ struct Streams {
     members: Option<MemberAddresses>,
     /// Whether the node is stopping, so that new watches are refused.
     stopping: bool,
-    /// Notified when there is room for changes that had to wait.
+    /// Notified when there is room for changes that had to wait, or old ones were read.
     has_capacity: Arc<Notify>,
 }
 
@@ -145,10 +147,19 @@ impl WatchStreams {
 
     /// Sends new changes to the watchers. Returns whether there is more than one round has time
     /// for.
-    pub(super) fn tell(&self, store: &Store, header: Header) -> bool {
+    pub(super) fn tell(&self, store: &Store, archive: &Archive, header: Header) -> bool {
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut shared = lock(&self.shared);
-        let (notifications, more) = shared.watches.poll(store, now_ms);
+        let (notifications, more) = shared.watches.poll(store, archive, now_ms);
+        if let Some(read) = shared.watches.take_read() {
+            let shared = self.shared.clone();
+            spawn_blocking(move || {
+                let result = read.run();
+                let mut shared = lock(&shared);
+                shared.watches.finish_read(result);
+                shared.has_capacity.notify_one();
+            });
+        }
         for (watch, Notification { body, bytes }) in notifications {
             let held = Held::Watch(InFlight {
                 shared: self.shared.clone(),

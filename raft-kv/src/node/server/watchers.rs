@@ -4,7 +4,7 @@
 //! A watcher is *synced* if it has received everything up to the newest revision. It then receives
 //! changes as they are applied. A watcher is *unsynced* if it starts at an older revision, or if
 //! its client reads too slowly. It reads the history in chunks, at the speed of the client, until
-//! it is synced.
+//! it is synced. `old` has those that must read from files.
 //!
 //! If a watcher is so slow that its next revision is compacted, its watch ends with that error.
 //!
@@ -17,6 +17,7 @@
 mod connections;
 mod index;
 mod messages;
+mod old;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +26,14 @@ use bytes::Bytes;
 use crate::access::{Caller, Counts, need};
 use crate::api::{Change, KeyRange, RequestError, Revision, Watch, WatchReply};
 use crate::node::config::PROGRESS_EVERY_MS;
+use crate::node::history::Archive;
 use crate::store::Store;
 use crate::store::range_ends::{End, is_prefix, range_ends};
 use connections::Connections;
 pub use connections::WatchId;
 use index::Index;
 use messages::{MESSAGE_BYTES_MAX, messages};
+use old::OldWatchers;
 
 /// The most watchers of a node.
 pub(crate) const WATCHERS_MAX: usize = 50_000;
@@ -108,6 +111,10 @@ struct Watcher {
     keys: KeyRange,
     /// The first revision that the watcher has not received. It may be in the future.
     next: Revision,
+    /// How many changes of that revision it has passed. Only reads from files stop within one.
+    next_nth: usize,
+    /// Its last place in the queue for files.
+    turn: u64,
     synced: bool,
     /// Whether the watcher has received changes since the last progress message.
     busy: bool,
@@ -136,6 +143,7 @@ pub struct Watchers<C> {
     index: Index<WatchId<C>>,
     /// The connections of the unsynced watchers.
     connections: Connections<C>,
+    old: OldWatchers<C>,
     /// Synced watchers have received everything up to this revision.
     seen: Revision,
     progress_at_ms: u64,
@@ -166,6 +174,7 @@ impl<C> Watchers<C> {
             range_owners: Counts::default(),
             index: Index::default(),
             connections: Connections::new(bounds),
+            old: OldWatchers::default(),
             seen: 0,
             progress_at_ms: 0,
             progress_next: None,
@@ -221,6 +230,8 @@ impl<C: Ord + Copy> Watchers<C> {
             },
             keys,
             next,
+            next_nth: 0,
+            turn: 0,
             synced: false,
             busy: true,
             wanted_progress: 0,
@@ -253,6 +264,7 @@ impl<C: Ord + Copy> Watchers<C> {
         let Some(watcher) = self.watchers.remove(&id) else {
             return false;
         };
+        self.old.remove(id, &watcher);
         let Watcher { caller, keys, .. } = watcher;
         self.wanted_progress.remove(&(watcher.wanted_progress, id));
         self.owners.remove(&caller.user);
@@ -301,7 +313,12 @@ impl<C: Ord + Copy> Watchers<C> {
 
     /// Returns the messages to send now, and whether to call it again at once. `now_ms` must not
     /// decrease.
-    pub fn poll(&mut self, store: &Store, now_ms: u64) -> (Notifications<C>, bool) {
+    pub fn poll(
+        &mut self,
+        store: &Store,
+        archive: &Archive,
+        now_ms: u64,
+    ) -> (Notifications<C>, bool) {
         let mut notifications = Vec::new();
         if self.watchers.is_empty() {
             self.seen = store.revision();
@@ -309,7 +326,9 @@ impl<C: Ord + Copy> Watchers<C> {
         }
         self.end_forbidden(store, &mut notifications);
         self.notify_synced(store, &mut notifications);
+        self.notify_old(now_ms, &mut notifications);
         self.notify_unsynced(store, &mut notifications);
+        self.read_old(store, archive, &mut notifications);
         if self.progress_next.is_none() && self.is_progress_due(store, now_ms) {
             self.progress_at_ms = now_ms + self.bounds.progress_every_ms;
             self.progress_told = self.seen;
@@ -319,6 +338,7 @@ impl<C: Ord + Copy> Watchers<C> {
         let more = self.answer_progress_requests(&mut notifications)
             || self.seen < store.revision()
             || self.connections.has_ready()
+            || self.old.is_ready()
             || self.progress_next.is_some();
         (notifications, more)
     }
@@ -401,7 +421,7 @@ impl<C: Ord + Copy> Watchers<C> {
             let Some(first) = share.first() else { continue };
             if has_capacity {
                 watcher.next = next;
-                self.send(id, share, notifications);
+                self.send(id, share, false, notifications);
             } else {
                 // The client reads too slowly. The watcher continues from the history later.
                 self.unsync(id, first.revision);
@@ -439,7 +459,7 @@ impl<C: Ord + Copy> Watchers<C> {
         }
     }
 
-    /// Lets a synced watcher continue from the history, at this revision or a later one.
+    /// Lets a watcher continue from the history, at this revision or a later one.
     fn unsync(&mut self, id: WatchId<C>, from: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.next = watcher.next.max(from);
@@ -474,43 +494,54 @@ impl<C: Ord + Copy> Watchers<C> {
         if self.sync_if_possible(id) {
             return 0;
         }
+        let chunk_bytes = self.chunk_bytes();
         let Some(watcher) = self.watchers.get_mut(&id) else {
             self.connections.remove(id);
             return 0;
         };
-        // When clients that do not read fill the memory, the others receive smaller chunks.
-        let chunk_bytes = self.bounds.chunk_bytes;
-        let chunk_bytes = self
-            .connections
-            .window()
-            .clamp(chunk_bytes / 8, chunk_bytes);
         let first = watcher.next;
-        match store.changes(first, &watcher.keys, chunk_bytes, scanned_max) {
-            Err(why) => {
-                self.end(id);
-                self.push(id, Err(why.into()), 0, notifications);
-                0
-            }
-            Ok((changes, next)) => {
-                // Stop at the revision of the synced watchers, and receive later ones together with
-                // them.
-                let (changes, to) = up_to(changes, next, self.seen);
-                watcher.next = to;
-                self.send(id, changes, notifications);
-                self.sync_if_possible(id);
-                store.count_changes(first, next)
-            }
-        }
+        let Ok((changes, next)) = store.changes(first, &watcher.keys, chunk_bytes, scanned_max)
+        else {
+            // The changes are no longer in memory.
+            self.connections.remove(id);
+            self.old.add(id, watcher);
+            return 0;
+        };
+        // Stop at the revision of the synced watchers, and receive later ones together with them.
+        let (changes, to) = up_to(changes, next, self.seen);
+        watcher.next = to;
+        self.send(id, changes, false, notifications);
+        self.sync_if_possible(id);
+        store.count_changes(first, next)
     }
 
-    /// Creates the messages with these changes for a watcher.
-    fn send(&mut self, id: WatchId<C>, changes: Vec<Change>, notifications: &mut Notifications<C>) {
+    /// The most bytes of the history that an unsynced watcher receives now. When clients that do
+    /// not read fill the memory, the others receive smaller chunks.
+    fn chunk_bytes(&self) -> u64 {
+        let most = self.bounds.chunk_bytes;
+        self.connections.window().clamp(most / 8, most)
+    }
+
+    /// Creates the messages with these changes for a watcher. `is_unfinished` tells whether more
+    /// changes of the last revision follow.
+    fn send(
+        &mut self,
+        id: WatchId<C>,
+        changes: Vec<Change>,
+        is_unfinished: bool,
+        notifications: &mut Notifications<C>,
+    ) {
         let Some(watcher) = self.watchers.get_mut(&id) else {
             return;
         };
         watcher.busy |= !changes.is_empty();
         let want_previous = watcher.watch.want_previous;
-        for (reply, bytes) in messages(changes, want_previous, self.bounds.message_bytes_max) {
+        for (reply, bytes) in messages(
+            changes,
+            want_previous,
+            self.bounds.message_bytes_max,
+            is_unfinished,
+        ) {
             self.push(id, Ok(reply), bytes, notifications);
         }
     }

@@ -1,24 +1,26 @@
-//! Runs snapshot tasks, one after another. The node has three threads for them, and the simulator
-//! calls [`Worker::run`] directly.
+//! Runs tasks on snapshots and history files, one after another. The node has four threads for
+//! them, and the simulator calls [`Worker::run`] directly.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use raft_log::{Files, SnapshotReader, Snapshots};
+use raft_log::{Files, OsFiles, SnapshotReader, Snapshots};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
 use super::{Receiver, Sender};
 use crate::convert;
+use crate::node::history::{HistoryTask, HistoryWorker};
 use crate::node::inbox::LocalEvent;
 use crate::node::replica::SnapshotJob;
 use crate::node::replica::events::{DiskEvent, SnapshotResult, Written};
 use crate::node::{NodeMachine, StateMachine, snapshot};
 use crate::wire::SnapshotFile;
 
-/// Work on snapshots.
+/// Work on snapshots and history files.
 pub enum Task<S> {
     Job(SnapshotJob),
     Restore {
@@ -27,6 +29,7 @@ pub enum Task<S> {
     },
     /// Drop the state that a restored snapshot has replaced. This may take long.
     Forget(S),
+    History(HistoryTask),
 }
 
 /// The threads. Tasks on different threads do not delay each other.
@@ -35,6 +38,7 @@ pub enum Lane {
     Take,
     Send,
     Receive,
+    History,
 }
 
 impl<S> Task<S> {
@@ -44,7 +48,10 @@ impl<S> Task<S> {
             Self::Job(SnapshotJob::Read { .. } | SnapshotJob::Close { .. }) => Lane::Send,
             Self::Job(SnapshotJob::Write { .. } | SnapshotJob::Discard { .. })
             | Self::Restore { .. }
-            | Self::Forget(_) => Lane::Receive,
+            | Self::Forget(_)
+            | Self::History(HistoryTask::Free(_)) => Lane::Receive,
+            Self::History(HistoryTask::Send { .. }) => Lane::Send,
+            Self::History(_) => Lane::History,
         }
     }
 }
@@ -54,11 +61,14 @@ pub struct Worker<F: Files> {
     files: Snapshots<F>,
     sender: Sender<F>,
     receiver: Receiver<F>,
+    history: HistoryWorker<F>,
 }
 
 impl<F: Files> Worker<F> {
-    pub fn new(files: Snapshots<F>) -> Self {
+    /// `dir` is the data directory on `disk`.
+    pub fn new(files: Snapshots<F>, disk: F, dir: &Path) -> Self {
         Self {
+            history: HistoryWorker::new(disk, dir),
             sender: Sender::new(files.clone()),
             receiver: Receiver::new(files.clone()),
             files,
@@ -88,6 +98,10 @@ impl<F: Files> Worker<F> {
             Task::Forget(machine) => {
                 drop(machine);
                 return None;
+            }
+            Task::History(task) => {
+                let result = self.history.run(task, is_cancelled);
+                return result.map(SnapshotResult::History);
             }
         };
         match job {
@@ -145,9 +159,9 @@ impl<F: Files> Worker<F> {
 const NICENESS: i32 = 10;
 
 /// The threads for snapshots, as the node loop sees them. Their queues need no limit: the node
-/// takes one snapshot at a time, and a transfer has a limited number of chunks in flight.
+/// writes one file of each kind at a time, and a transfer has a limited number of chunks in flight.
 pub(crate) struct SnapshotThreads {
-    lanes: [mpsc::Sender<Task<NodeMachine>>; 3],
+    lanes: [mpsc::Sender<Task<NodeMachine>>; 4],
     stopping: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -155,14 +169,18 @@ pub(crate) struct SnapshotThreads {
 impl SnapshotThreads {
     pub(crate) fn spawn(
         snapshots: &Snapshots,
+        dir: &Path,
         answers: &UnboundedSender<LocalEvent>,
     ) -> std::io::Result<Self> {
         let stopping = Arc::new(AtomicBool::new(false));
-        let mut threads = Vec::with_capacity(3);
+        let mut threads = Vec::with_capacity(4);
         // A thread for each lane, so that a long task does not delay the others.
         let mut lane = |name: &str, low_priority: bool| {
             let (tasks, to_do) = mpsc::channel();
-            let (worker, answers) = (Worker::new(snapshots.clone()), answers.clone());
+            let (worker, answers) = (
+                Worker::new(snapshots.clone(), OsFiles, dir),
+                answers.clone(),
+            );
             let stopping = stopping.clone();
             let thread = std::thread::Builder::new().name(name.into());
             threads.push(thread.spawn(move || {
@@ -179,6 +197,7 @@ impl SnapshotThreads {
             lane("snapshot-take", true)?,
             lane("snapshot-send", false)?,
             lane("snapshot-receive", false)?,
+            lane("history", false)?,
         ];
         Ok(Self {
             lanes,
@@ -189,11 +208,12 @@ impl SnapshotThreads {
 
     /// Queues a task for its thread.
     pub(crate) fn submit(&self, task: Task<NodeMachine>) {
-        let [take, send, receive] = &self.lanes;
+        let [take, send, receive, history] = &self.lanes;
         let lane = match task.lane() {
             Lane::Take => take,
             Lane::Send => send,
             Lane::Receive => receive,
+            Lane::History => history,
         };
         let _ = lane.send(task);
     }
@@ -220,7 +240,7 @@ impl Drop for SnapshotThreads {
 }
 
 fn run_tasks(
-    mut worker: Worker<raft_log::OsFiles>,
+    mut worker: Worker<OsFiles>,
     tasks: &mpsc::Receiver<Task<NodeMachine>>,
     answers: &UnboundedSender<LocalEvent>,
     stopping: &AtomicBool,

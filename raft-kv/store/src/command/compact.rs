@@ -17,7 +17,7 @@ pub struct Compact {
 /// The history before a revision is discarded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CompactReply {
-    /// The oldest revision that is available for reads and watches now.
+    /// The highest revision that any command has compacted. No older one can be read or watched.
     pub oldest: Revision,
     /// Whether this command discarded revisions. False if an earlier command had done so.
     pub compacted: bool,
@@ -39,9 +39,10 @@ impl Execute for Compact {
         if self.revision > store.revision {
             return CommandReply::Refused(Refusal::FutureRevision);
         }
-        let before = store.history.oldest();
+        // What the limits of a node have discarded does not count, because nodes differ in that.
+        let before = store.history.compacted();
         store.history.compact(self.revision);
-        let oldest = store.history.oldest();
+        let oldest = store.history.compacted();
         CommandReply::Compacted(CompactReply {
             oldest,
             compacted: oldest > before,

@@ -10,7 +10,7 @@ use crate::api::{KeyRange, KeyValue, Query, QueryReply, RequestError, Revision};
 use crate::item::Item;
 use crate::keys::KEY_VALUE_OVERHEAD_BYTES;
 use crate::limits::{DELETED_MAX, count_at_most, invalid, validate_query};
-use crate::query::{looks_at_all, sorts_values};
+use crate::query::sorts_values;
 use crate::wire::{LIST_MAX, packed};
 use crate::{Limits, Store};
 
@@ -19,9 +19,6 @@ pub const STEPS_MAX: usize = 128;
 
 /// The deepest nesting of transactions. A transaction without a nested one has depth 1.
 pub const DEPTH_MAX: usize = 8;
-
-/// The most keys that a query may sort or filter.
-const SORTED_MAX: usize = 100_000;
 
 /// The most keys that all queries of a transaction together may sort or filter. Every replica
 /// executes a transaction, and does nothing else meanwhile.
@@ -301,7 +298,7 @@ impl<'a> Run<'a> {
 
     fn get(&mut self, store: &Store, query: &Query) -> Result<QueryReply, Refusal> {
         let count = self.count(store, &query.keys)?;
-        if looks_at_all(query) {
+        if query.looks_at_all() {
             self.visit(count)?;
         }
         if sorts_values(query) && count > 1 {
@@ -339,13 +336,6 @@ impl<'a> Run<'a> {
         if !changes.is_empty() {
             store.commit(changes);
         }
-    }
-}
-
-impl Store {
-    /// Whether a query would sort or filter too many keys, which blocks the node for too long.
-    pub fn sorts_too_many(&self, query: &Query) -> bool {
-        looks_at_all(query) && self.keys.count(&query.keys) > SORTED_MAX
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn write(out: &mut FieldWriter<'_>, history: &History) -> io::Result<
             };
             let KeyChange { before, after } = past;
             // Then the change that created the item is in the snapshot too, before this one.
-            let was_left = |item: &Item| item.metadata().mod_revision >= history.oldest();
+            let was_left = |item: &Item| item.metadata().mod_revision >= history.replicated();
             let before_at = encoding_of(before.as_ref(), was_left);
             let after_at = encoding_of(after.as_ref(), |_| is_current);
             out.bytes(&[before_at, after_at])?;
@@ -103,7 +103,7 @@ pub(super) fn read(
 ) -> Result<(), StoreSnapshotError> {
     // The result of the last change of each key.
     let mut left = BTreeMap::new();
-    for revision in store.history.oldest()..=store.revision {
+    for revision in store.history.replicated()..=store.revision {
         from.at("revision", revision);
         let count = from.u64()?;
         let mut events = Vec::new();

@@ -82,9 +82,10 @@ impl Store {
             history_revisions_max,
             history_bytes_max,
             self.revision,
-            self.history.oldest(),
+            self.history.replicated(),
             self.leases.len() as u64,
             self.keys.len() as u64,
+            self.history.compacted(),
         ] {
             out.u64(number)?;
         }
@@ -203,12 +204,17 @@ fn read_head(
         (FIRST_REVISION..=store.revision).contains(&oldest),
         "the oldest revision is above the newest",
     )?;
-    // `history::read` adds the changes.
-    store.history = History::empty(oldest);
     let counts = Counts {
         leases: from.u64()?,
         keys: from.u64()?,
     };
+    let compacted = from.u64()?;
+    from.check(
+        (FIRST_REVISION..=oldest).contains(&compacted),
+        "the compacted revision is above the oldest",
+    )?;
+    // `history::read` adds the changes.
+    store.history = History::empty(compacted, oldest);
     // The number of keys has no limit. If it is wrong, the bytes end too early.
     let fits = |count, max: usize| usize::try_from(count).is_ok_and(|count| count <= max);
     let leases_fit = fits(counts.leases, settings.leases_max);

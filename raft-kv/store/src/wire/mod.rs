@@ -12,6 +12,7 @@
 mod bootstrap;
 mod buffer;
 mod envelope;
+mod history;
 mod membership;
 mod metadata;
 pub(crate) mod packed;
@@ -32,6 +33,7 @@ pub use crate::release::{PROTOCOL_MAX, PROTOCOL_MIN};
 pub use bootstrap::{decode_bootstrap, encode_bootstrap};
 pub use buffer::Encoded;
 pub use envelope::{decode_envelope, encode_envelope};
+pub use history::{HistoryMessage, Span, decode_history, encode_history};
 pub use membership::{cluster_id, decode_payload, encode_payload};
 pub use metadata::{
     decode_identity, decode_metadata, decode_node_info, encode_identity, encode_metadata,
@@ -67,6 +69,8 @@ pub mod kind {
     pub const BOOTSTRAP: u8 = 2;
     /// A [`Transfer`](super::Transfer) message between members, which sends a snapshot.
     pub const TRANSFER: u8 = 3;
+    /// A [`HistoryMessage`](super::HistoryMessage) between members.
+    pub const HISTORY: u8 = 4;
     /// A client's [`Request`](crate::api::Request).
     pub const REQUEST: u8 = 16;
     /// The [`Response`](crate::api::Response) to it.

@@ -192,7 +192,15 @@ impl Node {
             },
             Admitted::Read { asking, .. } => {
                 let (term, user) = (self.view().term, caller.unwrap().user.clone());
-                read_store(term, Some(&mut self.machine), &user, &asking, Ok(())).map(Some)
+                read_store(
+                    term,
+                    Some(&mut self.machine),
+                    &Default::default(),
+                    &user,
+                    &asking,
+                    Ok(()),
+                )
+                .map(Some)
             }
             Admitted::Watch(watch) => {
                 let store: &Store = &self.machine;

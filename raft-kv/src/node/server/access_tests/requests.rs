@@ -196,7 +196,7 @@ fn a_watch_ends_when_its_right_is_taken_away() {
     });
     node.ask(Some(&caller("web")), &watch).unwrap();
     let notifications = |node: &mut Node| {
-        let (notifications, _) = node.watchers.poll(&node.machine, 0);
+        let (notifications, _) = node.watchers.poll(&node.machine, &Default::default(), 0);
         let bodies = notifications.into_iter().map(|(_, sent)| sent.body);
         bodies.collect::<Vec<_>>()
     };

@@ -20,6 +20,7 @@ pub(super) fn messages(
     changes: Vec<Change>,
     want_previous: bool,
     message_bytes_max: u64,
+    is_unfinished: bool,
 ) -> Vec<(WatchReply, u64)> {
     let mut messages = Vec::new();
     let (mut open, mut open_bytes) = (Vec::new(), 0);
@@ -56,7 +57,7 @@ pub(super) fn messages(
     if !open.is_empty() {
         let reply = WatchReply::Changes {
             changes: open,
-            unfinished: false,
+            unfinished: is_unfinished,
         };
         messages.push((reply, open_bytes));
     }

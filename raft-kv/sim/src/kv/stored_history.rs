@@ -1,0 +1,98 @@
+//! Compares the history that a node has at the end of a run, in files and in memory, with the
+//! expected one (I23).
+
+use bytes::Bytes;
+
+use super::oracle::Oracle;
+use super::watch_checker::key;
+use crate::coverage::{Mark, Marks};
+use crate::invariants::Violation;
+use raft_kv::api::{Event, KeyRange, Query, Revision};
+use raft_kv::node::history::{Archive, Position, WatchRead};
+use raft_kv::store::Store;
+
+/// At how many revisions all keys are read. The changes are compared at every one.
+const READS: u64 = 20;
+
+pub(super) fn check(
+    (store, archive): &(Store, Archive),
+    oracle: &Oracle,
+    marks: &mut Marks,
+) -> Result<(), Violation> {
+    let memory = store.history();
+    let revisions = archive.oldest(memory)..memory.first();
+    if revisions.is_empty() {
+        return Ok(());
+    }
+    marks.hit(Mark::HistoryInFiles);
+    let step = (revisions.end - revisions.start).div_ceil(READS) as usize;
+    let mut reads = revisions.clone().step_by(step);
+    reads
+        .try_for_each(|revision| check_keys(store, archive, revision, oracle))
+        .and_then(|()| check_changes(archive, revisions.start, revisions.end - 1, oracle))
+        .map_err(|what| Violation {
+            invariant: "I23 the history in files is the true one",
+            what,
+        })
+}
+
+fn check_keys(
+    store: &Store,
+    archive: &Archive,
+    revision: Revision,
+    oracle: &Oracle,
+) -> Result<(), String> {
+    let query = Query {
+        revision,
+        ..Query::new(KeyRange::Prefix(Bytes::new()))
+    };
+    let (found, then) = (
+        archive.query(store, &query, usize::MAX),
+        oracle.at_revision(revision),
+    );
+    match (&found, then) {
+        (Ok(reply), Some(then)) if !reply.more && then.answers(&query, reply) => Ok(()),
+        _ => Err(format!(
+            "revision {revision} was {then:?}, but a node reads {found:?}"
+        )),
+    }
+}
+
+fn check_changes(
+    archive: &Archive,
+    first: Revision,
+    last: Revision,
+    oracle: &Oracle,
+) -> Result<(), String> {
+    let mut read = WatchRead {
+        archive: archive.clone(),
+        keys: KeyRange::Prefix(Bytes::new()),
+        want_previous: true,
+        from: Position {
+            revision: first,
+            nth: 0,
+        },
+        last,
+        bytes_max: u64::MAX,
+    };
+    let sorted = |mut events: Vec<Event>| {
+        events.sort_by(|a, b| key(a).cmp(key(b)));
+        events
+    };
+    while read.from.revision <= last {
+        let chunk = read.run().map_err(|error| error.to_string())?;
+        if chunk.next <= read.from {
+            return Err(format!("no file has revision {}", read.from.revision));
+        }
+        let mut changes = chunk.changes.into_iter().peekable();
+        for revision in read.from.revision..chunk.next.revision {
+            let found = changes.next_if(|change| change.revision == revision);
+            let found = sorted(found.map(|change| change.events).unwrap_or_default());
+            if found != sorted(oracle.changes(revision).to_vec()) {
+                return Err(format!("revision {revision} did not change {found:?}"));
+            }
+        }
+        read.from = chunk.next;
+    }
+    Ok(())
+}

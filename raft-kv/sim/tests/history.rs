@@ -1,0 +1,520 @@
+//! History files: the keeper, its worker and the readers, on simulated disks and without Raft. All
+//! answers are compared with plain maps. The tests cover crashes, damage, full and slow disks, and
+//! what reads and writes cost.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use fastrand::Rng;
+use raft_core::{ClusterId, Index};
+use raft_kv::access::Caller;
+use raft_kv::api::{
+    Compact, KeyRange, KeyValue, Operation, Put, Query, RequestError, Revision, SortBy, Step,
+    Transaction, Watch,
+};
+use raft_kv::internals::watchers::Watchers;
+use raft_kv::node::history::HistoryConfig;
+use raft_kv::wire::{self, HistoryMessage};
+use raft_log_sim::SimDisk;
+
+use crate::history_harness::{
+    Cluster, Node, SMALL, all, at, delete, dir, empty_store, joined, key_of, put,
+};
+
+fn random_key(rng: &mut Rng) -> Bytes {
+    format!("{}{}", rng.char('a'..='d'), rng.u8(0..4)).into()
+}
+
+fn random_range(rng: &mut Rng) -> KeyRange {
+    match rng.u8(0..4) {
+        0 => KeyRange::Key(random_key(rng)),
+        1 => KeyRange::Prefix(random_key(rng).slice(..rng.usize(0..2))),
+        2 => KeyRange::Range(random_key(rng), None),
+        _ => KeyRange::Range(random_key(rng), Some(random_key(rng))),
+    }
+}
+
+fn random_step(rng: &mut Rng) -> Step {
+    match rng.u8(0..10) {
+        0 => Step::Delete(delete(random_range(rng))),
+        // One key changes often enough to fill blocks of the index.
+        1..=4 => Step::Put(Put::new("b1", rng.u64(..).to_string())),
+        _ => Step::Put(Put::new(
+            random_key(rng),
+            vec![rng.u8(..); rng.usize(0..99)],
+        )),
+    }
+}
+
+fn random_query(rng: &mut Rng, revision: Revision) -> Query {
+    Query {
+        limit: rng.u64(0..4),
+        reverse: rng.bool(),
+        keys_only: rng.u8(0..4) == 0,
+        count_only: rng.u8(0..8) == 0,
+        sort_by: [SortBy::Key, SortBy::Key, SortBy::Value, SortBy::Version][rng.usize(0..4)],
+        min_mod_revision: [0, 0, revision / 2][rng.usize(0..3)],
+        ..at(revision, random_range(rng))
+    }
+}
+
+/// Restarts and snapshots interrupt writes and transfers at any point. Deleted keys must not come
+/// back, and files of different nodes overlap.
+#[test]
+fn all_keys_at_every_revision_equal_a_plain_map() {
+    for seed in 0..12 {
+        let rng = &mut Rng::with_seed(seed);
+        let mut cluster = Cluster::new(3, SMALL);
+        let mut maps = BTreeMap::<Revision, Vec<KeyValue>>::from([(1, Vec::new())]);
+        for _ in 0..200 {
+            let then = (0..rng.usize(1..4)).map(|_| random_step(rng)).collect();
+            cluster.apply(&Operation::Transaction(Transaction {
+                then,
+                ..Transaction::default()
+            }));
+            let newest = cluster.reference.revision();
+            maps.insert(newest, cluster.expected(&at(0, all())).unwrap().kvs);
+            let node = &mut cluster.nodes[rng.usize(1..3)];
+            match rng.u8(0..100) {
+                0..=5 => node.restart(),
+                6..=8 => *node = Node::start(SimDisk::new(), SMALL, &node.store),
+                9..=14 => node.install(&node.store.clone()),
+                15 => cluster.apply(&Operation::Compact(Compact {
+                    revision: rng.u64(1..=newest),
+                })),
+                _ => {}
+            }
+            for _ in 0..rng.u8(0..4) {
+                cluster.step();
+            }
+        }
+        cluster.wait(60);
+        let compacted = cluster.reference.oldest_revision();
+        for (number, node) in cluster.nodes.iter().enumerate() {
+            cluster.assert_history(number, compacted);
+            for (&revision, map) in maps.range(compacted..) {
+                assert_eq!(&node.query(&at(revision, all())).unwrap().kvs, map);
+                let query = random_query(rng, revision);
+                assert_eq!(
+                    node.query(&query),
+                    cluster.expected(&query),
+                    "{seed}: {query:?}"
+                );
+            }
+            for _ in 0..10 {
+                let (keys, from) = (random_range(rng), compacted + rng.u64(0..100));
+                let changes = joined(node.watch(keys.clone(), from).unwrap());
+                assert_eq!(changes, cluster.expected_changes(&keys, from), "{seed}");
+            }
+        }
+    }
+}
+
+/// What the keeper calls saved must survive, because a snapshot then replaces the log. The files
+/// may also be ahead of the snapshot.
+#[test]
+fn saved_changes_survive_a_power_loss_at_every_operation() {
+    let mut cluster = Cluster::new(1, SMALL);
+    let mut snapshot = cluster.nodes[0].store.clone();
+    let mut log = Vec::new();
+    for number in 0..14 {
+        log.push(put("k", number.to_string()));
+        cluster.apply(&log[number]);
+        let mut is_busy = true;
+        while is_busy {
+            cluster.nodes[0].disk.record();
+            is_busy = cluster.step();
+            let node = &cluster.nodes[0];
+            for disk in node.disk.recorded().into_iter().chain([node.disk.fork()]) {
+                for keep in disk.power_losses(1, 0) {
+                    let disk = disk.fork();
+                    disk.restart(keep);
+                    let mut after = Cluster::new(0, SMALL);
+                    after.reference = cluster.reference.clone();
+                    let mut node = Node::start(disk, SMALL, &snapshot);
+                    for operation in &log[snapshot.revision() as usize - 1..] {
+                        node.store.execute(Index(1), operation);
+                    }
+                    after.nodes.push(node);
+                    after.settle();
+                    after.assert_history(0, 1);
+                }
+            }
+            let memory = node.store.history();
+            if node.keeper.has_saved(memory, memory.replicated()) {
+                snapshot = node.store.clone();
+            }
+        }
+    }
+    assert_eq!(snapshot.revision(), 15);
+}
+
+#[test]
+fn damage_to_any_byte_is_an_error_until_another_member_has_repaired_it() {
+    let mut cluster = Cluster::with_puts(2, SMALL, 12);
+    let (sound, query) = (cluster.nodes[0].disk.fork(), at(1, all()));
+    let file = sound.files().remove(0);
+    let expected = cluster.expected_changes(&all(), 1);
+    for byte in 0..sound.content(&file).unwrap().len() {
+        let disk = sound.fork();
+        disk.rot(&file, |bytes| bytes[byte] ^= 1 << (byte % 8));
+        cluster.nodes[0] = Node::start(disk, SMALL, &cluster.nodes[0].store);
+        cluster.settle();
+        // One of the two reads each block. The watcher waits.
+        let read = cluster.nodes[0].query(&query);
+        let changes = joined(cluster.nodes[0].watch(all(), 1).unwrap());
+        assert!(read == Err(RequestError::ReadFailed) || read == cluster.expected(&query));
+        assert!(expected.starts_with(&changes));
+        assert!(read.is_err() || changes != expected, "byte {byte}");
+        cluster.wait(1);
+        assert_eq!(cluster.nodes[0].disk.content(&file), sound.content(&file));
+        assert_eq!(cluster.nodes[0].oldest(), 1);
+    }
+}
+
+#[test]
+fn a_failed_read_is_never_a_wrong_answer_and_costs_no_file() {
+    let mut cluster = Cluster::with_puts(1, SMALL, 30);
+    let (query, mut failures) = (at(7, all()), 0);
+    let expected = cluster.expected_changes(&all(), 1);
+    for nth in 0..200 {
+        cluster.nodes[0].restart();
+        cluster.settle();
+        let node = &cluster.nodes[0];
+        node.disk.fail_read(node.disk.reads() + nth);
+        match node.query(&query) {
+            Err(RequestError::ReadFailed) => failures += 1,
+            read => assert_eq!(read, cluster.expected(&query)),
+        }
+        assert!(expected.starts_with(&joined(node.watch(all(), 1).unwrap())));
+        cluster.wait(1);
+        assert_eq!(cluster.nodes[0].oldest(), 1);
+    }
+    assert!(failures > 0);
+}
+
+#[test]
+fn a_lost_file_that_no_member_has_counts_as_compacted() {
+    let mut cluster = Cluster::with_puts(1, SMALL, 30);
+    let node = &cluster.nodes[0];
+    node.disk.lose(&node.disk.files()[1]);
+    assert_eq!(node.query(&at(1, all())), Err(RequestError::ReadFailed));
+    cluster.wait(1);
+    cluster.assert_history(0, 9);
+}
+
+#[test]
+fn a_read_of_a_removed_file_fails() {
+    let mut cluster = Cluster::with_puts(1, SMALL, 30);
+    let node = &cluster.nodes[0];
+    let (store, archive) = (node.store.clone(), node.keeper.archive().clone());
+    cluster.apply(&Operation::Compact(Compact { revision: 31 }));
+    cluster.settle();
+    assert!(cluster.nodes[0].disk.files().is_empty());
+    let read = archive.query(&store, &at(5, all()), usize::MAX);
+    assert_eq!(read, Err(RequestError::ReadFailed));
+}
+
+#[test]
+fn files_of_another_cluster_are_not_used() {
+    let mut cluster = Cluster::with_puts(1, SMALL, 30);
+    cluster.nodes[0].restart();
+    cluster.nodes[0].cluster = ClusterId([8; 16]);
+    cluster.settle();
+    cluster.assert_history(0, 29);
+    assert!(cluster.nodes[0].disk.files().is_empty());
+}
+
+#[test]
+fn the_limit_discards_the_oldest_revisions_and_they_can_still_be_compacted() {
+    let config = HistoryConfig {
+        bytes_max: 5000,
+        ..SMALL
+    };
+    let mut cluster = Cluster::with_puts(1, config, 200);
+    let bytes = cluster.nodes[0].keeper.archive().bytes();
+    assert!((4000..=5000).contains(&bytes), "{bytes}");
+    let oldest = cluster.nodes[0].oldest();
+    assert!((100..190).contains(&oldest), "{oldest}");
+    // The reply equals that of a store that has discarded nothing.
+    cluster.apply(&Operation::Compact(Compact { revision: 50 }));
+    cluster.assert_history(0, oldest);
+}
+
+#[test]
+fn the_history_gives_way_on_a_full_disk() {
+    let mut cluster = Cluster::with_puts(1, SMALL, 1000);
+    let bytes = |cluster: &Cluster| cluster.nodes[0].keeper.archive().bytes();
+    let before = bytes(&cluster);
+    cluster.nodes[0].disk.set_capacity(Some(before));
+    cluster.put_many(10);
+    let node = &cluster.nodes[0];
+    assert!(!node.keeper.is_behind());
+    assert!(
+        node.keeper.has_saved(node.store.history(), Revision::MAX),
+        "snapshots go on"
+    );
+    cluster.wait(3);
+    assert!((before / 3..=before / 2).contains(&bytes(&cluster)));
+    cluster.nodes[0].keeper.set_log_full(true);
+    cluster.wait(10);
+    assert!(bytes(&cluster) <= 2 * SMALL.file_bytes);
+    cluster.nodes[0].keeper.set_log_full(false);
+    cluster.assert_history(0, cluster.nodes[0].oldest());
+    cluster.wait(3600);
+    assert_eq!(cluster.nodes[0].keeper.bytes_max(), SMALL.bytes_max);
+}
+
+#[test]
+fn a_disk_that_hangs_costs_bounded_memory_and_others_fill_the_gap() {
+    let config = HistoryConfig {
+        unsaved_bytes_max: 40_000,
+        ..SMALL
+    };
+    let mut cluster = Cluster::with_puts(2, config, 10);
+    cluster.nodes[0].hangs = true;
+    cluster.put_many(30);
+    assert!(cluster.nodes[0].keeper.is_behind());
+    cluster.wait(2);
+    assert!(
+        !cluster.nodes[0].keeper.is_behind(),
+        "clients wait only briefly"
+    );
+    for _ in 0..300 {
+        cluster.put_many(1);
+        let bytes = cluster.nodes[0].store.history().size(0, Revision::MAX);
+        assert!(bytes < 50_000, "{bytes}");
+    }
+    cluster.nodes[0].hangs = false;
+    cluster.wait(10);
+    cluster.assert_history(0, 1);
+}
+
+#[test]
+fn a_new_node_lets_readers_wait_while_it_fetches_from_a_member_that_answers() {
+    let mut cluster = Cluster::with_puts(2, SMALL, 50);
+    cluster.nodes[0].hangs = true;
+    let new = cluster.join();
+    cluster.settle();
+    assert_eq!(
+        cluster.nodes[new].query(&at(5, all())),
+        Err(RequestError::ReadFailed)
+    );
+    assert_eq!(joined(cluster.nodes[new].watch(all(), 5).unwrap()), []);
+    cluster.wait(3);
+    cluster.assert_history(new, 1);
+}
+
+#[test]
+fn a_node_that_was_away_receives_only_what_it_lacks() {
+    let mut cluster = Cluster::with_puts(2, SMALL, 500);
+    let away = cluster.nodes.remove(1);
+    cluster.put_many(20);
+    cluster.nodes.push(away);
+    let snapshot = cluster.nodes[0].store.clone();
+    cluster.nodes[1].install(&snapshot);
+    cluster.settle();
+    assert_eq!(cluster.nodes[1].oldest(), 1);
+    assert!(cluster.sent_bytes as u64 * 10 < cluster.nodes[1].keeper.archive().bytes());
+}
+
+#[test]
+fn a_member_with_a_damaged_file_is_asked_less_and_less_often() {
+    let mut cluster = Cluster::with_puts(1, SMALL, 7);
+    let disk = &cluster.nodes[0].disk;
+    disk.rot(&disk.files()[0], |bytes| bytes[0] ^= 1);
+    let new = cluster.join();
+    cluster.settle();
+    cluster.assert_history(new, 5);
+    let before = cluster.sent_bytes;
+    cluster.wait(3600);
+    assert!(cluster.sent_bytes < 12 * before);
+    assert_eq!(
+        cluster.nodes[new].disk.files().len(),
+        1,
+        "no part of it is left"
+    );
+}
+
+/// Puts keys, and deletes up to 10,000 of them at each revision. Returns the revision in between.
+fn with_large_deletion(value_bytes: usize, count: usize) -> (Cluster, Revision) {
+    let mut cluster = Cluster::new(1, HistoryConfig::new(u64::MAX));
+    for first in (0..count).step_by(100) {
+        let key = |number| Put::new(format!("k{number:06}"), vec![1; value_bytes]);
+        cluster.apply(&Operation::Transaction(Transaction {
+            then: (first..first + 100)
+                .map(|number| Step::Put(key(number)))
+                .collect(),
+            ..Transaction::default()
+        }));
+    }
+    let before = cluster.reference.revision();
+    for prefix in 0..=count / 10_000 {
+        let keys = KeyRange::Prefix(format!("k{prefix:02}").into());
+        cluster.apply(&Operation::Delete(delete(keys), vec![]));
+    }
+    (0..4).for_each(|_| cluster.apply(&put("z", "")));
+    cluster.settle();
+    cluster.nodes[0].restart();
+    cluster.settle();
+    (cluster, before)
+}
+
+#[test]
+fn a_large_deletion_is_read_in_parts() {
+    let (cluster, before) = with_large_deletion(1000, 6000);
+    let node = &cluster.nodes[0];
+    for reverse in [false, true] {
+        let query = Query {
+            reverse,
+            ..at(before, all())
+        };
+        assert!(node.query(&query) == cluster.expected(&query));
+    }
+    let replies = node.watch(all(), before + 1).unwrap();
+    let changes = joined(replies);
+    assert!(changes == cluster.expected_changes(&all(), before + 1));
+    assert!(changes[0].events.is_sorted_by_key(key_of));
+
+    // However many watchers there are, one small part of it is in memory.
+    let mut watchers = Watchers::default();
+    for id in 0..400 {
+        let watch = Watch {
+            keys: all(),
+            from: before + 1,
+            want_previous: true,
+        };
+        watchers
+            .begin((id, 1), &Caller::default(), watch, &node.store)
+            .unwrap();
+    }
+    let mut reads = (0..5).filter_map(|_| {
+        watchers.poll(&node.store, node.keeper.archive(), 0);
+        watchers.take_read()
+    });
+    let chunk = reads.next().unwrap().run().unwrap();
+    assert!(chunk.changes[0].events.len() < 200);
+    assert!(reads.next().is_none());
+}
+
+#[test]
+fn sorted_reads_of_old_revisions_have_limits() {
+    for (value_bytes, count) in [(0, 100_100), (700_000, 100)] {
+        let (cluster, before) = with_large_deletion(value_bytes, count);
+        let mut query = Query {
+            limit: 1,
+            ..at(before, all())
+        };
+        assert_eq!(cluster.nodes[0].query(&query).unwrap().count, count as u64);
+        query.sort_by = SortBy::Version;
+        let refused = cluster.nodes[0].query(&query);
+        assert!(matches!(refused, Err(RequestError::Invalid(_))));
+    }
+}
+
+#[test]
+fn a_watch_that_was_replaced_during_a_read_gets_nothing_of_it() {
+    let cluster = Cluster::with_puts(1, SMALL, 30);
+    let (store, archive) = (&cluster.nodes[0].store, cluster.nodes[0].keeper.archive());
+    let mut watchers = Watchers::default();
+    let begin = |watchers: &mut Watchers<u8>, keys| {
+        let watch = Watch {
+            keys,
+            from: 1,
+            want_previous: false,
+        };
+        watchers
+            .begin((1, 1), &Caller::default(), watch, store)
+            .unwrap();
+        watchers.poll(store, archive, 0);
+    };
+    begin(&mut watchers, all());
+    let read = watchers.take_read().unwrap();
+    begin(&mut watchers, KeyRange::Key("other".into()));
+    watchers.finish_read(read.run());
+    assert_eq!(watchers.poll(store, archive, 0).0, []);
+}
+
+#[test]
+fn reads_and_quiet_watches_do_not_walk_all_changes() {
+    let config = HistoryConfig::new(2 << 30);
+    let node = Node::start(SimDisk::new(), config, &empty_store(20_000));
+    let mut cluster = Cluster::new(0, config);
+    cluster.nodes.push(node);
+    let count = 60_000;
+    for number in 0..count {
+        let key = match number % 2 {
+            0 => "hot".into(),
+            _ => format!("k{:04}", number % 10_000),
+        };
+        cluster.nodes[0]
+            .store
+            .execute(Index(1), &put(key, vec![0; 256]));
+        if number % 100 == 0 {
+            cluster.settle();
+        }
+    }
+    let node = &cluster.nodes[0];
+    let (files, bytes) = (
+        node.disk.files().len() as u64,
+        node.keeper.archive().bytes(),
+    );
+    assert!(
+        files >= 5 && bytes < count * 256 * 9 / 4,
+        "{files}, {bytes}"
+    );
+    let reads = |read: &dyn Fn()| {
+        let before = node.disk.reads();
+        read();
+        // Each block is opened and read.
+        (node.disk.reads() - before) / 2
+    };
+    let key = at(15_000, KeyRange::Key("k0101".into()));
+    let one = reads(&|| assert_eq!(node.query(&key).unwrap().count, 1));
+    let quiet = reads(&|| drop(node.watch(KeyRange::Key("k0100".into()), 1).unwrap()));
+    let count = Query {
+        count_only: true,
+        ..at(15_000, all())
+    };
+    let counted = reads(&|| assert_eq!(node.query(&count).unwrap().count, 5001));
+    let blocks = bytes / (16 << 10);
+    assert!(one <= 5 * files && quiet <= 3 * files, "{one}, {quiet}");
+    assert!(counted < blocks / 10, "{counted} of {blocks}");
+}
+
+#[test]
+fn the_formats_do_not_change() {
+    let hex = |bytes: &[u8]| -> String { bytes.iter().map(|byte| format!("{byte:02x}")).collect() };
+    let mut cluster = Cluster::new(1, SMALL);
+    cluster.apply(&put("k", "a"));
+    cluster.apply(&put("k", "b"));
+    cluster.apply(&Operation::Delete(delete(all()), vec![]));
+    cluster.settle();
+    let name = "history-07070707-00000000000000000001-00000000000000000004";
+    let file = cluster.nodes[0].disk.content(&dir().join(name));
+    // Two blocks of records, the index, the table, and its offset.
+    let blocks = [
+        "0200016b0001020201000001610300016b0102020100000161010203020000016294b3383f",
+        "0400016b010203020000016200e2ed9342",
+        "016b020001016b030000016b0401ff7e35ff2a",
+        "01020025020025110400013613016b016b002a4ae25c",
+        "49000000000000003401d171",
+    ];
+    assert_eq!(hex(&file.unwrap()), blocks.concat());
+    let chunk = HistoryMessage::Chunk {
+        span: wire::Span { first: 1, last: 4 },
+        file_bytes: 9,
+        offset: 8,
+        bytes: "x".into(),
+    };
+    let (revision, offset) = (3, 8);
+    for (message, bytes) in [
+        (HistoryMessage::Request { revision, offset }, "01000308"),
+        (chunk, "0101010409080178"),
+        (HistoryMessage::Missing { revision }, "010203"),
+    ] {
+        assert_eq!(hex(&wire::encode_history(&message).concat()), bytes);
+    }
+    let beyond_its_file = Bytes::from_static(&[1, 1, 1, 4, 9, 9, 1, b'x']);
+    assert!(wire::decode_history(beyond_its_file).is_err());
+}

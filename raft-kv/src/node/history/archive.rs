@@ -1,0 +1,150 @@
+//! The list of a node's history files, and which revisions they make available.
+
+use std::sync::Arc;
+
+use super::file::HistoryFile;
+use crate::api::{RequestError, Revision, RevisionError};
+use crate::store::history::History;
+use crate::wire::Span;
+
+/// The history files of a node at one moment. Clones are cheap. The default has no files, and
+/// expects none.
+#[derive(Clone, Debug, Default)]
+pub struct Archive {
+    /// In ascending order. Files of different nodes overlap, but none contains another.
+    files: Arc<Vec<Arc<HistoryFile>>>,
+    /// The revisions of all files, with gaps between the spans.
+    spans: Arc<Vec<Span>>,
+    bytes: u64,
+    /// The oldest revision that the node wants to have in files. Its limit has discarded older
+    /// ones.
+    pub(super) wanted: Option<Revision>,
+    /// No member had the changes before this revision.
+    pub(super) missing_before: Revision,
+}
+
+/// Why a revision cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unavailable {
+    /// It was compacted or discarded, or no member has it.
+    Gone { oldest: Revision },
+    /// The node is fetching it.
+    NotYet,
+}
+
+impl From<Unavailable> for RequestError {
+    fn from(why: Unavailable) -> Self {
+        match why {
+            Unavailable::Gone { oldest } => RevisionError::Compacted { oldest }.into(),
+            Unavailable::NotYet => Self::ReadFailed,
+        }
+    }
+}
+
+impl Archive {
+    /// The size of all files.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn files(&self) -> &[Arc<HistoryFile>] {
+        &self.files
+    }
+
+    /// The oldest revision that can be read and watched, from these files and from memory.
+    pub fn oldest(&self, memory: &History) -> Revision {
+        let span = self.span_with(memory.first() - 1);
+        let oldest = span.map_or(memory.first(), |span| span.first);
+        oldest.max(memory.compacted())
+    }
+
+    /// The oldest revision that belongs in files.
+    pub(super) fn oldest_wanted(&self, memory: &History) -> Revision {
+        self.wanted.unwrap_or(Revision::MAX).max(memory.compacted())
+    }
+
+    /// The first revision in memory that still has to be written to a file.
+    pub(super) fn first_unsaved(&self, memory: &History) -> Revision {
+        let first = memory.first().max(self.oldest_wanted(memory));
+        self.span_with(first).map_or(first, |span| span.last + 1)
+    }
+
+    /// Checks that a revision is not too old.
+    pub(crate) fn check(&self, memory: &History, revision: Revision) -> Result<(), Unavailable> {
+        let oldest = self.oldest(memory);
+        let expected = match oldest == self.missing_before {
+            true => oldest,
+            false => oldest.min(self.oldest_wanted(memory)),
+        };
+        match revision {
+            _ if revision >= oldest => Ok(()),
+            _ if revision >= expected => Err(Unavailable::NotYet),
+            _ => Err(Unavailable::Gone { oldest: expected }),
+        }
+    }
+
+    fn span_with(&self, revision: Revision) -> Option<Span> {
+        let before = self.spans.partition_point(|span| span.last < revision);
+        let span = self.spans.get(before).copied();
+        span.filter(|span| span.contains(revision))
+    }
+
+    /// The oldest file that holds a revision.
+    pub(super) fn file_with(&self, revision: Revision) -> Option<&Arc<HistoryFile>> {
+        let before = self.files.partition_point(|file| file.span.last < revision);
+        let file = self.files.get(before);
+        file.filter(|file| file.span.contains(revision))
+    }
+
+    /// The files that hold these revisions, each with its part of them. Ends at a gap, so
+    /// [`check`](Self::check) the first revision before.
+    pub(super) fn parts(&self, span: Span) -> impl Iterator<Item = (&HistoryFile, Span)> {
+        let mut first = span.first;
+        std::iter::from_fn(move || {
+            let file = self.file_with(first).filter(|_| first <= span.last)?;
+            let last = file.span.last.min(span.last);
+            let part = Span { first, last };
+            first = last + 1;
+            Some((&**file, part))
+        })
+    }
+
+    /// Adds files. Returns those that are superfluous, because others contain their revisions.
+    pub(super) fn add(&mut self, new: Vec<HistoryFile>) -> Vec<Arc<HistoryFile>> {
+        let new = new.into_iter().map(Arc::new);
+        let mut all: Vec<_> = new.chain(self.files.iter().cloned()).collect();
+        all.sort_by_key(|file| (file.span.first, !file.span.last));
+        // The same revisions have the same name, so the new file has replaced the old one.
+        all.dedup_by_key(|file| file.span);
+        let mut end = 0;
+        let (needed, superfluous) = all.into_iter().partition(|file| {
+            let is_needed = file.span.last > end;
+            end = end.max(file.span.last);
+            is_needed
+        });
+        self.set(needed);
+        superfluous
+    }
+
+    /// Takes files out of the list, and returns them. `is_removed` sees the oldest first.
+    pub(super) fn remove(
+        &mut self,
+        is_removed: impl FnMut(&Arc<HistoryFile>) -> bool,
+    ) -> Vec<Arc<HistoryFile>> {
+        let (removed, kept) = self.files.iter().cloned().partition(is_removed);
+        self.set(kept);
+        removed
+    }
+
+    fn set(&mut self, files: Vec<Arc<HistoryFile>>) {
+        let mut spans: Vec<Span> = Vec::new();
+        for file in &files {
+            match spans.last_mut() {
+                Some(span) if file.span.first <= span.last + 1 => span.last = file.span.last,
+                _ => spans.push(file.span),
+            }
+        }
+        self.bytes = files.iter().map(|file| file.bytes).sum();
+        (self.files, self.spans) = (Arc::new(files), Arc::new(spans));
+    }
+}

@@ -1,0 +1,420 @@
+//! The history of the key-value store on disk: all changes since the last compaction, for watches
+//! and for reads of old revisions.
+//!
+//! The replicated state has only the newest changes. Each node writes its changes to immutable
+//! [files](mod@file), and then releases them from memory. The files are not replicated state: no
+//! command depends on them, and each node has its own limit. They hold only committed changes, so a
+//! file stays valid even if it is ahead of the log after a crash.
+//!
+//! The [`Keeper`] decides what to write, remove and [`fetch`]. It does no I/O: the [`worker`] runs
+//! its tasks. Readers use the [`Archive`], the list of the files, for a [`query`] or a [`watch`].
+
+mod archive;
+mod fetch;
+mod file;
+mod query;
+mod watch;
+mod worker;
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use raft_core::{ClusterId, NodeId};
+use tracing::warn;
+
+use crate::api::Revision;
+use crate::store::Store;
+use crate::store::history::History;
+use crate::wire::{HistoryMessage, Span};
+pub use archive::Archive;
+pub(crate) use archive::Unavailable;
+use fetch::Fetch;
+pub use file::{HistoryFile, Position};
+pub use watch::{WatchChunk, WatchRead};
+pub use worker::{HistoryResult, HistoryTask, HistoryWorker};
+
+/// The default limit on the size of all files.
+pub(crate) const HISTORY_BYTES_MAX: u64 = 2 << 30;
+/// The pause after the disk has failed, and between two looks for damaged files, in milliseconds.
+const RETRY_MS: u64 = 1000;
+/// How long a leader holds back requests for the sake of one file, in milliseconds. With a slower
+/// disk, serving clients matters more than the history.
+const HOLD_MS_MAX: u64 = 1000;
+/// How long the limit stays lower after the disk was full, in milliseconds.
+const FULL_MS: u64 = 3_600_000;
+
+/// The limits of the history on disk, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryConfig {
+    /// The most bytes in all files. Beyond it, the oldest are discarded.
+    pub bytes_max: u64,
+    /// About the size of a file. A larger revision has a file of its own.
+    pub file_bytes: u64,
+    /// The size of the chunks in which a file is sent.
+    pub chunk_bytes: u64,
+    /// The most memory for changes that wait for the disk. From an eighth of it on, a leader takes
+    /// no requests. Beyond it, they are dropped, and fetched from other members later.
+    pub unsaved_bytes_max: u64,
+}
+
+impl HistoryConfig {
+    /// The settings for a limit on all files.
+    #[must_use]
+    pub const fn new(bytes_max: u64) -> Self {
+        Self {
+            bytes_max,
+            file_bytes: if bytes_max < 64 << 20 {
+                1 << 20
+            } else {
+                8 << 20
+            },
+            chunk_bytes: 256 << 10,
+            unsaved_bytes_max: 256 << 20,
+        }
+    }
+}
+
+/// What the keeper asks the node loop to do.
+#[derive(Debug)]
+pub enum HistoryAction {
+    /// Run this on another thread, and pass the result to the replica.
+    Do(HistoryTask),
+    /// Send this message. It may be lost.
+    Send {
+        /// The receiver.
+        to: NodeId,
+        /// The message.
+        message: HistoryMessage,
+    },
+}
+
+/// What the keeper waits for.
+#[derive(Clone, Copy, Debug)]
+enum Pending {
+    Open,
+    Write { last: Revision, since_ms: u64 },
+}
+
+/// Decides which history files a node has.
+#[derive(Debug)]
+pub struct Keeper {
+    config: HistoryConfig,
+    archive: Archive,
+    is_open: bool,
+    pending: Option<Pending>,
+    /// After a failure of the disk: when to try again.
+    retry_at_ms: Option<u64>,
+    check_at_ms: u64,
+    /// Whether the log has no space, or the last file had none.
+    log_is_full: bool,
+    file_was_full: bool,
+    /// A lower limit because of a full disk, and when it ends.
+    lowered: Option<(u64, u64)>,
+    /// The share of the limit that the last warning was about, in percent.
+    warned_percent: u64,
+    is_behind: bool,
+    fetch: Fetch,
+    /// The members for which a chunk is being read.
+    sending: BTreeSet<NodeId>,
+    now_ms: u64,
+    actions: Vec<HistoryAction>,
+}
+
+impl Keeper {
+    /// Creates it. Let the store [keep](Store::keep_history) its changes for it.
+    pub fn new(config: HistoryConfig) -> Self {
+        let mut archive = Archive::default();
+        archive.wanted = Some(0);
+        Self {
+            config,
+            archive,
+            is_open: false,
+            pending: None,
+            retry_at_ms: None,
+            check_at_ms: 0,
+            log_is_full: false,
+            file_was_full: false,
+            lowered: None,
+            warned_percent: 0,
+            is_behind: false,
+            fetch: Fetch::default(),
+            sending: BTreeSet::new(),
+            now_ms: 0,
+            actions: Vec::new(),
+        }
+    }
+
+    /// The files, for readers.
+    pub fn archive(&self) -> &Archive {
+        &self.archive
+    }
+
+    /// The limit in force on the size of all files.
+    pub fn bytes_max(&self) -> u64 {
+        let lowered = self.lowered.map_or(u64::MAX, |(bytes, _)| bytes);
+        self.config.bytes_max.min(lowered)
+    }
+
+    /// Whether a leader should take no requests, so that the files catch up.
+    pub fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    /// Whether a snapshot may replace the log before this revision: the files have all older
+    /// changes, or waiting for them is in vain.
+    pub fn has_saved(&self, memory: &History, before: Revision) -> bool {
+        self.archive.first_unsaved(memory) >= before || self.retry_at_ms.is_some()
+    }
+
+    /// Whether the log has no space. Then the history gives way.
+    pub fn set_log_full(&mut self, is_full: bool) {
+        self.log_is_full = is_full;
+    }
+
+    /// Returns what to do now. Call it after each round of the node loop. `members` are the other
+    /// members, or none while this node hears no leader, because then their silence means nothing.
+    pub fn poll(
+        &mut self,
+        store: &mut Store,
+        cluster: ClusterId,
+        members: Option<impl Iterator<Item = NodeId>>,
+        now_ms: u64,
+    ) -> Vec<HistoryAction> {
+        self.now_ms = now_ms;
+        if now_ms >= self.check_at_ms {
+            self.check_at_ms = now_ms + RETRY_MS;
+            self.remove_damaged();
+            self.adapt_limit();
+        }
+        self.remove_old(store.history());
+        if self.pending.is_none() && self.retry_at_ms.is_none_or(|at| now_ms >= at) {
+            match self.is_open {
+                true => self.write(store.history()),
+                false => self.start(Pending::Open, HistoryTask::Open(cluster)),
+            }
+        }
+        self.release(store);
+        let memory = store.history();
+        let oldest = self.archive.oldest(memory);
+        let lacks = self.is_open && oldest > self.archive.oldest_wanted(memory);
+        let revision = if lacks { oldest - 1 } else { 0 };
+        self.fetch.seek(revision, &mut self.actions);
+        if let Some(members) = members {
+            self.fetch.ask(members, now_ms, &mut self.actions);
+        }
+        self.archive.missing_before = self.fetch.missing().map_or(0, |revision| revision + 1);
+        std::mem::take(&mut self.actions)
+    }
+
+    fn start(&mut self, pending: Pending, task: HistoryTask) {
+        self.pending = Some(pending);
+        self.actions.push(HistoryAction::Do(task));
+    }
+
+    /// Begins the next file if there are enough changes for it, or if a snapshot would lack some.
+    fn write(&mut self, memory: &History) {
+        let first = self.archive.first_unsaved(memory);
+        let file_bytes = self.config.file_bytes;
+        if first >= memory.replicated() && memory.size(first, Revision::MAX) < file_bytes {
+            return;
+        }
+        let fits = |last: &Revision| memory.size(first, last + 1) <= file_bytes;
+        let last = (first..=memory.newest()).take_while(fits).last();
+        let last = last.unwrap_or(first);
+        // The limit would discard the file at once.
+        if memory.size(first, last + 1) > self.bytes_max() {
+            return self.discard_before(last + 1);
+        }
+        let task = HistoryTask::Write {
+            history: memory.clone(),
+            span: Span { first, last },
+            file_bytes,
+        };
+        let since_ms = self.now_ms;
+        self.start(Pending::Write { last, since_ms }, task);
+    }
+
+    /// Releases the changes from memory that are saved, or for which there is no more room.
+    fn release(&mut self, store: &mut Store) {
+        let memory = store.history();
+        let mut before = self.archive.first_unsaved(memory).min(memory.replicated());
+        // The file that is being written does not count. It may hold one huge revision.
+        let (waiting, may_hold) = match self.pending {
+            Some(Pending::Write { last, since_ms }) => {
+                (before.max(last + 1), self.now_ms < since_ms + HOLD_MS_MAX)
+            }
+            _ => (before, false),
+        };
+        let waiting_bytes = memory.size(waiting, memory.replicated());
+        self.is_behind = may_hold && waiting_bytes > self.config.unsaved_bytes_max / 8;
+        if waiting_bytes > self.config.unsaved_bytes_max {
+            before = memory.replicated();
+            warn!(
+                before,
+                "the disk does not keep up with the history; dropping changes"
+            );
+        }
+        // Another thread frees the memory, which is not worth it for a few changes.
+        if memory.size(memory.first(), before) > self.config.file_bytes / 8 {
+            let released = HistoryTask::Free(store.release_history(before));
+            self.actions.push(HistoryAction::Do(released));
+        }
+    }
+
+    /// Removes the files that are compacted or exceed the limit.
+    fn remove_old(&mut self, memory: &History) {
+        let (wanted, bytes_max) = (self.archive.oldest_wanted(memory), self.bytes_max());
+        let (mut bytes, mut discarded) = (self.archive.bytes(), None);
+        let oldest = self.archive.files().first();
+        if oldest.is_some_and(|file| file.span.last < wanted || bytes > bytes_max) {
+            let removed = self.archive.remove(|file| {
+                if file.span.last >= wanted {
+                    if bytes <= bytes_max {
+                        return false;
+                    }
+                    discarded = Some(file.span.last);
+                }
+                bytes -= file.bytes;
+                true
+            });
+            self.remove(removed);
+        }
+        if let Some(last) = discarded {
+            self.discard_before(last + 1);
+        } else if bytes > bytes_max / 5 * 4 && self.warned_percent < 80 {
+            self.warned_percent = 80;
+            warn!(
+                bytes,
+                bytes_max,
+                "the history takes over 80 % of --history-max; at the limit, its oldest part is \
+                 discarded; compact it with `raft-cli compact`, or raise the limit"
+            );
+        } else if memory.compacted() >= wanted && bytes < bytes_max / 2 {
+            self.warned_percent = 0;
+        }
+    }
+
+    /// Gives up the history before a revision, because of the limit.
+    fn discard_before(&mut self, revision: Revision) {
+        self.archive.wanted = self.archive.wanted.max(Some(revision));
+        let bytes_max = self.bytes_max();
+        if std::mem::replace(&mut self.warned_percent, 100) < 100 && bytes_max > 0 {
+            warn!(
+                bytes_max,
+                "the history has reached its limit; discarding the oldest revisions from now on"
+            );
+        }
+    }
+
+    fn remove_damaged(&mut self) {
+        let is_damaged = |file: &Arc<HistoryFile>| file.damage.get().is_some();
+        if self.archive.files().iter().any(is_damaged) {
+            let damaged = self.archive.remove(is_damaged);
+            for file in &damaged {
+                let (error, file) = (file.damage.get(), file.path.display());
+                warn!(%file, error, "a history file is damaged; fetching it from another member");
+            }
+            self.remove(damaged);
+        }
+    }
+
+    /// Halves the history while the disk is full, because the log needs the space more. The limit
+    /// stays low for a while, or the history would soon fill the disk again.
+    fn adapt_limit(&mut self) {
+        let is_full = std::mem::take(&mut self.file_was_full) || self.log_is_full;
+        let bytes_max = (self.archive.bytes() / 2).max(2 * self.config.file_bytes);
+        if is_full && bytes_max < self.archive.bytes() {
+            warn!(
+                bytes_max,
+                "the disk is full; lowering the limit on the history for an hour"
+            );
+            self.lowered = Some((bytes_max, self.now_ms + FULL_MS));
+        }
+        self.lowered
+            .take_if(|(_, until_ms)| self.now_ms >= *until_ms);
+    }
+
+    fn remove(&mut self, files: Vec<Arc<HistoryFile>>) {
+        if !files.is_empty() {
+            let task = HistoryTask::Remove(files);
+            self.actions.push(HistoryAction::Do(task));
+        }
+    }
+
+    fn add(&mut self, files: Vec<HistoryFile>) {
+        let superfluous = self.archive.add(files);
+        self.remove(superfluous);
+    }
+
+    /// Passes the result of a task.
+    pub fn on_result(&mut self, result: HistoryResult) {
+        match result {
+            HistoryResult::Opened(files) => {
+                self.is_open = files.is_ok();
+                self.on_files(files);
+            }
+            HistoryResult::Written(file) => self.on_files(file.map(|file| vec![file])),
+            HistoryResult::Received(file) => {
+                let is_whole = file.as_ref().map(Option::is_some);
+                self.fetch.on_written(is_whole, &mut self.actions);
+                if let Ok(Some(file)) = file {
+                    self.add(vec![file]);
+                }
+            }
+            HistoryResult::Reply(to, message) => {
+                self.sending.remove(&to);
+                self.actions.push(HistoryAction::Send { to, message });
+            }
+        }
+    }
+
+    fn on_files(&mut self, files: io::Result<Vec<HistoryFile>>) {
+        self.pending = None;
+        match files {
+            Ok(files) => {
+                self.retry_at_ms = None;
+                self.add(files);
+            }
+            Err(error) => {
+                self.file_was_full |= error.kind() == ErrorKind::StorageFull;
+                if self.retry_at_ms.replace(self.now_ms + RETRY_MS).is_none() {
+                    warn!(%error, "cannot save the history; trying again every second");
+                }
+            }
+        }
+    }
+
+    /// Passes the message of another member.
+    pub fn on_message(&mut self, from: NodeId, message: HistoryMessage) {
+        match message {
+            HistoryMessage::Request { revision, offset } => self.send(from, revision, offset),
+            _ if !self.fetch.expects(from, &message) => {}
+            // The limit would discard the file at once.
+            HistoryMessage::Chunk { file_bytes, .. } if file_bytes > self.bytes_max() => {
+                self.discard_before(self.fetch.revision + 1);
+            }
+            reply => self.fetch.on_reply(reply, &mut self.actions),
+        }
+    }
+
+    fn send(&mut self, to: NodeId, revision: Revision, offset: u64) {
+        // The member asks again. Its requests must not pile up behind a slow disk.
+        if !self.is_open || self.sending.contains(&to) {
+            return;
+        }
+        let file = self.archive.file_with(revision);
+        let Some(file) = file.filter(|file| offset < file.bytes).cloned() else {
+            let message = HistoryMessage::Missing { revision };
+            return self.actions.push(HistoryAction::Send { to, message });
+        };
+        self.sending.insert(to);
+        self.actions.push(HistoryAction::Do(HistoryTask::Send {
+            to,
+            revision,
+            file,
+            offset,
+            bytes_max: self.config.chunk_bytes,
+        }));
+    }
+}

@@ -1,0 +1,251 @@
+//! Reads of keys at a revision that is older than the changes in memory.
+//!
+//! The first change of a key after the revision has its key-value at that revision. The indexes of
+//! the files say which keys of the range have changed, and where their first changes are. The other
+//! keys come from the store. So the time depends on the number of files and of returned keys, and
+//! hardly on the number of changes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::iter::Peekable;
+
+use bytes::Bytes;
+
+use super::Archive;
+use super::file::{HistoryFile, IndexBlock, IndexEntry, Record};
+use crate::api::{KeyRange, Query, QueryReply, RequestError, Revision};
+use crate::store::history::Item;
+use crate::store::{SORTED_MAX, Store};
+use crate::wire::Span;
+
+/// The most changed keys that a read has in memory at a time.
+const CHANGED_MAX: usize = 4096;
+/// The most bytes of keys and values that a query may load from files to sort or filter them.
+const SORTED_BYTES_MAX: usize = 64 << 20;
+
+/// A file, and the revisions to use of it.
+type Part<'a> = (&'a HistoryFile, Span);
+
+impl Archive {
+    /// Answers a query like [`Store::query`], also at a revision that is only in files. Then it
+    /// waits for the disk.
+    ///
+    /// # Errors
+    /// The revision is not available, a file cannot be read, or the query sorts too much.
+    pub fn query(
+        &self,
+        store: &Store,
+        query: &Query,
+        reply_bytes_max: usize,
+    ) -> Result<QueryReply, RequestError> {
+        let memory = store.history();
+        if query.revision == 0 || query.revision >= memory.oldest() {
+            return match store.sorts_too_many(query) {
+                true => Err(sorts_too_many()),
+                false => Ok(store.query(query, reply_bytes_max)?),
+            };
+        }
+        self.check(memory, query.revision)?;
+        let (first, last) = (query.revision + 1, memory.first() - 1);
+        let parts: Vec<Part<'_>> = self.parts(Span { first, last }).collect();
+        let (count, later) = store.items_at(last, query);
+        let added = count_added(&parts, &query.keys).map_err(read_failed)?;
+        let count = (count as u64).saturating_add_signed(-added);
+        if query.looks_at_all() && count > SORTED_MAX as u64 {
+            return Err(sorts_too_many());
+        }
+        let mut items = OldItems {
+            query,
+            parts: &parts,
+            rest: Some(query.keys.clone()),
+            changed: BTreeMap::new(),
+            later: later.peekable(),
+            loaded_bytes: 0,
+        };
+        let mut failure = None;
+        let items = std::iter::from_fn(|| {
+            let next = items.next();
+            next.map_err(|error| failure = Some(error)).ok().flatten()
+        });
+        let reply = query.answer(items, count, reply_bytes_max);
+        failure.map_or(Ok(reply), Err)
+    }
+}
+
+fn sorts_too_many() -> RequestError {
+    let why = "a query cannot sort or filter more than 100,000 keys, or 64 MiB of old values; \
+               choose a smaller range";
+    RequestError::Invalid(why.into())
+}
+
+/// The client tries again. By then, the node fetches the file, or knows that it is gone.
+fn read_failed(error: io::Error) -> RequestError {
+    tracing::debug!(%error, "cannot read the history");
+    RequestError::ReadFailed
+}
+
+/// The number of keys that were created in a range, minus the number of deleted ones.
+fn count_added(parts: &[Part<'_>], keys: &KeyRange) -> io::Result<i64> {
+    let mut added = 0;
+    for &(file, span) in parts {
+        for index in file.table()?.index_of(keys) {
+            let is_inside = keys.contains(&index.first_key) && keys.contains(&index.last_key);
+            if is_inside && span == file.span {
+                added += index.added;
+                continue;
+            }
+            for entry in file.decode::<IndexEntry<'_>>(&file.read(index.block)?)? {
+                if span.contains(entry.revision) && keys.contains(entry.key) {
+                    added += i64::from(entry.added);
+                }
+            }
+        }
+    }
+    Ok(added)
+}
+
+/// The first change of a key after the revision of the query.
+#[derive(Clone, Copy)]
+struct FirstChange<'a> {
+    file: &'a HistoryFile,
+    revision: Revision,
+    block: usize,
+    is_creation: bool,
+}
+
+/// The items of a range at an old revision, in the order in which the query needs them.
+struct OldItems<'a> {
+    query: &'a Query,
+    parts: &'a [Part<'a>],
+    /// The part of the range after the keys in `changed`, if there is one.
+    rest: Option<KeyRange>,
+    /// The next keys that the files change.
+    changed: BTreeMap<Bytes, FirstChange<'a>>,
+    /// The items after all changes in the files.
+    later: Peekable<Box<dyn Iterator<Item = &'a Item> + 'a>>,
+    loaded_bytes: usize,
+}
+
+impl<'a> OldItems<'a> {
+    fn next(&mut self) -> Result<Option<Item>, RequestError> {
+        let reverse = self.query.is_key_order_reversed();
+        loop {
+            if self.changed.is_empty() {
+                self.find_changed().map_err(read_failed)?;
+            }
+            let next = match reverse {
+                true => self.changed.last_entry(),
+                false => self.changed.first_entry(),
+            };
+            let Some(next) = next else {
+                return Ok(self.later.next().cloned());
+            };
+            let unchanged = |item: &&Item| precedes(item.key(), next.key(), reverse);
+            if let Some(item) = self.later.next_if(unchanged) {
+                return Ok(Some(item.clone()));
+            }
+            let (key, change) = next.remove_entry();
+            self.later.next_if(|item| item.key() == key);
+            if change.is_creation {
+                continue;
+            }
+            let item = load(&key, change).map_err(read_failed)?;
+            self.loaded_bytes += key.len() + item.value().len();
+            return match self.query.looks_at_all() && self.loaded_bytes > SORTED_BYTES_MAX {
+                true => Err(sorts_too_many()),
+                false => Ok(Some(item)),
+            };
+        }
+    }
+
+    /// Finds the next keys that have changed.
+    fn find_changed(&mut self) -> io::Result<()> {
+        let Some(keys) = self.rest.take() else {
+            return Ok(());
+        };
+        let reverse = self.query.is_key_order_reversed();
+        for &part in self.parts {
+            let mut blocks = part.0.table()?.index_of(&keys).iter();
+            while let Some(index) = if reverse {
+                blocks.next_back()
+            } else {
+                blocks.next()
+            } {
+                let nearest = if reverse {
+                    &index.last_key
+                } else {
+                    &index.first_key
+                };
+                if self
+                    .last_key()
+                    .is_some_and(|last| precedes(last, nearest, reverse))
+                {
+                    break;
+                }
+                self.add_changed(part, index, &keys)?;
+            }
+        }
+        self.rest = self.last_key().map(|last| keys.after(last, reverse));
+        Ok(())
+    }
+
+    /// The last key that `changed` has room for, if it is full.
+    fn last_key(&self) -> Option<&Bytes> {
+        let mut keys = self.changed.keys();
+        let last = match self.query.is_key_order_reversed() {
+            true => keys.next(),
+            false => keys.next_back(),
+        };
+        last.filter(|_| self.changed.len() == CHANGED_MAX)
+    }
+
+    /// Adds the changes in a block of the index.
+    fn add_changed(
+        &mut self,
+        (file, span): Part<'a>,
+        index: &IndexBlock,
+        keys: &KeyRange,
+    ) -> io::Result<()> {
+        // A key that changes all the time fills whole blocks, which need not be read.
+        let known = self.changed.get(&index.first_key);
+        if index.first_key == index.last_key && known.is_some_and(|it| it.revision < span.first) {
+            return Ok(());
+        }
+        for entry in file.decode::<IndexEntry<'_>>(&file.read(index.block)?)? {
+            let known = self.changed.get(entry.key);
+            let is_first = known.is_none_or(|known| entry.revision < known.revision);
+            if is_first && span.contains(entry.revision) && keys.contains(entry.key) {
+                let change = FirstChange {
+                    file,
+                    revision: entry.revision,
+                    block: entry.block,
+                    is_creation: entry.added > 0,
+                };
+                self.changed
+                    .insert(Bytes::copy_from_slice(entry.key), change);
+            }
+            if self.changed.len() > CHANGED_MAX {
+                match self.query.is_key_order_reversed() {
+                    true => self.changed.pop_first(),
+                    false => self.changed.pop_last(),
+                };
+            }
+        }
+        Ok(())
+    }
+}
+
+fn precedes(key: &[u8], other: &[u8], reverse: bool) -> bool {
+    if reverse { key > other } else { key < other }
+}
+
+/// Reads the item that a change has replaced.
+fn load(key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
+    let file = change.file;
+    let block = file.read_records(change.block)?;
+    let mut records = file.decode::<Record<'_>>(&block)?.into_iter();
+    let record = records.find(|it| it.position.revision == change.revision && it.key == key);
+    let before = record.and_then(|record| record.before);
+    let before = before.ok_or_else(|| file.damaged("its index names a change that it lacks"))?;
+    Ok(before.to_item(key))
+}

@@ -1,0 +1,146 @@
+//! Reads the changes for a watcher that is behind the changes in memory.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::Archive;
+use super::file::{HistoryFile, IndexEntry, Position, Record, Value};
+use crate::api::{Change, KeyRange, Revision};
+use crate::store::history::KeyChange;
+use crate::wire::Span;
+
+/// If more blocks of a file's index have watched keys, it is faster to read all of its records.
+const INDEX_BLOCKS_MAX: usize = 4;
+/// After this many blocks without a change for the watcher, others get a turn.
+const BLOCKS_MAX: usize = 256;
+/// About how much memory an event takes without its keys and values.
+const EVENT_BYTES: u64 = 256;
+
+/// A read of the next changes for a watcher.
+#[derive(Debug)]
+pub struct WatchRead {
+    pub archive: Archive,
+    pub keys: KeyRange,
+    pub want_previous: bool,
+    pub from: Position,
+    /// The last revision to read. The files must have all revisions up to it.
+    pub last: Revision,
+    /// About the most bytes of events, though one event is always allowed.
+    pub bytes_max: u64,
+}
+
+/// The result of a [`WatchRead`].
+#[derive(Debug)]
+pub struct WatchChunk {
+    pub changes: Vec<Change>,
+    /// Where to continue. If that is within a revision, it has more changes for the watcher.
+    pub next: Position,
+}
+
+impl WatchRead {
+    /// Reads the changes. Waits for the disk.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn run(&self) -> io::Result<WatchChunk> {
+        let mut chunk = WatchChunk {
+            changes: Vec::new(),
+            next: self.from,
+        };
+        let (first, last, mut read) = (self.from.revision, self.last, 0);
+        for (file, span) in self.archive.parts(Span { first, last }) {
+            let blocks = self.blocks(file, chunk.next, &mut read)?;
+            self.read(file, span, blocks, &mut chunk)?;
+            if !chunk.changes.is_empty() || read >= BLOCKS_MAX {
+                break;
+            }
+        }
+        Ok(chunk)
+    }
+
+    /// The numbers of the blocks that may have changes for the watcher. Adds the number of blocks
+    /// to `read`.
+    fn blocks(
+        &self,
+        file: &HistoryFile,
+        from: Position,
+        read: &mut usize,
+    ) -> io::Result<BTreeSet<usize>> {
+        let table = file.table()?;
+        let begun = table.records.partition_point(|(_, first)| *first <= from);
+        let all = begun.saturating_sub(1)..table.records.len();
+        let (index, mut blocks) = (table.index_of(&self.keys), BTreeSet::new());
+        if index.len() > INDEX_BLOCKS_MAX {
+            blocks.extend(all);
+        } else {
+            for index in index {
+                for entry in file.decode::<IndexEntry<'_>>(&file.read(index.block)?)? {
+                    if all.contains(&entry.block) && self.keys.contains(entry.key) {
+                        blocks.insert(entry.block);
+                    }
+                }
+            }
+        }
+        *read += index.len() + blocks.len();
+        Ok(blocks)
+    }
+
+    /// Adds the changes in these blocks to the chunk, until it is full.
+    fn read(
+        &self,
+        file: &HistoryFile,
+        span: Span,
+        blocks: BTreeSet<usize>,
+        chunk: &mut WatchChunk,
+    ) -> io::Result<()> {
+        let mut bytes = 0;
+        'blocks: for block in blocks {
+            for record in file.decode::<Record<'_>>(&file.read_records(block)?)? {
+                let Position { revision, nth } = record.position;
+                if revision > span.last {
+                    break 'blocks;
+                }
+                if record.position < chunk.next || !self.keys.contains(record.key) {
+                    continue;
+                }
+                let open = chunk.changes.last_mut();
+                let open = open.filter(|change| change.revision == revision);
+                // Only here is it known whether the last revision is complete. One revision may
+                // be larger than the memory.
+                if bytes > self.bytes_max {
+                    let nth = if open.is_some() { nth } else { 0 };
+                    chunk.next = Position { revision, nth };
+                    return Ok(());
+                }
+                let event = self.change(&record, &mut bytes).event();
+                match open {
+                    Some(change) => change.events.extend(event),
+                    None => chunk.changes.push(Change {
+                        revision,
+                        events: event.into_iter().collect(),
+                    }),
+                }
+            }
+        }
+        let revision = span.last + 1;
+        chunk.next = Position { revision, nth: 0 };
+        Ok(())
+    }
+
+    /// Copies what the watcher needs of a record, and adds its size to `bytes`.
+    fn change(&self, record: &Record<'_>, bytes: &mut u64) -> KeyChange {
+        let before = match self.want_previous {
+            true => record.before,
+            false => record.before.map(Value::without_value),
+        };
+        *bytes += EVENT_BYTES;
+        let mut to_item = |value: Value<'_>| {
+            *bytes += (record.key.len() + value.value.len()) as u64;
+            value.to_item(record.key)
+        };
+        KeyChange {
+            before: before.map(&mut to_item),
+            after: record.after.map(&mut to_item),
+        }
+    }
+}

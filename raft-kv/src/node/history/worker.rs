@@ -1,0 +1,229 @@
+//! The work on history files that waits for the disk. Threads of the node run these tasks.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::{ClusterId, NodeId};
+use raft_log::{FileHandle, Files};
+
+use super::file::{self, HistoryFile, Open, PREFIX};
+use crate::api::Revision;
+use crate::store::history::{History, Released};
+use crate::wire::{HistoryMessage, Span};
+
+/// The names of the files that are being written and received.
+const WRITTEN: &str = "history-written.part";
+const RECEIVED: &str = "history-received.part";
+
+/// Work on history files. Tasks that change files must run in their order.
+#[derive(Debug)]
+pub enum HistoryTask {
+    /// Find the files of this cluster, and remove incomplete ones.
+    Open(ClusterId),
+    /// Write a file with these revisions. Files usually have about `file_bytes`.
+    Write {
+        history: History,
+        span: Span,
+        file_bytes: u64,
+    },
+    Remove(Vec<Arc<HistoryFile>>),
+    /// Write a chunk of a file that another member sends.
+    Receive {
+        span: Span,
+        file_bytes: u64,
+        offset: u64,
+        bytes: Bytes,
+    },
+    /// Remove the file that was being received.
+    Abandon,
+    /// Read a chunk of the file with this revision, for another member.
+    Send {
+        to: NodeId,
+        revision: Revision,
+        file: Arc<HistoryFile>,
+        offset: u64,
+        bytes_max: u64,
+    },
+    /// Free memory.
+    Free(Released),
+}
+
+/// The result of a task.
+#[derive(Debug)]
+pub enum HistoryResult {
+    Opened(io::Result<Vec<HistoryFile>>),
+    /// The file is durable.
+    Written(io::Result<HistoryFile>),
+    /// A chunk is written. After the last one, the file is verified and durable.
+    Received(io::Result<Option<HistoryFile>>),
+    /// The reply to the request of a member.
+    Reply(NodeId, HistoryMessage),
+}
+
+/// Runs tasks.
+pub struct HistoryWorker<F: Files> {
+    files: F,
+    dir: PathBuf,
+    open: Arc<Open>,
+    /// Known after [`HistoryTask::Open`].
+    cluster: ClusterId,
+    received: Option<F::Handle>,
+}
+
+impl<F: Files> HistoryWorker<F> {
+    /// `dir` is the data directory.
+    pub fn new(files: F, dir: &Path) -> Self {
+        let reader = files.clone();
+        Self {
+            files,
+            dir: dir.to_path_buf(),
+            open: Arc::new(move |path| Ok(Box::new(reader.open_read(path)?))),
+            cluster: ClusterId::UNKNOWN,
+            received: None,
+        }
+    }
+
+    /// Runs a task. If `is_cancelled` returns true, a long one ends early with an error.
+    pub fn run(
+        &mut self,
+        task: HistoryTask,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Option<HistoryResult> {
+        match task {
+            HistoryTask::Open(cluster) => return Some(HistoryResult::Opened(self.list(cluster))),
+            HistoryTask::Write {
+                history,
+                span,
+                file_bytes,
+            } => {
+                let written = self.write(&history, span, file_bytes, is_cancelled);
+                let written = written.inspect_err(|_| self.remove(&self.dir.join(WRITTEN)));
+                return Some(HistoryResult::Written(written));
+            }
+            HistoryTask::Remove(files) => files.iter().for_each(|file| self.remove(&file.path)),
+            HistoryTask::Receive {
+                span,
+                file_bytes,
+                offset,
+                bytes,
+            } => {
+                let received = self.receive(span, file_bytes, offset, &bytes);
+                return Some(HistoryResult::Received(received));
+            }
+            HistoryTask::Abandon => {
+                self.received = None;
+                self.remove(&self.dir.join(RECEIVED));
+            }
+            HistoryTask::Send {
+                to,
+                revision,
+                file,
+                offset,
+                bytes_max,
+            } => {
+                // The receiver checks the whole file.
+                let chunk = file.read_at(offset..file.bytes.min(offset + bytes_max), |_| true);
+                let chunk = chunk.map(|bytes| HistoryMessage::Chunk {
+                    span: file.span,
+                    file_bytes: file.bytes,
+                    offset,
+                    bytes: bytes.into(),
+                });
+                let reply = chunk.unwrap_or(HistoryMessage::Missing { revision });
+                return Some(HistoryResult::Reply(to, reply));
+            }
+            HistoryTask::Free(released) => drop(released),
+        }
+        None
+    }
+
+    fn list(&mut self, cluster: ClusterId) -> io::Result<Vec<HistoryFile>> {
+        self.cluster = cluster;
+        let mut found = Vec::new();
+        for name in self.files.list(&self.dir)? {
+            let path = self.dir.join(&name);
+            match file::span_of(cluster, &name) {
+                Some(span) => {
+                    let bytes = self.files.open_read(&path)?.len()?;
+                    found.push(self.file(&name, span, bytes));
+                }
+                // It is incomplete, or its revisions are those of another cluster.
+                None if name.starts_with(PREFIX) => self.remove(&path),
+                None => {}
+            }
+        }
+        // An earlier process may have been killed before the name of its last file was durable.
+        if !found.is_empty() {
+            self.files.sync_dir(&self.dir)?;
+        }
+        Ok(found)
+    }
+
+    /// The file with these revisions, which has this name at present.
+    fn file(&self, now: &str, span: Span, bytes: u64) -> HistoryFile {
+        let name = file::name(self.cluster, span);
+        HistoryFile::new(self.dir.join(now), &name, span, bytes, self.open.clone())
+    }
+
+    fn write(
+        &self,
+        history: &History,
+        span: Span,
+        file_bytes: u64,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<HistoryFile> {
+        let name = file::name(self.cluster, span);
+        let out = self.files.create(&self.dir.join(WRITTEN))?;
+        let bytes = file::write(&out, &name, (history, span), file_bytes, is_cancelled)?;
+        self.finish(&out, WRITTEN, span, bytes)
+    }
+
+    fn receive(
+        &mut self,
+        span: Span,
+        file_bytes: u64,
+        offset: u64,
+        bytes: &[u8],
+    ) -> io::Result<Option<HistoryFile>> {
+        let out = match self.received.take() {
+            Some(out) if offset > 0 => out,
+            _ => self.files.create(&self.dir.join(RECEIVED))?,
+        };
+        file::append(&out, offset, bytes)?;
+        if offset + (bytes.len() as u64) < file_bytes {
+            self.received = Some(out);
+            return Ok(None);
+        }
+        self.file(RECEIVED, span, file_bytes).verify()?;
+        self.finish(&out, RECEIVED, span, file_bytes).map(Some)
+    }
+
+    /// Makes a file durable under its final name. After a failed sync, the file is never used: the
+    /// next attempt writes a new one.
+    fn finish(
+        &self,
+        out: &F::Handle,
+        now: &str,
+        span: Span,
+        bytes: u64,
+    ) -> io::Result<HistoryFile> {
+        let file = self.file(&file::name(self.cluster, span), span, bytes);
+        out.sync_all()?;
+        self.files.rename(&self.dir.join(now), &file.path)?;
+        let synced = self.files.sync_dir(&self.dir);
+        synced.inspect_err(|_| self.remove(&file.path))?;
+        Ok(file)
+    }
+
+    /// If this fails, or a crash undoes it, the next start finds the file again.
+    fn remove(&self, path: &Path) {
+        match self.files.remove(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(file = %path.display(), %error, "cannot remove a history file");
+            }
+            _ => {}
+        }
+    }
+}

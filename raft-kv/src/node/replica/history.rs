@@ -1,0 +1,68 @@
+//! Connects the [`Keeper`] of the history files to the replica. Only the key-value store has them.
+
+use raft_core::{MemberId, Raft};
+
+use super::{Action, Phase, Replica};
+use crate::node::StateMachine;
+use crate::node::config::tick_times;
+use crate::node::history::{Archive, Keeper};
+use crate::wire::HistoryMessage;
+
+impl<S: StateMachine, W, R> Replica<S, W, R> {
+    /// The keeper of the history files.
+    #[doc(hidden)]
+    pub fn history(&self) -> &Keeper {
+        &self.history
+    }
+
+    /// The state machine and its history files, to answer a client.
+    pub(crate) fn machine_with_archive(&mut self) -> (&mut S, &Archive) {
+        (&mut self.machine, self.history.archive())
+    }
+
+    /// Lets a new state machine keep its changes until they are in files.
+    pub(super) fn keep_history(&mut self) {
+        if let Some(store) = self.machine.as_store() {
+            store.keep_history();
+        }
+    }
+
+    /// Adds the keeper's actions, and begins the snapshot that has waited for it. Returns whether
+    /// there are actions now.
+    pub(super) fn poll_history(&mut self) -> bool {
+        let (Phase::Formed(member), false) = (&self.phase, self.stopped) else {
+            return false;
+        };
+        let Some(store) = self.machine.as_store() else {
+            return false;
+        };
+        let me = self.identity.member.node;
+        let members = member.core.membership().members().map(|(id, _)| id.node);
+        let others = member
+            .core
+            .leader()
+            .map(|_| members.filter(|node| *node != me));
+        let now_ms = u64::try_from(tick_times(self.ticks).as_millis()).unwrap_or(u64::MAX);
+        let actions = self
+            .history
+            .poll(store, self.identity.cluster, others, now_ms);
+        self.actions
+            .extend(actions.into_iter().map(Action::History));
+        let waiting = &mut self.snapshots.waiting;
+        let ready = waiting.take_if(|(before, _)| self.history.has_saved(store.history(), *before));
+        if let Some((_, job)) = ready {
+            self.do_snapshot_job(job);
+        }
+        !self.actions.is_empty()
+    }
+
+    /// Passes a message about a history file. `from` is the node that the handshake of the
+    /// connection named.
+    pub(super) fn receive_history(&mut self, from: MemberId, message: HistoryMessage) {
+        // A removed node must not read the data, or supply any.
+        let is_member = |raft: &Raft| raft.membership().contains(from);
+        if self.raft().is_some_and(is_member) && !self.ignores(from.node) {
+            self.history.on_message(from.node, message);
+        }
+    }
+}

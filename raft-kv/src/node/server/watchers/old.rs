@@ -1,0 +1,162 @@
+//! Unsynced watchers whose next changes are only in files. Another thread reads for one of them at
+//! a time, so their number does not matter for the memory. Users take turns, and so do the watchers
+//! of each user.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use bytes::Bytes;
+
+use super::{Notifications, WatchId, Watcher, Watchers};
+use crate::api::WatchReply;
+use crate::node::history::{Archive, Position, Unavailable, WatchChunk, WatchRead};
+use crate::store::Store;
+
+/// How often watchers try again whose changes the node still has to fetch, in milliseconds.
+const RETRY_MS: u64 = 500;
+
+/// The watchers that wait for files.
+#[derive(Debug)]
+pub(super) struct OldWatchers<C> {
+    /// By user and turn. None sorts first, and is only used to find a user.
+    queue: BTreeSet<(Bytes, u64, Option<WatchId<C>>)>,
+    turns: u64,
+    last_user: Bytes,
+    /// Those whose changes cannot be read at present.
+    stalled: BTreeSet<WatchId<C>>,
+    retry_at_ms: u64,
+    /// The watcher for which the thread reads, with its turn.
+    reading: Option<(WatchId<C>, u64)>,
+    read: Option<WatchRead>,
+    result: Option<io::Result<WatchChunk>>,
+}
+
+impl<C> Default for OldWatchers<C> {
+    fn default() -> Self {
+        Self {
+            queue: BTreeSet::new(),
+            turns: 0,
+            last_user: Bytes::new(),
+            stalled: BTreeSet::new(),
+            retry_at_ms: 0,
+            reading: None,
+            read: None,
+            result: None,
+        }
+    }
+}
+
+impl<C: Ord + Copy> OldWatchers<C> {
+    pub(super) fn add(&mut self, id: WatchId<C>, watcher: &mut Watcher) {
+        self.turns += 1;
+        watcher.turn = self.turns;
+        let user = watcher.caller.user.clone();
+        self.queue.insert((user, watcher.turn, Some(id)));
+    }
+
+    pub(super) fn remove(&mut self, id: WatchId<C>, watcher: &Watcher) {
+        let user = watcher.caller.user.clone();
+        self.queue.remove(&(user, watcher.turn, Some(id)));
+        self.stalled.remove(&id);
+    }
+
+    /// Whether another read could begin.
+    pub(super) fn is_ready(&self) -> bool {
+        self.reading.is_none() && !self.queue.is_empty()
+    }
+
+    /// Removes the first watcher of the next user.
+    fn pop(&mut self) -> Option<WatchId<C>> {
+        let after_last = (self.last_user.clone(), u64::MAX, None);
+        let next = self.queue.range(after_last..).next();
+        let next = next.or(self.queue.first())?.clone();
+        self.queue.remove(&next);
+        self.last_user = next.0;
+        next.2
+    }
+}
+
+impl<C: Ord + Copy> Watchers<C> {
+    /// The read that the last [`poll`](Self::poll) wants, if any. Run it on another thread, and
+    /// pass its result to [`finish_read`](Self::finish_read).
+    pub fn take_read(&mut self) -> Option<WatchRead> {
+        self.old.read.take()
+    }
+
+    /// Passes the result of a read. Call [`poll`](Self::poll) soon.
+    pub fn finish_read(&mut self, result: io::Result<WatchChunk>) {
+        self.old.result = Some(result);
+    }
+
+    /// Creates the messages with what was read. The rights must have been checked in this round.
+    pub(super) fn notify_old(&mut self, now_ms: u64, notifications: &mut Notifications<C>) {
+        if now_ms >= self.old.retry_at_ms {
+            self.old.retry_at_ms = now_ms + RETRY_MS;
+            for id in std::mem::take(&mut self.old.stalled) {
+                self.unsync(id, 0);
+            }
+        }
+        let Some(result) = self.old.result.take() else {
+            return;
+        };
+        let Some((id, turn)) = self.old.reading.take() else {
+            return;
+        };
+        // The watch may have ended, and another one may have its id.
+        let Some(watcher) = self.watchers.get_mut(&id).filter(|it| it.turn == turn) else {
+            return;
+        };
+        // After an error, the node fetches the file again, or knows that it is gone.
+        let Ok(WatchChunk { changes, next }) = result else {
+            self.old.stalled.insert(id);
+            return;
+        };
+        (watcher.next, watcher.next_nth) = (next.revision, next.nth);
+        if changes.is_empty() {
+            // The client would take a long silence for a failure, and begin again elsewhere.
+            let revision = next.revision - 1;
+            self.push(id, Ok(WatchReply::Progress { revision }), 0, notifications);
+        }
+        self.send(id, changes, next.nth > 0, notifications);
+        self.unsync(id, 0);
+    }
+
+    /// Prepares the read for the watcher whose turn it is, unless one is in progress.
+    pub(super) fn read_old(
+        &mut self,
+        store: &Store,
+        archive: &Archive,
+        notifications: &mut Notifications<C>,
+    ) {
+        for _ in 0..self.bounds.work_max.div_ceil(super::MESSAGE_WORK) {
+            let next = self.old.is_ready().then(|| self.old.pop()).flatten();
+            let Some((id, watcher)) = next.and_then(|id| Some((id, self.watchers.get(&id)?)))
+            else {
+                return;
+            };
+            match archive.check(store.history(), watcher.next) {
+                // Other watchers of the connection have filled its window meanwhile.
+                Ok(()) if !self.connections.has_capacity(id.0) => self.unsync(id, 0),
+                Ok(()) => {
+                    self.old.reading = Some((id, watcher.turn));
+                    self.old.read = Some(WatchRead {
+                        archive: archive.clone(),
+                        keys: watcher.keys.clone(),
+                        want_previous: watcher.watch.want_previous,
+                        from: Position {
+                            revision: watcher.next,
+                            nth: watcher.next_nth,
+                        },
+                        last: store.history().first() - 1,
+                        bytes_max: self.chunk_bytes(),
+                    });
+                }
+                Err(Unavailable::NotYet) => drop(self.old.stalled.insert(id)),
+                Err(gone) => {
+                    self.end(id);
+                    self.push(id, Err(gone.into()), 0, notifications);
+                }
+            }
+        }
+    }
+}

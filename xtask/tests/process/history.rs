@@ -1,0 +1,106 @@
+//! Clients of etcd that need more history than a snapshot contains.
+
+use std::fs::{self, File};
+use std::process::{Command, Stdio};
+
+use anyhow::ensure;
+use xtask::local::wait_for;
+
+use crate::harness::{PATIENCE, Running, T, TestCluster, started_with};
+use crate::looks::put;
+
+/// Runs `etcdctl` with only this node. Its output goes to the file `name`.
+fn etcdctl(cluster: &TestCluster, node: u8, name: &str, arguments: &[&str]) -> Running {
+    let process = Command::new("etcdctl")
+        .env("ETCDCTL_API", "3")
+        .args(["--endpoints", &cluster.endpoint(node)])
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(File::create(cluster.path(name)).unwrap())
+        .spawn();
+    Running(process.unwrap())
+}
+
+fn wait_for_output(cluster: &TestCluster, name: &str, text: &str) {
+    wait_for(name, PATIENCE, || {
+        let output = fs::read_to_string(cluster.path(name))?;
+        ensure!(output.contains(text), "{output:?} lacks {text:?}");
+        Ok(())
+    })
+    .unwrap();
+}
+
+/// Their node is killed, and returns when it needs a snapshot. It fetches the older history.
+#[test]
+fn quiet_watches_queued_locks_and_mirrors_go_on_after_a_snapshot() {
+    if Command::new("etcdctl").arg("--help").output().is_err() {
+        assert!(std::env::var_os("CI").is_none(), "install etcd-client");
+        return eprintln!("skipped, because etcdctl is not installed");
+    }
+    let flags = [("--snapshot-bytes", "1MiB"), ("--segment-bytes", "1MiB")];
+    let mut cluster = started_with(3, T, &flags);
+    let (leader, away) = (cluster.leader(), cluster.follower());
+    let mut shell = cluster.patient_shell();
+    let first = put(&mut shell, "quiet", "first")["revision"].to_string();
+    let holder = etcdctl(&cluster, leader, "holder", &["lock", "--ttl=5", "job"]);
+    wait_for_output(&cluster, "holder", "job/");
+    let target = cluster.endpoint(leader);
+    let mirror = [
+        "make-mirror",
+        "--prefix=quiet",
+        "--dest-prefix=copy",
+        &target,
+    ];
+    let _clients = [
+        etcdctl(
+            &cluster,
+            away,
+            "watch",
+            &["watch", "quiet", "--rev", &first],
+        ),
+        etcdctl(&cluster, away, "waiter", &["lock", "--ttl=600", "job"]),
+        etcdctl(&cluster, away, "mirror", &mirror),
+        etcdctl(
+            &cluster,
+            leader,
+            "copy",
+            &["watch", "copy", "--rev", &first],
+        ),
+    ];
+    let _queue = etcdctl(
+        &cluster,
+        leader,
+        "queue",
+        &["watch", "--prefix", "job/", "--rev=1"],
+    );
+    wait_for_output(&cluster, "watch", "first");
+    wait_for_output(&cluster, "copy", "first");
+    wait_for_output(&cluster, "queue", "\n\nPUT\njob/");
+
+    cluster.node(away).unwrap().kill().unwrap();
+    put(&mut shell, "quiet", "second");
+    // The replicated state has 16 MiB of history.
+    let value = "v".repeat(512 << 10);
+    for _ in 0..44 {
+        put(&mut shell, "busy", &value);
+    }
+    cluster.start(away).unwrap();
+    wait_for_output(&cluster, "watch", "second");
+    wait_for_output(&cluster, "copy", "second");
+    drop(holder);
+    wait_for_output(&cluster, "waiter", "job/");
+
+    // After a restart, the node still has what it has fetched.
+    let old = ["get", "quiet", "--rev", &first, "--consistency=s"];
+    for restarts in [false, true] {
+        if restarts {
+            cluster.node(away).unwrap().kill().unwrap();
+            cluster.start(away).unwrap();
+        }
+        cluster.wait_for_row(away, "it to catch up", |row| row["lag"] == 0);
+        let _get = etcdctl(&cluster, away, "get", &old);
+        wait_for_output(&cluster, "get", "first");
+    }
+    let log = cluster.node(away).unwrap().journal.lines();
+    assert!(log.iter().any(|line| line.contains("snapshot installed")));
+}
