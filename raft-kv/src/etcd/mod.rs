@@ -118,6 +118,7 @@ pub(crate) struct FrontEnd {
     large_reads: Semaphore,
     renewals: Semaphore,
     groups: Arc<Groups>,
+    started: Instant,
     /// Whether this node knew a leader, and when.
     leader_known: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
@@ -236,6 +237,7 @@ impl FrontEnd {
             large_reads: Semaphore::new(LARGE_READS_MAX),
             renewals: Semaphore::new(RENEWALS_MAX),
             groups,
+            started: Instant::now(),
             leader_known: tokio::sync::Mutex::new(None),
         })
     }
@@ -455,8 +457,13 @@ impl Call {
 
 /// Calls the function for a method.
 async fn dispatch(call: Call, method: &str, mut requests: Requests) -> Result<Messages, Status> {
-    if call.needs_leader && !call.front_end.knows_leader().await {
-        return Err(NO_LEADER);
+    while call.needs_leader && !call.front_end.knows_leader().await {
+        // After a restart, clients may connect before the leader does. A refusal would end their
+        // watches for good.
+        if call.front_end.started.elapsed() >= WITHOUT_LEADER_MAX {
+            return Err(NO_LEADER);
+        }
+        sleep(LOOK_EVERY).await;
     }
     match method {
         "etcdserverpb.KV/Range" => {
