@@ -11,17 +11,15 @@ mod report;
 mod theirs;
 mod workload;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Parser;
 use rustix::time::{ClockId, clock_gettime};
-use serde_json::json;
 
 use crate::counting::{Allocations, Counting};
 use crate::ours::Ours;
-use crate::report::{Lines, Spread};
+use crate::report::Spread;
 use crate::theirs::Theirs;
 use crate::workload::{BATCH_MAX, COMMAND_BYTES, Cluster, Commands, KEPT_ENTRIES, Node};
 
@@ -35,10 +33,8 @@ const COMMANDS_A_LOOK: usize = 256;
 
 /// Compare the core with raft-rs
 #[derive(Parser)]
+#[command(bin_name = "cargo xtask bench core")]
 struct Arguments {
-    /// Append each measurement to this file, as a line of JSON
-    #[arg(long)]
-    json: PathBuf,
     /// How often to measure everything
     #[arg(long, default_value_t = 9)]
     rounds: usize,
@@ -191,7 +187,7 @@ fn rounds(
     Ok(samples)
 }
 
-fn proposals(arguments: &Arguments, lines: &mut Lines) -> Result<()> {
+fn proposals(arguments: &Arguments) -> Result<()> {
     println!("Proposals of {COMMAND_BYTES} bytes, three nodes:\n");
     println!(
         "| batch | side | proposals/s (min–max) | ratio to raft-rs (min–max) | ns per proposal | allocations per proposal | bytes allocated per proposal |"
@@ -201,15 +197,6 @@ fn proposals(arguments: &Arguments, lines: &mut Lines) -> Result<()> {
     for &batch in &arguments.batches {
         let samples = rounds(arguments, &mut sides, Workload::Propose { batch })?;
         for (who, own) in SIDES.into_iter().zip(&samples) {
-            for (round, sample) in own.iter().enumerate() {
-                lines.add(
-                    "proposals",
-                    json!({
-                        "who": who, "batch": batch, "round": round, "proposals_per_second": sample.a_second,
-                        "allocations": sample.allocations, "allocated_bytes": sample.bytes,
-                    }),
-                )?;
-            }
             let rate = Spread::of(own.iter().map(|sample| sample.a_second));
             println!(
                 "| {batch} | {who} | {} | {} | {:.0} | {:.2} | {:.0} |",
@@ -225,7 +212,7 @@ fn proposals(arguments: &Arguments, lines: &mut Lines) -> Result<()> {
     Ok(())
 }
 
-fn heartbeats(arguments: &Arguments, lines: &mut Lines) -> Result<()> {
+fn heartbeats(arguments: &Arguments) -> Result<()> {
     println!("A heartbeat round, with a tick of every node:\n");
     println!(
         "| nodes | side | ns (min–max) | rounds/s, ratio to raft-rs (min–max) | allocations |"
@@ -234,15 +221,6 @@ fn heartbeats(arguments: &Arguments, lines: &mut Lines) -> Result<()> {
     for nodes in [3, 5, 7] {
         let samples = rounds(arguments, &mut Side::all(nodes, 1)?, Workload::Beat)?;
         for (who, own) in SIDES.into_iter().zip(&samples) {
-            for (round, sample) in own.iter().enumerate() {
-                lines.add(
-                    "heartbeats",
-                    json!({
-                        "who": who, "nodes": nodes, "round": round, "rounds_per_second": sample.a_second,
-                        "allocations": sample.allocations, "allocated_bytes": sample.bytes,
-                    }),
-                )?;
-            }
             println!(
                 "| {nodes} | {who} | {} | {} | {:.2} |",
                 Spread::of(own.iter().map(|sample| 1e9 / sample.a_second)).show(0),
@@ -269,7 +247,6 @@ fn main() -> Result<()> {
             .all(|batch| (1..=BATCH_MAX).contains(batch)),
         "--batches takes numbers from 1 to {BATCH_MAX}"
     );
-    let mut lines = Lines::open(&arguments.json)?;
     println!("{}.\n", theirs::CONFIGURATION);
     println!(
         "{} rounds of {} ms of processor time, in turns; seconds are processor time; each log keeps the last {KEPT_ENTRIES} entries or more.\n",
@@ -277,10 +254,10 @@ fn main() -> Result<()> {
     );
     let wanted = |part| arguments.only.as_deref().is_none_or(|only| only == part);
     if wanted("proposals") {
-        proposals(&arguments, &mut lines)?;
+        proposals(&arguments)?;
     }
     if wanted("heartbeats") {
-        heartbeats(&arguments, &mut lines)?;
+        heartbeats(&arguments)?;
     }
     println!("Every command was applied once and in order, on every node.");
     Ok(())

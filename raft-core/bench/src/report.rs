@@ -1,11 +1,4 @@
-//! Medians with their spread, and output as JSON.
-
-use std::fs::OpenOptions;
-use std::io::Write;
-use std::path::Path;
-
-use anyhow::{Context, Result};
-use serde_json::{Value, json};
+//! Medians with their spread. The benchmark of the log uses this file too.
 
 /// The median, the minimum and the maximum.
 #[derive(Clone, Copy)]
@@ -35,34 +28,5 @@ impl Spread {
             most,
         } = self;
         format!("{median:.digits$} ({least:.digits$}–{most:.digits$})")
-    }
-}
-
-/// Appends measurements to a file, one per line.
-pub struct Lines {
-    file: std::fs::File,
-    run: u64,
-}
-
-impl Lines {
-    pub fn open(path: &Path) -> Result<Lines> {
-        let file = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(path)
-            .with_context(|| format!("cannot write to {}", path.display()))?;
-        let run = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)?
-            .as_secs();
-        Ok(Lines { file, run })
-    }
-
-    /// Adds a line. Its field `run` is the time when the program started, in seconds.
-    pub fn add(&mut self, measurement: &str, fields: Value) -> Result<()> {
-        let mut line = json!({ "run": self.run, "measurement": measurement });
-        if let (Value::Object(line), Value::Object(fields)) = (&mut line, fields) {
-            line.extend(fields);
-        }
-        Ok(writeln!(self.file, "{line}")?)
     }
 }

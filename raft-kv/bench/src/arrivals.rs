@@ -6,19 +6,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use serde_json::json;
 use tokio::runtime;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::backend::Backend;
-use crate::cells::{close, connections, filled};
+use crate::cells::{Shape, close, connections};
 use crate::cluster::Cluster;
 use crate::load::{Connection, Keys, Load, Op, RequestFailure};
-use crate::results::Results;
 use crate::run::Run;
+use crate::table::Table;
 
-const NODES: usize = 3;
 const CLIENTS: u32 = 64;
 const KEYS: u32 = 10_000;
 const ARRIVALS: usize = 1000;
@@ -31,41 +29,34 @@ const ARRIVE_WITHIN: Duration = Duration::from_secs(30);
 /// Clients that wait for their first answer.
 type Arriving = JoinSet<(Backend, Result<(), RequestFailure>)>;
 
-/// Takes one measurement for each side and round.
-pub(crate) async fn measure(run: &Run, results: &mut Results) -> Result<()> {
-    for round in 1..=run.rounds {
-        for side in run.programs.sides() {
-            let mut sample = json!({"part": "arrivals", "side": side.name(), "round": round});
-            if results.has(&sample) {
-                continue;
-            }
-            let (mut cluster, keys) = filled(run, side, NODES, 256, KEYS).await?;
-            let backends = cluster.connect(connections(CLIENTS)).await?;
-            let mut load = Load::start(&backends, &keys, Op::Put, CLIENTS);
-            sleep(run.warm_up).await;
-            load.start_measuring();
-            sleep(run.time).await;
-            let before = load.finish().await.latencies.value_at_quantile(0.99);
+/// Measures one round.
+pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
+    for side in run.sides(round) {
+        let shape = Shape {
+            keys: KEYS,
+            ..Shape::of(run)
+        };
+        let (mut cluster, keys) = shape.filled(run, side).await?;
+        let backends = cluster.connect(connections(CLIENTS)).await?;
+        let mut load = Load::start(&backends, &keys, Op::Put, CLIENTS);
+        sleep(run.warm_up).await;
+        load.start_measuring();
+        sleep(run.time).await;
+        let before = load.finish().await.latencies.value_at_quantile(0.99);
 
-            let mut load = Load::start(&backends, &keys, Op::Put, CLIENTS);
-            sleep(run.warm_up).await;
-            load.start_measuring();
-            let leader = cluster.leader_within(ARRIVE_WITHIN).await?;
-            let took = arrive(&cluster, leader, &keys)?;
-            let during = load.finish().await.latencies.value_at_quantile(0.99);
-            close(&backends).await;
-            drop(cluster);
-            run.clear()?;
-            run.say(&format!(
-                "arrivals: round {round}: {}: p99 of puts {before} µs, and {during} µs while {ARRIVALS} clients connect in {took:.1?}",
-                side.name()
-            ));
-            sample["before_p99_us"] = json!(before);
-            sample["during_p99_us"] = json!(during);
-            sample["slower"] = json!(during as f64 / before.max(1) as f64);
-            sample["seconds"] = json!(took.as_secs_f64());
-            results.append(sample)?;
-        }
+        let mut load = Load::start(&backends, &keys, Op::Put, CLIENTS);
+        sleep(run.warm_up).await;
+        load.start_measuring();
+        let leader = cluster.leader_within(ARRIVE_WITHIN).await?;
+        let took = arrive(&cluster, leader, &keys)?;
+        let during = load.finish().await.latencies.value_at_quantile(0.99);
+        close(&backends).await;
+        let sample = vec![
+            ("p99 µs meanwhile", during as f64),
+            ("p99 µs before", before as f64),
+            ("seconds until all have an answer", took.as_secs_f64()),
+        ];
+        table.add("put", side, sample);
     }
     Ok(())
 }
@@ -73,7 +64,7 @@ pub(crate) async fn measure(run: &Run, results: &mut Results) -> Result<()> {
 /// Lets new clients connect to the leader at the same time, in a thread of their own. In the
 /// threads of the measured clients, their handshakes would delay the puts before these reach a
 /// server.
-fn arrive(cluster: &Cluster, leader: usize, keys: &Arc<Keys>) -> Result<Duration> {
+fn arrive(cluster: &Cluster<'_>, leader: usize, keys: &Arc<Keys>) -> Result<Duration> {
     thread::scope(|scope| {
         let arriving = scope.spawn(|| {
             let runtime = runtime::Builder::new_current_thread()
@@ -86,7 +77,7 @@ fn arrive(cluster: &Cluster, leader: usize, keys: &Arc<Keys>) -> Result<Duration
 }
 
 /// Returns how long it took until each new client had an answer.
-async fn connect_all(cluster: &Cluster, leader: usize, keys: &Arc<Keys>) -> Result<Duration> {
+async fn connect_all(cluster: &Cluster<'_>, leader: usize, keys: &Arc<Keys>) -> Result<Duration> {
     let begun = Instant::now();
     let (mut arriving, mut arrived) = (Arriving::new(), Vec::new());
     for number in 0..ARRIVALS {

@@ -5,20 +5,19 @@
 //! for each cell, and the first side alternates. While one side is measured, the processes of the
 //! other one are suspended (SIGSTOP), so they use no resources.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail, ensure};
-use hdrhistogram::Histogram;
-use serde_json::{Value, json};
+use anyhow::{Result, anyhow, bail};
 use tokio::time::sleep;
 
 use crate::backend::Backend;
-use crate::cluster::{Cluster, Side, Syncs};
-use crate::load::{Counts, Keys, Load, Op, Results as Measured};
-use crate::results::Results;
-use crate::run::Run;
-use crate::system::{self, Usage};
+use crate::cluster::{Cluster, Side};
+use crate::load::{Counts, Keys, Load, Op};
+use crate::machine::{self, Stops};
+use crate::process;
+use crate::run::{Part, Run};
+use crate::table::{Sample, Table, quantiles};
 
 /// The number of concurrent writes that fill a cluster, and the number of connections for them.
 const PRELOAD_AT_ONCE: usize = 256;
@@ -29,231 +28,171 @@ const CONNECTIONS_MAX: u32 = 8;
 /// The limit for the size of all values in a cluster. Large values therefore get fewer keys.
 const STATE_BYTES_MAX: usize = 64 << 20;
 
-/// Cells that are measured on the same pair of clusters.
-pub(crate) struct Group {
-    pub(crate) part: &'static str,
+/// The size of a cluster and of its data.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
     pub(crate) nodes: usize,
-    pub(crate) value_size: usize,
     pub(crate) keys: u32,
-    pub(crate) cells: Vec<(Op, u32)>,
+    pub(crate) value_size: usize,
 }
 
-impl Group {
-    /// The main measurement: each operation with each number of clients.
-    pub(crate) fn load(run: &Run) -> Vec<Group> {
-        let clients = || run.clients.iter();
-        let cells = run
-            .ops
-            .iter()
-            .flat_map(|op| clients().map(move |clients| (*op, *clients)));
-        vec![Group {
-            part: "load",
+impl Shape {
+    /// Three nodes, with the data that the options ask for.
+    pub(crate) fn of(run: &Run) -> Shape {
+        Shape {
             nodes: 3,
-            value_size: 256,
             keys: run.keys,
-            cells: cells.collect(),
-        }]
-    }
-
-    /// Measures the effect of the number of nodes.
-    pub(crate) fn nodes(run: &Run) -> Vec<Group> {
-        let group = |nodes| Group {
-            part: "nodes",
-            nodes,
-            value_size: 256,
-            keys: run.keys,
-            cells: vec![(Op::Put, 64), (Op::Get, 64)],
-        };
-        [3, 5, 7].map(group).into()
-    }
-
-    /// Measures the effect of the size of values.
-    pub(crate) fn values(run: &Run) -> Vec<Group> {
-        let group = |value_size: usize| Group {
-            part: "values",
-            nodes: 3,
-            value_size,
-            keys: run
-                .keys
-                .min(u32::try_from(STATE_BYTES_MAX / value_size).unwrap_or(u32::MAX)),
-            cells: vec![(Op::Put, 16), (Op::Get, 16)],
-        };
-        [16, 256, 4 << 10, 64 << 10, 1 << 20].map(group).into()
-    }
-
-    /// Measures the effect of the number of keys.
-    pub(crate) fn keys(_: &Run) -> Vec<Group> {
-        let group = |keys| Group {
-            part: "keys",
-            nodes: 3,
-            value_size: 256,
-            keys,
-            cells: vec![(Op::Put, 64), (Op::Get, 64)],
-        };
-        [10_000, 100_000, 1_000_000].map(group).into()
-    }
-
-    fn fields(&self, side: Side, round: u32) -> Value {
-        json!({
-            "part": self.part, "nodes": self.nodes, "value_size": self.value_size, "keys": self.keys,
-            "side": side.name(), "round": round,
-        })
-    }
-
-    fn cell_fields(&self, side: Side, round: u32, (op, clients): (Op, u32)) -> Value {
-        let mut fields = self.fields(side, round);
-        fields["op"] = json!(op.name());
-        fields["clients"] = json!(clients);
-        fields
-    }
-
-    fn missing(&self, results: &Results, side: Side, round: u32) -> bool {
-        let cell = |cell| !results.has(&self.cell_fields(side, round, cell));
-        self.cells.iter().copied().any(cell)
-    }
-
-    /// Measures all cells that the results do not contain yet.
-    pub(crate) async fn measure(&self, run: &Run, results: &mut Results) -> Result<()> {
-        for round in 1..=run.rounds {
-            self.round(run, results, round).await?;
-            run.clear()?;
+            value_size: run.value_size,
         }
-        Ok(())
     }
 
-    async fn round(&self, run: &Run, results: &mut Results, round: u32) -> Result<()> {
-        let mut contenders = Vec::new();
-        for side in run.programs.sides() {
-            if self.missing(results, side, round) {
-                run.say(&format!(
-                    "{}: round {round}: {} writes {} keys",
-                    self.part,
-                    side.name(),
-                    self.keys
-                ));
-                contenders.push(Contender::start(self, run, side, round, results).await?);
-            }
+    /// Starts a new cluster, and writes every key once.
+    pub(crate) async fn filled(self, run: &Run, side: Side) -> Result<(Cluster<'_>, Arc<Keys>)> {
+        let mut cluster = Cluster::start(run, side, self.nodes, self.value_size).await?;
+        let keys = Arc::new(Keys::new(self.keys, self.value_size));
+        let backends = cluster.connect(PRELOAD_CONNECTIONS).await?;
+        let filled = keys.fill(&backends, PRELOAD_AT_ONCE, &Arc::default()).await;
+        filled.map_err(|failure| anyhow!("cannot write the keys: {}", failure.message))?;
+        close(&backends).await;
+        Ok((cluster, keys))
+    }
+}
+
+/// Measures one round of a part.
+pub(crate) async fn measure(run: &Run, part: Part, round: u32, table: &mut Table) -> Result<()> {
+    let usual = Shape::of(run);
+    let (shapes, clients): (Vec<Shape>, &[u32]) = match part {
+        Part::Nodes => (
+            [3, 5, 7].map(|nodes| Shape { nodes, ..usual }).into(),
+            &[64],
+        ),
+        Part::Keys => {
+            let keys = [10_000, 100_000, 1_000_000];
+            (keys.map(|keys| Shape { keys, ..usual }).into(), &[64])
         }
-        for (number, cell) in (0_u32..).zip(&self.cells) {
-            // The first side alternates between cells and between rounds.
-            let odd = (number + round) % 2 == 1;
-            let order: Vec<usize> = match odd {
-                true => (0..contenders.len()).collect(),
-                false => (0..contenders.len()).rev().collect(),
+        Part::Values => {
+            let shape = |value_size: usize| Shape {
+                value_size,
+                keys: run.keys.min((STATE_BYTES_MAX / value_size) as u32),
+                ..usual
             };
-            for contender in order {
-                let contender = &mut contenders[contender];
-                let fields = self.cell_fields(contender.cluster.side, round, *cell);
-                if !results.has(&fields) {
-                    let sample = contender.measure(run, *cell, fields).await?;
-                    run.say(&line(&sample));
-                    results.append(sample.clone())?;
-                    if let Some(wrong) = sample.get("first_wrong").and_then(Value::as_str) {
-                        bail!("a wrong answer: {wrong}");
-                    }
-                }
-            }
+            let sizes = [16, 256, 4 << 10, 64 << 10, 1 << 20];
+            (sizes.map(shape).into(), &[16])
         }
-        Ok(())
-    }
-}
-
-/// A cluster that contains all keys. It is suspended while the other side is measured.
-struct Contender {
-    cluster: Cluster,
-    keys: Arc<Keys>,
-}
-
-impl Contender {
-    async fn start(
-        group: &Group,
-        run: &Run,
-        side: Side,
-        round: u32,
-        results: &mut Results,
-    ) -> Result<Contender> {
-        let (cluster, keys) = filled(run, side, group.nodes, group.value_size, group.keys).await?;
-        let mut fields = group.fields(side, round);
-        fields["kind"] = json!("memory");
-        if !results.has(&fields) {
-            fields["resident_bytes"] = json!(cluster.resident()?);
-            results.append(fields)?;
-        }
-        cluster.pause()?;
-        Ok(Contender { cluster, keys })
-    }
-
-    async fn measure(&mut self, run: &Run, cell: (Op, u32), mut sample: Value) -> Result<Value> {
-        let (op, clients) = cell;
-        self.cluster.resume().await?;
-        let backends = self.cluster.connect(connections(clients)).await?;
-        let before = Costs::now(run, &self.cluster).await?;
-        let mut load = Load::start(&backends, &self.keys, op, clients);
-        sleep(run.warm_up).await;
-        load.start_measuring();
-        sleep(run.time).await;
-        let Measured {
-            counts,
-            latencies,
-            elapsed,
-        } = load.finish().await;
-        let costs = Costs::now(run, &self.cluster).await?.since(before);
-        let read_back = match op {
-            // Reads change nothing that could be checked.
-            Op::Get => 0,
-            Op::Put | Op::Mix => read_back(&backends, &self.keys).await?,
-        };
-        for backend in &backends {
-            backend.close().await;
-        }
-        let resident = self.cluster.resident()?;
-        self.cluster.pause()?;
-        sample["kind"] = json!("cell");
-        sample["connections"] = json!(backends.len());
-        sample["read_back"] = json!(read_back);
-        sample["resident_bytes"] = json!(resident);
-        sample["load_average"] = json!(system::load_average());
-        figures(&mut sample, &counts, elapsed);
-        quantiles(&mut sample, &latencies);
-        costs.write(&mut sample, &counts);
-        Ok(sample)
-    }
-}
-
-/// Starts a new cluster, and writes every key once.
-pub(crate) async fn filled(
-    run: &Run,
-    side: Side,
-    nodes: usize,
-    value_size: usize,
-    keys: u32,
-) -> Result<(Cluster, Arc<Keys>)> {
-    let mut cluster = Cluster::start(side, &run.programs, &run.dir, nodes, value_size).await?;
-    let keys = Arc::new(Keys::new(keys, value_size));
-    let backends = cluster.connect(PRELOAD_CONNECTIONS).await?;
-    let written = Arc::default();
-    let filled = keys.fill(&backends, PRELOAD_AT_ONCE, &written).await;
-    filled.map_err(|failure| anyhow!("cannot write the keys: {}", failure.message))?;
-    close(&backends).await;
-    Ok((cluster, keys))
-}
-
-/// Reads one key in a hundred, but at least one. Returns the number of keys that were read.
-///
-/// # Errors
-/// If a key cannot be read, or does not have the acknowledged value.
-async fn read_back(backends: &[Backend], keys: &Keys) -> Result<u64> {
-    let Some(backend) = backends.first() else {
-        return Ok(0);
+        _ => (vec![usual], &run.clients),
     };
-    let mut read = 0;
+    for shape in shapes {
+        compare(run, shape, clients, round, table).await?;
+    }
+    match part {
+        Part::Load => machine::measure(run, table),
+        _ => Ok(()),
+    }
+}
+
+/// Measures each operation with each number of clients on one pair of clusters.
+async fn compare(
+    run: &Run,
+    shape: Shape,
+    clients: &[u32],
+    round: u32,
+    table: &mut Table,
+) -> Result<()> {
+    let name = format!(
+        "{} nodes, {} keys of {} bytes",
+        shape.nodes, shape.keys, shape.value_size
+    );
+    let mut clusters = BTreeMap::new();
+    for side in run.sides(round) {
+        let (cluster, keys) = shape.filled(run, side).await?;
+        let memory = cluster.resident_mib()?;
+        cluster.pause()?;
+        clusters.insert(side, (cluster, keys, memory));
+    }
+    let with_clients = |op| clients.iter().map(move |clients| (op, *clients));
+    for (turn, (op, clients)) in (round..).zip(run.ops.iter().copied().flat_map(with_clients)) {
+        for side in run.sides(turn) {
+            let (cluster, keys, memory) = clusters.get_mut(&side).expect("it was started");
+            let mut sample = cell(run, cluster, keys, op, clients).await?;
+            sample.push(("MiB a node, filled", *memory));
+            let row = format!("{name}, {}, {clients} clients", op.name());
+            table.add(&row, side, sample);
+        }
+    }
+    Ok(())
+}
+
+async fn cell(
+    run: &Run,
+    cluster: &mut Cluster<'_>,
+    keys: &Arc<Keys>,
+    op: Op,
+    clients: u32,
+) -> Result<Sample> {
+    cluster.resume().await?;
+    let backends = cluster.connect(connections(clients)).await?;
+    let before = costs(cluster).await?;
+    let mut load = Load::start(&backends, keys, op, clients);
+    sleep(run.warm_up).await;
+    let stops = Stops::watch();
+    load.start_measuring();
+    sleep(run.time).await;
+    let results = load.finish().await;
+    let (stops, after) = (stops.end(), costs(cluster).await?);
+    if op != Op::Get {
+        read_back(&backends[0], keys).await?;
+    }
+    close(&backends).await;
+    cluster.pause()?;
+
+    let counts = &results.counts;
+    let rate = counts.ops as f64 / results.elapsed.as_secs_f64();
+    let mut sample = vec![("operations/s", rate)];
+    sample.extend(quantiles(&results.latencies));
+    sample.extend(stops);
+    for ((column, before), (_, after)) in before.into_iter().zip(after) {
+        // The costs include the warm-up, so its operations count too.
+        sample.push((column, (after - before) / counts.total_ops.max(1) as f64));
+    }
+    sample.extend([errors(counts)?, ("MiB a node", cluster.resident_mib()?)]);
+    Ok(sample)
+}
+
+/// The resources that were used so far, by the column that shows them per operation.
+async fn costs(cluster: &Cluster<'_>) -> Result<Sample> {
+    let generator = process::cpu_seconds(std::process::id())?;
+    Ok(vec![
+        ("servers' CPU µs/op", cluster.cpu_seconds()? * 1e6),
+        ("generator's CPU µs/op", generator * 1e6),
+        ("log syncs/op", cluster.syncs().await?),
+    ])
+}
+
+/// Checks that one key in a hundred has its acknowledged value.
+async fn read_back(backend: &Backend, keys: &Keys) -> Result<()> {
     for key in (fastrand::u64(0..keys.count().min(100))..keys.count()).step_by(100) {
         let checked = keys.check(&mut backend.clone(), key).await;
         let wrong = checked.map_err(|f| anyhow!("cannot read key {key}: {}", f.message))?;
-        ensure!(wrong.is_none(), "{}", wrong.unwrap_or_default());
-        read += 1;
+        if let Some(wrong) = wrong {
+            bail!("a wrong answer: {wrong}");
+        }
     }
-    Ok(read)
+    Ok(())
+}
+
+/// The column for failed requests.
+///
+/// # Errors
+/// If an answer was wrong, because the results of such a cluster are useless.
+pub(crate) fn errors(counts: &Counts) -> Result<(&'static str, f64)> {
+    if let Some(wrong) = &counts.first_wrong {
+        bail!("a wrong answer: {wrong}");
+    }
+    if let Some(error) = &counts.first_error {
+        // A median would hide the errors of a single round.
+        println!("A request failed: {error}");
+    }
+    Ok(("errors", (counts.errors + counts.unknown) as f64))
 }
 
 pub(crate) async fn close(backends: &[Backend]) {
@@ -267,123 +206,4 @@ pub(crate) fn connections(clients: u32) -> u32 {
     clients
         .div_ceil(CLIENTS_A_CONNECTION)
         .clamp(1, CONNECTIONS_MAX)
-}
-
-/// The resources that the servers and the load generator have used.
-struct Costs {
-    servers: Usage,
-    generator: Usage,
-    syncs: Syncs,
-    /// Bytes written to the disk by all processes of the machine. None if the kernel does not
-    /// report them.
-    disk_bytes: Option<f64>,
-}
-
-impl Costs {
-    async fn now(run: &Run, cluster: &Cluster) -> Result<Costs> {
-        Ok(Costs {
-            syncs: cluster.syncs().await?,
-            servers: cluster.usage()?,
-            generator: Usage::of(&[std::process::id()])?,
-            disk_bytes: system::disk_bytes_written(&run.dir),
-        })
-    }
-
-    fn since(self, before: Costs) -> Costs {
-        Costs {
-            servers: self.servers.since(before.servers),
-            generator: self.generator.since(before.generator),
-            disk_bytes: self
-                .disk_bytes
-                .zip(before.disk_bytes)
-                .map(|(now, before)| now - before),
-            syncs: Syncs {
-                log: self.syncs.log - before.syncs.log,
-                backend: self.syncs.backend - before.syncs.backend,
-            },
-        }
-    }
-
-    /// Adds the costs of each operation to a sample. The costs include the warm-up, so its
-    /// operations count too.
-    fn write(&self, sample: &mut Value, counts: &Counts) {
-        let ops = counts.total_ops.max(1) as f64;
-        sample["servers_cpu_us_per_op"] = json!(self.servers.cpu_seconds * 1e6 / ops);
-        sample["generator_cpu_us_per_op"] = json!(self.generator.cpu_seconds * 1e6 / ops);
-        if counts.total_puts > 0 {
-            let puts = counts.total_puts as f64;
-            sample["log_syncs_per_put"] = json!(self.syncs.log / puts);
-            sample["backend_commits_per_put"] = json!(self.syncs.backend / puts);
-            sample["disk_bytes_per_put"] = json!(self.disk_bytes.map(|bytes| bytes / puts));
-            sample["accounted_bytes_per_put"] = json!(self.servers.bytes_accounted / puts);
-        }
-    }
-}
-
-/// Adds the latencies to a sample, in microseconds.
-pub(crate) fn quantiles(sample: &mut Value, latencies: &Histogram<u64>) {
-    for (name, quantile) in [
-        ("p50_us", 0.5),
-        ("p99_us", 0.99),
-        ("p999_us", 0.999),
-        ("max_us", 1.0),
-    ] {
-        sample[name] = json!(latencies.value_at_quantile(quantile));
-    }
-}
-
-/// Adds the number of operations and the errors to a sample.
-pub(crate) fn figures(sample: &mut Value, counts: &Counts, measured: Duration) {
-    sample["seconds"] = json!(measured.as_secs_f64());
-    sample["ops"] = json!(counts.ops);
-    sample["ops_per_second"] = json!(counts.ops as f64 / measured.as_secs_f64());
-    sample["errors"] = json!(counts.errors);
-    sample["unknown"] = json!(counts.unknown);
-    sample["wrong"] = json!(counts.wrong);
-    if let Some(error) = &counts.first_error {
-        sample["first_error"] = json!(error);
-    }
-    if let Some(wrong) = &counts.first_wrong {
-        sample["first_wrong"] = json!(wrong);
-    }
-}
-
-/// Formats a sample as a line of progress.
-fn line(sample: &Value) -> String {
-    let text = |name: &str| match sample.get(name) {
-        Some(Value::String(text)) => text.clone(),
-        Some(other) => other.to_string(),
-        None => String::new(),
-    };
-    let number = |name: &str| sample.get(name).and_then(Value::as_f64).unwrap_or(0.0);
-    let mut line = format!(
-        "round {}: {} {}, {} clients, {} nodes, {} keys of {} bytes: {:.0}/s, p50 {} µs, p99 {} µs, servers' CPU {:.1} µs/op",
-        text("round"),
-        text("side"),
-        text("op"),
-        text("clients"),
-        text("nodes"),
-        text("keys"),
-        text("value_size"),
-        number("ops_per_second"),
-        text("p50_us"),
-        text("p99_us"),
-        number("servers_cpu_us_per_op"),
-    );
-    let failed = number("errors") + number("unknown");
-    if failed > 0.0 {
-        line += &format!(", {failed} errors, such as: {}", text("first_error"));
-    }
-    line
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clients_share_connections() {
-        let made: Vec<u32> = [1, 16, 64, 65, 256, 1000].map(connections).into();
-        assert_eq!(made, [1, 1, 1, 2, 4, 8]);
-    }
 }

@@ -1,7 +1,7 @@
 //! Runs a cluster of either side on this machine, with the default settings of its program.
 
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::backend::{Backend, etcd_options};
 use crate::load::Connection;
-use crate::process::Process;
-use crate::system::{self, Usage};
+use crate::process::{self, Process};
+use crate::run::{self, Run};
 
 const ASK_WITHIN: Duration = Duration::from_secs(2);
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -32,61 +32,12 @@ pub(crate) enum Side {
     Tls,
 }
 
-impl Side {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Side::RaftKv => "raft-kv",
-            Side::Etcd => "etcd",
-            Side::Tls => "TLS",
-        }
-    }
-}
-
-/// The programs to compare. Without etcd and certificates, only raft-kv is measured.
-#[derive(Clone, Debug)]
-pub(crate) struct Programs {
-    pub(crate) raft_kv: PathBuf,
-    pub(crate) etcd: Option<PathBuf>,
-    /// The directories with certificates.
-    pub(crate) certificates: Option<PathBuf>,
-    /// Whether the load for raft-kv comes from etcd's client, through the etcd API.
-    pub(crate) etcd_api: bool,
-}
-
-impl Programs {
-    pub(crate) fn sides(&self) -> Vec<Side> {
-        let etcd = self.etcd.as_ref().map(|_| Side::Etcd);
-        let tls = self.certificates.as_ref().map(|_| Side::Tls);
-        let all = std::iter::once(Side::RaftKv).chain(etcd).chain(tls);
-        all.collect()
-    }
-
-    /// The options of our clients for a cluster of this side.
-    pub(crate) fn options(&self, side: Side, timeout: Duration) -> Options {
-        let certificates = self.certificates.as_ref().filter(|_| side == Side::Tls);
-        Options {
-            timeout,
-            tls_dir: certificates.map(|dir| dir.join("bench")),
-            ..Options::default()
-        }
-    }
-}
-
-/// The number of syncs since the servers started.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Syncs {
-    /// Syncs of logs.
-    pub(crate) log: f64,
-    /// Commits of etcd's backend, which stores its state. Each of them syncs twice. Always 0 for
-    /// raft-kv.
-    pub(crate) backend: f64,
-}
-
 /// The status of a node.
 struct View {
     leads: bool,
     applied: u64,
-    syncs: Syncs,
+    /// The syncs of its log. etcd has them only in its metrics.
+    syncs: u64,
 }
 
 struct Node {
@@ -96,9 +47,9 @@ struct Node {
 }
 
 /// The processes of a cluster. Dropping it kills them.
-pub(crate) struct Cluster {
-    pub(crate) side: Side,
-    programs: Programs,
+pub(crate) struct Cluster<'a> {
+    run: &'a Run,
+    side: Side,
     dir: PathBuf,
     nodes: Vec<Node>,
     large_values: bool,
@@ -106,17 +57,16 @@ pub(crate) struct Cluster {
     asker: Option<Client>,
 }
 
-impl Cluster {
-    /// Starts `nodes` nodes with empty directories under `dir`, and waits for a leader.
+impl Cluster<'_> {
+    /// Starts `nodes` nodes with empty directories, and waits for a leader.
     pub(crate) async fn start(
+        run: &Run,
         side: Side,
-        programs: &Programs,
-        dir: &Path,
         nodes: usize,
         value_size: usize,
-    ) -> Result<Cluster> {
-        let dir = dir.join(side.name());
-        std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    ) -> Result<Cluster<'_>> {
+        let dir = run.data_dir().join(format!("{side:?}"));
+        run::empty(&dir)?;
         let ports = free_ports(nodes * 2)?;
         let nodes = ports.chunks_exact(2).map(|ports| Node {
             client_port: ports[0],
@@ -124,15 +74,15 @@ impl Cluster {
             process: None,
         });
         let mut cluster = Cluster {
+            run,
             side,
-            programs: programs.clone(),
             dir,
             nodes: nodes.collect(),
             large_values: value_size > LARGE_VALUE_BYTES,
             asker: None,
         };
         if side != Side::Etcd {
-            let options = programs.options(side, ASK_WITHIN);
+            let options = cluster.options(ASK_WITHIN);
             cluster.asker = Some(Client::connect(cluster.endpoints(), options)?);
         }
         cluster.start_all()?;
@@ -146,15 +96,10 @@ impl Cluster {
 
     /// Starts a node that is not running.
     pub(crate) fn start_node(&mut self, node: usize) -> Result<()> {
-        let arguments = match self.side {
-            Side::RaftKv | Side::Tls => self.raft_kv_arguments(node),
-            Side::Etcd => self.etcd_arguments(node),
+        let (program, arguments) = match (self.side, &self.run.against) {
+            (Side::Etcd, Some(etcd)) => (etcd, self.etcd_arguments(node)),
+            _ => (&self.run.raft_kv, self.raft_kv_arguments(node)),
         };
-        let program = match self.side {
-            Side::RaftKv | Side::Tls => Some(&self.programs.raft_kv),
-            Side::Etcd => self.programs.etcd.as_ref(),
-        };
-        let program = program.context("there is no etcd to start")?;
         let log = self.dir.join(format!("n{}.log", node + 1));
         let process = Process::start(program, &arguments, &log)?;
         self.nodes[node].process = Some(process);
@@ -166,24 +111,16 @@ impl Cluster {
             .zip(&self.nodes)
             .map(|(id, node)| format!("{id}=127.0.0.1:{}", node.client_port))
             .collect();
-        let mut arguments = [
-            "serve",
-            "--id",
-            &(node + 1).to_string(),
-            "--listen",
-            &self.endpoint(node),
-            "--data-dir",
-            &self.data_dir(node),
-            "--cluster",
-            &members.join(","),
-        ]
-        .map(str::to_owned)
-        .to_vec();
-        if self.side == Side::Tls
-            && let Some(certificates) = &self.programs.certificates
-        {
-            let dir = certificates.join(format!("node-{}", node + 1));
-            arguments.extend(["--tls-dir".to_owned(), dir.display().to_string()]);
+        let mut arguments = vec![
+            "serve".to_owned(),
+            format!("--id={}", node + 1),
+            format!("--listen={}", self.endpoint(node)),
+            format!("--data-dir={}", self.data_dir(node)),
+            format!("--cluster={}", members.join(",")),
+        ];
+        if self.side == Side::Tls {
+            let dir = self.run.certificate(&format!("node-{}", node + 1));
+            arguments.push(format!("--tls-dir={}", dir.display()));
         }
         arguments
     }
@@ -195,26 +132,15 @@ impl Cluster {
             .collect();
         let client_url = format!("http://{}", self.endpoint(node));
         let peer_url = format!("http://127.0.0.1:{}", self.nodes[node].peer_port);
-        let mut arguments = [
-            "--name",
-            &format!("n{}", node + 1),
-            "--data-dir",
-            &self.data_dir(node),
-            "--listen-client-urls",
-            &client_url,
-            "--advertise-client-urls",
-            &client_url,
-            "--listen-peer-urls",
-            &peer_url,
-            "--initial-advertise-peer-urls",
-            &peer_url,
-            "--initial-cluster",
-            &peers.join(","),
-            "--initial-cluster-state",
-            "new",
-        ]
-        .map(str::to_owned)
-        .to_vec();
+        let mut arguments = vec![
+            format!("--name=n{}", node + 1),
+            format!("--data-dir={}", self.data_dir(node)),
+            format!("--listen-client-urls={client_url}"),
+            format!("--advertise-client-urls={client_url}"),
+            format!("--listen-peer-urls={peer_url}"),
+            format!("--initial-advertise-peer-urls={peer_url}"),
+            format!("--initial-cluster={}", peers.join(",")),
+        ];
         // The benchmark overwrites keys, so large values would soon exceed the default quota.
         if self.large_values {
             arguments.push(format!("--quota-backend-bytes={}", 8_u64 << 30));
@@ -243,9 +169,13 @@ impl Cluster {
         self.nodes.len()
     }
 
-    pub(crate) fn pids(&self) -> Vec<u32> {
-        let running = self.nodes.iter().filter_map(|node| node.process.as_ref());
-        running.map(Process::pid).collect()
+    /// The options of our clients.
+    fn options(&self, timeout: Duration) -> Options {
+        Options {
+            timeout,
+            tls_dir: (self.side == Side::Tls).then(|| self.run.certificate("bench")),
+            ..Options::default()
+        }
     }
 
     /// Opens connections to the leader.
@@ -271,15 +201,9 @@ impl Cluster {
     /// Opens a connection. Our client finds the leader itself. The client of etcd stays with this
     /// node.
     pub(crate) async fn connect_to(&self, node: usize, timeout: Duration) -> Result<Backend> {
-        match self.side {
-            Side::RaftKv if self.programs.etcd_api => {
-                Backend::etcd(&self.endpoint(node), timeout).await
-            }
-            Side::RaftKv | Side::Tls => {
-                let options = self.programs.options(self.side, timeout);
-                Backend::raft_kv(&self.endpoints(), options)
-            }
-            Side::Etcd => Backend::etcd(&self.endpoint(node), timeout).await,
+        match self.side == Side::Etcd || (self.side == Side::RaftKv && self.run.etcd_api) {
+            true => Backend::etcd(&self.endpoint(node), timeout).await,
+            false => Backend::raft_kv(&self.endpoints(), self.options(timeout)),
         }
     }
 
@@ -302,9 +226,8 @@ impl Cluster {
             }
             ensure!(
                 begun.elapsed() < within,
-                "no node of {} leads after {} s",
-                self.side.name(),
-                within.as_secs()
+                "no node of {:?} leads after {within:?}",
+                self.side
             );
             sleep(Duration::from_millis(20)).await;
         }
@@ -315,16 +238,14 @@ impl Cluster {
         Ok(self.view(node).await?.applied)
     }
 
-    /// The total number of syncs of all nodes.
-    pub(crate) async fn syncs(&self) -> Result<Syncs> {
-        let mut all = Syncs::default();
+    /// How often all nodes have synced their logs.
+    pub(crate) async fn syncs(&self) -> Result<f64> {
+        let mut all = 0.0;
         for node in 0..self.nodes.len() {
-            let syncs = match self.side {
-                Side::RaftKv | Side::Tls => self.view(node).await?.syncs,
+            all += match self.side {
+                Side::RaftKv | Side::Tls => self.view(node).await?.syncs as f64,
                 Side::Etcd => etcd_syncs(&self.endpoint(node)).await?,
             };
-            all.log += syncs.log;
-            all.backend += syncs.backend;
         }
         Ok(all)
     }
@@ -337,10 +258,7 @@ impl Cluster {
             return Ok(View {
                 leads: status.role == "leader",
                 applied: status.applied,
-                syncs: Syncs {
-                    log: status.syncs as f64,
-                    backend: 0.0,
-                },
+                syncs: status.syncs,
             });
         }
         let options = etcd_options(ASK_WITHIN);
@@ -351,16 +269,25 @@ impl Cluster {
             // Without a leader, etcd reports the leader 0.
             leads: me != 0 && status.leader() == me,
             applied: status.raft_applied_index(),
-            syncs: Syncs::default(),
+            syncs: 0,
         })
     }
 
-    pub(crate) fn usage(&self) -> Result<Usage> {
-        Usage::of(&self.pids())
+    /// The processor time of all nodes together.
+    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
+        self.processes()
+            .map(Process::pid)
+            .map(process::cpu_seconds)
+            .sum()
     }
 
-    pub(crate) fn resident(&self) -> Result<Vec<f64>> {
-        system::resident(&self.pids())
+    /// The average memory of a node.
+    pub(crate) fn resident_mib(&self) -> Result<f64> {
+        let each = self
+            .processes()
+            .map(Process::pid)
+            .map(process::resident_mib);
+        Ok(each.sum::<Result<f64>>()? / self.len() as f64)
     }
 
     /// Suspends all processes until [`resume`](Cluster::resume).
@@ -397,26 +324,10 @@ impl Cluster {
     pub(crate) fn kill(&mut self, node: usize) {
         self.nodes[node].process = None;
     }
-
-    /// Stops all nodes one after the other (SIGTERM), and waits until each has ended.
-    pub(crate) fn stop_all(&mut self) -> Result<()> {
-        for node in &mut self.nodes {
-            if let Some(process) = node.process.take() {
-                process.stop(Duration::from_secs(30))?;
-            }
-        }
-        Ok(())
-    }
-
-    pub(crate) fn kill_all(&mut self) {
-        for node in 0..self.nodes.len() {
-            self.kill(node);
-        }
-    }
 }
 
 /// Reads the metrics of an etcd node.
-async fn etcd_syncs(endpoint: &str) -> Result<Syncs> {
+async fn etcd_syncs(endpoint: &str) -> Result<f64> {
     let ask = async {
         let mut stream = TcpStream::connect(endpoint).await?;
         let request = format!("GET /metrics HTTP/1.0\r\nHost: {endpoint}\r\n\r\n");
@@ -428,16 +339,11 @@ async fn etcd_syncs(endpoint: &str) -> Result<Syncs> {
     let text = timeout(ASK_WITHIN * 5, ask)
         .await
         .context("etcd does not answer the request for its metrics")??;
-    let counter = |name: &str| {
-        let mut lines = text.lines();
-        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        let value = value.and_then(|value| value.parse::<f64>().ok());
-        value.with_context(|| format!("etcd's metrics have no {name}"))
-    };
-    Ok(Syncs {
-        log: counter("etcd_disk_wal_fsync_duration_seconds_count")?,
-        backend: counter("etcd_disk_backend_commit_duration_seconds_count")?,
-    })
+    let name = "etcd_disk_wal_fsync_duration_seconds_count ";
+    let value = text.lines().find_map(|line| line.strip_prefix(name));
+    Ok(value
+        .context("etcd's metrics do not count syncs")?
+        .parse()?)
 }
 
 /// Finds ports of 127.0.0.1 that are free now.

@@ -9,18 +9,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::backend::Backend;
-use crate::cells::{close, filled};
+use crate::cells::{Shape, close};
 use crate::cluster::Cluster;
 use crate::load::Keys;
-use crate::results::Results;
 use crate::run::Run;
+use crate::table::Table;
 
-const NODES: usize = 3;
 const KEYS: u32 = 1000;
 const CLIENTS: usize = 16;
 /// The interval between two writes of the open loop.
@@ -34,29 +32,22 @@ const BEFORE: Duration = Duration::from_secs(1);
 const AFTER: Duration = Duration::from_secs(2);
 const GIVE_UP: Duration = Duration::from_secs(60);
 
-/// Kills the leader of each side until there are enough measurements.
-pub(crate) async fn measure(run: &Run, results: &mut Results) -> Result<()> {
-    for side in run.programs.sides() {
-        let fields = |kill: u32| json!({"part": "failover", "side": side.name(), "kill": kill});
-        let missing: Vec<u32> = (1..=run.kills)
-            .filter(|kill| !results.has(&fields(*kill)))
-            .collect();
-        if missing.is_empty() {
-            continue;
-        }
-        let (mut cluster, keys) = filled(run, side, NODES, 256, KEYS).await?;
-        for kill in missing {
+/// Measures one round.
+pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
+    for side in run.sides(round) {
+        let shape = Shape {
+            keys: KEYS,
+            ..Shape::of(run)
+        };
+        let (mut cluster, keys) = shape.filled(run, side).await?;
+        for _ in 0..run.kills {
             let gap = kill_leader(&mut cluster, &keys).await?;
-            run.say(&format!(
-                "{}: kill {kill}: no write for {gap:?}",
-                side.name()
-            ));
-            let mut sample = fields(kill);
-            sample["gap_ms"] = json!(gap.as_secs_f64() * 1000.0);
-            results.append(sample)?;
+            table.add(
+                "default timeouts",
+                side,
+                vec![("seconds", gap.as_secs_f64())],
+            );
         }
-        drop(cluster);
-        run.clear()?;
     }
     Ok(())
 }
@@ -95,7 +86,7 @@ impl Writers {
 
 /// Kills the leader under load, waits until writes are acknowledged again, and restarts the node.
 /// Returns the longest time without an acknowledged write.
-async fn kill_leader(cluster: &mut Cluster, keys: &Arc<Keys>) -> Result<Duration> {
+async fn kill_leader(cluster: &mut Cluster<'_>, keys: &Arc<Keys>) -> Result<Duration> {
     let leader = cluster.leader_within(GIVE_UP).await?;
     let mut backends = Vec::new();
     for node in 0..cluster.len() {
@@ -153,7 +144,7 @@ async fn kill_leader(cluster: &mut Cluster, keys: &Arc<Keys>) -> Result<Duration
 }
 
 /// Waits until a node has applied all entries that the leader has applied by now.
-async fn caught_up(cluster: &mut Cluster, node: usize) -> Result<()> {
+async fn caught_up(cluster: &mut Cluster<'_>, node: usize) -> Result<()> {
     let leader = cluster.leader_within(GIVE_UP).await?;
     let target = cluster.applied(leader).await?;
     let begun = Instant::now();
@@ -208,10 +199,6 @@ async fn open_loop(backends: Vec<Backend>, writers: Arc<Writers>) {
     }
     while puts.join_next().await.is_some() {}
 }
-
-/// The method, for the head of the table.
-pub(crate) const METHOD: &str = "16 clients in a closed loop over all nodes, and a put every 5 ms that waits for no other; the longest time \
-without an acknowledged write around the SIGKILL of the leader; election timeout 1 s and heartbeat 100 ms on both sides, their defaults";
 
 #[cfg(test)]
 mod tests {

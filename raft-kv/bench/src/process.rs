@@ -1,9 +1,8 @@
 //! Controls a server process, which never outlives this one.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
@@ -52,7 +51,7 @@ impl Process {
     /// Returns an error with the last lines of the log if the process has ended by itself.
     pub(crate) fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
-            let said = std::fs::read_to_string(&self.log).unwrap_or_default();
+            let said = fs::read_to_string(&self.log).unwrap_or_default();
             let lines: Vec<&str> = said.lines().collect();
             let last = lines[lines.len().saturating_sub(5)..].join("\n");
             bail!("a server ended unexpectedly ({status}); its last output:\n{last}");
@@ -69,22 +68,6 @@ impl Process {
         self.signal(Signal::CONT)
     }
 
-    /// Stops the process (SIGTERM), and waits until it has ended.
-    ///
-    /// # Errors
-    /// If it does not end within `grace`.
-    pub(crate) fn stop(mut self, grace: Duration) -> Result<()> {
-        self.signal(Signal::TERM)?;
-        let begun = Instant::now();
-        while self.child.try_wait()?.is_none() {
-            if begun.elapsed() > grace {
-                bail!("a server has not ended {} s after SIGTERM", grace.as_secs());
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        Ok(())
-    }
-
     fn signal(&self, signal: Signal) -> Result<()> {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let pid = pid.context("no process id")?;
@@ -98,4 +81,27 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// The user and system time that a process has used.
+pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
+    // After the name of the process, which may contain any characters, the times are the 12th and
+    // 13th field, in hundredths of a second on every platform.
+    let stat = read(pid, "stat")?;
+    let fields = stat.rsplit(')').next().unwrap_or_default();
+    let times = fields.split_whitespace().skip(11).take(2);
+    times.map(|time| Ok(time.parse::<f64>()? / 100.0)).sum()
+}
+
+/// The resident memory of a process.
+pub(crate) fn resident_mib(pid: u32) -> Result<f64> {
+    let status = read(pid, "status")?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kib = line.context("no VmRSS")?.trim().trim_end_matches(" kB");
+    Ok(kib.parse::<f64>()? / 1024.0)
+}
+
+fn read(pid: u32, file: &str) -> Result<String> {
+    fs::read_to_string(format!("/proc/{pid}/{file}"))
+        .with_context(|| format!("process {pid} has ended"))
 }

@@ -6,6 +6,7 @@
 mod contender;
 mod entry;
 mod read;
+#[path = "../../../raft-core/bench/src/report.rs"]
 mod report;
 mod write;
 
@@ -17,13 +18,11 @@ use clap::Parser;
 
 /// Compare the log with raft-engine and a plain loop
 #[derive(Parser)]
+#[command(bin_name = "cargo xtask bench log")]
 struct Arguments {
-    /// Directory for the logs; it is created, and emptied at the end
-    #[arg(long)]
+    /// Directory for the logs, not on a tmpfs
+    #[arg(long, default_value = "target/bench")]
     dir: PathBuf,
-    /// Append each measurement to this file, as a line of JSON
-    #[arg(long)]
-    json: PathBuf,
     /// Number of rounds
     #[arg(long, default_value_t = 9)]
     rounds: usize,
@@ -69,7 +68,6 @@ fn main() -> Result<()> {
 }
 
 fn measure(arguments: &Arguments, dir: &Path) -> Result<()> {
-    let mut lines = report::Lines::open(&arguments.json)?;
     println!("{}.\n", contender::PEER_CONFIGURATION);
     println!(
         "{} rounds of {} ms, in turns.\n",
@@ -77,10 +75,10 @@ fn measure(arguments: &Arguments, dir: &Path) -> Result<()> {
     );
     let wanted = |part| arguments.only.as_deref().is_none_or(|only| only == part);
     if wanted("write") {
-        write::run(arguments, dir, &mut lines)?;
+        write::run(arguments, dir)?;
     }
     if wanted("read") {
-        read::run(arguments, dir, &mut lines)?;
+        read::run(arguments, dir)?;
     }
     Ok(())
 }
@@ -98,4 +96,11 @@ fn check_disk(dir: &Path) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// The given quantile of sorted values, in thousandths.
+fn quantile(sorted: &[u32], share: usize) -> f64 {
+    sorted
+        .get(sorted.len() * share / 1000)
+        .map_or(f64::NAN, |&value| f64::from(value))
 }

@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use raft_engine::Engine;
 use raft_log::{Batch, Log, Options, Reader, Record};
-use serde_json::json;
 
-use crate::Arguments;
 use crate::contender::{Entries, GROUP, Peer, peer_config_reading};
 use crate::entry::{Contents, ENTRY_BYTES, PeerEntry};
-use crate::report::{Lines, Spread, quantile};
+use crate::report::Spread;
+use crate::{Arguments, quantile};
 
 /// Entries in a batch of the log to open.
 const BATCH: usize = 64;
@@ -23,14 +22,14 @@ const RANGE_BYTES: usize = 64 * 1024;
 const TAIL: u64 = 1024;
 
 /// Fills both logs and measures them.
-pub fn run(arguments: &Arguments, dir: &Path, lines: &mut Lines) -> Result<()> {
+pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
     let contents = Contents::new();
     let (ours, peers) = (dir.join("read-ours"), dir.join("read-raft-engine"));
     let count = arguments.open_mib * (1 << 20) / (ENTRY_BYTES as u64 + 48);
     eprintln!("filling two logs of {} MiB", arguments.open_mib);
     fill(&ours, &contents, count)?;
     Peer::open_for_reading(&peers, &contents)?.fill(count, BATCH)?;
-    open(arguments, &ours, &peers, lines)?;
+    open(arguments, &ours, &peers)?;
     // The newest entries are written after opening, as in a running program.
     let (mut log, _) = Log::open(&ours, Options::new("bench"))?;
     append(&mut log, &contents, count + TAIL)?;
@@ -40,7 +39,7 @@ pub fn run(arguments: &Arguments, dir: &Path, lines: &mut Lines) -> Result<()> {
     let last = log
         .last_index()
         .min(engine.last_index(GROUP).context("raft-engine is empty")?);
-    reads(arguments, &log.reader(), engine, last, &contents, lines)
+    reads(arguments, &log.reader(), engine, last, &contents)
 }
 
 fn fill(dir: &Path, contents: &Contents, count: u64) -> Result<()> {
@@ -98,7 +97,7 @@ fn forget(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn open(arguments: &Arguments, ours: &Path, peers: &Path, lines: &mut Lines) -> Result<()> {
+fn open(arguments: &Arguments, ours: &Path, peers: &Path) -> Result<()> {
     type Opening<'a> = (&'a str, &'a Path, Box<dyn Fn() -> Result<Duration> + 'a>);
     let timed_scan = || {
         let begun = Instant::now();
@@ -141,10 +140,6 @@ fn open(arguments: &Arguments, ours: &Path, peers: &Path, lines: &mut Lines) -> 
                     forget(dir)?;
                 }
                 let seconds = open()?.as_secs_f64();
-                lines.add(
-                    "open",
-                    json!({ "contender": name, "cache": cache, "round": round, "seconds": seconds, "mib": arguments.open_mib }),
-                )?;
                 took[who].push(seconds);
             }
         }
@@ -167,7 +162,6 @@ fn reads(
     engine: &Engine,
     last: u64,
     contents: &Contents,
-    lines: &mut Lines,
 ) -> Result<()> {
     let range = (RANGE_BYTES / ENTRY_BYTES) as u64;
     let one_ours = |index| {
@@ -234,10 +228,6 @@ fn reads(
                 quantile(&took, 500) / 1e3,
                 quantile(&took, 990) / 1e3,
             );
-            lines.add(
-                "read",
-                json!({ "what": what, "contender": name, "round": round, "mean_us": sample.0, "p50_us": sample.1, "p99_us": sample.2 }),
-            )?;
             found[who].push(sample);
         }
     }

@@ -4,12 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use serde_json::json;
 
-use crate::Arguments;
 use crate::contender::{Background, Bare, Blocking, Contender, Peer, Work};
 use crate::entry::{Contents, ENTRY_BYTES};
-use crate::report::{Lines, Spread, quantile};
+use crate::report::Spread;
+use crate::{Arguments, quantile};
 
 /// Time for writing before the measurement, so that all programs use existing files.
 const WARM_UP: Duration = Duration::from_millis(400);
@@ -24,7 +23,7 @@ struct Sample {
 }
 
 /// Measures all programs at all sizes, and prints a table for each size.
-pub fn run(arguments: &Arguments, dir: &Path, lines: &mut Lines) -> Result<()> {
+pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
     let contents = Contents::new();
     let mut contenders: Vec<Box<dyn Contender>> = vec![
         Box::new(Bare::open(&dir.join("bare"), &contents)?),
@@ -52,14 +51,6 @@ pub fn run(arguments: &Arguments, dir: &Path, lines: &mut Lines) -> Result<()> {
                 let (contender, samples) = (&mut contenders[who], &mut samples[who]);
                 contender.run(entries, arguments.time() / 10)?;
                 let sample = judge(contender.run(entries, arguments.time())?);
-                lines.add(
-                    "write",
-                    json!({
-                        "contender": contender.name(), "entries": entries, "round": round, "entries_per_second": sample.rate,
-                        "p50_us": sample.p50_us, "p99_us": sample.p99_us, "syncs_per_commit": sample.syncs_per_commit,
-                        "bytes_per_byte": sample.bytes_per_byte,
-                    }),
-                )?;
                 samples.push(sample);
             }
         }

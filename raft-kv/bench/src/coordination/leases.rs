@@ -6,14 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{MANY, Meter};
+use super::{MANY, Measured, Meter};
 use crate::backend::Lessor;
-use crate::cells::{connections, figures};
+use crate::cells::connections;
 use crate::cluster::Cluster;
 use crate::load::{Counts, RequestFailure};
 use crate::run::Run;
@@ -32,7 +31,7 @@ struct Held {
     renewed: AtomicU64,
 }
 
-pub(super) async fn measure(run: &Run, cluster: &mut Cluster, sample: &mut Value) -> Result<()> {
+pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Measured> {
     let backends = cluster.connect(connections(MANY)).await?;
     let mut lessors: Vec<Lessor> = backends.iter().map(Lessor::new).collect();
     let held = Arc::new(Held::default());
@@ -51,11 +50,8 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster, sample: &mut Value
     let meter = Meter::begin(cluster)?;
     let before = held.renewed.load(Ordering::Relaxed);
     sleep(run.time).await;
-    let mut counts = Counts {
-        ops: held.renewed.load(Ordering::Relaxed) - before,
-        ..Counts::default()
-    };
-    let measured = meter.end(cluster, sample)?;
+    let mut sample = meter.end(cluster, held.renewed.load(Ordering::Relaxed) - before)?;
+    let mut counts = Counts::default();
     let there = lessors[0].count().await;
     let there = there.map_err(|failed| anyhow!("cannot list the leases: {}", failed.message))?;
     stop.send_replace(true);
@@ -73,9 +69,8 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster, sample: &mut Value
             "{alive} leases are held, and the cluster has {there}"
         ));
     }
-    figures(sample, &counts, measured);
-    sample["lost"] = json!(lost);
-    Ok(())
+    sample.push(("leases lost", f64::from(lost)));
+    Ok((sample, counts))
 }
 
 /// Holds a lease until the measurement ends. Returns false if the lease is lost before.

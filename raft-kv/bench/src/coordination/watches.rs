@@ -9,16 +9,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{MANY, Meter};
+use super::{MANY, Measured, Meter};
 use crate::backend::{Backend, Watch};
-use crate::cells::{connections, figures, quantiles};
+use crate::cells::connections;
 use crate::cluster::Cluster;
 use crate::load::{Connection, Counts, Found, RequestFailure, latency_histogram, value};
 use crate::run::Run;
+use crate::table::quantiles;
 
 const VALUE_SIZE: usize = 256;
 /// An event that has not arrived this long after the last write was acknowledged is missing.
@@ -73,10 +73,9 @@ struct Shared {
 
 pub(super) async fn measure(
     run: &Run,
-    cluster: &mut Cluster,
+    cluster: &mut Cluster<'_>,
     watched: Watched,
-    sample: &mut Value,
-) -> Result<()> {
+) -> Result<Measured> {
     let puts_in = |time: Duration| time.div_duration_f64(watched.put_every()).ceil() as usize;
     let warm_up = puts_in(run.warm_up);
     let shared = Arc::new(Shared {
@@ -111,23 +110,25 @@ pub(super) async fn measure(
     }
     let watchers_each = u64::from(MANY) / watched.keys();
     let all_seen = shared.all_seen(&acknowledged, watchers_each).await;
-    let took = meter.end(cluster, sample)?;
+    let mut sample = meter.end(cluster, puts_in(run.time) as u64)?;
     watchers.shutdown().await;
     let mut delays = latency_histogram();
     for &number in acknowledged.iter().filter(|&&number| number >= warm_up) {
         delays.saturating_record(shared.puts[number].delay_us());
-        counts.ops += 1;
     }
     if let Some(wrong) = shared.wrong.get().cloned().or(all_seen.err()) {
         counts.add_wrong(wrong);
     }
-    figures(sample, &counts, took);
-    quantiles(sample, &delays);
-    Ok(())
+    sample.extend(quantiles(&delays));
+    Ok((sample, counts))
 }
 
 /// Starts all watches on a few connections, with a task for each watch.
-async fn watch(cluster: &Cluster, watched: Watched, shared: &Arc<Shared>) -> Result<JoinSet<()>> {
+async fn watch(
+    cluster: &Cluster<'_>,
+    watched: Watched,
+    shared: &Arc<Shared>,
+) -> Result<JoinSet<()>> {
     let mut backends = cluster.connect_to_all(connections(MANY)).await?;
     let keys: Vec<u64> = (0..MANY.into())
         .map(|number| number % watched.keys())

@@ -204,9 +204,8 @@ pub(crate) struct Counts {
     /// Requests that were answered during the measurement, and the puts among them.
     pub(crate) ops: u64,
     pub(crate) puts: u64,
-    /// All requests that were answered, and the puts among them.
+    /// All requests that were answered.
     pub(crate) total_ops: u64,
-    pub(crate) total_puts: u64,
     /// Requests that were not applied.
     pub(crate) errors: u64,
     /// Writes that may have been applied.
@@ -235,7 +234,6 @@ impl Counts {
         self.ops += other.ops;
         self.puts += other.puts;
         self.total_ops += other.total_ops;
-        self.total_puts += other.total_puts;
         self.errors += other.errors;
         self.unknown += other.unknown;
         self.wrong += other.wrong;
@@ -377,7 +375,6 @@ async fn run_client(
         }
         state.answered.fetch_add(1, Ordering::Relaxed);
         counts.total_ops += 1;
-        counts.total_puts += u64::from(is_put);
         // Count a request even if it was sent before the measurement. Otherwise slow answers would
         // be missing, and a slow cluster would look better.
         if state.is_measuring.load(Ordering::Relaxed) {

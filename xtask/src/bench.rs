@@ -1,0 +1,72 @@
+//! `cargo xtask bench`: builds a benchmark with optimization, and runs it.
+//!
+//! Each benchmark is a package outside of the workspace, so that the libraries that it compares
+//! with are not in the workspace's lock file. It prints tables and does not judge them.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, ValueEnum};
+
+use crate::cargo::{self, Binaries};
+
+/// Run a benchmark, and print tables
+#[derive(Args)]
+#[command(disable_help_flag = true, arg_required_else_help = true)]
+pub struct Arguments {
+    /// What to measure
+    benchmark: Benchmark,
+    /// Options of the benchmark, which `--help` lists; paths are relative to the repository
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    options: Vec<String>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Benchmark {
+    /// Whole clusters on this machine, compared with etcd
+    Cluster,
+    /// The log, compared with raft-engine and a plain loop of write and fdatasync
+    Log,
+    /// The protocol core, compared with raft-rs
+    Core,
+}
+
+/// Runs a benchmark.
+///
+/// # Errors
+/// If a program cannot be built or started, or an answer was wrong.
+pub fn run(arguments: &Arguments) -> Result<()> {
+    let mut command = cargo::command(&["run", "--release", "--locked"]);
+    let package = match arguments.benchmark {
+        Benchmark::Cluster => {
+            ensure_protoc()?;
+            // Only the shipped programs have TLS and the etcd API.
+            let programs = Binaries::build_shipped(true)?;
+            command.env("BENCH_RAFT_KV", programs.server);
+            command.env("BENCH_RAFT_CLI", programs.client);
+            "raft-kv"
+        }
+        Benchmark::Log => "raft-log",
+        Benchmark::Core => "raft-core",
+    };
+    command.args(["--manifest-path", &format!("{package}/bench/Cargo.toml")]);
+    command.args(["--target-dir", "target/bench/build", "--"]);
+    let status = command.args(&arguments.options).status();
+    let status = status.context("cannot run cargo")?;
+    ensure!(
+        status.success(),
+        "the benchmark ended with {status}; see above"
+    );
+    Ok(())
+}
+
+/// The client of etcd needs protoc to compile.
+fn ensure_protoc() -> Result<()> {
+    let protoc = std::env::var_os("PROTOC").unwrap_or_else(|| "protoc".into());
+    ensure!(
+        Command::new(protoc).arg("--version").output().is_ok(),
+        "the benchmark needs protoc to compile a client of etcd\n\
+         hint: `apt-get install protobuf-compiler`, or set PROTOC to its path"
+    );
+    Ok(())
+}
