@@ -72,21 +72,20 @@ pub(crate) fn block_crc(block: &[u8]) -> Option<u32> {
 
 /// The first 512 bytes of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct SegmentHeader {
+pub(crate) struct SegmentHeader {
     /// The number of the segment.
-    pub number: u64,
+    pub(crate) number: u64,
     /// The boot in which the file was created. Two files with the same number differ in it.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
     /// The size of the file in bytes.
-    pub size: u32,
+    pub(crate) size: u32,
     /// The maximum payload of a record in bytes.
-    pub payload_max: u32,
+    pub(crate) payload_max: u32,
     /// The checksum of the log's identity.
-    pub identity_crc: u32,
+    pub(crate) identity_crc: u32,
     /// Whether the file was another segment before. It then contains old bytes after the end of the
     /// log, otherwise zeros.
-    pub recycled: bool,
+    pub(crate) recycled: bool,
 }
 
 /// Why a header block is not valid.
@@ -359,18 +358,17 @@ impl Encoder<'_> {
 
 /// The state at the start of a segment. It makes earlier segments unnecessary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Checkpoint {
+pub(crate) struct Checkpoint {
     /// The last compacted record. Zeros if there is none.
-    pub base: RecordId,
+    pub(crate) base: RecordId,
     /// The last record.
-    pub last: RecordId,
+    pub(crate) last: RecordId,
     /// The newest marked snapshot.
-    pub snapshot: Option<SnapshotId>,
+    pub(crate) snapshot: Option<SnapshotId>,
     /// The boot number.
-    pub boot: u64,
+    pub(crate) boot: u64,
     /// The caller's metadata.
-    pub metadata: Option<Vec<u8>>,
+    pub(crate) metadata: Option<Vec<u8>>,
 }
 
 impl Checkpoint {

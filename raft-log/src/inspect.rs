@@ -1,13 +1,10 @@
-//! Verifies and lists a log that is not open, without changing it.
+//! Verifies and reads a log that is not open, without changing it.
 //!
-//! [`Inspection::verify`] returns the same result as opening the log. [`Inspection::dump`] lists
-//! everything in the directory, damaged or not.
+//! [`Inspection::verify`] returns the same result as opening the log, and a reader for its records.
 //!
 //! This needs no write permission. But it locks the directory, so a log cannot be open and
 //! inspected at the same time. (On systems other than Unix, locking creates a file named `lock`.)
 
-mod dump;
-mod item;
 mod read_only;
 mod verify;
 
@@ -16,15 +13,8 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-pub use item::{
-    Content, Gap, Item, RecordItem, RecordStatus, SegmentItem, SnapshotItem, SuperblockItem,
-    Unreadable,
-};
 pub use read_only::ReadOnly;
 pub use verify::Verified;
-
-pub use crate::format::{Checkpoint, SegmentHeader};
-pub use crate::superblock::SuperblockFacts;
 
 use crate::error::OpenError;
 use crate::files::{Files, OsFiles};

@@ -9,7 +9,7 @@
 //! - [`writer::Writer`] commits from a thread of its own, with one sync for many batches.
 //! - [`Snapshots`] writes, receives and reads snapshot files. [`Batch::snapshot`] marks a snapshot
 //!   of this log, and [`Batch::install_snapshot`] one that replaces it.
-//! - [`inspect::Inspection`] verifies and lists a log without changing it.
+//! - [`inspect::Inspection`] verifies and reads a log without changing it.
 //! - [`Files`] is the interface to the file system. The package `raft-log-sim` implements it with a
 //!   simulated disk, for tests.
 //!

@@ -22,7 +22,7 @@ use crate::files::{Files, OsFiles};
 use crate::format::NUMBER_MAX;
 use crate::position::RecordId;
 use format::{Layout, MARK_BYTES, encode_mark};
-pub(crate) use recover::{examine, open, remove, verify, verify_file};
+pub(crate) use recover::{examine, open, remove, verify};
 pub(crate) use registry::Registry;
 
 pub use encode::SnapshotEncoder;

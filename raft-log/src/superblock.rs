@@ -23,20 +23,19 @@ pub(crate) const COPY_DISTANCE: u64 = 4096;
 
 /// The content of a superblock copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct SuperblockFacts {
+pub(crate) struct SuperblockFacts {
     /// Rises with each write. The copy with the higher number is valid.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// The number of the last opening.
-    pub boot: u64,
+    pub(crate) boot: u64,
     /// The first segment in use. Lower ones are compacted.
-    pub segment_first: u64,
+    pub(crate) segment_first: u64,
     /// The last segment in use. 0 in a new log.
-    pub segment_last: u64,
+    pub(crate) segment_last: u64,
     /// Everything before this position is durable. After a clean close, it is the end of the log.
-    pub watermark: Position,
+    pub(crate) watermark: Position,
     /// The identity of the log.
-    pub identity: Vec<u8>,
+    pub(crate) identity: Vec<u8>,
 }
 
 impl SuperblockFacts {

@@ -19,7 +19,6 @@ mod crash_careless;
 mod crash_full;
 mod damage;
 mod damage_cases;
-mod damage_real;
 mod faults;
 mod files;
 mod full_disk;

@@ -113,26 +113,10 @@ fn nothing_is_allocated_for_what_is_not_there() {
     const FIXED: u64 = 2 * 1024 * 1024;
     for (file, bytes) in corpus("directory") {
         let disk = hostile::image(&bytes);
-        let there: u64 = disk
-            .files()
-            .iter()
-            .map(|file| {
-                let mut length = 0;
-                disk.fork().rot(file, |bytes| length = bytes.len() as u64);
-                length
-            })
-            .sum();
-        let list = |disk: &SimDisk| {
-            hostile::list(disk);
-        };
-        for look in [&list as &dyn Fn(&SimDisk), &hostile::verify] {
-            let used = allocation_counter::measure(|| look(&disk)).bytes_max;
-            assert!(
-                used < FIXED + 4 * there,
-                "{used} bytes for {}",
-                file.display()
-            );
-        }
+        let length = |file: &PathBuf| disk.content(file).unwrap().len() as u64;
+        let there: u64 = disk.files().iter().map(length).sum();
+        let used = allocation_counter::measure(|| hostile::verify(&disk)).bytes_max;
+        assert!(used < FIXED + 4 * there, "{used} bytes for {file:?}");
     }
 }
 

@@ -2,7 +2,7 @@
 //! are missing, exchanged or from elsewhere. Opening then returns correct records, or an error that
 //! names the place.
 //!
-//! `damage_cases.rs` has damages that need an explanation, and `damage_real.rs` has large files.
+//! `damage_cases.rs` has damages that need an explanation.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::HashSet;
@@ -14,6 +14,7 @@ use crate::harness::{
     Active, History, Op, Step, bits, bytes_to_damage, check_recovery, dir, lengths_to_truncate,
     options, read_model, run, two_pages,
 };
+use fastrand::Rng;
 use raft_log::{Log, OpenError, Options};
 use raft_log_sim::SimDisk;
 
@@ -115,7 +116,9 @@ fn judge(
             subject.options.clone(),
         ));
     });
-    if memory.bytes_max > OPEN_BYTES_MAX {
+    // The simulated disk copies the files that an opening changes. Only large ones matter.
+    let copies = 6 * subject.options.segment_bytes.saturating_sub(8192);
+    if memory.bytes_max > OPEN_BYTES_MAX + copies {
         return Err(format!("the opening took {} bytes", memory.bytes_max));
     }
     let (log, recovery) = match opened.unwrap() {
@@ -440,6 +443,84 @@ fn recycled_after_a_clean_close() {
 #[test]
 fn recycled_after_a_crash() {
     sweep(&recycled_subject(false), &recycled());
+}
+
+/// Segments of 2 MiB, which are read in many parts, with records of up to 20,000 bytes. The last
+/// batch has many pages.
+fn large() -> Vec<Step> {
+    let mut rng = Rng::with_seed(1);
+    let mut steps = Vec::new();
+    for nth in 1..=90 {
+        let bytes_max = if nth % 4 == 0 { 20_000 } else { 500 };
+        let mut ops = vec![Op::Truncate(rng.u64(..3)), Op::Metadata(nth)];
+        ops.extend((0..rng.usize(1..40)).map(|_| append(rng.usize(..bytes_max))));
+        steps.push(Step::Commit(ops));
+    }
+    steps.insert(60, Step::Reopen);
+    steps.insert(30, Step::Compact(4));
+    steps.push(Step::Commit(vec![append(900); 100]));
+    steps
+}
+
+/// Damages a large log at a random place: in its last batch, at the start of a file, or anywhere.
+/// `None` if that could make it look like a log that ends earlier: see `damage_cases.rs`.
+fn damage_at_random(subject: &Subject, seed: u64, tally: &mut Tally) -> Option<Verdict> {
+    let mut rng = Rng::with_seed(seed);
+    let mut file = rng.choice(&subject.files)?;
+    let other = bytes_of(&subject.disk, rng.choice(&subject.files)?);
+    let at = match rng.u8(..4) {
+        0 => {
+            file = &subject.active;
+            rng.usize(subject.last_batch.clone())
+        }
+        1 => rng.usize(..8192),
+        _ => rng.usize(..bytes_of(&subject.disk, file).len()),
+    };
+    let (bytes, page) = (bytes_of(&subject.disk, file), at / 4096 * 4096);
+    let (what, at, new) = match rng.u8(..5) {
+        0 => ("a flipped bit", at, vec![bytes[at] ^ 1 << rng.u8(..8)]),
+        1 => ("a sector of zeros", at / 512 * 512, vec![0; 512]),
+        2 => ("a page of zeros", page, vec![0; 4096]),
+        3 if is_segment(file) => {
+            let moved = other.chunks(4096).nth(rng.usize(..other.len() / 4096))?;
+            ("a misdirected page", page, moved.to_vec())
+        }
+        _ => {
+            let mut noise = vec![0; rng.usize(1..64 << 10).min(bytes.len() - at)];
+            rng.fill(&mut noise);
+            ("noise", at, noise)
+        }
+    };
+    let at = at..at + new.len();
+    let (crashed, end) = (!subject.history.closed, subject.end);
+    if crashed && *file == subject.active && at.start <= subject.last_batch.start && at.end >= end {
+        return None;
+    }
+    let change = |bytes: &mut Vec<u8>| bytes[at.clone()].copy_from_slice(&new);
+    Some(tally.rot(
+        &format!("seed {seed}: {what}"),
+        subject,
+        file,
+        at.clone(),
+        change,
+    ))
+}
+
+/// `RAFT_CASES=n` tries more damages. F-L3, F-L4.
+#[test]
+fn random_damage_to_large_files() {
+    let cases = std::env::var("RAFT_CASES").map_or(50, |cases| cases.parse().unwrap());
+    for close in [true, false] {
+        let options = Options {
+            segment_bytes: 2 << 20,
+            ..options()
+        };
+        let (subject, mut tally) = (Subject::build(&large(), close, options), Tally::default());
+        for seed in 0..cases {
+            damage_at_random(&subject, seed, &mut tally);
+        }
+        assert!(tally.found > cases / 4 && (tally.trimmed == 0) == close);
+    }
 }
 
 /// Any number of bytes of the last write may arrive. The rest is removed, and never hides later

@@ -1,17 +1,13 @@
-//! Inspection of a log: it changes nothing, `verify` agrees with opening, and `dump` lists
-//! everything.
+//! Inspection of a log: it changes nothing, and `verify` agrees with opening.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::io::Write;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use crate::harness::{Op, Step, dir, options, run};
-use raft_log::inspect::{
-    Content, InspectError, Inspection, Item, RecordItem, RecordStatus, Unreadable,
-};
+use raft_log::inspect::{InspectError, Inspection};
 use raft_log::{Batch, FileHandle, Files, Log, OpenError, Record};
-use raft_log_sim::{Fault, Keep, SimDisk};
+use raft_log_sim::{Fault, SimDisk};
 
 fn append(bytes: usize) -> Op {
     Op::Append {
@@ -75,13 +71,11 @@ fn verdicts(disk: &SimDisk) -> (String, String) {
     (verified, opened)
 }
 
-/// Checks that `verify` and opening agree on every damage, and that a dump ends. Returns the number
-/// of cases, and of those with an error.
+/// Checks that `verify` and opening agree on every damage. Returns the number of cases, and of
+/// those with an error.
 fn same_verdicts(disk: &SimDisk) -> (u64, u64) {
     let (mut cases, mut found) = (0, 0);
     let mut case = |what: &str, disk: &SimDisk| {
-        let count = items(disk).len();
-        assert!(count > 0);
         let (verified, opened) = verdicts(disk);
         assert_eq!(verified, opened, "{what}");
         cases += 1;
@@ -197,83 +191,6 @@ fn verify_reads_and_describes_a_sound_log() {
     assert_eq!(verified.superblock_copies, 1);
 }
 
-/// One line for each item.
-fn items(disk: &SimDisk) -> Vec<String> {
-    disk.kill();
-    let mut lines = Vec::new();
-    let inspection = Inspection::open_with(disk.clone(), &dir()).unwrap();
-    let flow = inspection.dump(|item| {
-        lines.push(line(&item));
-        ControlFlow::<()>::Continue(())
-    });
-    assert_eq!(flow.unwrap(), ControlFlow::Continue(()));
-    lines
-}
-
-fn line(item: &Item<'_>) -> String {
-    match item {
-        Item::Superblock(copy) => match &copy.content {
-            Ok(facts) => format!(
-                "superblock {} sequence {} boot {} segments {:?}{}",
-                copy.offset,
-                facts.sequence,
-                facts.boot,
-                facts.segment_first..=facts.segment_last,
-                if copy.counts { " counts" } else { "" }
-            ),
-            Err(why) => format!("superblock {} {why:?}", copy.offset),
-        },
-        Item::Segment(segment) => match &segment.content {
-            Ok(facts) => format!(
-                "segment {} epoch {} size {} in use {:?} belongs {}",
-                segment.number, facts.epoch, facts.size, segment.in_use, segment.belongs
-            ),
-            Err(why) => format!("segment {} {why:?}", segment.number),
-        },
-        Item::Snapshot(snapshot) => match &snapshot.content {
-            Ok(id) => format!("snapshot {}@{} {} bytes", id.index, id.term, id.bytes),
-            Err(problem) => format!("snapshot, {} bytes: {problem}", snapshot.length),
-        },
-        Item::Missing(numbers) => format!("missing {numbers:?}"),
-        Item::Record(record) => format!("{}: {}", record.position.offset, said(record)),
-        Item::Gap(gap) => {
-            let zeros = if gap.nonzero == 0 { "zeros" } else { "bytes" };
-            format!("{}: {} {zeros}", gap.position.offset, gap.bytes)
-        }
-        _ => unreachable!(),
-    }
-}
-
-fn said(record: &RecordItem<'_>) -> String {
-    let content = match &record.content {
-        Content::Entry {
-            index,
-            term,
-            kind,
-            payload,
-        } => {
-            assert_eq!(payload.len(), record.length as usize);
-            format!("entry {index}@{term} kind {kind} {:?}", payload.first())
-        }
-        Content::Metadata(metadata) => format!("metadata {metadata:?}"),
-        Content::Truncate { from } => format!("truncate {from}"),
-        Content::Checkpoint(Some(facts)) => {
-            format!(
-                "checkpoint {} {} boot {}",
-                facts.base, facts.last, facts.boot
-            )
-        }
-        Content::Boot { boot } => format!("boot {boot}"),
-        Content::Compact { index, term } => format!("compact {index}@{term}"),
-        other => format!("{other:?}"),
-    };
-    let end = if record.end { " end" } else { "" };
-    match record.status {
-        RecordStatus::Complete => format!("{content}{end}"),
-        standing => format!("{content}{end} {standing:?}"),
-    }
-}
-
 fn record(index: u64, payload: &[u8]) -> Record<'_> {
     Record {
         index,
@@ -305,116 +222,9 @@ fn small() -> SimDisk {
     disk
 }
 
-#[test]
-fn a_dump_lists_every_record_in_its_place() {
-    let lines = items(&small());
-    assert_eq!(
-        lines,
-        [
-            "superblock 0 sequence 3 boot 1 segments 1..=1 counts",
-            "superblock 4096 sequence 2 boot 1 segments 1..=0",
-            "segment 1 epoch 1 size 4096 in use Some(true) belongs true",
-            "512: checkpoint 0@0 0@0 boot 1 end",
-            "640: boot 1 end",
-            "688: metadata [118]",
-            "744: entry 1@1 kind 7 Some(1)",
-            "832: entry 2@1 kind 7 Some(2) end",
-            "888: truncate 2",
-            "936: entry 2@1 kind 7 Some(3) end",
-            "992: compact 1@1 end",
-            "1040: 3056 zeros",
-            "segment 2 epoch 1 size 4096 in use Some(false) belongs true",
-            "512: 3584 zeros",
-        ]
-    );
-}
-
-/// The remains of an incomplete write, before and after a missing part.
-#[test]
-fn a_dump_marks_incomplete_writes() {
-    let disk = small();
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
-    disk.fail(disk.operations() + 2, Fault::PowerLoss);
-    log.commit(
-        Batch::new()
-            .append(record(3, &[4; 8]))
-            .append(record(4, &[5; 600]))
-            .append(record(5, &[6; 8])),
-    )
-    .unwrap_err();
-    disk.restart(Keep::All);
-    let whole: Vec<String> = items(&disk)[12..16].into();
-    assert_eq!(
-        whole,
-        [
-            "1088: entry 3@1 kind 7 Some(4)",
-            "1144: entry 4@1 kind 7 Some(5)",
-            "1792: entry 5@1 kind 7 Some(6) end",
-            "1848: 2248 zeros",
-        ],
-        "it never was acknowledged, and is whole"
-    );
-    disk.rot(&segment_file(1), |bytes| bytes[1536..1792].fill(0));
-    let torn: Vec<String> = items(&disk)[12..17].into();
-    assert_eq!(
-        torn,
-        [
-            "1088: entry 3@1 kind 7 Some(4) Unfinished",
-            "1144: 392 bytes",
-            "1536: 256 zeros",
-            "1792: entry 5@1 kind 7 Some(6) end Stray",
-            "1848: 2248 zeros",
-        ]
-    );
-}
-
-#[test]
-fn a_dump_continues_after_damage() {
-    // A damaged record in the middle.
-    let disk = small();
-    disk.rot(&segment_file(1), |bytes| bytes[760] ^= 1);
-    let lines = items(&disk);
-    assert_eq!(lines[5], "688: metadata [118] Unfinished");
-    assert_eq!(lines[6], "744: 88 bytes");
-    assert_eq!(lines[7], "832: entry 2@1 kind 7 Some(2) end Stray");
-    assert_eq!(lines[10], "992: compact 1@1 end Stray");
-
-    // A damaged header: no record of this file can be verified, but the next file is listed.
-    let disk = small();
-    disk.rot(&segment_file(1), |bytes| bytes[20] ^= 1);
-    let lines = items(&disk);
-    assert_eq!(lines[2], "segment 1 Damaged");
-    assert_eq!(
-        lines[3],
-        "segment 2 epoch 1 size 4096 in use Some(false) belongs true"
-    );
-
-    // A missing segment. Then a missing superblock: the rest is listed without it.
-    let disk = build(true, false);
-    disk.lose(&segment_file(2));
-    assert!(items(&disk).contains(&"missing 2..=2".to_owned()));
-    disk.lose(&dir().join("superblock"));
-    let lines = items(&disk);
-    assert_eq!(lines[0], format!("superblock 0 {:?}", Unreadable::Missing));
-    assert_eq!(
-        lines[2],
-        "segment 1 epoch 1 size 4096 in use None belongs true"
-    );
-    assert!(lines[3].starts_with("512: checkpoint"));
-    assert!(!lines.iter().any(|line| line.starts_with("missing")));
-
-    // A segment with the wrong name.
-    let disk = build(true, false);
-    let other = content(&disk, &segment_file(2));
-    disk.rot(&segment_file(1), |bytes| *bytes = other);
-    let lines = items(&disk);
-    assert!(lines[2].ends_with("belongs false"), "{}", lines[2]);
-    assert!(lines[3].starts_with("512: checkpoint"), "{}", lines[3]);
-}
-
 /// The inspection verifies whole snapshots. Opening checks only length, header and footer.
 #[test]
-fn snapshots_are_listed_and_verified_wholly() {
+fn snapshots_are_verified_wholly() {
     let disk = small();
     let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
     let mut writer = log.snapshots().create(2, 1).unwrap();
@@ -426,52 +236,18 @@ fn snapshots_are_listed_and_verified_wholly() {
     // The state after the process has ended.
     let disk = disk.fork();
     drop((unfinished, log));
-    let bytes = snapshot.id().bytes;
+    disk.kill();
     let file = dir().join(format!("{:020}-{:020}.snap", 2, 1));
-    let lines = items(&disk);
-    let listed: Vec<_> = lines
-        .iter()
-        .filter(|line| line.starts_with("snapshot"))
-        .collect();
-    assert_eq!(listed[0], &format!("snapshot 2@1 {bytes} bytes"));
-    assert_eq!(listed.len(), 2, "{listed:?}");
-    assert!(
-        lines
-            .iter()
-            .any(|line| line.contains("Snapshot { snapshot: Some(")),
-        "{lines:?}"
-    );
     let (verified, opened) = verdicts(&disk.fork());
     assert_eq!(verified, opened);
 
     disk.rot(&file, |content| content[5000] ^= 1);
-    let lines = items(&disk);
-    let listed = lines
-        .iter()
-        .find(|line| line.starts_with("snapshot"))
-        .unwrap();
-    assert!(listed.contains("byte 4608"), "{listed}");
     let inspection = Inspection::open_with(disk, &dir()).unwrap();
     let error = inspection.verify().unwrap_err().to_string();
     assert!(
         error.contains(&file.display().to_string()) && error.contains("byte 4608"),
         "{error}"
     );
-}
-
-#[test]
-fn a_dump_can_be_stopped() {
-    let inspection = Inspection::open_with(small(), &dir()).unwrap();
-    let mut seen = 0;
-    let flow = inspection.dump(|_| {
-        seen += 1;
-        if seen == 3 {
-            ControlFlow::Break("enough")
-        } else {
-            ControlFlow::Continue(())
-        }
-    });
-    assert_eq!((flow.unwrap(), seen), (ControlFlow::Break("enough"), 3));
 }
 
 /// Bytes that are not records are read in large parts, and not again for each offset.
@@ -486,13 +262,6 @@ fn invalid_bytes_are_read_once() {
     disk.kill();
     disk.rot(&segment_file(1), |bytes| bytes[700_000..].fill(0xa5));
     let windows = 1024 / 64;
-    let before = disk.reads();
-    let lines = items(&disk);
-    assert_eq!(lines[5], "688: 699312 zeros");
-    assert!(lines[6].starts_with("700000: 348576 bytes"));
-    // This includes the prepared segment.
-    let reads = disk.reads() - before;
-    assert!(reads < windows * 3 + 20, "{reads} reads");
     let before = disk.reads();
     let (verified, _) = verdicts(&disk);
     assert!(verified.contains("offset: 688"), "{verified}");
@@ -578,12 +347,6 @@ fn inspecting_real_files_changes_nothing() {
         (recovery.last_index, recovery.trimmed.unwrap().bytes),
         (10, 4)
     );
-    let mut records = 0;
-    let flow = inspection.dump(|item| {
-        records += u32::from(matches!(item, Item::Record(_)));
-        ControlFlow::<()>::Continue(())
-    });
-    assert!(flow.unwrap().is_continue() && records > 10);
     drop(inspection);
     assert_eq!(snapshot(&dir), before);
     // Handles for reading refuse changes.

@@ -2,7 +2,6 @@
 //! higher. This is a program of its own, because the allocator counts all threads of the process.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::mpsc::sync_channel;
 
@@ -107,16 +106,6 @@ fn read_all(log: &Log) {
     }
 }
 
-fn dump(dir: &Path) {
-    let mut items = 0;
-    let inspection = Inspection::open(dir).unwrap();
-    let _ = inspection.dump(|_| {
-        items += 1;
-        ControlFlow::<()>::Continue(())
-    });
-    assert!(items > SMALL);
-}
-
 #[test]
 fn the_peak_does_not_grow_with_the_log() {
     let root = tempfile::tempdir().unwrap();
@@ -151,7 +140,6 @@ fn the_peak_does_not_grow_with_the_log() {
     compare("verifying", &|dir, _| {
         Inspection::open(dir).unwrap().verify().unwrap();
     });
-    compare("dumping", &|dir, _| dump(dir));
     for (dir, _) in &dirs {
         std::fs::remove_dir_all(dir).unwrap();
     }

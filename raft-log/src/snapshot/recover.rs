@@ -88,10 +88,7 @@ pub(crate) fn open<F: Files>(
 }
 
 /// Reads and verifies a snapshot file. Returns its id.
-pub(crate) fn verify_file<F: Files>(
-    files: &F,
-    path: &Path,
-) -> Result<SnapshotId, SnapshotReadError> {
+fn verify_file<F: Files>(files: &F, path: &Path) -> Result<SnapshotId, SnapshotReadError> {
     let id = identify(files, path)?;
     SnapshotReader::open(files, path.to_path_buf(), &id)?.verify()?;
     Ok(id)

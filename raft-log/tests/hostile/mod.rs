@@ -7,10 +7,9 @@
 //!
 //! The offsets are those of `log_format.rs`.
 
-use std::ops::ControlFlow;
 use std::path::Path;
 
-use raft_log::inspect::{InspectError, Inspection, Item};
+use raft_log::inspect::{InspectError, Inspection};
 use raft_log::{
     Batch, FileHandle, Files, Log, Options, Record, Recovery, SnapshotReader, peek_identity_with,
 };
@@ -67,11 +66,11 @@ pub(crate) fn snapshot(bytes: &[u8]) {
     }
 }
 
-/// Lists, verifies and opens the directory that [`image`] makes of the input. `verify` and `open`
+/// Verifies and opens the directory that [`image`] makes of the input. `verify` and `open`
 /// must agree. A log that opens must be readable, accept a record, and open again unchanged.
 pub(crate) fn directory(bytes: &[u8]) {
     let disk = image(bytes);
-    let sequence = list(&disk);
+    let sequence = sequence(&disk);
     let verified = Inspection::open_with(disk.clone(), dir())
         .map(|inspection| inspection.verify().map(|verified| verified.recovery));
     let verified = match verified {
@@ -113,27 +112,12 @@ pub(crate) fn segment(bytes: &[u8]) {
     directory(&input);
 }
 
-/// Lists the directory, and returns the sequence number of its superblock. Each place is listed
-/// once, so the length of the list is limited by the number of bytes.
-pub(crate) fn list(disk: &SimDisk) -> u64 {
-    let Ok(inspection) = Inspection::open_with(disk.clone(), dir()) else {
-        return 0;
-    };
-    let length = |file: &std::path::PathBuf| disk.open_read(file).unwrap().len().unwrap();
-    let bytes: u64 = disk.files().iter().map(length).sum();
-    let (mut items, mut sequence) = (0, 0);
-    let flow = inspection.dump(|item| {
-        items += 1;
-        if let Item::Superblock(copy) = item
-            && let Ok(facts) = copy.content
-        {
-            sequence = sequence.max(facts.sequence);
-        }
-        ControlFlow::<()>::Continue(())
-    });
-    assert!(matches!(flow, Ok(ControlFlow::Continue(()))), "{flow:?}");
-    assert!(items <= bytes / 8 + 8, "{items} items of {bytes} bytes");
-    sequence
+/// The highest sequence number in the superblock, whether its copy is valid or not.
+fn sequence(disk: &SimDisk) -> u64 {
+    let superblock = disk.content(&dir().join("superblock")).unwrap_or_default();
+    let copies = superblock.chunks(COPY_DISTANCE);
+    let number = |copy: &[u8]| Some(u64::from_le_bytes(*copy.get(16..)?.first_chunk()?));
+    copies.filter_map(number).max().unwrap_or(0)
 }
 
 /// Verifies the directory.

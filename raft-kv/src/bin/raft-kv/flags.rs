@@ -114,17 +114,12 @@ pub(crate) struct RecoverFlags {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LogVerb {
-    /// List the content of a log, including damaged parts
+    /// List the entries of a log
     ///
-    /// List both copies of the superblock, every segment and every record, in file order. Values
-    /// are never shown. Records that were truncated later are listed too. Of commands that only
-    /// your own program can decode, the size and the first bytes are shown.
+    /// Values are never shown. Of commands that only your own program can decode, the size and the
+    /// first bytes are shown.
     ///
-    /// The state of a record is `complete`, `unfinished` (its batch has no end) or `stray` (it does
-    /// not follow the record before it). The last line says whether the log is intact, as `verify`
-    /// does.
-    ///
-    /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged, in use, or of another program.
+    /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged or in use.
     Dump(DumpFlags),
     /// Check that a log is intact
     ///
@@ -143,10 +138,10 @@ pub(crate) struct DumpFlags {
     /// Print text, or JSON with one object per line
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     pub(crate) output: LogFormat,
-    /// First index to list; damage is always listed
+    /// First index to list
     #[arg(long, value_name = "INDEX")]
     pub(crate) from: Option<u64>,
-    /// Last index to list; damage is always listed
+    /// Last index to list
     #[arg(long, value_name = "INDEX")]
     pub(crate) to: Option<u64>,
 }

@@ -1,66 +1,75 @@
 //! `raft-kv log`: shows and checks the log of a stopped node.
 
-mod filter;
-mod items;
+mod entries;
 
 use std::io::{self, BufWriter, Write};
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use raft_kv::api::escape_json;
 use raft_kv::wire;
 use raft_log::inspect::{InspectError, Inspection, Verified};
-use raft_log::{OpenError, OsFiles, Position};
+use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::flags::{DumpFlags, LogFormat, VerifyFlags};
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure};
-use filter::Filter;
+use entries::Owner;
 
-/// Size of the output buffer.
-const OUTPUT_BYTES: usize = 64 * 1024;
+/// How many bytes of entries are read at a time.
+const READ_BYTES: usize = 1 << 20;
 
 /// The hint if there is no log.
 const NO_LOG_HINT: &str = "give the --data-dir of a stopped node";
 
-/// Lists the records, and then checks the whole log. The list alone would not show all damage.
+/// Lists the entries of an intact log.
 pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
-    let inspection = open(&flags.dir)?;
-    let mut chosen = Filter::new(flags.from, flags.to, items::owner(&inspection))?;
-    let mut out = BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
-    let listed = inspection.dump(|item| {
-        let mut lines = chosen.lines(&item).into_iter();
-        match lines.try_for_each(|line| line.print(&mut out, flags.output)) {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => ControlFlow::Break(error),
-        }
-    });
-    let listed = listed.map_err(|error| Failure::new(EXIT_DATA, error.to_string()))?;
-    let written = match listed {
-        ControlFlow::Continue(()) => out.flush(),
-        ControlFlow::Break(error) => Err(error),
-    };
-    if written.is_err() {
-        return printed(written);
+    let (from, to) = (flags.from.unwrap_or(0), flags.to.unwrap_or(u64::MAX));
+    if from > to {
+        let message = format!("--from {from} is higher than --to {to}: no entry is in this range");
+        return Err(Failure::new(EXIT_USAGE, message));
     }
-    let Err(error) = inspection.verify() else {
-        return Ok(());
+    let inspection = open(&flags.dir)?;
+    let verified = match inspection.verify() {
+        Ok(verified) => verified,
+        Err(error) => return refused(flags.output, false, error.to_string(), damage(&error)),
     };
-    let dir = flags.dir.display();
-    let hint = if chosen.is_all() {
-        format!("`raft-kv log verify {dir}` has no more details; the list shows the intact records")
-    } else {
-        format!("`raft-kv log dump {dir}` without a range lists everything")
+    let owner = match is_foreign(&verified.identity) {
+        true => Owner::Other,
+        // The listing reports errors.
+        false => entries::owner(records(&verified, 0).map_while(Result::ok)),
     };
-    refused(
-        &mut out,
-        flags.output,
-        false,
-        error.to_string(),
-        damage(&error),
-        hint,
-    )
+    let mut out = BufWriter::new(io::stdout().lock());
+    for record in records(&verified, from) {
+        let record = record.map_err(|error| Failure::new(EXIT_DATA, error.to_string()))?;
+        if record.index > to {
+            break;
+        }
+        if let Err(error) = entries::line(&record, owner).print(&mut out, flags.output) {
+            return printed(Err(error));
+        }
+    }
+    printed(out.flush())
+}
+
+/// Reads the records of a log from an index on. The caller must stop at the first error.
+fn records(
+    verified: &Verified<OsFiles>,
+    from: u64,
+) -> impl Iterator<Item = Result<OwnedRecord, ReadError>> {
+    let mut unread = from.max(verified.recovery.first_index)..=verified.recovery.last_index;
+    let mut read = Vec::new().into_iter();
+    std::iter::from_fn(move || {
+        let index = unread.next()?;
+        if read.len() == 0 {
+            match verified.reader.read(index, READ_BYTES) {
+                Ok(records) => read = records.into_iter(),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        read.next().map(Ok)
+    })
 }
 
 /// A closed pipe is no failure.
@@ -115,43 +124,27 @@ pub(crate) fn not_open(error: InspectError) -> Failure {
 /// Checks the log.
 pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     let inspection = open(&flags.dir)?;
-    let dir = flags.dir.display();
-    let (sound, message, fields, hint) = match inspection.verify() {
-        Ok(mut verified) => match node(&mut verified) {
-            Ok(line) => return printed(line.print(&mut io::stdout().lock(), flags.output)),
-            Err(message) => {
-                let hint = format!("`raft-kv log dump {dir}` lists its content");
-                (true, message, json!({ "code": "not_a_node" }), hint)
-            }
-        },
-        Err(error) => {
-            let hint = format!("`raft-kv log dump {dir}` lists the intact and the damaged records");
-            (false, error.to_string(), damage(&error), hint)
-        }
-    };
-    let mut out = io::stdout().lock();
-    refused(&mut out, flags.output, sound, message, fields, hint)
+    match inspection.verify().map(|mut verified| node(&mut verified)) {
+        Ok(Ok(line)) => printed(line.print(&mut io::stdout().lock(), flags.output)),
+        Ok(Err(message)) => refused(flags.output, true, message, json!({ "code": "not_a_node" })),
+        Err(error) => refused(flags.output, false, error.to_string(), damage(&error)),
+    }
 }
 
 /// Reports a log from which no node can start, intact or not: with a line for programs, a message
 /// and an exit status.
 fn refused(
-    out: &mut impl Write,
     format: LogFormat,
     sound: bool,
     message: String,
     mut error: Value,
-    hint: String,
 ) -> Result<(), Failure> {
     if let (LogFormat::Json, Some(fields)) = (format, error.as_object_mut()) {
         fields.insert("message".into(), json!(message));
         let line = json!({ "item": "log", "sound": sound, "error": error });
-        printed(writeln!(out, "{line}").and_then(|()| out.flush()))?;
+        printed(writeln!(io::stdout(), "{line}"))?;
     }
-    Err(Failure {
-        hint: Some(hint),
-        ..Failure::new(EXIT_DATA, message)
-    })
+    Err(Failure::new(EXIT_DATA, message))
 }
 
 /// The fields of an error.
@@ -176,8 +169,8 @@ fn damage(error: &OpenError) -> Value {
 
 /// Checks an intact log like `serve`, and returns the summary.
 fn node(verified: &mut Verified<OsFiles>) -> Result<Line, String> {
-    if items::is_foreign(&verified.identity) {
-        let identity = items::foreign(&verified.identity);
+    if is_foreign(&verified.identity) {
+        let identity = foreign(&verified.identity);
         return Err(format!(
             "the log is intact, but does not belong to raft-kv: its identity is {identity}"
         ));
@@ -199,7 +192,9 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<Line, String> {
     line.add("incarnation", format!("{:x}", identity.incarnation.0));
     if let Some(disk) = disk {
         line.add("cluster", disk.cluster.to_string());
-        items::hard_state(&mut line, &disk.hard_state);
+        line.add("current_term", disk.hard_state.term.0);
+        line.add("voted_for", disk.hard_state.voted_for.map(entries::member));
+        line.add("commit", disk.hard_state.commit.0);
     }
     line.add("first_index", recovery.first_index);
     line.add("last_index", recovery.last_index);
@@ -223,6 +218,35 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<Line, String> {
     });
     line.add("trimmed", trimmed);
     Ok(line)
+}
+
+/// The identity of a node starts with its version, which is less than any printable byte.
+const VERSIONS: u8 = b' ';
+
+/// Whether an identity belongs to another program. A newer release of raft-kv is not another
+/// program.
+fn is_foreign(identity: &[u8]) -> bool {
+    let decoded = wire::decode_identity(identity.to_vec().into());
+    match decoded {
+        Ok(_) => false,
+        Err(wire::DecodeError::UnknownVersion { version, .. }) => {
+            // The identity of another program can begin with any byte. A low one is probably a
+            // version.
+            version == 0 || version >= VERSIONS
+        }
+        Err(_) => true,
+    }
+}
+
+/// Formats the identity of another program: as quoted text if it is printable, otherwise as hex.
+fn foreign(identity: &[u8]) -> String {
+    match std::str::from_utf8(identity) {
+        Ok(text) if !text.chars().any(char::is_control) => format!("{text:?}"),
+        _ => {
+            let digits = identity.iter().map(|byte| format!("{byte:02x}"));
+            format!("0x{}", digits.collect::<String>())
+        }
+    }
 }
 
 /// The kind of line, and its fields in order.
@@ -282,12 +306,12 @@ fn brief(value: &Value) -> String {
 }
 
 /// A position in the log.
-pub(crate) fn position(position: Position) -> Value {
+fn position(position: Position) -> Value {
     json!({ "segment": position.segment, "offset": position.offset })
 }
 
 /// The first and the last number of a range. Null if it is empty.
-pub(crate) fn numbers(numbers: &RangeInclusive<u64>) -> Value {
+fn numbers(numbers: &RangeInclusive<u64>) -> Value {
     if numbers.is_empty() {
         return Value::Null;
     }

@@ -1,0 +1,158 @@
+//! Converts the entries of a log to lines.
+
+use bytes::Bytes;
+use raft_core::{MemberId, Membership, Payload};
+use raft_kv::api::{Command, KeyRange, Operation, base64};
+use raft_kv::release::CLUSTER_VERSION_MAX;
+use raft_kv::wire;
+use raft_log::OwnedRecord;
+use serde_json::{Value, json};
+
+use super::Line;
+
+/// The program that created the log. It decides whether the payloads can be interpreted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// A node of the key-value store, or unknown.
+    Store,
+    /// A node with another state machine.
+    OtherMachine,
+    /// A program that uses only the log.
+    Other,
+}
+
+/// After this number of entries, it is certain that they are for the store.
+const ENTRIES_CHECKED: usize = 1000;
+
+/// The most bytes to show of a command that only another program can interpret.
+const EXCERPT_BYTES: usize = 32;
+
+/// Finds out whose commands a node's log contains. The log does not say it, but a store never
+/// writes a command that it cannot decode.
+pub(crate) fn owner(records: impl Iterator<Item = OwnedRecord>) -> Owner {
+    let is_foreign = |record: OwnedRecord| match wire::decode_payload(record.kind, record.payload) {
+        Ok(Payload::Command(command)) => is_for_other_machine(command),
+        _ => false,
+    };
+    match records.take(ENTRIES_CHECKED).any(is_foreign) {
+        true => Owner::OtherMachine,
+        false => Owner::Store,
+    }
+}
+
+fn is_for_other_machine(command: Bytes) -> bool {
+    // A command of a newer store does not decode either.
+    let is_known = wire::command_header(&command)
+        .is_ok_and(|header| header.cluster_version <= CLUSTER_VERSION_MAX);
+    is_known && wire::decode_custom(&command).is_ok() && wire::decode_command(command).is_err()
+}
+
+pub(crate) fn line(record: &OwnedRecord, owner: Owner) -> Line {
+    let mut line = Line::new("entry");
+    line.add("index", record.index);
+    line.add("term", record.term);
+    match owner {
+        Owner::Other => excerpt(&mut line, &record.payload),
+        _ => entry(&mut line, record, owner),
+    }
+    line
+}
+
+/// Adds an entry: a command with its keys, a membership, or a no-op.
+fn entry(line: &mut Line, record: &OwnedRecord, owner: Owner) {
+    let decoded = wire::decode_payload(record.kind, record.payload.clone());
+    let decoded = decoded.and_then(|payload| match payload {
+        Payload::Noop => {
+            line.add("type", "noop");
+            Ok(())
+        }
+        Payload::Membership(membership) => {
+            line.add("type", "membership");
+            members(line, &membership);
+            Ok(())
+        }
+        Payload::Command(bytes) => {
+            line.add("type", "command");
+            // Without an operation, the command is about the session, and both can decode it.
+            let custom = match owner {
+                Owner::OtherMachine => wire::decode_custom(&bytes).ok(),
+                Owner::Store | Owner::Other => None,
+            };
+            let decoded = custom.map_or_else(|| wire::decode_command(bytes), Ok);
+            decoded.map(|decoded| command(line, &decoded))
+        }
+    });
+    if let Err(error) = decoded {
+        line.add("problem", error.to_string());
+    }
+}
+
+pub(crate) fn member(member: MemberId) -> Value {
+    json!({ "node": member.node.0, "incarnation": format!("{:x}", member.incarnation.0) })
+}
+
+fn members(line: &mut Line, membership: &Membership) {
+    let members: Vec<Value> = membership
+        .members()
+        .map(|(id, context)| {
+            let mut value = member(id);
+            if let Some(fields) = value.as_object_mut() {
+                fields.insert("address".into(), text(context));
+                fields.insert("voter".into(), json!(membership.is_voter(id)));
+            }
+            value
+        })
+        .collect();
+    line.add("members", members);
+}
+
+/// Adds the size and the first bytes of what only another program can interpret.
+fn excerpt(line: &mut Line, payload: &[u8]) {
+    line.add("bytes", payload.len());
+    let shown = payload.iter().take(EXCERPT_BYTES);
+    let mut hex: String = shown.map(|byte| format!("{byte:02x}")).collect();
+    if payload.len() > EXCERPT_BYTES {
+        hex.push('…');
+    }
+    line.add("hex", hex);
+}
+
+fn command(line: &mut Line, command: &Command) {
+    line.add("operation", command.name());
+    if let Some(Operation::Custom(custom)) = &command.operation {
+        line.add("version", custom.version);
+        excerpt(line, &custom.command);
+    }
+    let keys = match &command.operation {
+        Some(Operation::SetClusterVersion(raise)) => {
+            Some(json!({ "cluster_version": raise.version, "release": raise.release }))
+        }
+        operation => operation
+            .as_ref()
+            .and_then(Operation::keys)
+            .map(|keys| range(&keys)),
+    };
+    if let Some(keys) = keys {
+        line.add("keys", keys);
+    }
+    line.add("session", command.session);
+    line.add("sequence", command.sequence);
+}
+
+fn range(keys: &KeyRange) -> Value {
+    match keys {
+        KeyRange::Key(key) => json!({ "key": text(key) }),
+        KeyRange::Prefix(prefix) => json!({ "prefix": text(prefix) }),
+        KeyRange::Range(from, to) => {
+            json!({ "from": text(from), "to": to.as_ref().map(|to| text(to)) })
+        }
+    }
+}
+
+/// A string. Invalid UTF-8 becomes base64.
+fn text(bytes: &[u8]) -> Value {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => json!(text),
+        Err(_) => json!({ "base64": base64::encode(bytes) }),
+    }
+}
