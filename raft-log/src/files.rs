@@ -9,7 +9,7 @@ mod os;
 use std::io;
 use std::path::Path;
 
-pub use os::OsFiles;
+pub use os::{OsFiles, OsLock};
 
 /// A file system. Clones refer to the same one.
 pub trait Files: Clone + Send + Sync + 'static {

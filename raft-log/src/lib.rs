@@ -48,7 +48,7 @@ mod superblock;
 pub use batch::{Batch, OwnedRecord, Record};
 pub use counters::Counters;
 pub use error::{Damage, Failure, InvalidBatch, OpenError, Oversized, ReadError, WriteError};
-pub use files::{FileHandle, Files, OsFiles};
+pub use files::{FileHandle, Files, OsFiles, OsLock};
 pub use log::Log;
 pub use open::{Recovery, peek_identity, peek_identity_with};
 pub use options::{

@@ -13,9 +13,21 @@ use super::{FileHandle, Files};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OsFiles;
 
+/// The lock on a directory of [`OsFiles`]. Dropping it releases it.
+#[derive(Debug)]
+pub struct OsLock(File);
+
+impl Drop for OsLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough: while another thread starts a program, the new process
+        // has a copy of each descriptor, and so of the lock. After an error, closing must do.
+        let _ = self.0.unlock();
+    }
+}
+
 impl Files for OsFiles {
     type Handle = File;
-    type Lock = File;
+    type Lock = OsLock;
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let parent = match dir.parent() {
@@ -45,7 +57,7 @@ impl Files for OsFiles {
     }
 
     /// Unix locks the directory itself, because a lock file could be deleted while it is locked.
-    fn lock(&self, dir: &Path) -> io::Result<Option<File>> {
+    fn lock(&self, dir: &Path) -> io::Result<Option<OsLock>> {
         #[cfg(unix)]
         let file = File::open(dir)?;
         #[cfg(not(unix))]
@@ -56,7 +68,7 @@ impl Files for OsFiles {
             .truncate(false)
             .open(dir.join("lock"))?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(file)),
+            Ok(()) => Ok(Some(OsLock(file))),
             Err(fs::TryLockError::WouldBlock) => Ok(None),
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
@@ -151,5 +163,19 @@ impl FileHandle for File {
 
     fn sync_all(&self) -> io::Result<()> {
         File::sync_all(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = OsFiles.lock(dir.path()).unwrap().unwrap();
+        let _as_in_a_new_process = lock.0.try_clone().unwrap();
+        drop(lock);
+        assert!(OsFiles.lock(dir.path()).unwrap().is_some());
     }
 }
