@@ -8,6 +8,7 @@
     reason = "a panic fails the test"
 )]
 
+mod common;
 mod harness;
 mod hostile;
 

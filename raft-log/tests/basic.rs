@@ -1,5 +1,4 @@
 //! The log on the real file system, before and after it is opened again. F-M10.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use raft_log::{
     Batch, InvalidBatch, Log, OpenError, Options, ReadError, Record, WriteError, peek_identity,

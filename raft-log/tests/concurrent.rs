@@ -1,7 +1,6 @@
 //! Readers next to the writer, on real files. Each read returns the log as it was acknowledged at
 //! one moment between call and return, while segments are created, truncated, compacted and
 //! recycled.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};

@@ -2,19 +2,19 @@
 //!
 //! `RAFT_LOG_CORPUS=write cargo test -p raft-log --test all corpus::` writes the seeds again, after
 //! a change of the format.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use crate::common::{content, open, used};
 use crate::harness::{Op, Step, run};
 use crate::hostile::{self, COPY_TAGS, SEAL_ALL, push_part};
 use proptest::prelude::*;
 
 use raft_log::inspect::Inspection;
-use raft_log::{Batch, Log, OpenError, Record};
+use raft_log::{Batch, OpenError, Record};
 use raft_log_sim::{Fault, SimDisk};
 
 type Target = (&'static str, fn(&[u8]));
@@ -115,8 +115,8 @@ fn nothing_is_allocated_for_what_is_not_there() {
         let disk = hostile::image(&bytes);
         let length = |file: &PathBuf| disk.content(file).unwrap().len() as u64;
         let there: u64 = disk.files().iter().map(length).sum();
-        let used = allocation_counter::measure(|| hostile::verify(&disk)).bytes_max;
-        assert!(used < FIXED + 4 * there, "{used} bytes for {file:?}");
+        let bytes = allocation_counter::measure(|| hostile::verify(&disk)).bytes_max;
+        assert!(bytes < FIXED + 4 * there, "{bytes} bytes for {file:?}");
     }
 }
 
@@ -124,12 +124,8 @@ fn nothing_is_allocated_for_what_is_not_there() {
 fn image_of(disk: &SimDisk, mode: u8) -> Vec<u8> {
     let mut image = vec![mode];
     for file in disk.files() {
-        let mut content = Vec::new();
-        disk.fork().rot(&file, |bytes| content.clone_from(bytes));
-        let trimmed = |bytes: &[u8]| {
-            let end = bytes.iter().rposition(|&byte| byte != 0);
-            bytes[..end.map_or(0, |end| end + 1)].to_vec()
-        };
+        let content = content(disk, &file);
+        let trimmed = |bytes: &[u8]| bytes[..used(bytes)].to_vec();
         let name = file.file_stem().unwrap().to_string_lossy();
         match name.parse() {
             Ok(number) => push_part(&mut image, number, &trimmed(&content)),
@@ -144,8 +140,7 @@ fn image_of(disk: &SimDisk, mode: u8) -> Vec<u8> {
 
 fn small_log() -> SimDisk {
     let disk = SimDisk::new();
-    let (mut log, _) =
-        Log::open_with(disk.clone(), hostile::dir(), crate::harness::options()).unwrap();
+    let mut log = open(&disk);
     let record = |index, payload| Record {
         index,
         term: 1,
@@ -193,8 +188,7 @@ fn long_log(close: bool) -> SimDisk {
 
 fn torn_log() -> SimDisk {
     let disk = small_log();
-    let (mut log, _) =
-        Log::open_with(disk.clone(), hostile::dir(), crate::harness::options()).unwrap();
+    let mut log = open(&disk);
     // Only half of the batch is written.
     disk.fail(disk.operations() + 1, Fault::Io);
     let record = Record {
@@ -279,30 +273,20 @@ fn write_seeds_if_asked() {
         write("directory", &name, &image);
     }
     for (name, disk) in [("small", small_log()), ("long", long_log(true))] {
-        let file = |name: &str| {
-            let mut content = Vec::new();
-            disk.rot(&hostile::dir().join(name), |bytes| {
-                content.clone_from(bytes);
-            });
-            let end = content.iter().rposition(|&byte| byte != 0).unwrap_or(0);
-            content.truncate(end + 1);
-            content
-        };
         let files = disk.files();
         let first = files
             .iter()
             .find(|file| file.extension().is_some())
             .unwrap();
-        let segment = file(&first.file_name().unwrap().to_string_lossy());
+        let segment = content(&disk, first);
         for mode in [0, SEAL_ALL] {
-            let input = [&[mode], &segment[..]].concat();
+            let input = [&[mode], &segment[..used(&segment)]].concat();
             write("segment", &format!("{name}_{mode}"), &input);
         }
     }
     for (name, len) in [("empty", 0), ("one_block", 100), ("two_blocks", 4093)] {
         let disk = small_log();
-        let (log, _) =
-            Log::open_with(disk.clone(), hostile::dir(), crate::harness::options()).unwrap();
+        let log = open(&disk);
         let mut writer = log.snapshots().create(2, 1).unwrap();
         writer.write_all(&vec![3; len]).unwrap();
         writer.finish().unwrap();

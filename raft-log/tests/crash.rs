@@ -1,24 +1,17 @@
 //! Power failures at every file operation, on the simulated disk. See `harness/sweep.rs`.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::HashSet;
 
+use crate::common::segment;
 use crate::harness::sweep::{REPLAY, Sweep, Tally, sweep};
 use crate::harness::{
-    Active, History, Op, Step, dir, options, random_steps, read_model, run, two_pages,
+    Active, History, Op, Step, append, dir, options, random_steps, read_model, run, two_pages,
 };
 use raft_log::{Log, Options};
 use raft_log_sim::{Fault, SimDisk};
 
 /// The length of the random workloads.
 const STEPS: usize = 40;
-
-fn append(bytes: usize) -> Op {
-    Op::Append {
-        bytes,
-        new_term: false,
-    }
-}
 
 /// Votes, batches of several parts, truncation, rotation, a batch larger than a segment,
 /// compaction, and both ways to reopen.
@@ -59,6 +52,23 @@ fn vote_recycled() -> Vec<Step> {
         steps.push(Step::Commit(vec![append(700)]));
         steps.push(Step::Compact(8));
     }
+    steps
+}
+
+/// Segments are recycled between both ways to reopen, and around a batch that is larger than they.
+fn reopened_recycled() -> Vec<Step> {
+    let commit = |bytes| Step::Commit(vec![append(bytes)]);
+    let mut steps = vec![Step::Commit(vec![Op::Metadata(7)])];
+    for between in [Step::UpdateWatermark, Step::Drop, Step::Reopen] {
+        steps.extend([
+            commit(3700),
+            commit(3700),
+            commit(100),
+            Step::Compact(8),
+            between,
+        ]);
+    }
+    steps.extend([commit(15_000), Step::Compact(8), commit(1500)]);
     steps
 }
 
@@ -150,6 +160,7 @@ fn workload(name: &str) -> Vec<Step> {
         Some(seed) => random_steps(seed.parse().unwrap(), STEPS),
         None if name == "scripted" => scripted(),
         None if name == "vote-recycled" => vote_recycled(),
+        None if name == "reopened-recycled" => reopened_recycled(),
         None if name == "snapshots" => snapshots(),
         None if name == "resets" => resets(),
         None if name == "resets-recycled" => resets_recycled(),
@@ -210,7 +221,7 @@ fn a_vote_outlives_its_segment() {
         assert_eq!(vote, Some(vec![7; 8]), "the vote");
         Active::of(&disk).unwrap()
     };
-    let first = dir().join("00000000000000000001.seg");
+    let first = segment(1);
     let full = active_after(&steps[..3]);
     assert_eq!(full.file, first);
     let held = |active: &Active| {
@@ -228,6 +239,12 @@ fn files_of_a_replaced_log_are_recycled() {
     let tally = swept("resets-recycled");
     assert!(tally.cases > 1000 && tally.recyclings > 3);
     assert!(tally.stale > 100 && tally.stale_trims > 20);
+}
+
+#[test]
+fn files_of_an_earlier_opening_are_recycled() {
+    let tally = swept("reopened-recycled");
+    assert!(tally.cases > 1000 && tally.recyclings > 1 && tally.stale > 50);
 }
 
 /// A recycled file never brings back old records.

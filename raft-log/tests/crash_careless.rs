@@ -1,6 +1,5 @@
 //! Tests the crash sweep itself: it must notice a missing or late sync, whichever line of the log
 //! asked for it.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use crate::harness::sweep::Sweep;
-use crate::harness::{History, Op, Step, check_recovery, dir, read_model, run, two_pages};
+use crate::harness::{History, Op, Step, append, check_recovery, dir, read_model, run, two_pages};
 use raft_log::{FileHandle, Files, Log};
 use raft_log_sim::{Fault, Keep, SimDisk, SimFile, SimLock};
 
@@ -150,10 +149,6 @@ impl FileHandle for CarelessFile {
 /// segment is so full that the boot record of an opening goes to the next one. So only the repair
 /// syncs what an earlier process wrote last.
 fn steps() -> Vec<Step> {
-    let append = |bytes| Op::Append {
-        bytes,
-        new_term: false,
-    };
     vec![
         Step::Commit(vec![Op::Metadata(7), append(200)]),
         Step::UpdateWatermark,

@@ -1,11 +1,10 @@
 //! Power failures at every operation, while the disk is full for a time and batches are larger than
 //! a segment. (The disk in `crash.rs` is never full.)
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::HashSet;
 
-use crate::harness::{dir, options};
-use raft_log::{Batch, Log, OpenError, Record, WriteError};
+use crate::common::{record, try_open};
+use raft_log::{Batch, Log, OpenError, WriteError};
 use raft_log_sim::{Fault, SimDisk};
 
 /// The number of random power failures at each operation, in addition to the regular ones.
@@ -28,12 +27,7 @@ impl Run {
     fn append(&mut self, bytes: usize) -> Result<bool, WriteError> {
         let index = self.sizes.len() as u64 + 1;
         let payload = payload(index, bytes);
-        let record = Record {
-            index,
-            term: 1,
-            kind: 0,
-            payload: &payload,
-        };
+        let record = record(index, &payload);
         match self.log.commit(Batch::new().append(record)) {
             Ok(()) => self.sizes.push(bytes),
             Err(WriteError::Full { .. }) => return Ok(false),
@@ -46,7 +40,7 @@ impl Run {
 /// Fills segments, runs out of space, gets some, and continues. `compactions` says whether there
 /// are files to recycle.
 fn workload(disk: &SimDisk, compactions: bool, sizes: &mut Vec<usize>) -> Result<[u64; 2], String> {
-    let opened = Log::open_with(disk.clone(), &dir(), options());
+    let opened = try_open(disk);
     let mut run = Run {
         log: opened.map_err(|error| error.to_string())?.0,
         sizes: Vec::new(),
@@ -84,7 +78,7 @@ fn workload(disk: &SimDisk, compactions: bool, sizes: &mut Vec<usize>) -> Result
 /// Everything acknowledged is there, and at most the one record that was being written.
 fn check(disk: &SimDisk, sizes: &[usize]) -> Result<(), String> {
     disk.set_capacity(None);
-    let (mut log, _) = match Log::open_with(disk.clone(), &dir(), options()) {
+    let (mut log, _) = match try_open(disk) {
         Err(error @ OpenError::Corrupt { .. }) => return Err(error.to_string()),
         opened => opened.unwrap(),
     };
@@ -100,12 +94,7 @@ fn check(disk: &SimDisk, sizes: &[usize]) -> Result<(), String> {
         let bytes = known.copied().unwrap_or(record.payload.len());
         assert_eq!(record.payload, payload(record.index, bytes));
     }
-    let next = Record {
-        index: last + 1,
-        term: 1,
-        kind: 0,
-        payload: b"goes on",
-    };
+    let next = record(last + 1, b"goes on");
     log.commit(Batch::new().append(next)).unwrap();
     Ok(())
 }

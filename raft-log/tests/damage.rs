@@ -3,7 +3,6 @@
 //! names the place.
 //!
 //! `damage_cases.rs` has damages that need an explanation.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -11,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use crate::harness::{
-    Active, History, Op, Step, bits, bytes_to_damage, check_recovery, dir, lengths_to_truncate,
-    options, read_model, run, two_pages,
+    Active, History, Op, Step, append, bits, bytes_to_damage, check_recovery, dir,
+    lengths_to_truncate, options, read_model, run, three_segments, two_pages,
 };
 use fastrand::Rng;
 use raft_log::{Log, OpenError, Options};
@@ -22,13 +21,6 @@ use raft_log_sim::SimDisk;
 /// If a damaged length were trusted, it would take more, because these logs allow records of 512
 /// MiB.
 const OPEN_BYTES_MAX: u64 = (1536 + 200) * 1024;
-
-fn append(bytes: usize) -> Op {
-    Op::Append {
-        bytes,
-        new_term: false,
-    }
-}
 
 /// The log to damage, and its expected content.
 struct Subject {
@@ -378,20 +370,6 @@ fn sweep(subject: &Subject, steps: &[Step]) {
     );
 }
 
-/// Three segments. The last batch has several records in several sectors.
-fn plain() -> Vec<Step> {
-    vec![
-        Step::Commit(vec![Op::Metadata(1), append(700), append(10)]),
-        Step::Commit(vec![append(900), append(900)]),
-        Step::Reopen,
-        Step::Commit(vec![Op::Truncate(1), append(1200), Op::Metadata(2)]),
-        Step::Commit(vec![append(1500)]),
-        Step::Drop,
-        Step::Commit(vec![append(300), append(700)]),
-        Step::Commit(vec![append(600), append(20), append(600)]),
-    ]
-}
-
 /// Compacted files are recycled, and old bytes fill the second page of the current one.
 fn recycled() -> Vec<Step> {
     let mut steps = vec![Step::Commit(vec![Op::Metadata(1), append(700), append(10)])];
@@ -424,13 +402,19 @@ fn recycled_subject(close: bool) -> Subject {
 /// Known faults F-L3, F-L12, F-L16, F-L18, F-L20.
 #[test]
 fn after_a_clean_close() {
-    sweep(&Subject::build(&plain(), true, options()), &plain());
+    sweep(
+        &Subject::build(&three_segments(), true, options()),
+        &three_segments(),
+    );
 }
 
 /// Known fault F-L4.
 #[test]
 fn after_a_crash() {
-    sweep(&Subject::build(&plain(), false, options()), &plain());
+    sweep(
+        &Subject::build(&three_segments(), false, options()),
+        &three_segments(),
+    );
 }
 
 /// Known fault F-L3.
@@ -552,6 +536,6 @@ fn every_prefix_of_the_last_write(subject: &Subject) {
 /// Known faults F-L1, F-L2.
 #[test]
 fn every_prefix_of_the_last_write_is_trimmed() {
-    every_prefix_of_the_last_write(&Subject::build(&plain(), false, options()));
+    every_prefix_of_the_last_write(&Subject::build(&three_segments(), false, options()));
     every_prefix_of_the_last_write(&recycled_subject(false));
 }

@@ -1,37 +1,16 @@
 //! Damages that need an explanation, and the limits of detection. `damage.rs` tests all simple
 //! ones.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::path::PathBuf;
 
-use crate::harness::{History, Op, Step, dir, options, read_model, run};
-use raft_log::{Batch, Damage, Log, OpenError, ReadError, Record};
+use crate::common::{content, open, record, segment, try_open, used};
+use crate::harness::{History, dir, options, read_model, run, three_segments};
+use raft_log::{Batch, Damage, Log, OpenError, ReadError};
 use raft_log_sim::{Fault, Keep, SimDisk};
-
-fn append(bytes: usize) -> Op {
-    Op::Append {
-        bytes,
-        new_term: false,
-    }
-}
-
-/// Three segments. The last batch has several records in several sectors.
-fn steps() -> Vec<Step> {
-    vec![
-        Step::Commit(vec![Op::Metadata(1), append(700), append(10)]),
-        Step::Commit(vec![append(900), append(900)]),
-        Step::Reopen,
-        Step::Commit(vec![Op::Truncate(1), append(1200), Op::Metadata(2)]),
-        Step::Commit(vec![append(1500)]),
-        Step::Drop,
-        Step::Commit(vec![append(300), append(700)]),
-        Step::Commit(vec![append(600), append(20), append(600)]),
-    ]
-}
 
 fn build(close: bool) -> (SimDisk, History) {
     let disk = SimDisk::new();
-    let history = run(&disk, &dir(), &options(), &steps(), close);
+    let history = run(&disk, &dir(), &options(), &three_segments(), close);
     assert_eq!(history.error, None);
     (disk, history)
 }
@@ -39,10 +18,10 @@ fn build(close: bool) -> (SimDisk, History) {
 /// The damage that opening the log finds, with its file. `None` if the log is unchanged.
 fn found(disk: &SimDisk, history: &History) -> Option<(PathBuf, Damage)> {
     disk.kill();
-    match Log::open_with(disk.clone(), &dir(), options()) {
+    match try_open(disk) {
         Ok((log, recovery)) => {
-            let content = read_model(&log, Some(&recovery)).unwrap();
-            assert_eq!(content, history.acknowledged);
+            let model = read_model(&log, Some(&recovery)).unwrap();
+            assert_eq!(model, history.acknowledged);
             None
         }
         Err(OpenError::Corrupt { file, what, .. }) => Some((file, what)),
@@ -54,16 +33,11 @@ fn found(disk: &SimDisk, history: &History) -> Option<(PathBuf, Damage)> {
 #[test]
 fn files_of_other_logs_and_old_copies_are_distinguished() {
     let superblock = dir().join("superblock");
-    let segment = dir().join("00000000000000000002.seg");
-    let bytes_of = |disk: &SimDisk, file| {
-        let mut copy = Vec::new();
-        disk.rot(file, |bytes| copy.clone_from(bytes));
-        copy
-    };
+    let segment = segment(2);
     let (disk, history) = build(true);
     let older = SimDisk::new();
-    run(&older, &dir(), &options(), &steps()[..1], true);
-    disk.rot(&superblock, |bytes| *bytes = bytes_of(&older, &superblock));
+    run(&older, &dir(), &options(), &three_segments()[..1], true);
+    disk.rot(&superblock, |bytes| *bytes = content(&older, &superblock));
     let old = Some((superblock.clone(), Damage::SuperblockOld));
     assert_eq!(found(&disk, &history), old);
 
@@ -73,8 +47,8 @@ fn files_of_other_logs_and_old_copies_are_distinguished() {
         identity: b"other".to_vec(),
         ..options()
     };
-    run(&other_disk, &dir(), &others, &steps(), true);
-    disk.rot(&segment, |bytes| *bytes = bytes_of(&other_disk, &segment));
+    run(&other_disk, &dir(), &others, &three_segments(), true);
+    disk.rot(&segment, |bytes| *bytes = content(&other_disk, &segment));
     let foreign = Some((segment.clone(), Damage::SegmentForeign));
     assert_eq!(found(&disk, &history), foreign);
 
@@ -93,36 +67,24 @@ fn files_of_other_logs_and_old_copies_are_distinguished() {
 #[test]
 fn an_old_record_in_its_old_place_is_found() {
     let disk = SimDisk::new();
-    let open = || Log::open_with(disk.clone(), &dir(), options()).unwrap().0;
-    let segment = dir().join("00000000000000000001.seg");
-    let used = || {
-        let mut used = Vec::new();
-        disk.fork().rot(&segment, |bytes| used.clone_from(bytes));
-        used.truncate(used.iter().rposition(|&byte| byte != 0).unwrap() + 1);
-        used
-    };
-    let mut log = open();
+    let segment = segment(1);
+    let written = || used(&content(&disk, &segment));
+    let mut log = open(&disk);
     log.commit(Batch::new().metadata(b"a vote")).unwrap();
-    let place = used().len().next_multiple_of(8);
+    let place = written().next_multiple_of(8);
     // Not acknowledged, and as long as the boot record that replaces it.
     disk.fail(disk.operations() + 2, Fault::PowerLoss);
     log.commit(Batch::new().metadata(b"")).unwrap_err();
-    let mut old = used()[place..].to_vec();
+    let mut old = content(&disk, &segment)[place..written()].to_vec();
     old.resize(48, 0);
     disk.restart(Keep::Nothing);
-    let mut log = open();
-    log.commit(Batch::new().append(Record {
-        index: 1,
-        term: 1,
-        kind: 0,
-        payload: b"x",
-    }))
-    .unwrap();
+    let mut log = open(&disk);
+    log.commit(Batch::new().append(record(1, b"x"))).unwrap();
     log.close().unwrap();
     disk.rot(&segment, |bytes| {
         bytes[place..place + old.len()].copy_from_slice(&old);
     });
-    let opened = Log::open_with(disk.clone(), &dir(), options());
+    let opened = try_open(&disk);
     assert!(matches!(opened, Err(OpenError::Corrupt { file, .. }) if file == segment));
 }
 
@@ -156,16 +118,11 @@ fn one_copy_of_the_superblock_is_enough() {
 #[test]
 fn a_read_verifies() {
     let disk = SimDisk::new();
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
-    let record = |index| Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload: &[0x5a; 200],
-    };
+    let mut log = open(&disk);
+    let record = |index| record(index, &[0x5a; 200]);
     log.commit(Batch::new().append(record(1)).append(record(2)))
         .unwrap();
-    let segment = dir().join("00000000000000000001.seg");
+    let segment = segment(1);
     disk.rot(&segment, |bytes| {
         let last = bytes.iter().rposition(|&byte| byte == 0x5a).unwrap();
         bytes[last] = 0;
@@ -184,21 +141,16 @@ fn a_read_verifies() {
 /// It is found if one record remains, or after `update_watermark` or `close`.
 #[test]
 fn damage_at_the_end_looks_like_an_incomplete_write() {
-    let segment = dir().join("00000000000000000001.seg");
+    let segment = segment(1);
     // Each batch has one record. The third and the fourth are small, and the last ones.
     let build = |watermark: bool, close: bool| {
         let disk = SimDisk::new();
-        let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+        let mut log = open(&disk);
         let mut starts = Vec::new();
         for (index, len) in (1..).zip([500, 500, 10, 10]) {
             let payload = vec![index as u8; len];
-            log.commit(Batch::new().append(Record {
-                index,
-                term: 1,
-                kind: 0,
-                payload: &payload,
-            }))
-            .unwrap();
+            log.commit(Batch::new().append(record(index, &payload)))
+                .unwrap();
             disk.rot(&segment, |bytes| {
                 let last = bytes.iter().rposition(|&byte| byte != 0).unwrap();
                 starts.push(last + 1 - len);
@@ -285,29 +237,4 @@ fn a_later_version_is_no_damage() {
             "{error}"
         );
     }
-}
-
-/// A vote survives the compaction of its segment. F-L13.
-#[test]
-fn a_vote_outlives_its_segment() {
-    let disk = SimDisk::new();
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
-    log.commit(Batch::new().metadata(b"a vote")).unwrap();
-    for index in 1..=40 {
-        log.commit(Batch::new().append(Record {
-            index,
-            term: 1,
-            kind: 0,
-            payload: &[1; 900],
-        }))
-        .unwrap();
-        log.compact(index).unwrap();
-    }
-    assert!(log.counters().rotations > 5);
-    let first = dir().join("00000000000000000001.seg");
-    assert_eq!(disk.content(&first), None, "its segment is gone");
-    disk.restart(Keep::Nothing);
-    let (log, recovery) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
-    assert_eq!(log.metadata(), Some(&b"a vote"[..]));
-    assert_eq!((recovery.first_index, recovery.term_before), (41, 1));
 }

@@ -1,27 +1,14 @@
 //! I/O errors and full disks: which errors are final, and what still works.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use crate::common::{
+    append, job, limit_to_two_segments, open, record, recover, segment, spawn_writer, try_open,
+};
 use crate::harness::{check_recovery, dir, options, random_steps, read_model, run, two_pages};
-use bytes::Bytes;
-use raft_log::writer::{CloseError, Completion, OwnedBatch, Writer, WriterOptions};
-use raft_log::{Batch, Log, OpenError, Options, OwnedRecord, Record, Space, WriteError};
+use raft_log::writer::{CloseError, Completion, WriterOptions};
+use raft_log::{Batch, Log, OpenError, Options, Space, WriteError};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
-
-fn record(index: u64, payload: &[u8]) -> Record<'_> {
-    Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload,
-    }
-}
-
-fn open(disk: &SimDisk) -> Log<SimDisk> {
-    Log::open_with(disk.clone(), &dir(), options()).unwrap().0
-}
 
 /// A sync fails and the operating system drops the pages, so the next sync would report success
 /// (known as fsyncgate). The log accepts no more writes and names the file. After a restart,
@@ -127,50 +114,15 @@ fn every_operation_fails_once() {
                 check_recovery(&restarted, &dir(), &options(), &history).unwrap_or_else(|error| {
                     panic!("workload {seed}, {fault:?} at {operation}: {error}")
                 });
-                let (log, recovery) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+                let (log, recovery) = recover(&disk);
                 let seen = read_model(&log, Some(&recovery)).unwrap();
                 disk.restart(Keep::Nothing);
-                let (log, recovery) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+                let (log, recovery) = recover(&disk);
                 assert_eq!(read_model(&log, Some(&recovery)).unwrap(), seen);
             }
         }
     }
     println!("{cases} cases");
-}
-
-/// Every operation of a workload with snapshots fails once, the process restarts, and the power
-/// fails at any operation of the opening.
-#[test]
-fn every_failure_and_then_a_power_loss_in_the_opening() {
-    let mut cases = 0;
-    for seed in 30..32 {
-        for operation in 1.. {
-            let disk = SimDisk::new();
-            disk.fail(operation, Fault::Io);
-            let history = run(&disk, &dir(), &options(), &random_steps(seed, 20), true);
-            if disk.operations() < operation {
-                break;
-            }
-            disk.kill();
-            disk.record();
-            drop(Log::open_with(disk.clone(), &dir(), options()));
-            for (crashed, at) in disk.recorded().into_iter().zip(1..) {
-                let random = Keep::Random(operation * 64 + at);
-                for keep in [random, Keep::Nothing, Keep::All] {
-                    let left = crashed.fork();
-                    left.restart(keep);
-                    cases += 1;
-                    check_recovery(&left, &dir(), &options(), &history).unwrap_or_else(|error| {
-                        panic!(
-                            "workload {seed}, EIO at {operation}, power lost at {at} of the opening, {keep:?}: {error}"
-                        )
-                    });
-                }
-            }
-        }
-    }
-    println!("{cases} cases");
-    assert!(cases > 5000, "{cases}");
 }
 
 /// An unreadable sector is an error, and never a shorter log.
@@ -185,7 +137,7 @@ fn every_read_of_an_opening_fails_once() {
     for read in 1..=reads {
         let disk = disk.fork();
         disk.fail_read(disk.reads() + read);
-        match Log::open_with(disk.clone(), &dir(), options()) {
+        match try_open(&disk) {
             Err(OpenError::Io(_)) => {}
             Ok((log, _)) => {
                 let found = read_model(&log, None).unwrap();
@@ -204,7 +156,7 @@ fn a_full_disk_is_no_failure() {
     let mut log = open(&disk);
     assert_eq!(log.space(), Space::Ready);
     // Space for the superblock and the two existing segments.
-    disk.set_capacity(Some(8192 + 2 * 4096));
+    limit_to_two_segments(&disk);
     let payload = [5; 300];
     let mut index = 0;
     let mut told_at = None;
@@ -236,7 +188,7 @@ fn a_full_disk_is_no_failure() {
     log.commit(Batch::new().append(record(index + 1, &payload)))
         .unwrap();
     log.close().unwrap();
-    let (log, recovery) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let (log, recovery) = recover(&disk);
     assert_eq!(
         (recovery.first_index, recovery.last_index),
         (index + 1, index + 1)
@@ -256,15 +208,9 @@ fn a_full_disk_is_no_failure() {
 fn a_batch_with_use_reserve() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    disk.set_capacity(Some(8192 + 2 * 4096));
-    let payload = [5; 100];
-    let mut index = 1;
-    while log
-        .commit(Batch::new().append(record(index, &payload)))
-        .is_ok()
-    {
-        index += 1;
-    }
+    limit_to_two_segments(&disk);
+    while append(&mut log, 100).is_ok() {}
+    let (payload, mut index) = ([5; 100], log.last_index() + 1);
     let mut asked = 0;
     loop {
         let plain = log.commit(Batch::new().append(record(index, &payload)));
@@ -288,15 +234,9 @@ fn a_batch_with_use_reserve() {
 fn votes_leave_space_for_compactions() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    disk.set_capacity(Some(8192 + 2 * 4096));
-    let payload = [5; 100];
-    let mut index = 1;
-    while log
-        .commit(Batch::new().append(record(index, &payload)))
-        .is_ok()
-    {
-        index += 1;
-    }
+    limit_to_two_segments(&disk);
+    while append(&mut log, 100).is_ok() {}
+    let (payload, index) = ([5; 100], log.last_index() + 1);
     let mut votes = 0;
     loop {
         let before = disk.operations();
@@ -323,15 +263,9 @@ fn votes_leave_space_for_compactions() {
 fn batches_that_free_space_may_contain_more() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    disk.set_capacity(Some(8192 + 2 * 4096));
-    let payload = [5; 100];
-    let mut index = 1;
-    while log
-        .commit(Batch::new().append(record(index, &payload)))
-        .is_ok()
-    {
-        index += 1;
-    }
+    limit_to_two_segments(&disk);
+    while append(&mut log, 100).is_ok() {}
+    let (payload, index) = ([5; 100], log.last_index() + 1);
     while log.commit(Batch::new().metadata(b"vote")).is_ok() {}
     // Space for the files of two small snapshots, but not for a segment.
     disk.set_capacity(Some(8192 + 2 * 4096 + 2000));
@@ -381,7 +315,7 @@ fn a_failure_while_preparing_a_segment_is_final() {
             let (mut log, _) = Log::open_with(disk.clone(), &dir(), with).unwrap();
             let large = vec![1; 2 << 20];
             let mut index = 0;
-            let third = dir().join("00000000000000000003.seg");
+            let third = segment(3);
             let file = if operation == Operation::SyncDir {
                 dir()
             } else {
@@ -417,7 +351,7 @@ fn a_failure_while_preparing_a_segment_is_final() {
 fn no_room_for_a_large_batch() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    disk.set_capacity(Some(8192 + 2 * 4096));
+    limit_to_two_segments(&disk);
     let large = vec![7; 20_000];
     let refused = log.commit(Batch::new().append(record(1, &large)));
     assert!(matches!(refused, Err(WriteError::Full { .. })));
@@ -439,29 +373,13 @@ fn no_room_for_a_large_batch() {
 fn the_writer_waits_for_room() {
     let disk = SimDisk::new();
     let log = open(&disk);
-    disk.set_capacity(Some(8192 + 2 * 4096));
+    limit_to_two_segments(&disk);
     let limits = WriterOptions {
         retry_full_after: Duration::from_millis(1),
         ..WriterOptions::default()
     };
-    let (told, tell) = channel();
-    let writer = Writer::spawn_with(log, limits, move |done| told.send(done).unwrap()).unwrap();
-    for job in 1..=40 {
-        let payload = Bytes::from(vec![job as u8; 300]);
-        let records = vec![OwnedRecord {
-            index: job,
-            term: 1,
-            kind: 0,
-            payload,
-        }];
-        writer
-            .submit(OwnedBatch {
-                job,
-                records,
-                ..OwnedBatch::default()
-            })
-            .unwrap();
-    }
+    let (writer, tell) = spawn_writer(log, limits);
+    (1..=40).for_each(|nth| writer.submit(job(nth, vec![7; 300])).unwrap());
     let mut durable = 0;
     let mut waited = 0;
     while durable < 40 {
@@ -491,21 +409,8 @@ fn the_writer_reports_a_failed_sync() {
     let disk = SimDisk::new();
     let log = open(&disk);
     disk.fail(disk.operations() + 2, Fault::Io);
-    let (told, tell) = channel();
-    let writer = Writer::spawn(log, move |done| told.send(done).unwrap()).unwrap();
-    let records = vec![OwnedRecord {
-        index: 1,
-        term: 1,
-        kind: 0,
-        payload: Bytes::new(),
-    }];
-    writer
-        .submit(OwnedBatch {
-            job: 1,
-            records,
-            ..OwnedBatch::default()
-        })
-        .unwrap();
+    let (writer, tell) = spawn_writer(log, WriterOptions::default());
+    writer.submit(job(1, Vec::new())).unwrap();
     assert!(matches!(
         tell.recv().unwrap(),
         Completion::Failed {

@@ -1,23 +1,18 @@
 //! A real file system of a few MiB that is full. Nothing acknowledged is lost, votes and reads
 //! work, and writing continues when there is space.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Mutex, PoisonError};
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft_log::writer::{Completion, OwnedBatch, Writer, WriterOptions};
-use raft_log::{Batch, Log, Options, OwnedRecord, Reader, Record, Space, WriteError};
+use crate::common::{job, record, spawn_writer};
+use raft_log::writer::{Completion, WriterOptions};
+use raft_log::{Batch, Log, Options, Reader, Space, WriteError};
 
 const SEGMENT_BYTES: u64 = 256 * 1024;
-
-/// One test at a time: a new process briefly holds all locks of its parent.
-static ALONE: Mutex<()> = Mutex::new(());
 
 /// A temporary file system of 2 MiB.
 struct Tmpfs {
@@ -88,12 +83,7 @@ fn payload(index: u64) -> Vec<u8> {
 
 fn append(log: &mut Log, index: u64) -> Result<(), WriteError> {
     let payload = payload(index);
-    log.commit(Batch::new().append(Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload: &payload,
-    }))
+    log.commit(Batch::new().append(record(index, &payload)))
 }
 
 /// Reads and compares everything.
@@ -131,7 +121,6 @@ fn append_until_full(log: &mut Log, mut index: u64) -> u64 {
 /// With and without the thread that prepares segments. F-L10.
 #[test]
 fn a_log_on_a_full_disk_goes_on() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     for background in [false, true] {
         let Some(disk) = Tmpfs::mount() else { return };
         let (mut log, _) = Log::open(disk.log(), options(background)).unwrap();
@@ -177,19 +166,6 @@ fn a_log_on_a_full_disk_goes_on() {
     }
 }
 
-fn unit(job: u64) -> OwnedBatch {
-    OwnedBatch {
-        job,
-        records: vec![OwnedRecord {
-            index: job,
-            term: 1,
-            kind: 0,
-            payload: Bytes::from(payload(job)),
-        }],
-        ..OwnedBatch::default()
-    }
-}
-
 /// Waits for a completion that `wanted` accepts. Updates the highest durable job.
 fn wait_for(told: &Receiver<Completion>, durable: &mut u64, wanted: impl Fn(&Completion) -> bool) {
     loop {
@@ -211,19 +187,17 @@ fn wait_for(told: &Receiver<Completion>, durable: &mut u64, wanted: impl Fn(&Com
 /// The writer reports a full disk, keeps its batches, and writes them when there is space. F-L10.
 #[test]
 fn a_writer_on_a_full_disk_goes_on() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(disk) = Tmpfs::mount() else { return };
     let (log, _) = Log::open(disk.log(), options(true)).unwrap();
     let ballast = disk.fill_up(SEGMENT_BYTES);
-    let (tell, told) = channel();
     let limits = WriterOptions {
         retry_full_after: Duration::from_millis(5),
         ..WriterOptions::default()
     };
-    let writer = Writer::spawn_with(log, limits, move |done| tell.send(done).unwrap()).unwrap();
+    let (writer, told) = spawn_writer(log, limits);
     let jobs = 300;
-    for job in 1..=jobs {
-        writer.submit(unit(job)).unwrap();
+    for nth in 1..=jobs {
+        writer.submit(job(nth, payload(nth))).unwrap();
     }
     let mut durable = 0;
     wait_for(&told, &mut durable, |done| {
@@ -241,8 +215,8 @@ fn a_writer_on_a_full_disk_goes_on() {
     check(&writer.reader(), 1, jobs);
     // The disk is full again, and only compaction helps.
     let ballast = disk.fill_up(0);
-    for job in jobs + 1..=2 * jobs {
-        writer.submit(unit(job)).unwrap();
+    for nth in jobs + 1..=2 * jobs {
+        writer.submit(job(nth, payload(nth))).unwrap();
     }
     wait_for(&told, &mut durable, |done| {
         matches!(done, Completion::Full { .. })

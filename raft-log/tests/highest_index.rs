@@ -1,21 +1,12 @@
 //! The highest possible index. The log never acknowledges a record that the next opening would
 //! reject.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
+use crate::common::record;
 use crate::harness::{dir, options};
-use raft_log::{Batch, InvalidBatch, Log, Record, SnapshotId, SnapshotWriteError, WriteError};
+use raft_log::{Batch, InvalidBatch, Log, SnapshotId, SnapshotWriteError, WriteError};
 use raft_log_sim::SimDisk;
 
 const HIGHEST: u64 = u64::MAX >> 1;
-
-fn record(index: u64) -> Record<'static> {
-    Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload: b"payload",
-    }
-}
 
 fn open(disk: &SimDisk) -> Log<SimDisk> {
     let (log, recovery) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
@@ -43,10 +34,11 @@ fn the_highest_index_is_kept_and_the_next_refused() {
         log.commit(Batch::new().install_snapshot(&snapshot))
             .unwrap();
         for next in index + 1..=HIGHEST {
-            log.commit(Batch::new().append(record(next))).unwrap();
+            log.commit(Batch::new().append(record(next, b"payload")))
+                .unwrap();
         }
         assert!(is_too_high(
-            log.commit(Batch::new().append(record(HIGHEST + 1)))
+            log.commit(Batch::new().append(record(HIGHEST + 1, b"payload")))
         ));
         // An empty truncation is allowed only where there is a next index.
         assert!(is_too_high(

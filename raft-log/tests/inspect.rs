@@ -1,50 +1,26 @@
 //! Inspection of a log: it changes nothing, and `verify` agrees with opening.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use crate::harness::{Op, Step, dir, options, run};
+use crate::common::{content, open, record, segment, try_open};
+use crate::harness::{Op, Step, append, dir, options, run, three_segments};
 use raft_log::inspect::{InspectError, Inspection};
-use raft_log::{Batch, FileHandle, Files, Log, OpenError, Record};
+use raft_log::{Batch, FileHandle, Files, Log, OpenError};
 use raft_log_sim::{Fault, SimDisk};
-
-fn append(bytes: usize) -> Op {
-    Op::Append {
-        bytes,
-        new_term: false,
-    }
-}
 
 /// Several segments, an opening after a crash, and a truncation. With `compact`, some segments are
 /// removed.
 fn build(close: bool, compact: bool) -> SimDisk {
-    let mut steps = vec![
-        Step::Commit(vec![Op::Metadata(1), append(700), append(10)]),
-        Step::Commit(vec![append(900), append(900)]),
-        Step::Reopen,
-        Step::Commit(vec![Op::Truncate(1), append(1200), Op::Metadata(2)]),
-        Step::Commit(vec![append(1500)]),
-    ];
+    let mut steps = three_segments();
     if compact {
-        steps.push(Step::Compact(7));
+        steps.insert(5, Step::Compact(7));
     }
-    steps.extend([
-        Step::Drop,
-        Step::Commit(vec![append(300), append(700)]),
-        Step::Commit(vec![append(600), append(20), append(600)]),
-    ]);
     let disk = SimDisk::new();
     let history = run(&disk, &dir(), &options(), &steps, close);
     assert_eq!(history.error, None);
     disk.kill();
     disk
-}
-
-fn content(disk: &SimDisk, file: &Path) -> Vec<u8> {
-    let mut content = Vec::new();
-    disk.fork().rot(file, |bytes| content.clone_from(bytes));
-    content
 }
 
 /// The results of `verify` and of opening the same directory. `verify` must change nothing.
@@ -64,7 +40,7 @@ fn verdicts(disk: &SimDisk) -> (String, String) {
         operations,
         "verify tried to change something"
     );
-    let opened = match Log::open_with(disk.clone(), &dir(), options()) {
+    let opened = match try_open(disk) {
         Err(error) => format!("{error}"),
         Ok((_, recovery)) => format!("{recovery:?}"),
     };
@@ -144,7 +120,7 @@ fn verify_agrees_with_opening_after_every_crash() {
         let done = run(&crashed, &dir(), &options(), &steps, true)
             .error
             .is_none();
-        for keep in crate::harness::variants(crashed.pending(), 4, operation) {
+        for keep in crashed.power_losses(4, operation) {
             let disk = crashed.fork();
             disk.restart(keep);
             if Inspection::open_with(disk.clone(), &dir()).is_err() {
@@ -191,23 +167,10 @@ fn verify_reads_and_describes_a_sound_log() {
     assert_eq!(verified.superblock_copies, 1);
 }
 
-fn record(index: u64, payload: &[u8]) -> Record<'_> {
-    Record {
-        index,
-        term: 1,
-        kind: 7,
-        payload,
-    }
-}
-
-fn segment_file(number: u64) -> PathBuf {
-    dir().join(format!("{number:020}.seg"))
-}
-
 /// A log with one segment: a boot record, a batch of two records, a truncation and a compaction.
 fn small() -> SimDisk {
     let disk = SimDisk::new();
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let mut log = open(&disk);
     log.commit(
         Batch::new()
             .metadata(b"v")
@@ -226,7 +189,7 @@ fn small() -> SimDisk {
 #[test]
 fn snapshots_are_verified_wholly() {
     let disk = small();
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let mut log = open(&disk);
     let mut writer = log.snapshots().create(2, 1).unwrap();
     writer.write_all(&[7; 10_000]).unwrap();
     let snapshot = writer.finish().unwrap();
@@ -260,7 +223,7 @@ fn invalid_bytes_are_read_once() {
     let disk = SimDisk::new();
     drop(Log::open_with(disk.clone(), &dir(), options).unwrap());
     disk.kill();
-    disk.rot(&segment_file(1), |bytes| bytes[700_000..].fill(0xa5));
+    disk.rot(&segment(1), |bytes| bytes[700_000..].fill(0xa5));
     let windows = 1024 / 64;
     let before = disk.reads();
     let (verified, _) = verdicts(&disk);
@@ -273,7 +236,7 @@ fn invalid_bytes_are_read_once() {
 #[test]
 fn a_log_is_inspected_or_open_but_not_both() {
     let disk = small();
-    let (log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let log = open(&disk);
     let error = Inspection::open_with(disk.clone(), &dir()).unwrap_err();
     assert!(
         matches!(error, InspectError::Open(OpenError::Locked { .. })),
@@ -281,7 +244,7 @@ fn a_log_is_inspected_or_open_but_not_both() {
     );
     drop(log);
     let inspection = Inspection::open_with(disk.clone(), &dir()).unwrap();
-    let error = Log::open_with(disk.clone(), &dir(), options()).unwrap_err();
+    let error = try_open(&disk).unwrap_err();
     assert!(matches!(error, OpenError::Locked { .. }), "{error}");
     drop(inspection);
     Log::open_with(disk, &dir(), options()).unwrap();
@@ -353,7 +316,7 @@ fn inspecting_real_files_changes_nothing() {
     let file = raft_log::OsFiles.open_read(&last).unwrap();
     file.write_all_at(b"x", 0).unwrap_err();
     let disk = small();
-    let file = disk.open_read(&segment_file(1)).unwrap();
+    let file = disk.open_read(&segment(1)).unwrap();
     let operations = disk.operations();
     file.write_all_at(b"x", 0).unwrap_err();
     file.sync_data().unwrap_err();

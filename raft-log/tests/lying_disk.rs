@@ -1,11 +1,11 @@
 //! A disk that reports success but reads or writes at the wrong place, or does not sync. The log
 //! never returns a wrong record, and reports the loss if anything on the disk can prove it.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::path::{Path, PathBuf};
 
+use crate::common::{record, segment};
 use crate::harness::{dir, options};
-use raft_log::{Batch, Log, OpenError, ReadError, Record, WriteError};
+use raft_log::{Batch, Log, OpenError, ReadError, WriteError};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
 const BATCHES: u64 = 14;
@@ -21,12 +21,7 @@ fn commit(log: &mut Log<SimDisk>, nth: u64) -> Result<(), WriteError> {
     let vote = [nth as u8; 8];
     batch.metadata(&vote);
     for (index, payload) in (first..).zip(&payloads) {
-        batch.append(Record {
-            index,
-            term: 1,
-            kind: 0,
-            payload,
-        });
+        batch.append(record(index, payload));
     }
     log.commit(&batch)
 }
@@ -236,7 +231,7 @@ fn a_stalled_sync_holds_up_no_reader() {
     let mut log = open(&disk).unwrap();
     commit(&mut log, 1).unwrap();
     let reader = log.reader();
-    let segment = dir().join("00000000000000000001.seg");
+    let segment = segment(1);
     let hold = disk.hold(Operation::SyncData, Some(Path::new(&segment)));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| commit(&mut log, 2));

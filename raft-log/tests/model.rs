@@ -1,5 +1,4 @@
 //! Random steps without faults, compared with a simple model, also on the real file system.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use crate::harness::{Op, Step, check_recovery, dir, options, run};
 use proptest::prelude::*;

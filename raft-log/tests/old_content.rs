@@ -1,39 +1,18 @@
 //! Old content with valid checksums, which only one comparison can detect: an old record at the end
 //! of a segment, an old superblock, and a checkpoint that contradicts the previous segment.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::harness::{dir, options};
-use raft_log::{Batch, Damage, Log, OpenError, Record};
+use crate::common::{append, content, open, segment, try_open, used};
+use crate::harness::dir;
+use raft_log::{Batch, Damage, OpenError};
 use raft_log_sim::{Fault, Keep, SimDisk};
-
-fn open(disk: &SimDisk) -> Log<SimDisk> {
-    Log::open_with(disk.clone(), &dir(), options()).unwrap().0
-}
-
-fn append(log: &mut Log<SimDisk>, index: u64, bytes: usize) {
-    let payload = vec![0x5a; bytes];
-    log.commit(Batch::new().append(Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload: &payload,
-    }))
-    .unwrap();
-}
-
-fn content(disk: &SimDisk, file: &Path) -> Vec<u8> {
-    let mut content = Vec::new();
-    disk.fork().rot(file, |bytes| content.clone_from(bytes));
-    content
-}
 
 /// The damage that opening the log finds, with its file, or the last index.
 fn found(disk: &SimDisk) -> Result<u64, (PathBuf, Damage)> {
     disk.kill();
-    match Log::open_with(disk.clone(), &dir(), options()) {
+    match try_open(disk) {
         Ok((_, recovery)) => Ok(recovery.last_index),
         Err(OpenError::Corrupt { file, what, .. }) => Err((file, what)),
         Err(error) => panic!("{error}"),
@@ -45,10 +24,9 @@ fn found(disk: &SimDisk) -> Result<u64, (PathBuf, Damage)> {
 #[test]
 fn an_old_record_in_the_last_place_of_a_segment_is_found() {
     let disk = SimDisk::new();
-    let first = dir().join("00000000000000000001.seg");
+    let first = segment(1);
     let mut log = open(&disk);
-    append(&mut log, 1, 2500);
-    let used = |bytes: &[u8]| bytes.iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    append(&mut log, 2500).unwrap();
     let place = used(&content(&disk, &first)).next_multiple_of(8);
     // Not acknowledged: an empty truncation, as long as the boot record that replaces it.
     disk.fail(disk.operations() + 2, Fault::PowerLoss);
@@ -61,14 +39,14 @@ fn an_old_record_in_the_last_place_of_a_segment_is_found() {
         used(&content(&disk, &first)) <= place + 48,
         "the boot ends it"
     );
-    append(&mut log, 2, 1000);
+    append(&mut log, 1000).unwrap();
     assert_eq!(log.counters().rotations, 1);
     log.close().unwrap();
     assert_eq!(found(&disk.fork()), Ok(2));
     disk.rot(&first, |bytes| {
         bytes[place..place + 48].copy_from_slice(&old);
     });
-    let second = dir().join("00000000000000000002.seg");
+    let second = segment(2);
     assert_eq!(found(&disk), Err((second, Damage::Checkpoint)));
 }
 
@@ -80,12 +58,12 @@ fn a_superblock_of_an_earlier_boot_is_found() {
     let disk = SimDisk::new();
     let superblock = dir().join("superblock");
     let mut log = open(&disk);
-    append(&mut log, 1, 100);
+    append(&mut log, 100).unwrap();
     log.close().unwrap();
     let old = content(&disk, &superblock);
     disk.kill();
     let mut log = open(&disk);
-    append(&mut log, 2, 100);
+    append(&mut log, 100).unwrap();
     drop(log);
     assert_eq!(found(&disk.fork()), Ok(2));
     disk.rot(&superblock, |bytes| bytes.clone_from(&old));
@@ -107,9 +85,9 @@ fn a_superblock_from_before_the_last_segment_is_found() {
     let disk = SimDisk::new();
     let superblock = dir().join("superblock");
     let mut log = open(&disk);
-    append(&mut log, 1, 2500);
+    append(&mut log, 2500).unwrap();
     let old = content(&disk, &superblock);
-    append(&mut log, 2, 1000);
+    append(&mut log, 1000).unwrap();
     assert_eq!(log.counters().rotations, 1);
     drop(log);
     assert_eq!(found(&disk.fork()), Ok(2));
@@ -123,18 +101,18 @@ fn a_superblock_from_before_the_last_segment_is_found() {
 fn a_checkpoint_that_contradicts_the_segment_before_is_found() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    append(&mut log, 1, 100);
+    append(&mut log, 100).unwrap();
     let mut writer = log.snapshots().create(1, 1).unwrap();
     writer.write_all(b"content").unwrap();
     let snapshot = writer.finish().unwrap();
     log.commit(Batch::new().metadata(b"v").snapshot(&snapshot))
         .unwrap();
     log.compact(1).unwrap();
-    append(&mut log, 2, 2500);
-    append(&mut log, 3, 1000);
+    append(&mut log, 2500).unwrap();
+    append(&mut log, 1000).unwrap();
     assert_eq!(log.counters().rotations, 1);
     log.close().unwrap();
-    let second = dir().join("00000000000000000002.seg");
+    let second = segment(2);
     // The payload in `log_format.rs`, with a valid checksum and the old header.
     let forged = |change: &dyn Fn(&mut [u8])| {
         let disk = disk.fork();

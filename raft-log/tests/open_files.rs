@@ -1,13 +1,13 @@
 //! The number of open files does not depend on the number of segments. A reader reports a segment
 //! that no longer exists.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 #![cfg(target_os = "linux")]
 
 use std::fs;
 use std::path::Path;
 
-use crate::harness::{dir, options};
-use raft_log::{Batch, Files, Log, ReadError, Record};
+use crate::common::{append, open, segment};
+use crate::harness::options;
+use raft_log::{Files, Log, ReadError};
 use raft_log_sim::SimDisk;
 
 /// 64 for readers, and the superblock, the current segment, the next one, the lock, and one that is
@@ -23,17 +23,8 @@ fn open_in(dir: &Path) -> usize {
         .count()
 }
 
-fn append<F: Files>(log: &mut Log<F>, records: u64) {
-    for _ in 0..records {
-        let index = log.last_index() + 1;
-        let record = Record {
-            index,
-            term: 1,
-            kind: 0,
-            payload: &[index as u8; 2500],
-        };
-        log.commit(Batch::new().append(record)).unwrap();
-    }
+fn append_many<F: Files>(log: &mut Log<F>, records: u64) {
+    (0..records).for_each(|_| append(log, 2500).unwrap());
 }
 
 /// Each segment has one record.
@@ -43,7 +34,7 @@ fn the_number_of_open_files_is_bounded() {
     let dir = scratch.path().join("log");
     let (mut log, _) = Log::open(&dir, options()).unwrap();
     let segments = 100;
-    append(&mut log, segments);
+    append_many(&mut log, segments);
     assert!(log.counters().rotations + 2 > segments);
     let reader = log.reader();
     let read_all = |from: u64| {
@@ -61,11 +52,11 @@ fn the_number_of_open_files_is_bounded() {
     log.compact(segments - 3).unwrap();
     assert!(open_in(&dir) <= 4 + 5, "{} open", open_in(&dir));
     read_all(segments - 2);
-    append(&mut log, 20);
+    append_many(&mut log, 20);
     log.close().unwrap();
 
     let (mut log, _) = Log::open(&dir, options()).unwrap();
-    append(&mut log, segments);
+    append_many(&mut log, segments);
     drop(log);
     let (log, recovery) = Log::open(&dir, options()).unwrap();
     assert_eq!(recovery.last_index, 2 * segments + 20);
@@ -75,8 +66,8 @@ fn the_number_of_open_files_is_bounded() {
 
 /// Fills segments, and reads enough of them that the first one is closed.
 fn with_the_first_one_closed(disk: &SimDisk) -> Log<SimDisk> {
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
-    append(&mut log, 100);
+    let mut log = open(disk);
+    append_many(&mut log, 100);
     for index in 1..=100 {
         log.reader().read(index, 0).unwrap();
     }
@@ -85,7 +76,7 @@ fn with_the_first_one_closed(disk: &SimDisk) -> Log<SimDisk> {
 
 #[test]
 fn a_missing_or_wrong_segment_is_not_compacted() {
-    let first = dir().join("00000000000000000001.seg");
+    let first = segment(1);
     let disk = SimDisk::new();
     let log = with_the_first_one_closed(&disk);
     disk.lose(&first);
@@ -99,9 +90,7 @@ fn a_missing_or_wrong_segment_is_not_compacted() {
 
     let disk = SimDisk::new();
     let log = with_the_first_one_closed(&disk);
-    let second = disk
-        .content(&dir().join("00000000000000000002.seg"))
-        .unwrap();
+    let second = disk.content(&segment(2)).unwrap();
     disk.rot(&first, |bytes| bytes.clone_from(&second));
     let error = log.reader().read(1, 0).unwrap_err();
     assert!(
@@ -117,9 +106,9 @@ fn a_compacted_segment_is_reported_as_such() {
     let log = with_the_first_one_closed(&disk);
     let reader = log.reader();
     log.close().unwrap();
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let mut log = open(&disk);
     log.compact(90).unwrap();
-    append(&mut log, 5);
+    append_many(&mut log, 5);
     let gone = reader.read(1, 0).unwrap_err();
     assert!(
         matches!(gone, ReadError::Compacted { index: 1, first } if first > 1),

@@ -1,27 +1,10 @@
 //! Readers that outlive their log, while a later opening recycles its files.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
-use crate::harness::{dir, options};
+use crate::common::{open, rotate};
+use crate::harness::dir;
 use raft_log::inspect::Inspection;
-use raft_log::{Batch, Files, Log, ReadError, Reader, Record};
+use raft_log::{Files, ReadError, Reader};
 use raft_log_sim::SimDisk;
-
-fn open(disk: &SimDisk) -> Log<SimDisk> {
-    Log::open_with(disk.clone(), &dir(), options()).unwrap().0
-}
-
-fn rotate(log: &mut Log<SimDisk>, times: u64, fill: u8) {
-    let until = log.counters().rotations + times;
-    while log.counters().rotations < until {
-        let record = Record {
-            index: log.last_index() + 1,
-            term: 1,
-            kind: 0,
-            payload: &[fill; 1500],
-        };
-        log.commit(Batch::new().append(record)).unwrap();
-    }
-}
 
 /// Whether a record is compacted. Otherwise its payload must be correct.
 fn is_compacted<F: Files>(reader: &Reader<F>, index: u64) -> bool {
@@ -29,7 +12,7 @@ fn is_compacted<F: Files>(reader: &Reader<F>, index: u64) -> bool {
         Ok(records) => {
             assert_eq!(
                 (records[0].index, &records[0].payload[..]),
-                (index, &[1; 1500][..])
+                (index, &[index as u8; 1500][..])
             );
             false
         }
@@ -54,7 +37,7 @@ fn follow<F: Files>(disk: &SimDisk, reader: &Reader<F>) {
     log.compact(log.last_index()).unwrap();
     let mut compacted = 0;
     for _ in 0..6 {
-        rotate(&mut log, 1, 2);
+        rotate(&mut log, 1);
         let now = (1..=last)
             .filter(|&index| is_compacted(reader, index))
             .count();
@@ -67,7 +50,7 @@ fn follow<F: Files>(disk: &SimDisk, reader: &Reader<F>) {
 #[test]
 fn a_reader_outlives_its_log() {
     let disk = SimDisk::new();
-    rotate(&mut open(&disk), 4, 1);
+    rotate(&mut open(&disk), 4);
     // Opened again, so that nothing is cached.
     let log = open(&disk);
     let reader = log.reader();
@@ -79,7 +62,7 @@ fn a_reader_outlives_its_log() {
 fn a_verified_reader_outlives_its_inspection() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    rotate(&mut log, 4, 1);
+    rotate(&mut log, 4);
     log.close().unwrap();
     let inspection = Inspection::open_with(disk.clone(), &dir()).unwrap();
     let reader = inspection.verify().unwrap().reader;
@@ -93,7 +76,7 @@ fn damage_is_not_taken_for_a_compaction() {
     for with_header in [false, true] {
         let disk = SimDisk::new();
         let mut log = open(&disk);
-        rotate(&mut log, 2, 1);
+        rotate(&mut log, 2);
         log.close().unwrap();
         let log = open(&disk);
         let reader = log.reader();

@@ -1,46 +1,12 @@
 //! Recycling of compacted segment files: which files are used, and that old records never come
 //! back.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::path::PathBuf;
 
-use crate::harness::{Op, Step, check_recovery, dir, options, run, variants};
-use raft_log::{Batch, Files, Log, Record, Recovery, Space, WriteError};
-use raft_log_sim::{Fault, Operation, SimDisk};
-
-fn open(disk: &SimDisk) -> (Log<SimDisk>, Recovery) {
-    Log::open_with(disk.clone(), &dir(), options()).unwrap()
-}
-
-fn append(log: &mut Log<SimDisk>, bytes: usize) -> Result<(), WriteError> {
-    let index = log.last_index() + 1;
-    let payload = vec![index as u8; bytes];
-    log.commit(Batch::new().append(Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload: &payload,
-    }))
-}
-
-/// Fills this number of segments, each with two records of 1500 bytes.
-fn fill(log: &mut Log<SimDisk>, segments: u64) {
-    let until = log.counters().rotations + segments;
-    while log.counters().rotations < until {
-        append(log, 1500).unwrap();
-    }
-}
-
-fn segment(number: u64) -> PathBuf {
-    dir().join(format!("{number:020}.seg"))
-}
-
-fn bytes_of(disk: &SimDisk, number: u64) -> Vec<u8> {
-    let mut all = Vec::new();
-    disk.fork()
-        .rot(&segment(number), |bytes| all.clone_from(bytes));
-    all
-}
+use crate::common::{append, content, open, recover, rotate, segment};
+use crate::harness::{dir, options};
+use raft_log::{Files, Log, Space, WriteError};
+use raft_log_sim::{Operation, SimDisk};
 
 fn numbers(disk: &SimDisk) -> Vec<u64> {
     let name = |file: PathBuf| file.file_stem().unwrap().to_string_lossy().parse().ok();
@@ -52,29 +18,29 @@ fn numbers(disk: &SimDisk) -> Vec<u64> {
 #[test]
 fn a_compacted_file_becomes_the_next_segment() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
-    fill(&mut log, 2);
+    let mut log = open(&disk);
+    rotate(&mut log, 2);
     assert_eq!(numbers(&disk), [1, 2, 3, 4]);
     log.compact(log.last_index() - 1).unwrap();
     assert_eq!(numbers(&disk), [1, 2, 3, 4], "two spare files");
-    let old = bytes_of(&disk, 1);
+    let old = content(&disk, &segment(1));
     let before = disk.operations();
-    fill(&mut log, 1);
+    rotate(&mut log, 1);
     // Up to two batches, a checkpoint, the superblock, and the recycling.
     assert!(disk.operations() - before <= 2 * 2 + 4 + 4);
     assert_eq!(numbers(&disk), [2, 3, 4, 5]);
-    let new = bytes_of(&disk, 5);
+    let new = content(&disk, &segment(5));
     assert_eq!((old[44], new[44]), (0, 1));
     assert!(
         new[512..].iter().all(|&byte| byte == 0),
         "one page of zeros"
     );
-    fill(&mut log, 20);
+    rotate(&mut log, 20);
     log.compact(log.last_index()).unwrap();
     assert!(numbers(&disk).len() <= 4, "in use, ready, two spare");
     let (first, last) = (log.first_index(), log.last_index());
     drop(log);
-    let (log, recovery) = open(&disk);
+    let (log, recovery) = recover(&disk);
     assert_eq!((recovery.first_index, recovery.last_index), (first, last));
     drop(log);
 }
@@ -89,14 +55,14 @@ fn old_bytes_stay_in_the_file() {
         ..options()
     };
     let (mut log, _) = Log::open_with(disk.clone(), &dir(), large).unwrap();
-    fill(&mut log, 2);
-    let old = bytes_of(&disk, 1);
+    rotate(&mut log, 2);
+    let old = content(&disk, &segment(1));
     log.compact(log.last_index() - 1).unwrap();
-    fill(&mut log, 1);
-    let new = bytes_of(&disk, 5);
+    rotate(&mut log, 1);
+    let new = content(&disk, &segment(5));
     assert!(new[512..4096].iter().all(|&byte| byte == 0));
     assert_eq!(new[4096..], old[4096..]);
-    fill(&mut log, 1);
+    rotate(&mut log, 1);
     let records = log.reader().read(log.first_index(), usize::MAX).unwrap();
     assert!(
         records
@@ -105,70 +71,20 @@ fn old_bytes_stay_in_the_file() {
     );
 }
 
-/// A vote, then appends and compactions until its segment is recycled, with crashes at every
-/// operation and both ways to reopen.
-#[test]
-fn a_crash_while_files_are_recycled() {
-    let append = |bytes| {
-        Step::Commit(vec![Op::Append {
-            bytes,
-            new_term: false,
-        }])
-    };
-    let mut steps = vec![Step::Commit(vec![Op::Metadata(7)])];
-    for round in 0..4 {
-        steps.extend([append(5500), append(5500), append(100), Step::Compact(8)]);
-        steps.extend(
-            [Step::UpdateWatermark, Step::Drop, Step::Reopen]
-                .get(round)
-                .cloned(),
-        );
-    }
-    steps.extend([append(15_000), Step::Compact(8), append(1500)]);
-    // Three pages, so that old bytes remain after the first.
-    let options = raft_log::Options {
-        segment_bytes: 3 * 4096,
-        ..options()
-    };
-    let (mut cases, mut trims, mut stale) = (0, 0, 0);
-    for operation in 1.. {
-        let crashed = SimDisk::new();
-        crashed.fail(operation, Fault::PowerLoss);
-        let history = run(&crashed, &dir(), &options, &steps, true);
-        if history.error.is_none() {
-            break;
-        }
-        for keep in variants(crashed.pending(), 4, operation) {
-            let disk = crashed.fork();
-            disk.restart(keep);
-            stale += u64::from(numbers(&disk).last().is_some_and(|&last| {
-                let bytes = bytes_of(&disk, last);
-                bytes.get(44) == Some(&1) && bytes[4096..].iter().any(|&byte| byte != 0)
-            }));
-            let trimmed = check_recovery(&disk, &dir(), &options, &history)
-                .unwrap_or_else(|error| panic!("operation {operation}, {keep:?}: {error}"));
-            trims += u64::from(trimmed.is_some());
-            cases += 1;
-        }
-    }
-    println!("{cases} cases, {trims} trims, {stale} with old bytes in the newest file");
-    assert!(cases > 1000 && trims > 50 && stale > 500);
-}
-
 /// Opening keeps the files of an earlier process for recycling, up to a limit, and only complete
 /// files of this log.
 #[test]
 fn an_opening_keeps_complete_files() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
-    fill(&mut log, 6);
+    let mut log = open(&disk);
+    rotate(&mut log, 6);
     log.close().unwrap();
     let before = disk.operations();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     // Repair, directory, twice the superblock, the boot record, and four operations for the
     // prepared file.
     assert!(disk.operations() - before <= 12);
-    let ready = bytes_of(&disk, 8);
+    let ready = content(&disk, &segment(8));
     assert_eq!(ready[44], 1);
     assert_eq!(
         ready[24..32],
@@ -185,10 +101,10 @@ fn an_opening_keeps_complete_files() {
         disk.rot(&segment(number), |bytes| *bytes = content.to_vec());
     };
     let opened = |disk: &SimDisk| {
-        drop(open(disk));
+        drop(recover(disk));
         numbers(disk)
     };
-    let whole = bytes_of(&disk, 1);
+    let whole = content(&disk, &segment(1));
     assert_eq!(opened(&disk.fork()), [1, 2, 7, 8]);
     let more = disk.fork();
     put(&more, 3, &whole);
@@ -205,7 +121,7 @@ fn an_opening_keeps_complete_files() {
                 ..options()
             };
             drop(Log::open_with(other.clone(), &dir(), foreign).unwrap());
-            bytes_of(&other, 1)
+            content(&other, &segment(1))
         }),
     ];
     for (what, content) in unusable {
@@ -220,8 +136,8 @@ fn an_opening_keeps_complete_files() {
 #[test]
 fn a_spare_file_needs_no_room() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
-    fill(&mut log, 3);
+    let mut log = open(&disk);
+    rotate(&mut log, 3);
     disk.set_capacity(Some(0));
     while append(&mut log, 1500).is_ok() {}
     assert_eq!(log.space(), Space::Full);
@@ -229,7 +145,7 @@ fn a_spare_file_needs_no_room() {
     log.retry_space();
     assert_eq!(log.space(), Space::Ready);
     let before = log.last_index();
-    fill(&mut log, 2);
+    rotate(&mut log, 2);
     assert!(log.last_index() > before);
 }
 
@@ -237,8 +153,8 @@ fn a_spare_file_needs_no_room() {
 #[test]
 fn spare_files_make_room_for_a_large_batch() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
-    fill(&mut log, 3);
+    let mut log = open(&disk);
+    rotate(&mut log, 3);
     log.compact(log.last_index()).unwrap();
     assert_eq!(numbers(&disk), [1, 2, 4, 5]);
     disk.set_capacity(Some(8192 + 4 * 4096));
@@ -253,14 +169,18 @@ fn spare_files_make_room_for_a_large_batch() {
     disk.set_capacity(Some(8192 + 5 * 4096));
     append(&mut log, 9000).unwrap();
     assert_eq!(numbers(&disk), [4, 5, 6], "it is the one behind, now");
-    assert_eq!(bytes_of(&disk, 6)[44], 1, "and was not filled again");
+    assert_eq!(
+        content(&disk, &segment(6))[44],
+        1,
+        "and was not filled again"
+    );
     assert_eq!(log.space(), Space::Ready);
-    fill(&mut log, 1);
+    rotate(&mut log, 1);
     assert_eq!(log.space(), Space::Full);
     let last = log.last_index();
     drop(log);
     disk.set_capacity(None);
-    assert_eq!(open(&disk).1.last_index, last);
+    assert_eq!(recover(&disk).1.last_index, last);
 }
 
 /// A reader can finish reading a segment that is compacted meanwhile. Its file is removed instead
@@ -268,10 +188,10 @@ fn spare_files_make_room_for_a_large_batch() {
 #[test]
 fn a_file_that_is_read_is_not_recycled() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
-    fill(&mut log, 4);
+    let mut log = open(&disk);
+    rotate(&mut log, 4);
     drop(log);
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     let reader = log.reader();
     // This opens the file.
     reader.read(1, 0).unwrap();
@@ -281,7 +201,7 @@ fn a_file_that_is_read_is_not_recycled() {
     log.compact(log.last_index()).unwrap();
     // The file that is being read is removed. Segments 3 and 4 are recycled.
     assert_eq!(numbers(&disk), [3, 4, 5, 6]);
-    fill(&mut log, 4);
+    rotate(&mut log, 4);
     hold.release();
     let records = reading.join().unwrap().unwrap();
     assert_eq!(records[0].payload, vec![1; 1500]);

@@ -1,11 +1,11 @@
 //! Opening after the process has ended during a write. The data is in the page cache but not on the
 //! disk. So opening must make everything durable that it relies on, and finish what was started.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::HashSet;
 
+use crate::common::{append, open};
 use crate::harness::{check_recovery, dir, options, random_steps, run};
-use raft_log::{Batch, Log, OpenError, Options, Record, Space};
+use raft_log::{Log, OpenError, Options, Space};
 use raft_log_sim::{Fault, Keep, SimDisk};
 use std::io::Write as _;
 
@@ -69,22 +69,6 @@ fn killed_then_power_lost_second_half() {
     killed_then_power_lost(102..104);
 }
 
-fn append(log: &mut Log<SimDisk>, bytes: usize) -> bool {
-    let index = log.last_index() + 1;
-    let payload = vec![index as u8; bytes];
-    let record = Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload: &payload,
-    };
-    log.commit(Batch::new().append(record)).is_ok()
-}
-
-fn open(disk: &SimDisk) -> Log<SimDisk> {
-    Log::open_with(disk.clone(), &dir(), options()).unwrap().0
-}
-
 /// A crash came after a compaction was committed, and before its segments were released. On a full
 /// disk no other compaction could succeed, so opening the log releases them.
 #[test]
@@ -92,10 +76,10 @@ fn an_opening_finishes_a_compaction() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     while log.counters().rotations < 3 {
-        assert!(append(&mut log, 1500));
+        assert!(append(&mut log, 1500).is_ok());
     }
     disk.set_capacity(Some(0));
-    while append(&mut log, 300) {}
+    while append(&mut log, 300).is_ok() {}
     let last = log.last_index();
     // After the write and the sync of the record comes the superblock.
     disk.fail(disk.operations() + 3, Fault::PowerLoss);
@@ -107,7 +91,7 @@ fn an_opening_finishes_a_compaction() {
     assert_eq!((log.first_index(), log.last_index()), (last + 1, last));
     log.retry_space();
     assert_eq!(log.space(), Space::Ready);
-    assert!(append(&mut log, 1500) && append(&mut log, 1500));
+    assert!(append(&mut log, 1500).is_ok() && append(&mut log, 1500).is_ok());
 }
 
 /// A new log needs space for the superblock and one segment. Without space for the next one, it
@@ -127,7 +111,10 @@ fn a_log_begins_with_room_for_one_segment() {
     disk.set_capacity(Some(one));
     let mut log = open(&disk);
     assert_eq!((log.space(), bytes(&disk)), (Space::Full, one));
-    assert!(append(&mut log, 300), "the first segment takes records");
+    assert!(
+        append(&mut log, 300).is_ok(),
+        "the first segment takes records"
+    );
     disk.set_capacity(None);
     log.retry_space();
     assert_eq!(log.space(), Space::Ready);
@@ -147,7 +134,7 @@ fn a_log_begins_with_room_for_one_segment() {
 fn a_discarded_snapshot_stays_away() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    assert!(append(&mut log, 10));
+    assert!(append(&mut log, 10).is_ok());
     let mut writer = log.snapshots().create(7, 1).unwrap();
     writer.write_all(b"state").unwrap();
     writer.finish().unwrap();

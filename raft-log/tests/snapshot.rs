@@ -1,20 +1,15 @@
 //! Snapshot files, their marks, and their effects on the log.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::io::{Read, Write};
-use std::sync::mpsc::channel;
 
-use crate::harness::{dir, options};
-use raft_log::writer::{Completion, OwnedBatch, SnapshotMark, Writer};
+use crate::common::{content, open, recover, spawn_writer, try_open};
+use crate::harness::dir;
+use raft_log::writer::{Completion, OwnedBatch, SnapshotMark, WriterOptions};
 use raft_log::{
-    Batch, FinishedSnapshot, InvalidBatch, Log, OpenError, ReadError, Record, RecordId, Recovery,
-    SnapshotId, SnapshotReadError, SnapshotWriteError, Snapshots, WriteError,
+    Batch, FinishedSnapshot, InvalidBatch, Log, OpenError, ReadError, Record, RecordId, SnapshotId,
+    SnapshotReadError, SnapshotWriteError, Snapshots, WriteError,
 };
 use raft_log_sim::{Fault, SimDisk};
-
-fn open(disk: &SimDisk) -> (Log<SimDisk>, Recovery) {
-    Log::open_with(disk.clone(), &dir(), options()).unwrap()
-}
 
 fn append(log: &mut Log<SimDisk>, count: u64, term: u64) {
     for _ in 0..count {
@@ -55,12 +50,6 @@ fn snapshot_files(disk: &SimDisk) -> Vec<String> {
         .collect()
 }
 
-fn bytes_of(disk: &SimDisk, name: &str) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    disk.rot(&dir().join(name), |file| bytes.clone_from(file));
-    bytes
-}
-
 fn refused(result: Result<(), WriteError>) -> InvalidBatch {
     match result {
         Err(WriteError::Invalid(refused)) => refused,
@@ -73,10 +62,13 @@ fn refused(result: Result<(), WriteError>) -> InvalidBatch {
 #[test]
 fn golden_files() {
     let disk = SimDisk::new();
-    let (log, _) = open(&disk);
+    let log = open(&disk);
     let small = make(&log.snapshots(), 7, 3, b"hello").unwrap().id();
     let hex = |bytes: &[u8]| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
-    let bytes = bytes_of(&disk, "00000000000000000007-00000000000000000003.snap");
+    let bytes = content(
+        &disk,
+        &dir().join("00000000000000000007-00000000000000000003.snap"),
+    );
     assert_eq!((small.bytes, small.checksum), (541, 0xf309_7e1a));
     assert_eq!(
         hex(&bytes[..32]),
@@ -90,7 +82,10 @@ fn golden_files() {
 
     let payload: Vec<u8> = (0..10_000).map(|n| (n * 7 + n / 251) as u8).collect();
     let large = make(&log.snapshots(), (1 << 40) + 5, 9, &payload).unwrap();
-    let bytes = bytes_of(&disk, "00000001099511627781-00000000000000000009.snap");
+    let bytes = content(
+        &disk,
+        &dir().join("00000001099511627781-00000000000000000009.snap"),
+    );
     assert_eq!(
         (large.id().bytes, large.id().checksum),
         (10_544, 0x3836_e9a2)
@@ -114,7 +109,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 #[test]
 fn a_mark_keeps_the_records_and_replaces_older_files() {
     let disk = SimDisk::new();
-    let (mut log, recovery) = open(&disk);
+    let (mut log, recovery) = recover(&disk);
     assert_eq!(recovery.snapshot, None);
     append(&mut log, 10, 1);
     let first = make(&log.snapshots(), 4, 1, b"four").unwrap();
@@ -148,7 +143,7 @@ fn a_mark_keeps_the_records_and_replaces_older_files() {
     assert!(matches!(gone, SnapshotReadError::Missing { .. }), "{gone}");
     drop(log);
 
-    let (log, recovery) = open(&disk);
+    let (log, recovery) = recover(&disk);
     assert_eq!(recovery.snapshot, Some(second.id()));
     assert_eq!((recovery.first_index, recovery.last_index), (4, 10));
     assert_eq!(read(&log.snapshots(), &second.id()), b"eight");
@@ -160,7 +155,7 @@ fn a_mark_keeps_the_records_and_replaces_older_files() {
 fn a_snapshot_ahead_of_the_log_replaces_it() {
     for (index, term) in [(20, 5), (4, 2), (6, 9)] {
         let disk = SimDisk::new();
-        let (mut log, _) = open(&disk);
+        let mut log = open(&disk);
         append(&mut log, 6, 1);
         let segments = disk.files().len();
         for _ in 0..20 {
@@ -204,7 +199,7 @@ fn a_snapshot_ahead_of_the_log_replaces_it() {
             disk.files()
         );
         drop(log);
-        let (log, recovery) = open(&disk);
+        let (log, recovery) = recover(&disk);
         check(&log);
         assert_eq!(recovery.term_before, term);
         assert_eq!(recovery.term_starts, [(index + 1, 9)]);
@@ -217,7 +212,7 @@ fn a_snapshot_ahead_of_the_log_replaces_it() {
 fn only_an_installed_snapshot_replaces_the_log() {
     for (index, term) in [(20, 5), (4, 2), (6, 9), (7, 1)] {
         let disk = SimDisk::new();
-        let (mut log, _) = open(&disk);
+        let mut log = open(&disk);
         append(&mut log, 6, 1);
         let snapshot = make(&log.snapshots(), index, term, b"state").unwrap();
         let before = disk.operations();
@@ -244,7 +239,7 @@ fn only_an_installed_snapshot_replaces_the_log() {
 #[test]
 fn a_mark_replaces_the_term_of_the_last_record() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     log.commit(Batch::new().append(Record {
         index: 1,
         term: 1,
@@ -259,7 +254,7 @@ fn a_mark_replaces_the_term_of_the_last_record() {
     log.commit(Batch::new().snapshot(&snapshot)).unwrap();
     append(&mut log, 1, 2);
     drop(log);
-    let (log, recovery) = open(&disk);
+    let (log, recovery) = recover(&disk);
     assert_eq!(disk.files().len(), 5, "segment 1 is a spare file");
     assert_eq!(recovery.snapshot, Some(snapshot.id()));
     assert_eq!(recovery.term_before, 2);
@@ -271,7 +266,7 @@ fn a_mark_replaces_the_term_of_the_last_record() {
 #[test]
 fn a_mark_sees_the_records_of_its_own_batch() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 2, 1);
     let record = |index, term| Record {
         index,
@@ -311,10 +306,10 @@ fn a_mark_sees_the_records_of_its_own_batch() {
     check(&log);
     assert_eq!(snapshot_files(&disk).len(), 1);
     drop(log);
-    check(&open(&disk).0);
+    check(&recover(&disk).0);
 
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 2, 1);
     let kept = make(&log.snapshots(), 3, 1, b"kept").unwrap();
     let mut batch = Batch::new();
@@ -332,7 +327,7 @@ fn a_mark_sees_the_records_of_its_own_batch() {
 #[test]
 fn what_contradicts_the_newest_mark_is_refused() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 10, 3);
     let snapshots = log.snapshots();
     let older = make(&snapshots, 2, 3, b"older").unwrap();
@@ -389,7 +384,7 @@ fn what_contradicts_the_newest_mark_is_refused() {
 
     // A log that was compacted without a snapshot.
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 5, 3);
     log.compact(4).unwrap();
     let snapshots = log.snapshots();
@@ -419,17 +414,17 @@ fn what_contradicts_the_newest_mark_is_refused() {
 #[test]
 fn only_what_is_there_can_be_marked() {
     let disk = SimDisk::new();
-    let (log, _) = open(&disk);
+    let log = open(&disk);
     let stale = make(&log.snapshots(), 3, 1, b"three").unwrap();
     drop(log);
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     assert!(snapshot_files(&disk).is_empty(), "it was never marked");
     let foreign = |log: &mut Log<SimDisk>, finished: &FinishedSnapshot| {
         let error = refused(log.commit(Batch::new().snapshot(finished)));
         assert_eq!(error, InvalidBatch::SnapshotForeign { index: 3 });
     };
     foreign(&mut log, &stale);
-    let (other, _) = open(&SimDisk::new());
+    let other = open(&SimDisk::new());
     let elsewhere = make(&other.snapshots(), 3, 1, b"three").unwrap();
     foreign(&mut log, &elsewhere);
     // The file exists, but its name may not be durable. The operations are create, write, sync,
@@ -475,7 +470,7 @@ fn only_what_is_there_can_be_marked() {
 #[test]
 fn an_opening_marks_or_removes_unmarked_snapshots() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 8, 2);
     let snapshots = log.snapshots();
     let marked = make(&snapshots, 2, 2, b"marked").unwrap();
@@ -493,19 +488,19 @@ fn an_opening_marks_or_removes_unmarked_snapshots() {
 
     let rotten = disk.fork();
     let name = "00000000000000000005-00000000000000000002.snap";
-    let (log, recovery) = open(&disk);
+    let (log, recovery) = recover(&disk);
     assert_eq!(recovery.snapshot, Some(held));
     assert_eq!(log.snapshot(), Some(held));
     assert_eq!((log.first_index(), log.last_index()), (1, 8));
     assert_eq!(snapshot_files(&disk), [name]);
     drop(log);
-    let (log, recovery) = open(&disk);
+    let (log, recovery) = recover(&disk);
     assert_eq!(recovery.snapshot, Some(held), "it is marked by now");
     assert_eq!(read(&log.snapshots(), &held), [5; 9000]);
 
     // One damaged byte in the middle. Header and footer are valid, but the snapshot is not marked.
     rotten.rot(&dir().join(name), |bytes| bytes[5000] ^= 1);
-    let (log, recovery) = open(&rotten);
+    let (log, recovery) = recover(&rotten);
     assert_eq!(
         recovery.snapshot.map(|id| id.index),
         Some(4),
@@ -523,7 +518,7 @@ fn an_opening_marks_or_removes_unmarked_snapshots() {
 #[test]
 fn a_mark_that_is_visible_but_not_durable() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 8, 2);
     let first = make(&log.snapshots(), 3, 2, b"first").unwrap();
     log.commit(Batch::new().snapshot(&first)).unwrap();
@@ -538,7 +533,7 @@ fn a_mark_that_is_visible_but_not_durable() {
 
     let seen = disk.fork();
     seen.record();
-    let (log, recovery) = open(&seen);
+    let (log, recovery) = recover(&seen);
     assert_eq!(
         recovery.snapshot,
         Some(second.id()),
@@ -550,7 +545,7 @@ fn a_mark_that_is_visible_but_not_durable() {
         for keep in crashed.power_losses(32, 1) {
             let left = crashed.fork();
             left.restart(keep);
-            let (log, _) = open(&left);
+            let log = open(&left);
             let id = log.snapshot().unwrap();
             let payload = read(&log.snapshots(), &id);
             let nth = usize::from(id == second.id());
@@ -567,7 +562,7 @@ fn a_mark_that_is_visible_but_not_durable() {
 #[test]
 fn temporary_files_go() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 3, 1);
     let snapshots = log.snapshots();
     let mut one = snapshots.create(3, 1).unwrap();
@@ -596,7 +591,7 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
         let mut failed = 0;
         for operation in 1.. {
             let disk = SimDisk::new();
-            let (mut log, _) = open(&disk);
+            let mut log = open(&disk);
             append(&mut log, 3, 1);
             disk.fail(disk.operations() + operation, fault);
             let before = disk.operations();
@@ -635,7 +630,7 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
             let again = make(&log.snapshots(), 3, 1, b"again").unwrap();
             log.commit(Batch::new().snapshot(&again)).unwrap();
             drop(log);
-            let (log, recovery) = open(&disk);
+            let (log, recovery) = recover(&disk);
             assert_eq!(
                 (recovery.snapshot, recovery.last_index),
                 (Some(again.id()), 4)
@@ -651,7 +646,7 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
 #[test]
 fn a_full_disk_stops_the_snapshot_only() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 3, 1);
     let finished = make(&log.snapshots(), 2, 1, &[1; 500]).unwrap();
     let used = disk.files().len() as u64 * 4096 + 8192;
@@ -677,7 +672,7 @@ fn a_full_disk_stops_the_snapshot_only() {
 #[test]
 fn a_reader_survives_replacement() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 3, 1);
     let payload: Vec<u8> = (0..600_000_u32).map(|n| (n % 251) as u8).collect();
     let first = make(&log.snapshots(), 2, 1, &payload).unwrap();
@@ -697,26 +692,25 @@ fn a_reader_survives_replacement() {
 #[test]
 fn a_writer_holds_the_directory() {
     let disk = SimDisk::new();
-    let (log, _) = open(&disk);
+    let log = open(&disk);
     let snapshots = log.snapshots();
     let writer = snapshots.create(1, 1).unwrap();
     drop(log);
-    let locked = Log::open_with(disk.clone(), &dir(), options());
+    let locked = try_open(&disk);
     assert!(matches!(locked, Err(OpenError::Locked { .. })));
     drop(writer);
     let closed = snapshots.create(1, 1).unwrap_err();
     assert!(matches!(closed, SnapshotWriteError::Closed { .. }));
-    open(&disk);
+    recover(&disk);
 }
 
 /// A snapshot is written on another thread, and marked through the writer, with records after it.
 #[test]
 fn through_the_writer() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk);
+    let mut log = open(&disk);
     append(&mut log, 5, 1);
-    let (told, tell) = channel();
-    let writer = Writer::spawn(log, move |done| told.send(done).unwrap()).unwrap();
+    let (writer, tell) = spawn_writer(log, WriterOptions::default());
     let ahead = make(&writer.snapshots(), 40, 2, b"ahead").unwrap();
     let unit = OwnedBatch {
         job: 1,
@@ -734,7 +728,7 @@ fn through_the_writer() {
     assert_eq!(writer.reader().snapshot(), Some(ahead.id()));
     assert_eq!(writer.reader().last_index(), 41);
     writer.close().unwrap();
-    let (log, recovery) = open(&disk);
+    let (log, recovery) = recover(&disk);
     assert_eq!((recovery.first_index, recovery.last_index), (41, 41));
     assert_eq!(log.snapshot(), Some(ahead.id()));
 }

@@ -1,14 +1,14 @@
 //! Damaged snapshot files, and payloads in chunks of any size. No wrong payload is returned, and
 //! every error names the place.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
+use crate::common::{open, record};
 use crate::harness::{bits, dir, lengths_to_truncate, options};
 use proptest::prelude::*;
 use raft_log::{
-    Batch, Damage, Log, OpenError, Record, SnapshotDamage, SnapshotId, SnapshotReadError,
+    Batch, Damage, Log, OpenError, SnapshotDamage, SnapshotId, SnapshotReadError,
     SnapshotReceiveError, SnapshotWriteError, Snapshots,
 };
 use raft_log_sim::SimDisk;
@@ -38,15 +38,10 @@ struct Subject {
 /// A log with ten records, and a marked snapshot of the first five.
 fn subject() -> Subject {
     let disk = SimDisk::new();
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let mut log = open(&disk);
     for index in 1..=10 {
-        log.commit(Batch::new().append(Record {
-            index,
-            term: 1,
-            kind: 0,
-            payload: b"x",
-        }))
-        .unwrap();
+        log.commit(Batch::new().append(record(index, b"x")))
+            .unwrap();
     }
     let mut writer = log.snapshots().create(5, 1).unwrap();
     writer.write_all(&payload(0)).unwrap();
@@ -270,7 +265,7 @@ fn pages_and_blocks() {
 
     // A valid snapshot of the same record with another payload. Only the mark reveals it.
     let elsewhere = SimDisk::new();
-    let (log, _) = Log::open_with(elsewhere.clone(), &dir(), options()).unwrap();
+    let log = open(&elsewhere);
     make(&log.snapshots(), 5, &payload(9));
     let other = elsewhere.content(&subject.file).unwrap();
     subject.rot(&other);
@@ -290,14 +285,7 @@ fn a_later_version() {
     let subject = subject();
     let mut bytes = subject.bytes.clone();
     bytes[8] = 2;
-    let crc = !bytes[..12]
-        .iter()
-        .chain(&bytes[16..512])
-        .fold(!0_u32, |crc, byte| {
-            (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
-                (crc >> 1) ^ if crc & 1 == 1 { 0x82f6_3b78 } else { 0 }
-            })
-        });
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..512]);
     bytes[12..16].copy_from_slice(&crc.to_le_bytes());
     let later = |error: &SnapshotReadError| {
         matches!(
@@ -374,8 +362,8 @@ proptest! {
         lost in prop::collection::vec(any::<bool>(), 1..7),
     ) {
         let (one, two) = (SimDisk::new(), SimDisk::new());
-        let (log, _) = Log::open_with(one.clone(), &dir(), options()).unwrap();
-        let (other, _) = Log::open_with(two.clone(), &dir(), options()).unwrap();
+        let log = open(&one);
+        let other = open(&two);
         let mut sizes = chunks.iter().copied().cycle();
         let mut writer = log.snapshots().create(3, 2).unwrap();
         let mut rest = &payload[..];

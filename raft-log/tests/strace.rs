@@ -5,7 +5,6 @@
 //! killed process loses nothing that the kernel has, so only the order of the calls can prove a
 //! sync.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

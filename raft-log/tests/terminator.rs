@@ -1,11 +1,9 @@
 //! The zeros after each write, and what recovery makes of bytes after the end, in new and in
 //! recycled segments.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
-use std::path::PathBuf;
-
+use crate::common::{append, content, record, segment, used};
 use crate::harness::{dir, options};
-use raft_log::{Batch, Log, Options, Record, Recovery};
+use raft_log::{Batch, Log, Options, Recovery};
 use raft_log_sim::{Fault, Keep, SimDisk};
 
 const SIZE: usize = 16384;
@@ -17,29 +15,6 @@ fn open(disk: &SimDisk) -> (Log<SimDisk>, Recovery) {
         ..options()
     };
     Log::open_with(disk.clone(), &dir(), options).unwrap()
-}
-
-fn append(log: &mut Log<SimDisk>, bytes: usize) {
-    let index = log.last_index() + 1;
-    let payload = vec![index as u8; bytes];
-    log.commit(Batch::new().append(Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload: &payload,
-    }))
-    .unwrap();
-}
-
-fn segment(number: u64) -> PathBuf {
-    dir().join(format!("{number:020}.seg"))
-}
-
-fn bytes_of(disk: &SimDisk, number: u64) -> Vec<u8> {
-    let mut all = Vec::new();
-    disk.fork()
-        .rot(&segment(number), |bytes| all = bytes.clone());
-    all
 }
 
 /// Byte 44 of the header marks a recycled segment. Bytes 12 to 15 are the CRC of the header.
@@ -60,19 +35,15 @@ fn recycled(watermark: bool) -> (SimDisk, usize) {
     let disk = SimDisk::new();
     let (mut log, _) = open(&disk);
     disk.rot(&segment(1), |bytes| mark_recycled(bytes));
-    (0..2).for_each(|_| append(&mut log, 1000));
-    let before = bytes_of(&disk, 1);
-    fill(
-        &disk,
-        1,
-        before.iter().rposition(|&byte| byte != 0).unwrap() + 1,
-    );
-    append(&mut log, 1000);
+    (0..2).for_each(|_| append(&mut log, 1000).unwrap());
+    let before = content(&disk, &segment(1));
+    fill(&disk, 1, used(&before));
+    append(&mut log, 1000).unwrap();
     if watermark {
         log.update_watermark().unwrap();
     }
     disk.kill();
-    let end = before.iter().rposition(|&byte| byte != 0).unwrap() + 1 + 48 + 1000;
+    let end = used(&before) + 48 + 1000;
     (disk, end)
 }
 
@@ -89,7 +60,7 @@ fn zeros_follow_every_write() {
         let (mut log, _) = open(&disk);
         let mut end = 512 + 128 + 48;
         let check = |end: usize, number: u64| {
-            let all = bytes_of(&disk, number);
+            let all = content(&disk, &segment(number));
             let zeros = terminator(end);
             assert!(
                 all[zeros.clone()].iter().all(|&byte| byte == 0),
@@ -105,14 +76,14 @@ fn zeros_follow_every_write() {
         fill(&disk, 1, end);
         let span = (48 + bytes).next_multiple_of(8);
         while end + span <= SIZE - SIZE / 8 {
-            append(&mut log, bytes);
+            append(&mut log, bytes).unwrap();
             end += span;
             check(end, 1);
         }
         assert_eq!(log.counters().rotations, 0);
         // The next record goes to the second segment, after the checkpoint.
         fill(&disk, 2, 512);
-        append(&mut log, bytes);
+        append(&mut log, bytes).unwrap();
         assert_eq!(log.counters().rotations, 1);
         check(512 + 128 + span, 2);
     }
@@ -123,11 +94,11 @@ fn zeros_follow_every_write() {
 fn zeros_follow_a_checkpoint() {
     let disk = SimDisk::new();
     let (mut log, _) = open(&disk);
-    append(&mut log, 10_000);
+    append(&mut log, 10_000).unwrap();
     fill(&disk, 2, 512);
     disk.fail(disk.operations() + 5, Fault::PowerLoss);
     log.commit(Batch::new().metadata(&[9; 10_000])).unwrap_err();
-    let bytes = bytes_of(&disk, 2);
+    let bytes = content(&disk, &segment(2));
     let zeros = terminator(512 + 128);
     assert!(bytes[512..640].iter().any(|&byte| byte != JUNK));
     assert!(bytes[zeros.clone()].iter().all(|&byte| byte == 0));
@@ -148,11 +119,11 @@ fn old_bytes_after_the_end_are_ignored() {
         let (mut log, recovery) = open(&disk);
         assert_eq!((log.last_index(), recovery.trimmed), (3, None));
         assert_eq!(recovery.clean, watermark);
-        let rest = bytes_of(&disk, 1).split_off(terminator(end + 48).end);
+        let rest = content(&disk, &segment(1)).split_off(terminator(end + 48).end);
         let expected = if watermark { JUNK } else { 0 };
         assert!(rest.iter().all(|&byte| byte == expected));
         for _ in 0..20 {
-            append(&mut log, 700);
+            append(&mut log, 700).unwrap();
         }
         assert_eq!(log.reader().read(1, usize::MAX).unwrap().len(), 23);
         log.close().unwrap();
@@ -170,8 +141,8 @@ fn nonzero_bytes_in_the_cleared_area_are_trimmed() {
         if made_with_zeros {
             let fresh = SimDisk::new();
             let (mut log, _) = open(&fresh);
-            (0..3).for_each(|_| append(&mut log, 1000));
-            let bytes = bytes_of(&fresh, 1);
+            (0..3).for_each(|_| append(&mut log, 1000).unwrap());
+            let bytes = content(&fresh, &segment(1));
             disk.rot(&segment(1), |old| *old = bytes);
         }
         let zeros = terminator(end);
@@ -196,7 +167,7 @@ fn nonzero_bytes_in_the_cleared_area_are_trimmed() {
                 reported.then_some((end as u64, (at + 1 - end) as u64, 0)),
                 "{at}"
             );
-            let rest = bytes_of(&disk, 1).split_off(end + 48);
+            let rest = content(&disk, &segment(1)).split_off(end + 48);
             assert!(rest.iter().all(|&byte| byte == 0), "cleared");
         }
     }
@@ -208,7 +179,7 @@ fn valid_records_after_the_end_are_trimmed() {
     let disk = SimDisk::new();
     let (mut log, _) = open(&disk);
     disk.rot(&segment(1), |bytes| mark_recycled(bytes));
-    append(&mut log, 1000);
+    append(&mut log, 1000).unwrap();
     let end = 512 + 128 + 48 + 1048;
     fill(&disk, 1, terminator(end).end);
     disk.fail(disk.operations() + 2, Fault::PowerLoss);
@@ -216,12 +187,7 @@ fn valid_records_after_the_end_are_trimmed() {
     let mut batch = Batch::new();
     for index in [2, 3, 4] {
         let payload = if index == 2 { &large[..] } else { b"small" };
-        batch.append(Record {
-            index,
-            term: 1,
-            kind: 0,
-            payload,
-        });
+        batch.append(record(index, payload));
     }
     log.commit(&batch).unwrap_err();
     drop(log);

@@ -1,52 +1,27 @@
 //! The watermark in the superblock says how far the log is durable. So damage to the very last
 //! batch is found too.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
-use std::path::PathBuf;
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use crate::harness::{dir, options, variants};
-use bytes::Bytes;
-use raft_log::writer::{OwnedBatch, Writer, WriterOptions};
-use raft_log::{Batch, Log, OpenError, OwnedRecord, Record, Recovery, WriteError};
+use crate::common::{
+    append, content, job, limit_to_two_segments, open, recover, segment, spawn_writer, try_open,
+    used,
+};
+use crate::harness::dir;
+use raft_log::writer::WriterOptions;
+use raft_log::{Batch, OpenError, WriteError};
 use raft_log_sim::{Fault, Keep, SimDisk};
-
-fn open(disk: &SimDisk) -> Result<(Log<SimDisk>, Recovery), OpenError> {
-    Log::open_with(disk.clone(), &dir(), options())
-}
-
-fn append(log: &mut Log<SimDisk>, bytes: usize) -> Result<(), WriteError> {
-    let index = log.last_index() + 1;
-    let payload = vec![index as u8; bytes];
-    log.commit(Batch::new().append(Record {
-        index,
-        term: 1,
-        kind: 0,
-        payload: &payload,
-    }))
-}
-
-fn segment(number: u64) -> PathBuf {
-    dir().join(format!("{number:020}.seg"))
-}
-
-fn bytes_of(disk: &SimDisk, file: &std::path::Path) -> Vec<u8> {
-    let mut all = Vec::new();
-    disk.fork().rot(file, |bytes| all.clone_from(bytes));
-    all
-}
 
 /// Updating needs one sync, of the superblock. A second call does nothing. The record that `open`
 /// writes is not covered.
 #[test]
 fn updating_the_watermark_writes_only_the_superblock() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk).unwrap();
+    let mut log = open(&disk);
     assert!(!log.is_watermark_current());
     append(&mut log, 10).unwrap();
     let (before, operations, syncs) = (
-        bytes_of(&disk, &segment(1)),
+        content(&disk, &segment(1)),
         disk.operations(),
         log.counters().syncs,
     );
@@ -55,11 +30,11 @@ fn updating_the_watermark_writes_only_the_superblock() {
     log.update_watermark().unwrap();
     assert_eq!(disk.operations() - operations, 2, "a write and a sync");
     assert_eq!(log.counters().syncs - syncs, 1);
-    assert_eq!(bytes_of(&disk, &segment(1)), before);
+    assert_eq!(content(&disk, &segment(1)), before);
     append(&mut log, 10).unwrap();
     assert!(!log.is_watermark_current());
     drop(log);
-    assert!(!open(&disk).unwrap().0.is_watermark_current());
+    assert!(!recover(&disk).0.is_watermark_current());
 }
 
 /// Every flipped bit of the last batch is reported as damage if the watermark covers it. Without
@@ -67,13 +42,13 @@ fn updating_the_watermark_writes_only_the_superblock() {
 #[test]
 fn damage_before_the_watermark_is_always_found() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk).unwrap();
+    let mut log = open(&disk);
     append(&mut log, 700).unwrap();
-    let begins = bytes_of(&disk, &segment(1));
-    let begins = begins.iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    let begins = content(&disk, &segment(1));
+    let begins = used(&begins);
     append(&mut log, 60).unwrap();
-    let whole = bytes_of(&disk, &segment(1));
-    let ends = whole.iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    let whole = content(&disk, &segment(1));
+    let ends = used(&whole);
     let mut outcomes = [0, 0];
     for current in [false, true] {
         if current {
@@ -83,7 +58,7 @@ fn damage_before_the_watermark_is_always_found() {
             let disk = disk.fork();
             disk.kill();
             disk.rot(&segment(1), |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
-            match open(&disk) {
+            match try_open(&disk) {
                 Err(OpenError::Corrupt {
                     index: Some(2),
                     file,
@@ -99,7 +74,7 @@ fn damage_before_the_watermark_is_always_found() {
     }
     assert!(outcomes[0] > 800 && outcomes[0] == outcomes[1]);
     disk.restart(Keep::Nothing);
-    let (log, recovery) = open(&disk).unwrap();
+    let (log, recovery) = recover(&disk);
     assert!(
         recovery.clean,
         "the superblock names the end, and nothing is behind it"
@@ -112,16 +87,16 @@ fn damage_before_the_watermark_is_always_found() {
 #[test]
 fn an_incomplete_write_after_the_watermark_is_trimmed() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk).unwrap();
+    let mut log = open(&disk);
     append(&mut log, 100).unwrap();
     log.update_watermark().unwrap();
     disk.fail(disk.operations() + 2, Fault::PowerLoss);
     append(&mut log, 1500).unwrap_err();
     let (mut trimmed, mut clean) = (0, 0);
-    for keep in variants(disk.pending(), 8, 1) {
+    for keep in disk.power_losses(8, 1) {
         let disk = disk.fork();
         disk.restart(keep);
-        let (log, recovery) = open(&disk).unwrap();
+        let (log, recovery) = recover(&disk);
         let all = log.last_index() == 2;
         assert!(all || log.last_index() == 1);
         assert_eq!(
@@ -142,7 +117,7 @@ fn a_torn_watermark_update_loses_nothing() {
     for rotated in [false, true] {
         let run = || {
             let disk = SimDisk::new();
-            let (mut log, _) = open(&disk).unwrap();
+            let mut log = open(&disk);
             append(&mut log, 100).unwrap();
             log.update_watermark().unwrap();
             while rotated && log.counters().rotations < 2 {
@@ -161,10 +136,10 @@ fn a_torn_watermark_update_loses_nothing() {
                 log.update_watermark(),
                 Err(WriteError::Poisoned(_))
             ));
-            for keep in variants(crashed.pending(), 4, 7) {
+            for keep in crashed.power_losses(4, 7) {
                 let disk = crashed.fork();
                 disk.restart(keep);
-                let (log, recovery) = open(&disk).unwrap();
+                let (log, recovery) = recover(&disk);
                 assert_eq!(
                     (log.last_index(), recovery.trimmed),
                     (last, None),
@@ -177,7 +152,7 @@ fn a_torn_watermark_update_loses_nothing() {
         for copy in [0, 4096] {
             let disk = disk.fork();
             disk.rot(&dir().join("superblock"), |bytes| bytes[copy] ^= 1);
-            assert_eq!(open(&disk).unwrap().0.last_index(), last);
+            assert_eq!(recover(&disk).0.last_index(), last);
         }
     }
 }
@@ -188,7 +163,7 @@ fn a_torn_watermark_update_loses_nothing() {
 fn an_old_watermark_does_no_harm() {
     for compact in [false, true] {
         let disk = SimDisk::new();
-        let (mut log, _) = open(&disk).unwrap();
+        let mut log = open(&disk);
         append(&mut log, 100).unwrap();
         log.update_watermark().unwrap();
         while log.counters().rotations < 2 {
@@ -203,14 +178,14 @@ fn an_old_watermark_does_no_harm() {
         let last = log.last_index();
         disk.kill();
         let whole = disk.fork();
-        let (log, recovery) = open(&whole).unwrap();
+        let (log, recovery) = try_open(&whole).unwrap();
         assert!(log.last_index() == last && !recovery.clean && recovery.trimmed.is_none());
         let number = segment(3);
         disk.rot(&number, |bytes| {
             let end = bytes.iter().rposition(|&byte| byte != 0).unwrap();
             bytes[end] ^= 1;
         });
-        let (log, recovery) = open(&disk).unwrap();
+        let (log, recovery) = recover(&disk);
         assert!(log.last_index() == last - 1 && recovery.trimmed.is_some());
     }
 }
@@ -219,8 +194,8 @@ fn an_old_watermark_does_no_harm() {
 #[test]
 fn the_watermark_is_updated_on_a_full_disk() {
     let disk = SimDisk::new();
-    let (mut log, _) = open(&disk).unwrap();
-    disk.set_capacity(Some(8192 + 2 * 4096));
+    let mut log = open(&disk);
+    limit_to_two_segments(&disk);
     // Votes use up the reserve too.
     while append(&mut log, 300).is_ok() {}
     while log.commit(Batch::new().metadata(b"a vote")).is_ok() {}
@@ -229,7 +204,7 @@ fn the_watermark_is_updated_on_a_full_disk() {
     disk.restart(Keep::Nothing);
     // `open` writes a record of its own.
     disk.set_capacity(None);
-    let (log, recovery) = open(&disk).unwrap();
+    let (log, recovery) = recover(&disk);
     assert!(recovery.clean && log.last_index() == last);
 }
 
@@ -237,32 +212,18 @@ fn the_watermark_is_updated_on_a_full_disk() {
 #[test]
 fn an_idle_writer_updates_the_watermark_once() {
     let disk = SimDisk::new();
-    let (log, _) = open(&disk).unwrap();
+    let log = open(&disk);
     let limits = WriterOptions {
         update_watermark_after: Duration::from_millis(1),
         ..WriterOptions::default()
     };
-    let (told, tell) = channel();
-    let writer = Writer::spawn_with(log, limits, move |done| told.send(done).unwrap()).unwrap();
-    let payload = Bytes::from_static(b"x");
-    let record = OwnedRecord {
-        index: 1,
-        term: 1,
-        kind: 0,
-        payload,
-    };
-    writer
-        .submit(OwnedBatch {
-            job: 1,
-            records: vec![record],
-            ..OwnedBatch::default()
-        })
-        .unwrap();
+    let (writer, tell) = spawn_writer(log, limits);
+    writer.submit(job(1, b"x".into())).unwrap();
     tell.recv().unwrap();
     let clean = || {
         let disk = disk.fork();
         disk.kill();
-        open(&disk).unwrap().1.clean
+        recover(&disk).1.clean
     };
     while !clean() {
         std::thread::yield_now();

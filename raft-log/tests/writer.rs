@@ -1,13 +1,13 @@
 //! The writer's thread: group commit, order, limits and failures.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::path::Path;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use bytes::Bytes;
+use crate::common::job;
+use crate::common::spawn_writer;
 use raft_log::writer::{CloseError, Completion, OwnedBatch, SubmitError, Writer, WriterOptions};
-use raft_log::{InvalidBatch, Log, Options, OwnedRecord, WriteError};
+use raft_log::{InvalidBatch, Log, Options, WriteError};
 use raft_log_sim::{Fault, Operation, SimDisk};
 
 fn options() -> Options {
@@ -17,31 +17,15 @@ fn options() -> Options {
     }
 }
 
-fn batch(job: u64, payload: usize) -> OwnedBatch {
-    let payload = Bytes::from(vec![job as u8; payload]);
-    let records = vec![OwnedRecord {
-        index: job,
-        term: 1,
-        kind: 0,
-        payload,
-    }];
+fn batch(nth: u64, bytes: usize) -> OwnedBatch {
     OwnedBatch {
-        job,
-        metadata: Some(Bytes::from(job.to_string())),
-        snapshot: None,
-        truncate_from: None,
-        records,
-        use_reserve: false,
+        metadata: Some(nth.to_string().into()),
+        ..job(nth, vec![nth as u8; bytes])
     }
 }
 
-fn spawn(dir: &std::path::Path, options: WriterOptions) -> (Writer, Receiver<Completion>) {
-    let (log, _) = Log::open(dir, self::options()).unwrap();
-    let (told, tell) = channel();
-    (
-        Writer::spawn_with(log, options, move |done| told.send(done).unwrap()).unwrap(),
-        tell,
-    )
+fn spawn(dir: &Path, limits: WriterOptions) -> (Writer, Receiver<Completion>) {
+    spawn_writer(Log::open(dir, options()).unwrap().0, limits)
 }
 
 /// Each job is reported once, in order, and only after the sync that covers it. Many jobs share a
@@ -160,11 +144,7 @@ fn batches_before_an_invalid_one_are_durable() {
     let (log, _) = Log::open_with(disk.clone(), Path::new("/log"), options()).unwrap();
     // Holds the first sync until the other batches wait together.
     let hold = disk.hold(Operation::SyncData, None);
-    let (sender, told) = channel();
-    let writer = Writer::spawn(log, move |done| {
-        let _ = sender.send(done);
-    })
-    .unwrap();
+    let (writer, told) = spawn_writer(log, WriterOptions::default());
     writer.submit(batch(1, 10)).unwrap();
     hold.wait();
     (2..=4).for_each(|job| writer.submit(batch(job, 10)).unwrap());
@@ -210,15 +190,11 @@ fn a_failure_while_preparing_a_segment_is_reported_when_idle() {
     let third = log_dir.join("00000000000000000003.seg");
     disk.fail_next(Operation::SyncAll, &third, Fault::Io);
     let hold = disk.hold(Operation::SyncAll, Some(&third));
-    let (sender, told) = channel();
     let limits = WriterOptions {
         update_watermark_after: Duration::from_millis(1),
         ..WriterOptions::default()
     };
-    let writer = Writer::spawn_with(log, limits, move |done| {
-        let _ = sender.send(done);
-    })
-    .unwrap();
+    let (writer, told) = spawn_writer(log, limits);
     (1..=3).for_each(|job| writer.submit(batch(job, 400_000)).unwrap());
     while !matches!(told.recv_timeout(Duration::from_secs(60)).unwrap(), Completion::Durable(commit) if commit.job == 3)
     {

@@ -1,9 +1,9 @@
 //! The power fails at every operation of the writer. Everything reported as durable is there, and
 //! no batch is there in part.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::sync::mpsc::channel;
 
+use crate::common::try_open;
 use crate::harness::{dir, options};
 use bytes::Bytes;
 use raft_log::writer::{Completion, OwnedBatch, Writer};
@@ -31,7 +31,7 @@ fn batch(job: u64) -> OwnedBatch {
 /// Submits all jobs at once, so that they are grouped. Returns the highest job that was reported as
 /// durable.
 fn run(disk: &SimDisk) -> u64 {
-    let Ok((log, _)) = Log::open_with(disk.clone(), &dir(), options()) else {
+    let Ok((log, _)) = try_open(disk) else {
         return 0;
     };
     let (tell, told) = channel();

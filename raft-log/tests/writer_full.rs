@@ -1,28 +1,18 @@
 //! The writer's thread on a full disk: the order of batches, the reports, and that no caller waits
 //! forever.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use crate::common::{job, limit_to_two_segments, open, recover, segment, spawn_writer};
 use crate::harness::{dir, options};
 use bytes::Bytes;
 use raft_log::writer::{CloseError, Completion, OwnedBatch, SubmitError, Writer, WriterOptions};
-use raft_log::{Batch, Log, OpenError, Options, OwnedRecord, Space};
+use raft_log::{Batch, Log, OpenError, Options, Space};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
-fn entry(job: u64) -> OwnedBatch {
-    let record = OwnedRecord {
-        index: job,
-        term: 1,
-        kind: 0,
-        payload: Bytes::from(vec![job as u8; 300]),
-    };
-    OwnedBatch {
-        job,
-        records: vec![record],
-        ..OwnedBatch::default()
-    }
+fn entry(nth: u64) -> OwnedBatch {
+    job(nth, vec![nth as u8; 300])
 }
 
 fn vote(job: u64) -> OwnedBatch {
@@ -62,12 +52,8 @@ fn spawn_with(
     while disk.files().len() < 3 || log.space() == Space::Full {
         std::thread::yield_now();
     }
-    disk.set_capacity(Some(8192 + 2 * 4096));
-    let (told, tell) = channel();
-    let writer = Writer::spawn_with(log, limits, move |done| {
-        let _ = told.send(done);
-    })
-    .unwrap();
+    limit_to_two_segments(&disk);
+    let (writer, tell) = spawn_writer(log, limits);
     (disk, writer, tell)
 }
 
@@ -97,7 +83,7 @@ fn fill(writer: &Writer<SimDisk>, tell: &Receiver<Completion>) -> u64 {
 /// metadata.
 fn left(disk: &SimDisk) -> (u64, bool, Option<Vec<u8>>) {
     disk.set_capacity(None);
-    let (log, recovery) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let (log, recovery) = recover(disk);
     let metadata = log.metadata().map(<[u8]>::to_vec);
     (recovery.last_index, recovery.clean, metadata)
 }
@@ -264,8 +250,8 @@ fn an_idle_writer_reports_when_there_is_space() {
 #[test]
 fn batches_with_use_reserve_in_the_writer() {
     let disk = SimDisk::new();
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
-    disk.set_capacity(Some(8192 + 2 * 4096));
+    let mut log = open(&disk);
+    limit_to_two_segments(&disk);
     let mut jobs = 1;
     let small = |job| {
         let mut batch = entry(job);
@@ -286,11 +272,7 @@ fn batches_with_use_reserve_in_the_writer() {
         queue_batches_max: 10,
         ..patient()
     };
-    let (told, tell) = channel();
-    let writer = Writer::spawn_with(log, limits, move |done| {
-        let _ = told.send(done);
-    })
-    .unwrap();
+    let (writer, tell) = spawn_writer(log, limits);
     writer.submit(asks(jobs)).unwrap();
     writer.submit(vote(jobs + 1)).unwrap();
     let mut second = asks(jobs + 2);
@@ -385,7 +367,7 @@ fn a_failed_attempt_is_not_reported_as_space() {
             other => panic!("{other:?}"),
         }
     }
-    let third = dir().join("00000000000000000003.seg");
+    let third = segment(3);
     disk.fail_next(Operation::SyncAll, &third, Fault::Io);
     disk.set_capacity(None);
     let told = tell

@@ -1,28 +1,13 @@
 //! Panics on the writer's thread are reported to everyone who waits.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use crate::common::{job, open, segment};
 use crate::harness::{dir, options};
-use bytes::Bytes;
-use raft_log::writer::{CloseError, Completion, OwnedBatch, SubmitError, Writer};
-use raft_log::{Log, OwnedRecord, WriteError};
+use raft_log::writer::{CloseError, Completion, SubmitError, Writer};
+use raft_log::{Log, WriteError};
 use raft_log_sim::{Fault, Operation, SimDisk};
-
-fn batch(job: u64) -> OwnedBatch {
-    let record = OwnedRecord {
-        index: job,
-        term: 1,
-        kind: 0,
-        payload: Bytes::from_static(b"payload"),
-    };
-    OwnedBatch {
-        job,
-        records: vec![record],
-        ..OwnedBatch::default()
-    }
-}
 
 fn says(error: &WriteError, what: &str) -> bool {
     matches!(error, WriteError::Failed(_)) && error.to_string().contains(what)
@@ -32,23 +17,23 @@ fn says(error: &WriteError, what: &str) -> bool {
 #[test]
 fn a_panic_of_the_disk_is_a_failure_of_the_log() {
     let disk = SimDisk::new();
-    let (log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let log = open(&disk);
     let (told, tell) = channel();
     // The owner keeps a sender, so the end of the thread alone does not end its wait.
     let keep = told.clone();
     let writer = Writer::spawn(log, move |done| told.send(done).unwrap()).unwrap();
-    writer.submit(batch(1)).unwrap();
+    writer.submit(job(1, vec![7])).unwrap();
     assert!(matches!(tell.recv().unwrap(), Completion::Durable(_)));
 
-    let segment = dir().join("00000000000000000001.seg");
+    let segment = segment(1);
     disk.fail_next(Operation::SyncData, &segment, Fault::Panic);
-    writer.submit(batch(2)).unwrap();
+    writer.submit(job(2, vec![7])).unwrap();
     match tell.recv_timeout(Duration::from_secs(60)).unwrap() {
         Completion::Failed { error, .. } => assert!(says(&error, "simulated panic"), "{error}"),
         other => panic!("{other:?}"),
     }
     assert!(matches!(
-        writer.submit(batch(3)),
+        writer.submit(job(3, vec![7])),
         Err(SubmitError::Closed(_))
     ));
     assert_eq!(writer.reader().read(1, 0).unwrap().len(), 1);
@@ -63,7 +48,7 @@ fn a_panic_of_the_disk_is_a_failure_of_the_log() {
 #[test]
 fn a_panic_of_the_disk_while_closing_is_an_error() {
     let disk = SimDisk::new();
-    let (log, _) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let log = open(&disk);
     let writer = Writer::spawn(log, |_| {}).unwrap();
     disk.fail(disk.operations() + 1, Fault::Panic);
     match writer.close() {
@@ -84,7 +69,7 @@ fn a_panic_of_the_callback_is_a_failure_of_the_log() {
             assert!(!durable && !again, "no news today");
         })
         .unwrap();
-        writer.submit(batch(1)).unwrap();
+        writer.submit(job(1, vec![7])).unwrap();
         assert!(matches!(tell.recv().unwrap(), Completion::Durable(_)));
         match tell.recv().unwrap() {
             Completion::Failed { error, .. } => assert!(says(&error, "no news today"), "{error}"),

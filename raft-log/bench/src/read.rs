@@ -135,7 +135,7 @@ fn open(arguments: &Arguments, ours: &Path, peers: &Path) -> Result<()> {
             eprintln!("open: {cache}, round {} of {}", round + 1, arguments.rounds);
             for turn in 0..ways.len() {
                 let who = (turn + round) % ways.len();
-                let (name, dir, open) = &ways[who];
+                let (_, dir, open) = &ways[who];
                 if cold {
                     forget(dir)?;
                 }
@@ -198,7 +198,7 @@ fn reads(
         eprintln!("read: round {} of {}", round + 1, arguments.rounds);
         for turn in 0..ways.len() {
             let who = (turn + round) % ways.len();
-            let (what, name, read) = &mut ways[who];
+            let (what, _, read) = &mut ways[who];
             let span = if what.contains("last") {
                 TAIL
             } else {

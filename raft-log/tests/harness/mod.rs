@@ -1,5 +1,4 @@
 //! Runs random or scripted steps on a log and on a simple model, and compares them.
-#![allow(dead_code)]
 
 pub(crate) mod sweep;
 
@@ -11,7 +10,7 @@ use raft_log::{
     Batch, Files, FinishedSnapshot, Log, OpenError, Options, Record, Recovery, TrimmedTail,
     WriteError,
 };
-use raft_log_sim::{Keep, SimDisk, Tear};
+use raft_log_sim::SimDisk;
 
 /// One part of a batch.
 #[derive(Clone, Debug)]
@@ -24,6 +23,14 @@ pub(crate) enum Op {
         bytes: usize,
         new_term: bool,
     },
+}
+
+/// Appends a record of this size, in the same term.
+pub(crate) fn append(bytes: usize) -> Op {
+    Op::Append {
+        bytes,
+        new_term: false,
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -547,18 +554,18 @@ pub(crate) fn check_recovery<F: Files>(
     Ok(recovery.trimmed)
 }
 
-/// The power failures to try with this number of pending changes, and `seeds` random ones.
-pub(crate) fn variants(pending: usize, seeds: u64, salt: u64) -> Vec<Keep> {
-    let mut variants = vec![Keep::Nothing, Keep::All];
-    for nth in 0..pending {
-        variants.push(Keep::First(nth));
-        variants.push(Keep::Without(nth));
-        for tear in [Tear::Front, Tear::Back, Tear::Alternate] {
-            variants.push(Keep::Torn(nth, tear));
-        }
-    }
-    variants.extend((0..seeds).map(|seed| Keep::Random(salt.wrapping_mul(1000) + seed)));
-    variants
+/// Three segments. The last batch has several records in several sectors.
+pub(crate) fn three_segments() -> Vec<Step> {
+    vec![
+        Step::Commit(vec![Op::Metadata(1), append(700), append(10)]),
+        Step::Commit(vec![append(900), append(900)]),
+        Step::Reopen,
+        Step::Commit(vec![Op::Truncate(1), append(1200), Op::Metadata(2)]),
+        Step::Commit(vec![append(1500)]),
+        Step::Drop,
+        Step::Commit(vec![append(300), append(700)]),
+        Step::Commit(vec![append(600), append(20), append(600)]),
+    ]
 }
 
 /// Random steps. The seed determines them.
