@@ -1,5 +1,5 @@
-//! Turns bytes into inputs, for the fuzzer. All bytes are valid, and small changes of them cause
-//! small changes of the inputs.
+//! Turns bytes into inputs, for the fuzzer and the property tests. All bytes are valid, and small
+//! changes of them cause small changes of the inputs.
 
 use bytes::Bytes;
 use raft_core::*;
@@ -61,15 +61,25 @@ impl Source<'_> {
         };
         let demoted = half.iter().filter(|node| !voters.contains(node));
         let demoted = demoted.take(self.below(3).into()).copied().collect();
-        let members =
-            (1..=5).map(|node| (NodeId(node), Member::new(Incarnation(node), Bytes::new())));
+        // The other bits of the set choose what only some memberships have.
+        let [promotes, replaces, removes] = [5, 6, 7].map(|bit| set >> bit & 1 == 1);
+        let learns = |node| !voters.contains(&NodeId(node)) && !half.contains(&NodeId(node));
+        let described = |node| Member {
+            promote: promotes && learns(node),
+            ..Member::new(Incarnation(node), Bytes::new())
+        };
+        let replaced = voters
+            .last()
+            .filter(|node| replaces && !half.is_empty() && !half.contains(node));
         let parts = MembershipParts {
-            members: members.collect(),
+            members: (1..=5)
+                .map(|node| (NodeId(node), described(node)))
+                .collect(),
+            replaced: Vec::from_iter(replaced.map(|node| member(node.0, 9))),
+            removed: Vec::from_iter(removes.then_some(NodeId(6))),
             voters,
             outgoing: half,
             demoted,
-            replaced: Vec::new(),
-            removed: Vec::new(),
         };
         Membership::from_parts(parts).unwrap_or_else(|_| super::of_nobody())
     }
