@@ -2,11 +2,11 @@
 
 pub mod bench;
 pub mod bugs;
-pub mod chaos;
 pub mod ci;
 pub mod package;
 pub mod patroni;
 pub mod search;
 pub mod sim;
+pub mod writers;
 
 pub use xtask_cluster::{cargo, local};

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use xtask::{bench, bugs, chaos, ci, package, patroni, search, sim};
+use xtask::{bench, bugs, ci, package, patroni, search, sim};
 use xtask_cluster::demo;
 
 /// Development commands for this repository
@@ -17,7 +17,6 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Verb {
     Cluster(demo::Arguments),
-    Chaos(chaos::Arguments),
     Bench(bench::Arguments),
     Search(search::Arguments),
     Sim(sim::Arguments),
@@ -30,7 +29,6 @@ enum Verb {
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().verb {
         Verb::Cluster(arguments) => demo::run(&arguments),
-        Verb::Chaos(arguments) => chaos::run(&arguments),
         Verb::Bench(arguments) => bench::run(&arguments),
         Verb::Search(arguments) => search::run(&arguments),
         Verb::Sim(arguments) => sim::run(&arguments),

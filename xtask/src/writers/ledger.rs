@@ -1,7 +1,6 @@
 //! Records the result of every write, and compares the records with the store.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
@@ -13,7 +12,7 @@ const PAGE: usize = 500;
 
 /// The result of a write, as its writer knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub(super) enum Outcome {
     /// Applied at this revision.
     Acknowledged(u64),
     /// Maybe applied.
@@ -24,13 +23,10 @@ pub enum Outcome {
 
 /// A write, as its writer knows it.
 #[derive(Clone, Debug)]
-pub struct Write {
-    /// Its key.
-    pub key: String,
-    /// Its value.
-    pub value: String,
-    /// Its result.
-    pub outcome: Outcome,
+pub(super) struct Write {
+    pub(super) key: String,
+    pub(super) value: String,
+    pub(super) outcome: Outcome,
 }
 
 impl Outcome {
@@ -38,7 +34,7 @@ impl Outcome {
     ///
     /// # Errors
     /// If it is neither a revision nor an error that says whether the write may have been applied.
-    pub fn of_put(answer: &Value) -> Result<Outcome> {
+    pub(super) fn of_put(answer: &Value) -> Result<Outcome> {
         if let Some(revision) = answer.get("revision").and_then(Value::as_u64) {
             return Ok(Outcome::Acknowledged(revision));
         }
@@ -55,7 +51,7 @@ impl Outcome {
 
 /// All writes of a run: for each writer, in order. No two writers use the same key.
 #[derive(Clone, Debug, Default)]
-pub struct Ledger {
+pub(super) struct Ledger {
     writers: Vec<Vec<Write>>,
 }
 
@@ -72,17 +68,6 @@ pub struct Verdict {
     pub refused: usize,
 }
 
-impl fmt::Display for Verdict {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            out,
-            "{} acknowledged writes, each there and applied once; {} of unknown outcome ({} applied, once each); \
-             {} refused and not there",
-            self.acknowledged, self.unknown, self.unknown_applied, self.refused
-        )
-    }
-}
-
 /// A key in the store.
 struct Found {
     value: String,
@@ -91,8 +76,7 @@ struct Found {
 
 impl Ledger {
     /// Creates a ledger with these writes.
-    #[must_use]
-    pub fn new(writers: Vec<Vec<Write>>) -> Ledger {
+    pub(super) fn new(writers: Vec<Vec<Write>>) -> Ledger {
         Ledger { writers }
     }
 
@@ -101,7 +85,7 @@ impl Ledger {
     /// # Errors
     /// If an acknowledged write is missing, a refused one was applied, one was applied twice, or
     /// the store has a key that nobody wrote. Also if the store cannot be read.
-    pub fn check(&self, client: &Client, prefix: &str) -> Result<Verdict> {
+    pub(super) fn check(&self, client: &Client, prefix: &str) -> Result<Verdict> {
         self.compare(&read_all(&mut client.shell()?, prefix)?)
     }
 

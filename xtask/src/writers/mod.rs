@@ -1,4 +1,7 @@
-//! Clients that write during faults, and record the results.
+//! Clients that write during faults, and check afterwards that the store agrees with the
+//! answers that they got.
+
+mod ledger;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,12 +10,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 
-use super::{Ledger, Outcome, Write};
+pub use self::ledger::Verdict;
+use self::ledger::{Ledger, Outcome, Write};
 use crate::local::{Client, wait_for};
 
 /// How long `raft-cli` may try a write. Most writes survive a failover, and are sent again then.
 /// That is when a write could be applied twice.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a read of the keys may take, on a busy machine.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writers. Each has its own thread and `raft-cli shell`, and makes one write at a time.
 pub struct Writers {
@@ -70,12 +76,6 @@ impl Writers {
         Ok(started)
     }
 
-    /// The prefix of all keys.
-    #[must_use]
-    pub fn prefix(&self) -> &str {
-        &self.prefix
-    }
-
     /// Waits until `count` writes were acknowledged that started after this call.
     ///
     /// # Errors
@@ -94,34 +94,19 @@ impl Writers {
         })
     }
 
-    /// The longest time without an acknowledgement, between `from` and the newest one.
-    #[must_use]
-    pub fn longest_silence(&self, from: Instant) -> Duration {
-        let mut times: Vec<Instant> = lock(&self.acknowledged)
-            .iter()
-            .map(|write| write.at)
-            .collect();
-        times.retain(|at| *at >= from);
-        times.sort_unstable();
-        let before = std::iter::once(from).chain(times.iter().copied());
-        before
-            .zip(&times)
-            .map(|(before, after)| after.duration_since(before))
-            .max()
-            .unwrap_or_default()
-    }
-
-    /// Waits until the writers have finished their writes. Returns the results.
+    /// Waits until the writers have finished their writes. Compares the results with what `client`
+    /// reads from the store.
     ///
     /// # Errors
-    /// If a writer has failed: its shell has ended, or sent an invalid answer.
-    pub fn finish(self) -> Result<Ledger> {
+    /// If an acknowledged write is missing, a refused one was applied, or one was applied twice.
+    /// Also if a writer has failed: its shell has ended, or sent an invalid answer.
+    pub fn check(self, client: &Client) -> Result<Verdict> {
         self.stop.store(true, Ordering::Relaxed);
         let mut ledgers = Vec::new();
         for writer in self.threads {
             ledgers.push(writer.join().map_err(|_| anyhow!("a writer panicked"))??);
         }
-        Ok(Ledger::new(ledgers))
+        Ledger::new(ledgers).check(&client.with_timeout(READ_TIMEOUT), &self.prefix)
     }
 }
 

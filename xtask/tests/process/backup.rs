@@ -134,9 +134,12 @@ fn a_backup_has_all_acknowledged_writes() {
     assert!(twice.stderr.contains("not empty"), "{twice:?}");
     cluster.start_all().unwrap();
     cluster.wait_ready(PATIENCE).unwrap();
+    let mut shell = cluster.patient_shell();
     for number in 1..=before {
-        assert_eq!(cluster.get(&format!("load/{number}")), number.to_string());
+        let answer = shell.ask(&format!("get load/{number}")).unwrap();
+        assert_eq!(answer["value"], number.to_string());
     }
+    drop(shell);
     let client = cluster.client().with_timeout(PATIENCE);
     let put = client.json(&["put", "new", "1"]).unwrap();
     let revision = put["revision"].as_u64().unwrap();
@@ -153,7 +156,7 @@ fn a_backup_has_all_acknowledged_writes() {
     // The restored data survives a restart without the backup.
     fs::remove_file(&file).unwrap();
     for id in cluster.ids() {
-        cluster.node(id).unwrap().kill().unwrap();
+        cluster.kill(id);
     }
     cluster.start_all().unwrap();
     assert_eq!(cluster.get("new"), "1");
@@ -222,28 +225,21 @@ fn damaged_and_missing_backups_are_refused(cluster: &TestCluster, file: &Path) {
 
 /// A node of the old cluster, at its old address, is not a member of the new one.
 fn an_old_node_is_refused(cluster: &mut TestCluster, aside: &Path) {
-    cluster.node(3).unwrap().kill().unwrap();
+    cluster.kill(3);
     let (new, own) = (cluster.path("new3"), cluster.data_dir(3));
     fs::rename(&own, &new).unwrap();
     fs::rename(aside.join("n3"), &own).unwrap();
     cluster.start(3).unwrap();
     // Both sides report that. It does not count: the other two acknowledge writes alone.
     for id in [1, 3] {
-        let journal = cluster.node(id).unwrap().journal.clone();
-        wait_for("the old node to be refused", PATIENCE, || {
-            let lines = journal.lines();
-            let refused = lines.iter().any(|line| line.contains("belongs to cluster"));
-            anyhow::ensure!(refused, "{:?}", journal.last_line());
-            Ok(())
-        })
-        .unwrap();
+        cluster.wait_for_log(id, "belongs to cluster");
     }
     let two = vec![cluster.endpoint(1), cluster.endpoint(2)];
     let client = cluster.client().with_endpoints(two).with_timeout(PATIENCE);
     client.run(&["put", "two", "1"]).unwrap().success().unwrap();
     let old = cluster.client_of(3).with_timeout(Duration::from_secs(2));
     assert_ne!(old.run(&["get", "two"]).unwrap().status, Some(0));
-    cluster.node(3).unwrap().kill().unwrap();
+    cluster.kill(3);
     fs::remove_dir_all(&own).unwrap();
     fs::rename(&new, &own).unwrap();
     cluster.start(3).unwrap();
@@ -264,15 +260,9 @@ fn a_node_from_another_backup_is_reported() {
         restore(&cluster, id, file).success().unwrap();
     }
     cluster.start_all().unwrap();
-    wait_for("node 3 to be named", PATIENCE, || {
-        let members = cluster.client().members()?;
-        let text = serde_json::to_string(&members)?;
-        let named =
-            "node 3 was started for a different cluster: it was restored from another backup";
-        anyhow::ensure!(text.contains(named), "{text}");
-        Ok(())
-    })
-    .unwrap();
+    cluster.wait_for_status(
+        "node 3 was started for a different cluster: it was restored from another backup",
+    );
     assert!(cluster.client().leader().is_err());
     // The problem is not a missing majority, because all nodes run.
     let health = cluster.client().run(&["health"]).unwrap();
@@ -289,18 +279,12 @@ fn a_node_from_another_backup_is_reported() {
     assert!(put.stderr.contains("hint: start all nodes"), "{put:?}");
 
     // A node that was not restored at all is reported too.
-    cluster.node(3).unwrap().kill().unwrap();
+    cluster.kill(3);
     fs::remove_dir_all(cluster.data_dir(3)).unwrap();
     cluster.start(3).unwrap();
-    wait_for("node 3 to be named", PATIENCE, || {
-        let text = serde_json::to_string(&cluster.client().members()?)?;
-        let named = "this node was restored from a backup, and that one was not";
-        anyhow::ensure!(text.contains(named), "{text}");
-        Ok(())
-    })
-    .unwrap();
+    cluster.wait_for_status("this node was restored from a backup, and that one was not");
 
-    cluster.node(3).unwrap().kill().unwrap();
+    cluster.kill(3);
     fs::remove_dir_all(cluster.data_dir(3)).unwrap();
     restore(&cluster, 3, &first).success().unwrap();
     cluster.start(3).unwrap();

@@ -131,7 +131,7 @@ fn a_stopped_follower_costs_the_leader_no_memory() {
 
 /// Restarts a node so that each of its syncs takes this much longer.
 fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
-    cluster.node(id).unwrap().kill().unwrap();
+    cluster.kill(id);
     let mut command = Command::new("strace");
     command
         .args(["-D", "-f", "-qq", "--seccomp-bpf", "-o", "/dev/null"])
@@ -203,12 +203,7 @@ fn a_slow_disk_of_a_follower_slows_no_other_node() {
     assert_eq!((cluster.leader(), cluster.term()), (leader, term));
     most.assert_memory_bounded(leader);
     most_slow.assert_memory_bounded(slow);
-    wait_for("the slow one to have all", PATIENCE, || {
-        let row = cluster.row(slow)?;
-        anyhow::ensure!(row["lag"] == 0, "{row}");
-        Ok(())
-    })
-    .unwrap();
+    cluster.wait_for_row(slow, "it to have all", |row| row["lag"] == 0);
     assert_eq!(cluster.term(), term);
     cluster.assert_equal();
     assert_eq!(syncs_within(&cluster, slow, "0.256"), 0);

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use xtask::local::{free_ports, wait_for};
 
-use crate::harness::{PATIENCE, alone};
+use crate::harness::{PATIENCE, alone, eventually};
 
 /// A running `cargo xtask cluster`. Dropping it kills it.
 pub(crate) struct ClusterCommand {
@@ -173,12 +173,11 @@ fn is_alive(pid: u32) -> bool {
 }
 
 fn wait_until_gone(nodes: &[u32]) {
-    wait_for("all nodes to be gone", PATIENCE, || {
+    eventually("all nodes to be gone", || {
         let left: Vec<_> = nodes.iter().filter(|pid| is_alive(**pid)).collect();
         anyhow::ensure!(left.is_empty(), "{left:?} are there");
         Ok(())
-    })
-    .unwrap();
+    });
 }
 
 #[test]

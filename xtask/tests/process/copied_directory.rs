@@ -6,7 +6,7 @@ use std::path::Path;
 
 use xtask::local::{Echo, Journal, Node, free_ports, wait_for};
 
-use crate::harness::{PATIENCE, T, TestCluster, binaries, started};
+use crate::harness::{PATIENCE, T, TestCluster, binaries, started, wait_for_text};
 
 const REFUSED: &str = "an older copy of its data directory";
 
@@ -20,8 +20,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 fn restart(cluster: &mut TestCluster, id: u8) {
-    cluster.node(id).unwrap().ask_to_stop().unwrap();
-    cluster.node(id).unwrap().wait(PATIENCE).unwrap();
+    cluster.stop(id);
     cluster.start(id).unwrap();
     cluster.wait_for_row(id, "it to be back", |row| row["lag"] == 0);
 }
@@ -42,25 +41,13 @@ fn start_beside(cluster: &TestCluster, id: u8, directory: &Path) -> Node {
     node
 }
 
-/// Waits until a node logs that the others refuse it.
-fn wait_refused(journal: &Journal) {
-    wait_for("the node to be refused", PATIENCE, || {
-        let lines = journal.lines();
-        let refused = lines.iter().any(|line| line.contains(REFUSED));
-        anyhow::ensure!(refused, "{lines:#?}");
-        Ok(())
-    })
-    .unwrap();
-}
-
 /// Copies the directory of a follower, which then starts two more times. F-M10.
 #[test]
 fn an_older_copy_of_a_directory_is_refused() {
     let mut cluster = started(3);
     cluster.put("before", "1");
     let original = cluster.follower();
-    cluster.node(original).unwrap().ask_to_stop().unwrap();
-    cluster.node(original).unwrap().wait(PATIENCE).unwrap();
+    cluster.stop(original);
     let (dir, old, beside) = (
         cluster.data_dir(original),
         cluster.path("old"),
@@ -75,11 +62,11 @@ fn an_older_copy_of_a_directory_is_refused() {
     // A copy runs next to the original, which still counts: with the other follower down, it
     // completes the majority.
     let mut copied = start_beside(&cluster, original, &beside);
-    wait_refused(&copied.journal);
+    wait_for_text(REFUSED, || Ok(copied.journal.lines().join("\n")));
     let (leader, ids) = (cluster.leader(), cluster.ids());
     let other = ids.into_iter().find(|id| ![leader, original].contains(id));
     let other = other.unwrap();
-    cluster.node(other).unwrap().kill().unwrap();
+    cluster.kill(other);
     cluster.put("since", "2");
     copied.kill().unwrap();
     cluster.start(other).unwrap();
@@ -87,16 +74,15 @@ fn an_older_copy_of_a_directory_is_refused() {
 
     // A copy replaces the original. It does not count: with another node down, there is no
     // majority.
-    cluster.node(original).unwrap().ask_to_stop().unwrap();
-    cluster.node(original).unwrap().wait(PATIENCE).unwrap();
+    cluster.stop(original);
     fs::remove_dir_all(&dir).unwrap();
     copy(&old, &dir);
     cluster.start(original).unwrap();
-    wait_refused(&cluster.node(original).unwrap().journal);
+    cluster.wait_for_log(original, REFUSED);
     let status = cluster.client().run(&["status", "--wide"]).unwrap().stdout;
     println!("{status}");
     assert!(status.contains(REFUSED), "{status}");
-    cluster.node(other).unwrap().kill().unwrap();
+    cluster.kill(other);
     let hasty = cluster.client().with_timeout(T * 4);
     let answer = hasty.run(&["put", "forgotten", "3"]).unwrap();
     assert_ne!(answer.status, Some(0), "{answer:?}");

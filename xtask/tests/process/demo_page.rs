@@ -10,7 +10,7 @@ use xtask::local::wait_for;
 
 use crate::browser::{Browser, http};
 use crate::cluster_command::{ClusterCommand, base_port};
-use crate::harness::{PATIENCE, alone};
+use crate::harness::{PATIENCE, alone, eventually};
 
 /// Starts a cluster. Returns the address of its page too.
 fn start(folder: &tempfile::TempDir, more: &[&str]) -> (ClusterCommand, String) {
@@ -108,12 +108,11 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     // uncommitted entry.
     let port = browser.value("Number(leader().address.split(':')[1])");
     let port = port.as_u64().unwrap().try_into().unwrap();
-    wait_for("the session of the page", PATIENCE, || {
+    eventually("the session of the page", || {
         let (_, metrics) = http(port, "GET /metrics", &[("Host", "127.0.0.1")], "");
         anyhow::ensure!(metrics.contains("\nraft_kv_sessions 1\n"), "{metrics}");
         Ok(())
-    })
-    .unwrap();
+    });
     let learned = "document.querySelector('#lesson-learned').textContent";
     browser.click("#lesson-next");
     browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");

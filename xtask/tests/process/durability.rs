@@ -9,7 +9,7 @@ use std::process::Command;
 
 use xtask::local::wait_for;
 
-use crate::harness::{PATIENCE, TestCluster, binaries, prepared};
+use crate::harness::{PATIENCE, TestCluster, binaries, eventually, prepared};
 use crate::trace::{Call, parse};
 
 /// Whether `strace` is installed. If CI is set, it must be.
@@ -55,7 +55,7 @@ fn start_traced(cluster: &mut TestCluster, id: u8) -> PathBuf {
 /// The system calls of a node that has ended.
 fn calls(trace: &Path) -> Vec<Call> {
     // strace writes its last lines after the end of the node.
-    wait_for("the end of the trace", PATIENCE, || {
+    eventually("the end of the trace", || {
         let text = fs::read_to_string(trace)?;
         let threads_left = text
             .lines()
@@ -64,7 +64,6 @@ fn calls(trace: &Path) -> Vec<Call> {
         anyhow::ensure!(threads_left, "{} bytes without an end", text.len());
         Ok(parse(&text))
     })
-    .unwrap()
 }
 
 /// When a value was durable on a node: the end of the first sync of its file that started after the
@@ -137,20 +136,11 @@ fn a_majority_of_three_syncs_before_the_leader_acknowledges() {
             .unwrap();
     }
     // Wait until every node has the writes, or its trace would not show them.
+    let commit = cluster.commit();
     for id in cluster.ids() {
-        wait_for("all nodes to have applied the same", PATIENCE, || {
-            let members = cluster.client().members()?;
-            let applied: Vec<_> = members
-                .iter()
-                .map(|member| member.get("applied").cloned())
-                .collect();
-            anyhow::ensure!(
-                applied.iter().all(|one| *one == applied[0]),
-                "n{id}: {applied:?}"
-            );
-            Ok(())
-        })
-        .unwrap();
+        cluster.wait_for_row(id, "all writes", |row| {
+            row["applied"].as_u64() >= Some(commit)
+        });
     }
     cluster.stop_all(PATIENCE, || false).unwrap();
     let traces: Vec<Vec<Call>> = traces.iter().map(|trace| calls(trace)).collect();

@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 use xtask::local::wait_for;
 
-use crate::harness::{PATIENCE, Running, T, TestCluster, started, started_with};
+use crate::harness::{PATIENCE, Running, T, TestCluster, eventually, started, started_with};
 use crate::hostile_network::peak_memory_bytes;
 
 /// Runs under the lock. Reports if another program is running, too.
@@ -76,7 +76,7 @@ fn locks_exclude_programs_of_all_kinds() {
     let log = || fs::read_to_string(cluster.path("log")).unwrap_or_default();
     let client = cluster.client().with_timeout(PATIENCE);
     let wait_for_queue = |length: usize| {
-        wait_for("the queue", PATIENCE, || {
+        eventually("the queue", || {
             let listed = client.json(&["range", "--prefix", "job/", "--keys-only"])?;
             let found = listed["kvs"].as_array().context("no keys")?.len();
             ensure!(
@@ -85,8 +85,7 @@ fn locks_exclude_programs_of_all_kinds() {
                 log()
             );
             Ok(())
-        })
-        .unwrap();
+        });
     };
     // Each kind waits for another one, and another one waits for it. The last program finds that it
     // is done already.
@@ -99,11 +98,10 @@ fn locks_exclude_programs_of_all_kinds() {
     let mut expected = String::new();
     for (kind, mut process) in kinds.iter().zip(running) {
         expected += &format!("{kind}\n");
-        wait_for("the next program", PATIENCE, || {
+        eventually("the next program", || {
             ensure!(log() == expected, "{:?}, not {expected:?}", log());
             Ok(())
-        })
-        .unwrap();
+        });
         fs::write(cluster.path(&format!("{kind}.done")), "").unwrap();
         assert!(process.wait("the program to end").success());
     }

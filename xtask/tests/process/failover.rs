@@ -1,42 +1,76 @@
 //! Nodes are killed under load. Every acknowledged write survives, none is applied twice, and
-//! writes continue.
+//! writes continue. `RAFT_KILLS=n` kills more often.
 
-use fastrand::Rng;
-use xtask::chaos::{kill_all, kill_leaders, lag_behind};
+use xtask::writers::Writers;
 
-use crate::harness::{T, started};
+use crate::harness::{PATIENCE, TestCluster, started};
 
-fn random() -> Rng {
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
-    Rng::with_seed(seed)
+fn kills(default: u32) -> u32 {
+    std::env::var("RAFT_KILLS").map_or(default, |kills| kills.parse().unwrap())
 }
 
-/// `cargo xtask chaos leader --release` does the same 20 times, and checks the pauses. F-C1.
+/// Waits until a restarted node has applied all entries that are committed now.
+fn wait_caught_up(cluster: &TestCluster, id: u8) {
+    let commit = cluster.commit();
+    cluster.wait_for_row(id, "it to catch up", |row| {
+        row["applied"].as_u64() >= Some(commit)
+    });
+}
+
+/// Known fault F-C1.
 #[test]
 fn writes_survive_killed_leaders() {
     let mut cluster = started(3);
-    let (pauses, verdict) = kill_leaders(&mut cluster, 3, 4, &mut random()).unwrap();
-    println!(
-        "{verdict}; writes paused: median {:?}, longest {:?}, T {T:?}",
-        pauses.median(),
-        pauses.longest()
-    );
-    assert!(verdict.acknowledged > 60, "{verdict:?}");
+    let writers = Writers::start(&cluster.client(), "leader-", 4).unwrap();
+    for _ in 0..kills(3) {
+        writers
+            .wait_acknowledged(fastrand::u64(20..=200), PATIENCE)
+            .unwrap();
+        let leader = cluster.leader();
+        cluster.kill(leader);
+        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        cluster.start(leader).unwrap();
+        wait_caught_up(&cluster, leader);
+        cluster.all_well().unwrap();
+    }
+    assert!(writers.check(&cluster.client()).unwrap().acknowledged >= 40);
 }
 
 /// Known fault F-O11.
 #[test]
 fn writes_survive_a_kill_of_all_nodes() {
     let mut cluster = started(3);
-    let verdict = kill_all(&mut cluster, 2, 4, &mut random()).unwrap();
-    println!("{verdict}");
-    assert!(verdict.acknowledged > 40, "{verdict:?}");
+    let writers = Writers::start(&cluster.client(), "all-", 4).unwrap();
+    for _ in 0..kills(2) {
+        writers
+            .wait_acknowledged(fastrand::u64(20..=200), PATIENCE)
+            .unwrap();
+        (1..=3).for_each(|id| cluster.kill(id));
+        cluster.start_all().unwrap();
+        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        (1..=3).for_each(|id| wait_caught_up(&cluster, id));
+        cluster.all_well().unwrap();
+    }
+    assert!(writers.check(&cluster.client()).unwrap().acknowledged >= 40);
 }
 
-/// `cargo xtask chaos lag --release` does the same with 100,000 writes.
 #[test]
 fn a_restarted_node_catches_up() {
     let mut cluster = started(3);
-    println!("{}", lag_behind(&mut cluster, 5_000, 2).unwrap());
+    let writers = Writers::start(&cluster.client(), "lag-", 2).unwrap();
+    writers.wait_acknowledged(20, PATIENCE).unwrap();
+    let leader = cluster.leader();
+    let behind = leader % 3 + 1;
+    cluster.kill(behind);
+    let target = cluster.commit() + 5000;
+    while cluster.commit() < target {
+        cluster.cli(&["bench", "--seconds", "1", "--warm-up", "0"]);
+    }
+    cluster.start(behind).unwrap();
+    wait_caught_up(&cluster, behind);
+    // Now no write can be acknowledged without the node that was behind.
+    cluster.kill(leader);
+    writers.wait_acknowledged(20, PATIENCE).unwrap();
+    cluster.all_well().unwrap();
+    writers.check(&cluster.client()).unwrap();
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde_json::Value;
 use xtask::local::{Shell, wait_for};
 
-use crate::harness::{PATIENCE, T, TestCluster, prepared_with};
+use crate::harness::{PATIENCE, T, TestCluster, eventually, prepared_with};
 
 const DISK_BYTES: u64 = 16 << 20;
 const VALUE_BYTES: usize = 64 << 10;
@@ -178,14 +178,13 @@ fn the_cluster_handles_full_disks() {
         .find(|answer| answer["error"].is_object());
     println!("{}", refused.unwrap());
     // Two full disks are enough to stop all commits. So the third may stay less full.
-    let full = wait_for("a majority to say it", PATIENCE, || {
+    let full = eventually("a majority to say it", || {
         let rows = cluster.client().members()?;
         let full = rows.iter().filter(|row| is_full(row));
         let full: Vec<u64> = full.filter_map(|row| row["id"].as_u64()).collect();
         anyhow::ensure!(full.len() >= 2, "{rows:?}");
         Ok(full)
-    })
-    .unwrap();
+    });
     let answer = hasty.run(&["put", "small", "1"]).unwrap();
     println!("{answer:?}");
     assert_eq!(answer.status, Some(6), "{answer:?}");

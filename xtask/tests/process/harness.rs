@@ -11,7 +11,6 @@ use std::time::Duration;
 use anyhow::Context;
 use tempfile::TempDir;
 use xtask::cargo::Binaries;
-use xtask::chaos::election_arguments;
 use xtask::ci::PROGRAMS_FOLDER;
 use xtask::local::{Echo, LocalCluster, Settings, free_ports, wait_for};
 
@@ -46,6 +45,31 @@ pub(crate) fn binaries() -> Binaries {
         built.kept_in(&folder).unwrap()
     });
     BINARIES.clone()
+}
+
+/// The options of `raft-kv serve` for an election timeout. The heartbeat interval is a tenth of it.
+pub(crate) fn election_arguments(timeout: Duration) -> Vec<String> {
+    let millis = timeout.as_millis();
+    vec![
+        format!("--election-timeout={millis}ms"),
+        format!("--heartbeat={}ms", millis / 10),
+    ]
+}
+
+/// Repeats `ask` until it succeeds, and returns its result.
+#[track_caller]
+pub(crate) fn eventually<T>(what: &str, ask: impl FnMut() -> anyhow::Result<T>) -> T {
+    wait_for(what, PATIENCE, ask).unwrap()
+}
+
+/// Waits until the text that `read` returns contains `part`.
+#[track_caller]
+pub(crate) fn wait_for_text(part: &str, mut read: impl FnMut() -> anyhow::Result<String>) {
+    eventually(&format!("{part:?}"), || {
+        let text = read()?;
+        anyhow::ensure!(text.contains(part), "{text}");
+        Ok(())
+    });
 }
 
 /// Prepares a cluster without starting its nodes.
@@ -125,24 +149,30 @@ impl TestCluster {
         self.folder.path().join(name)
     }
 
+    /// Runs a command of `raft-cli` that must succeed, and returns its output.
+    #[track_caller]
+    pub(crate) fn cli(&self, arguments: &[&str]) -> String {
+        let answer = self.client().with_timeout(PATIENCE).run(arguments);
+        answer.unwrap().success().unwrap()
+    }
+
     pub(crate) fn put(&self, key: &str, value: &str) {
-        self.client()
-            .with_timeout(PATIENCE)
-            .run(&["put", key, value])
-            .unwrap()
-            .success()
-            .unwrap();
+        self.cli(&["put", key, value]);
     }
 
     pub(crate) fn get(&self, key: &str) -> String {
-        let client = self.client().with_timeout(PATIENCE);
-        client
-            .run(&["get", key])
-            .unwrap()
-            .success()
-            .unwrap()
-            .trim_end()
-            .to_owned()
+        self.cli(&["get", key]).trim_end().to_owned()
+    }
+
+    pub(crate) fn kill(&mut self, id: u8) {
+        self.node(id).unwrap().kill().unwrap();
+    }
+
+    /// Stops a node with SIGTERM, and waits for its end.
+    pub(crate) fn stop(&mut self, id: u8) {
+        let node = self.node(id).unwrap();
+        node.ask_to_stop().unwrap();
+        assert!(node.wait(PATIENCE).unwrap().success());
     }
 
     /// Checks that a write and a read succeed.

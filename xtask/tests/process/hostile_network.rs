@@ -161,14 +161,9 @@ fn idle_connections_do_not_block_the_cluster() {
     // their own quota.
     let leader = cluster.leader();
     let follower = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
-    cluster.node(follower).unwrap().kill().unwrap();
+    cluster.kill(follower);
     cluster.start(follower).unwrap();
-    let third = cluster
-        .ids()
-        .into_iter()
-        .find(|id| *id != leader && *id != follower)
-        .unwrap();
-    cluster.node(third).unwrap().kill().unwrap();
+    cluster.kill(6 - leader - follower);
     cluster.assert_works("with a follower that had to come back through the crowd");
 
     // The idle connections are closed after a time limit.

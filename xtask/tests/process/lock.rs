@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process_group};
 use xtask::local::wait_for;
 
-use crate::harness::{PATIENCE, Running, TestCluster, started};
+use crate::harness::{PATIENCE, Running, TestCluster, eventually, started};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -50,12 +50,11 @@ impl Holder {
             .stderr(Stdio::piped())
             .spawn();
         let process = Running(process.unwrap());
-        wait_for("the command to run", PATIENCE, || {
+        eventually("the command to run", || {
             let log = fs::read_to_string(cluster.path("log"))?;
             ensure!(log.lines().any(|line| line == name), "{log}");
             Ok(())
-        })
-        .unwrap();
+        });
         Holder {
             process,
             folder: cluster.path(""),
@@ -147,11 +146,10 @@ fn a_holder_wakes_its_stopped_watchdog() {
     first.signal(Signal::STOP);
     let mut next = Holder::running(&cluster, "next", "none", UNTIL_DONE);
     first.signal(Signal::CONT);
-    wait_for("the command to be gone", PATIENCE, || {
+    eventually("the command to be gone", || {
         ensure!(first.is_gone());
         Ok(())
-    })
-    .unwrap();
+    });
     assert_eq!(first.wait().0, Some(125));
     next.done();
     assert_eq!(next.wait().0, Some(0));

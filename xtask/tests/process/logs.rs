@@ -10,16 +10,7 @@ fn a_normal_start_logs_no_warning() {
     let mut cluster = prepared(3);
     for (id, waits_for) in [(1, "waiting for nodes 2, 3"), (2, "waiting for node 3")] {
         cluster.start(id).unwrap();
-        let journal = cluster.node(id).unwrap().journal.clone();
-        wait_for("it to say whom it waits for", PATIENCE, || {
-            let lines = journal.lines();
-            anyhow::ensure!(
-                lines.iter().any(|line| line.contains(waits_for)),
-                "{lines:#?}"
-            );
-            Ok(())
-        })
-        .unwrap();
+        cluster.wait_for_log(id, waits_for);
     }
     cluster.start(3).unwrap();
     cluster.wait_ready(PATIENCE).unwrap();

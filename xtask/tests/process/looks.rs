@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use xtask::local::{Shell, wait_for};
 
-use crate::harness::{PATIENCE, TestCluster};
+use crate::harness::{PATIENCE, TestCluster, eventually, wait_for_text};
 
 impl TestCluster {
     /// The row of a member in `raft-cli status`.
@@ -25,6 +25,27 @@ impl TestCluster {
         terms.max().unwrap()
     }
 
+    /// The commit index of the leader.
+    pub(crate) fn commit(&self) -> u64 {
+        eventually("the leader's commit index", || {
+            let row = self.row(self.client().leader()?)?;
+            row["commit"].as_u64().context("it does not answer")
+        })
+    }
+
+    /// Waits until the log of a node contains `words`.
+    pub(crate) fn wait_for_log(&mut self, id: u8, words: &str) {
+        let journal = &self.node(id).unwrap().journal;
+        wait_for_text(words, || Ok(journal.lines().join("\n")));
+    }
+
+    /// Waits until the status of the members contains `words`.
+    pub(crate) fn wait_for_status(&self, words: &str) {
+        wait_for_text(words, || {
+            Ok(serde_json::to_string(&self.client().members()?)?)
+        });
+    }
+
     /// A node that is not the leader.
     pub(crate) fn follower(&self) -> u8 {
         let leader = self.leader();
@@ -33,12 +54,11 @@ impl TestCluster {
 
     /// Waits until the row of a member satisfies `is`, and returns it.
     pub(crate) fn wait_for_row(&self, id: u8, what: &str, is: impl Fn(&Value) -> bool) -> Value {
-        wait_for(what, PATIENCE, || {
+        eventually(what, || {
             let row = self.row(id)?;
             anyhow::ensure!(is(&row), "{row}");
             Ok(row)
         })
-        .unwrap()
     }
 
     /// Waits until all members have applied the same entries, and compares their states.
@@ -85,13 +105,12 @@ impl TestCluster {
     /// Waits until no data directory has an unfinished file.
     pub(crate) fn assert_nothing_unfinished(&self) {
         for id in self.ids() {
-            wait_for("no temporary file to be left", PATIENCE, || {
+            eventually("no temporary file to be left", || {
                 let files = self.files(id);
                 let unfinished = files.iter().any(|name| name.ends_with(".tmp"));
                 anyhow::ensure!(!unfinished, "n{id}: {files:?}");
                 Ok(())
-            })
-            .unwrap();
+            });
         }
     }
 

@@ -1,29 +1,92 @@
 //! Clusters that grow and shrink under load, and a node that has lost its disk.
 
+use std::process::Stdio;
 use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 use std::time::Duration;
 
-use fastrand::Rng;
-use xtask::chaos::grow_and_shrink;
 use xtask::local::{NodeState, wait_for};
+use xtask::writers::Writers;
 
-use crate::harness::{PATIENCE, started, started_with};
+use crate::harness::{PATIENCE, TestCluster, eventually, started, started_with};
 
-/// `cargo xtask chaos grow --release` does the same.
+/// The voters, according to the leader.
+fn voters(cluster: &TestCluster) -> anyhow::Result<Vec<u8>> {
+    let listed = cluster.client().json(&["member", "list"])?;
+    let members = listed["members"].as_array().into_iter().flatten();
+    let voters = members.filter(|member| member["voter"] == true);
+    let mut ids: Vec<u8> = voters
+        .map(|voter| voter["id"].as_u64().unwrap() as u8)
+        .collect();
+    ids.sort_unstable();
+    Ok(ids)
+}
+
+/// Repeats a change of the membership until it is complete. During the first attempt, a node other
+/// than `id` is killed and restarted.
+fn change_while_one_is_killed(cluster: &mut TestCluster, change: &[&str], id: u8) {
+    let mut others = cluster.ids();
+    others.retain(|other| *other != id);
+    let victim = fastrand::choice(others).unwrap();
+    let mut first_try = cluster
+        .client()
+        .with_timeout(Duration::from_secs(2))
+        .command();
+    first_try
+        .args(change)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let mut first_try = first_try.spawn().unwrap();
+    // The kill should interrupt the change at any point.
+    thread::sleep(Duration::from_millis(fastrand::u64(0..=150)));
+    cluster.kill(victim);
+    cluster.start(victim).unwrap();
+    first_try.wait().unwrap();
+    eventually(&change.join(" "), || {
+        let answer = cluster
+            .client()
+            .with_timeout(Duration::from_secs(5))
+            .run(change)?;
+        let votes = voters(cluster)?.contains(&id);
+        anyhow::ensure!(votes == change.contains(&"add"), "{answer:?}");
+        Ok(())
+    });
+}
+
+/// From one node to five, and then to three. Each removed node is the leader.
 #[test]
 fn a_cluster_grows_and_shrinks_without_losing_writes() {
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
     let mut cluster = started(1);
     // Only one node is left, and one endpoint does not answer.
     let endpoints = vec![cluster.endpoint(1), "127.0.0.1:1".to_owned()];
     let client = cluster.client().with_endpoints(endpoints);
     let alone = client.run(&["check"]).unwrap().success().unwrap();
     assert!(alone.contains("node 1 is the only member"), "{alone}");
-    let verdict = grow_and_shrink(&mut cluster, 4, &mut Rng::with_seed(seed)).unwrap();
-    println!("{verdict}");
-    assert!(verdict.acknowledged > 120, "{verdict:?}");
+
+    let writers = Writers::start(&cluster.client(), "grow-", 4).unwrap();
+    for _ in 0..4 {
+        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        let id = cluster.add().unwrap();
+        let add = [
+            "member",
+            "add",
+            &id.to_string(),
+            &cluster.endpoint(id),
+            "--voter",
+        ];
+        change_while_one_is_killed(&mut cluster, &add, id);
+    }
+    for _ in 0..2 {
+        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        let leader = cluster.leader();
+        let remove = ["member", "remove", &leader.to_string()];
+        change_while_one_is_killed(&mut cluster, &remove, leader);
+        cluster.remove(leader).unwrap();
+    }
+    writers.wait_acknowledged(20, PATIENCE).unwrap();
+    assert_eq!(voters(&cluster).unwrap(), cluster.ids());
+    cluster.all_well().unwrap();
+    assert!(writers.check(&cluster.client()).unwrap().acknowledged > 120);
     let check = cluster.client().json(&["check"]).unwrap();
     assert_eq!(check["equal"], true, "{check}");
     assert_eq!(check["members"].as_array().unwrap().len(), 3, "{check}");
@@ -37,7 +100,7 @@ fn one_command_adds_a_wiped_node_again() {
     cluster.put("before", "1");
     let leader = cluster.leader();
     let lost = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
-    cluster.node(lost).unwrap().kill().unwrap();
+    cluster.kill(lost);
     std::fs::remove_dir_all(cluster.data_dir(lost)).unwrap();
 
     // With its old options, it refuses to start, and says what to do.
@@ -52,14 +115,13 @@ fn one_command_adds_a_wiped_node_again() {
 
     // The status names it, and so does the log of another node.
     let named = format!("node {lost} has a new data directory");
-    wait_for("the status to name it", PATIENCE, || {
+    eventually("the status to name it", || {
         let members = cluster.client().members()?;
         let text = serde_json::to_string(&members)? + &cluster.journals(1000);
         anyhow::ensure!(text.contains(&named), "{text}");
         anyhow::ensure!(text.contains("node rejoined with a different data directory"));
         Ok(())
-    })
-    .unwrap();
+    });
 
     // With --join it starts, and one command adds it.
     cluster.start_to_join(lost).unwrap();
@@ -68,23 +130,18 @@ fn one_command_adds_a_wiped_node_again() {
     let client = cluster.client().with_timeout(PATIENCE);
     client.run(&add).unwrap().success().unwrap();
     // It counts: together with one other node, it acknowledges writes.
-    let other = cluster
-        .ids()
-        .into_iter()
-        .find(|id| *id != leader && *id != lost)
-        .unwrap();
-    wait_for("it to vote", PATIENCE, || {
+    let other = 6 - leader - lost;
+    eventually("it to vote", || {
         let listed = cluster.client().run(&["member", "list"])?.success()?;
         anyhow::ensure!(listed.matches("voter").count() == 3, "{listed}");
         Ok(())
-    })
-    .unwrap();
-    cluster.node(other).unwrap().kill().unwrap();
+    });
+    cluster.kill(other);
     cluster.put("after", "2");
     assert_eq!(cluster.get("before"), "1");
 
     // Its directory now says which cluster it belongs to, so its options do not matter.
-    cluster.node(lost).unwrap().kill().unwrap();
+    cluster.kill(lost);
     cluster.start(lost).unwrap();
     cluster.put("and again", "3");
     assert_eq!(cluster.node(lost).unwrap().state(), NodeState::Running);
@@ -121,7 +178,7 @@ fn a_rolling_restart_fails_no_request() {
     // request would fail.
     let mut cluster = started_with(3, Duration::from_secs(12), &[]);
     cluster.put("read", "1");
-    let writers = xtask::chaos::Writers::start(&cluster.client(), "rolling-", 4).unwrap();
+    let writers = Writers::start(&cluster.client(), "rolling-", 4).unwrap();
     let client = cluster.client().with_timeout(Duration::from_secs(10));
     let mut reader = client.shell().unwrap();
     let (stop, stopped) = mpsc::channel::<()>();
@@ -133,18 +190,13 @@ fn a_rolling_restart_fails_no_request() {
     });
     for id in cluster.ids() {
         writers.wait_acknowledged(20, PATIENCE).unwrap();
-        let node = cluster.node(id).unwrap();
-        node.ask_to_stop().unwrap();
-        assert!(node.wait(PATIENCE).unwrap().success());
+        cluster.stop(id);
         cluster.start(id).unwrap();
         writers.wait_acknowledged(20, PATIENCE).unwrap();
     }
     drop(stop);
     reads.join().unwrap();
-    let ledger = writers.finish().unwrap();
-    let client = cluster.client().with_timeout(PATIENCE);
-    let verdict = ledger.check(&client, "rolling-").unwrap();
-    println!("{verdict}");
+    let verdict = writers.check(&cluster.client()).unwrap();
     assert_eq!((verdict.unknown, verdict.refused), (0, 0), "{verdict:?}");
 }
 

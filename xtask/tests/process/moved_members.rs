@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tempfile::TempDir;
-use xtask::chaos::election_arguments;
 use xtask::local::{Client, Echo, Journal, Node, free_ports, wait_for};
 
-use crate::harness::{PATIENCE, Running, T, alone, binaries};
+use crate::harness::{PATIENCE, Running, T, alone, binaries, election_arguments, eventually};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -129,10 +128,9 @@ fn clients_follow_members_that_all_move() {
             .args(["lock", "job", "--ttl", &ttl, "--", "sh", "-c", &script])
             .current_dir(nodes.folder.path()),
     );
-    wait_for("the lock to be held", PATIENCE, || {
+    eventually("the lock to be held", || {
         std::fs::metadata(nodes.folder.path().join("held")).context("it is not")
-    })
-    .unwrap();
+    });
 
     // Another one waits for the lock, and its command uses the cluster.
     let client = binaries().client.display().to_string();

@@ -33,7 +33,7 @@ fn the_status_page_follows_the_cluster() {
     wait_for_verdict(&browser, r"● Works: node \d leads, 3 of 3 voters answer");
     browser.wait_until("document.querySelectorAll('.findings li').length === 0");
 
-    cluster.node(1).unwrap().kill().unwrap();
+    cluster.kill(1);
     wait_for_verdict(&browser, r"▲ Works: node [23] leads, 2 of 3 voters answer");
     let finding = "document.querySelector('.findings')?.innerText";
     browser.wait_until(&format!("{finding}.includes('ode 1 does not answer')"));
@@ -53,7 +53,7 @@ fn the_status_page_follows_the_cluster() {
          && getSelection().toString().startsWith('raft-kv serve --id 1')"
     ));
 
-    cluster.node(2).unwrap().kill().unwrap();
+    cluster.kill(2);
     wait_for_verdict(
         &browser,
         "✕ Does not work: there is no leader; only 1 of 3 voters answer",
@@ -62,7 +62,7 @@ fn the_status_page_follows_the_cluster() {
     let complaints = browser.complaints();
     assert!(complaints.is_empty(), "{complaints:?}");
 
-    cluster.node(3).unwrap().kill().unwrap();
+    cluster.kill(3);
     browser.wait_until(r"/Node 3 does not answer since \d\d:\d\d/.test(document.body.innerText)");
     // The last table stays visible.
     browser.wait_until("document.querySelectorAll('tbody tr').length === 3");

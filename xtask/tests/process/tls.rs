@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use xtask::local::{CliOutput, wait_for};
 
-use crate::harness::{PATIENCE, T, TestCluster, binaries, prepared_with};
+use crate::harness::{PATIENCE, T, TestCluster, binaries, eventually, prepared_with};
 
 /// A cluster of one node with TLS, and its certificates.
 struct Secured {
@@ -42,7 +42,7 @@ impl Secured {
             certificates,
         };
         let ready = || secured.cli(&["put", "a", "1"]).success();
-        wait_for("a leader", PATIENCE, ready).unwrap();
+        eventually("a leader", ready);
         secured
     }
 
@@ -123,12 +123,11 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
         names.iter().all(|name| answer.stderr.contains(name)),
         "{answer:?}"
     );
-    wait_for("the log of the refusal", PATIENCE, || {
+    eventually("the log of the refusal", || {
         let log = node.cluster.journals(100);
         ensure!(names.iter().all(|name| log.contains(name)), "{log}");
         Ok(())
-    })
-    .unwrap();
+    });
 }
 
 #[test]
@@ -162,12 +161,11 @@ fn a_certificate_that_ends_soon_is_reported_until_it_is_renewed() {
     let pid = Pid::from_raw(pid.try_into().unwrap()).unwrap();
     kill_process(pid, Signal::HUP).unwrap();
     // The metrics may be a second old.
-    wait_for("the new certificate", PATIENCE, || -> Result<()> {
+    eventually("the new certificate", || -> Result<()> {
         ensure!(node.cli(&["health"]).status == Some(0));
         ensure!((metric(&node) - before) / 86_400 == 360);
         Ok(())
-    })
-    .unwrap();
+    });
     let status = node.cli(&["status", "--wide"]).stdout;
     assert!(status.contains("  365 days\n"), "{status}");
 }

@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use fastrand::Rng;
-use xtask::chaos::Writers;
 use xtask::local::wait_for;
+use xtask::writers::Writers;
 
-use crate::harness::{PATIENCE, T, TestCluster, started_with};
+use crate::harness::{PATIENCE, T, TestCluster, eventually, started_with};
 use crate::looks::put;
 
 const VALUE_BYTES: usize = 64 << 10;
@@ -20,7 +20,7 @@ fn one_far_behind() -> (TestCluster, u8) {
     let flags = [("--snapshot-bytes", "1MiB"), ("--segment-bytes", "1MiB")];
     let mut cluster = started_with(3, T, &flags);
     let away = cluster.follower();
-    cluster.node(away).unwrap().kill().unwrap();
+    cluster.kill(away);
     write(&cluster, "large");
     (cluster, away)
 }
@@ -43,12 +43,11 @@ fn count_logged(cluster: &mut TestCluster, id: u8, words: &str) -> usize {
 /// Waits until a node has received this number of bytes.
 fn wait_passed(cluster: &TestCluster, to: u8, more_bytes: u64) {
     let until = cluster.network().passed_to(to) + more_bytes;
-    wait_for("more of the snapshot to arrive", PATIENCE, || {
+    eventually("more of the snapshot to arrive", || {
         let passed = cluster.network().passed_to(to);
         anyhow::ensure!(passed >= until, "{passed} of {until} bytes");
         Ok(())
-    })
-    .unwrap();
+    });
 }
 
 /// The connection breaks at random points, and the transfer continues there. Then the leader is
@@ -74,12 +73,12 @@ fn an_interrupted_transfer_continues() {
     // If each connection restarted the transfer, this would be at least 1.5 times as much.
     assert!(passed < STORE_BYTES * 3 / 2, "{passed} bytes");
 
-    cluster.node(away).unwrap().kill().unwrap();
+    cluster.kill(away);
     write(&cluster, "more");
     let leader = cluster.leader();
     cluster.start(away).unwrap();
     wait_passed(&cluster, away, random.u64(STORE_BYTES / 8..=STORE_BYTES));
-    cluster.node(leader).unwrap().kill().unwrap();
+    cluster.kill(leader);
     cluster.wait_for_row(away, "the other's snapshot to be installed", |row| {
         row["lag"] == 0
     });
@@ -108,12 +107,10 @@ fn a_slow_transfer_delays_no_heartbeat() {
     });
     println!("the transfer took {:?}", begun.elapsed());
     writers.wait_acknowledged(10, PATIENCE).unwrap();
-    let ledger = writers.finish().unwrap();
+    writers.check(&cluster.client()).unwrap();
     assert!(count_logged(&mut cluster, away, "snapshot received") > 0);
     assert_eq!(cluster.term(), term, "somebody was elected");
     assert_eq!(count_logged(&mut cluster, away, "candidate\""), campaigns);
     cluster.network().throttle(away, None);
-    let client = cluster.client().with_timeout(PATIENCE);
-    println!("{}", ledger.check(&client, "beside-").unwrap());
     cluster.assert_equal();
 }

@@ -28,7 +28,7 @@ fn a_watch_misses_no_event_while_leaders_are_killed() {
     for nth in 0..EVENTS {
         if nth % BETWEEN_KILLS == BETWEEN_KILLS / 2 {
             let leader = cluster.leader();
-            cluster.node(leader).unwrap().kill().unwrap();
+            cluster.kill(leader);
             cluster.start(leader).unwrap();
             kills += 1;
         }

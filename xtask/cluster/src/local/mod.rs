@@ -1,6 +1,6 @@
 //! Local clusters: server processes, the network between them, and a client.
 //!
-//! `cargo xtask cluster`, `cargo xtask chaos` and the process tests use them.
+//! `cargo xtask cluster` and the process tests use them.
 
 mod client;
 mod cluster;

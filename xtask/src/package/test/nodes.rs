@@ -6,8 +6,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use super::PATIENCE;
-use crate::chaos::Writers;
 use crate::local::{CliOutput, Client, Echo, Journal, Node, free_ports, wait_for};
+use crate::writers::Writers;
 
 /// How many writes show that the cluster works.
 const WRITES: u64 = 50;
@@ -73,8 +73,8 @@ impl Nodes {
             health.with_context(|| self.logs())?;
             writers.wait_acknowledged(WRITES, PATIENCE)?;
         }
-        let verdict = writers.finish()?.check(&self.client, "restart-")?;
-        println!("          {verdict}");
+        let verdict = writers.check(&self.client)?;
+        println!("          {verdict:?}");
         Ok(())
     }
 
