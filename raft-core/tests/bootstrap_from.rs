@@ -1,5 +1,4 @@
 //! A new cluster that starts with an existing state, such as a backup.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use bytes::Bytes;
 use raft_core::{

@@ -1,6 +1,5 @@
 //! Contradictory envelopes and disks, and events at bad moments. Each test is for a former bug that
 //! the random attack in `hostile.rs` had not found.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use bytes::Bytes;
 use raft_core::{

@@ -1,8 +1,6 @@
 //! Measures how many ticks a cluster has no leader after its leader died. `-- --nocapture` prints
 //! the distribution.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use std::collections::BTreeMap;
 
 use crate::harness::Cluster;

@@ -6,8 +6,6 @@
 //!
 //! `RAFT_SEED=n` runs one seed, and `RAFT_SEEDS=n` runs more of them.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use crate::harness::Cluster;
 use raft_core::{Config, Outcome};
 

@@ -3,8 +3,6 @@
 //! Majorities and the search in a single log are tested next to their code. `tests/tables` tests
 //! votes and appends for all small logs.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use crate::harness::Cluster;
 use proptest::prelude::*;
 use raft_core::{

@@ -5,8 +5,6 @@
 //! a leader, commit, and have equal logs. `RAFT_SEED=n` repeats one run, and `RAFT_SEEDS=n` makes
 //! more of them. F-M2, F-M6, F-M7, F-N1, F-N2, F-P2, F-P14, F-S1, F-S4, F-S12.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use crate::harness::{Checker, Cluster};
 use raft_core::{Config, Envelope, RoleName, SnapshotPolicy};
 

@@ -1,7 +1,5 @@
 //! Slow networks and slow disks: replication must still work, and memory must stay limited.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use std::collections::VecDeque;
 
 use crate::harness::Cluster;

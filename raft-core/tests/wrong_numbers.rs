@@ -1,7 +1,5 @@
 //! A single envelope with a much too high term or boot does no lasting harm.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use crate::harness::handwritten::{Fields, handwritten};
 use crate::harness::{CLUSTER, Cluster, member};
 use raft_core::{Boot, Config, Envelope, Index, LogId, Rejected, RequestId, Sender, Term};

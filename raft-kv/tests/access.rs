@@ -20,13 +20,10 @@ use raft_net_tcp::{Config, Dial, Identity, Link, Local, Role};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use crate::nodes::soon;
 use crate::tls::certificates::Authority;
 use crate::tls::{self, Nodes};
 use crate::{binary, free_ports, http};
-
-async fn soon<T>(what: impl IntoFuture<Output = T>) -> T {
-    tls::soon(what.into_future()).await
-}
 
 pub(crate) fn user(grants: &[(Rights, &str)]) -> User {
     let grant = |(rights, prefix): &(Rights, &str)| KeyGrant {

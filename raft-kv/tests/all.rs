@@ -11,8 +11,8 @@
 )]
 
 mod binary;
-mod client_nodes;
 mod free_ports;
+mod nodes;
 mod store_machine;
 mod wire_samples;
 

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::access::{change, user};
 use crate::binary::{Node, PATIENCE, alone, refused_with};
 use crate::free_ports::port;
+use crate::nodes::patient;
 use crate::tls::certificates::Authority;
 
 /// The records in a file, without their times. Waits until the last one contains `end`.
@@ -49,7 +50,7 @@ async fn the_audit_log_says_who_has_changed_what() {
     let connect = |name: &str| {
         let options = Options {
             tls_dir: Some(ca.user(name)),
-            ..Options::default()
+            ..patient()
         };
         Client::connect([format!("127.0.0.1:{port}")], options).unwrap()
     };

@@ -1,11 +1,5 @@
 //! Backup files: damage is detected, and a restore gives the saved state.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use std::io::Write;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -14,14 +8,15 @@ use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
 use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply};
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
+use raft_kv::client::Client;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
-use raft_kv::client::{Client, Options};
-use raft_kv::node::{Exit, NodeConfig, Server, Sessions, StateMachine};
+use raft_kv::node::{NodeConfig, Server, Sessions, StateMachine};
 use raft_kv::store::{self, Settings, Store};
 use raft_kv::wire::{self, SnapshotHead};
 use raft_log::SnapshotEncoder;
 
 use crate::free_ports;
+use crate::nodes::{client_of, stop};
 
 fn command(session: u64, sequence: u64, operation: Operation) -> Command {
     Command {
@@ -268,13 +263,8 @@ async fn cluster_of_one(dir: &Path) -> (Server, Client) {
     let cluster = free_ports::addresses(1);
     let config = NodeConfig::new(1, dir, cluster.clone());
     let server = Server::start(config).await.unwrap();
-    let client = Client::connect(cluster.into_values(), Options::default()).unwrap();
+    let client = client_of(&cluster[&1]);
     (server, client)
-}
-
-async fn stop(server: Server) {
-    server.stop();
-    assert_eq!(server.ended().await, Exit::Stopped);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -299,7 +289,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
             draft.write_all(&bytes).unwrap();
         }
         assert_eq!(draft.finish().unwrap().summary().keys, Some(2));
-        stop(server).await;
+        stop(&server).await;
     }
     let out = home.path().join("out.snap");
     let recovered = recover(std::slice::from_ref(&one), &out, false).unwrap();

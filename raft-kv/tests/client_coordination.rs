@@ -5,16 +5,9 @@ use std::time::Duration;
 
 use raft_kv::api::{Event, KeyRange};
 use raft_kv::client::{Client, LockError, Watch, WatchError};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::client_nodes::Nodes;
-
-/// Only a test that hangs takes this long.
-const LONG: Duration = Duration::from_secs(60);
-
-async fn soon<T>(what: impl Future<Output = T>) -> T {
-    timeout(LONG, what).await.expect("it hangs")
-}
+use crate::nodes::{Nodes, found, soon, until};
 
 /// Returns the revision and the value of the next event, which must be a put.
 async fn next(watch: &mut Watch) -> (u64, String) {
@@ -30,12 +23,7 @@ async fn next(watch: &mut Watch) -> (u64, String) {
 /// Waits until this number of clients hold or wait for a lock.
 async fn queued(client: &Client, lock: &str, count: u64) {
     let keys = KeyRange::Prefix(format!("{lock}/").into());
-    let counted = async {
-        while client.range(keys.clone()).count_only().await.unwrap().count < count {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    soon(counted).await;
+    until(async || client.range(keys.clone()).count_only().await.unwrap().count >= count).await;
 }
 
 /// The watch receives each change once, even if its node or the leader stops. F-C8, F-C9.
@@ -128,14 +116,19 @@ async fn a_client_that_times_out_leaves_the_queue_of_a_lock() {
     assert_eq!(client.leases().await.unwrap().len(), 1);
     held.release().await.unwrap();
 
-    let lease = client
-        .grant(Duration::from_secs(1))
-        .await
-        .unwrap()
-        // Nothing renews this lease, so it expires and its key is deleted.
-        .into_id();
-    client.put("k", "1").lease(lease).await.unwrap();
-    let mut watch = client.watch(KeyRange::Key("k".into())).await.unwrap();
+    // Nothing renews this lease, so it expires and its key is deleted. On a busy machine, it may
+    // expire before it has a key.
+    let (lease, written) = found(async || {
+        let lease = client
+            .grant(Duration::from_secs(1))
+            .await
+            .unwrap()
+            .into_id();
+        Some((lease, client.put("k", "1").lease(lease).await.ok()?))
+    })
+    .await;
+    let watch = client.watch(KeyRange::Key("k".into()));
+    let mut watch = watch.from(written.revision + 1).await.unwrap();
     let gone = soon(watch.next()).await.unwrap();
     assert!(matches!(&gone.events[..], [Event::Deleted { .. }]));
     assert_eq!(client.lease_info(lease).await.unwrap(), None);

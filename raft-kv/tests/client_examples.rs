@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use raft_kv::api::KeyRange;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
-use crate::client_nodes::Nodes;
+use crate::nodes::{Nodes, soon};
 
 #[allow(dead_code, reason = "its main is not run")]
 #[path = "../client/examples/cron_once.rs"]
@@ -20,8 +18,6 @@ mod leader_worker;
 #[path = "../client/examples/reloading_config.rs"]
 mod reloading_config;
 
-const LONG: Duration = Duration::from_secs(60);
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workers_with_a_lock_take_turns_and_do_each_job_once() {
     let nodes = Nodes::start(1).await;
@@ -30,7 +26,7 @@ async fn workers_with_a_lock_take_turns_and_do_each_job_once() {
         tokio::spawn(async move { leader_worker::run(&client, me, 4).await })
     });
     for worker in workers {
-        timeout(LONG, worker).await.unwrap().unwrap().unwrap();
+        soon(worker).await.unwrap().unwrap();
     }
     let done = nodes.client().get("example/worker/done").await.unwrap();
     assert_eq!(done.kv.unwrap().value, "12");
@@ -51,7 +47,7 @@ async fn a_program_follows_changes_of_its_settings() {
     };
     let mut becomes = async |wanted| {
         let becomes = settings.wait_for(has(wanted));
-        timeout(LONG, becomes).await.unwrap().unwrap();
+        soon(becomes).await.unwrap();
     };
     becomes(&[("c/a", "1")]).await;
     client.put("c/b", "2").await.unwrap();
@@ -64,7 +60,7 @@ async fn a_program_follows_changes_of_its_settings() {
     changed.await.unwrap();
     becomes(&[("c/b", "3")]).await;
     drop(settings);
-    timeout(LONG, following).await.unwrap().unwrap().unwrap();
+    soon(following).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -86,7 +82,7 @@ async fn a_scheduled_job_runs_once_each_time() {
             .collect();
         let mut ran = 0;
         for machine in machines {
-            ran += u64::from(timeout(LONG, machine).await.unwrap().unwrap().unwrap());
+            ran += u64::from(soon(machine).await.unwrap().unwrap());
         }
         assert_eq!((ran, runs.load(Ordering::Relaxed)), (1, 1));
     }

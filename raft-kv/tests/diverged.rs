@@ -3,36 +3,22 @@
 //! states.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::api::{NodeStatus, Operation, Put};
-use raft_kv::client::{Client, Options};
-use raft_kv::node::{Exit, NodeConfig, Server};
+use raft_kv::client::Client;
+use raft_kv::node::NodeConfig;
 use raft_kv::wire;
 use raft_log::{Batch, Log, Record};
 
-use crate::free_ports;
-
-const SEGMENT_BYTES: u64 = 256 << 10;
-
-fn configs(home: &Path) -> BTreeMap<u64, NodeConfig> {
-    let cluster = free_ports::addresses(3);
-    let config = |id: u64| NodeConfig {
-        election_timeout: Duration::from_millis(500),
-        heartbeat: Duration::from_millis(50),
-        segment_bytes: SEGMENT_BYTES,
-        ..NodeConfig::new(id, home.join(id.to_string()), cluster.clone())
-    };
-    (1..=3).map(|id| (id, config(id))).collect()
-}
+use crate::nodes::{Nodes, found};
 
 /// Replaces the values in the last put and in all entries after it. The entries keep their indexes
 /// and terms.
-fn falsify(dir: &Path) {
+fn falsify(config: &NodeConfig) {
+    let dir = &config.data_dir;
     let options = raft_log::Options {
-        segment_bytes: SEGMENT_BYTES,
+        segment_bytes: config.segment_bytes,
         identity: raft_log::peek_identity(dir).unwrap().unwrap(),
         ..raft_log::Options::default()
     };
@@ -75,8 +61,8 @@ async fn hashes(client: &Client) -> Option<BTreeMap<u64, u64>> {
         .filter_map(|m| m.status.as_ref().ok())
         .collect();
     let at = |node: &NodeStatus, index| {
-        let found = node.hashes.iter().find(|(at, _)| *at == index);
-        found.map(|(_, hash)| (node.id, *hash))
+        let pair = node.hashes.iter().find(|(at, _)| *at == index);
+        pair.map(|(_, hash)| (node.id, *hash))
     };
     let first = nodes.first().filter(|_| nodes.len() == 3)?;
     let mut indexes = first.hashes.iter().rev().map(|(index, _)| *index);
@@ -86,26 +72,11 @@ async fn hashes(client: &Client) -> Option<BTreeMap<u64, u64>> {
 /// Known fault F-O12.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_diverged_state_is_found_by_its_hashes() {
-    let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path());
-    let endpoints: Vec<String> = configs[&1].cluster.values().cloned().collect();
-    let mut servers = BTreeMap::new();
-    for (id, config) in &configs {
-        servers.insert(*id, Server::start(config.clone()).await.unwrap());
-    }
-    let patient = Options {
-        timeout: Duration::from_secs(30),
-        ..Options::default()
-    };
-    let client = Client::connect(endpoints.clone(), patient).unwrap();
+    let (mut nodes, client) = Nodes::working(3).await;
     for number in 0..20 {
         client.put(format!("key/{number}"), "true").await.unwrap();
     }
-    let before = loop {
-        if let Some(hashes) = hashes(&client).await {
-            break hashes;
-        }
-    };
+    let before = found(async || hashes(&client).await).await;
     assert_eq!(
         (before[&1], before[&2]),
         (before[&3], before[&3]),
@@ -113,20 +84,14 @@ async fn a_node_with_a_diverged_state_is_found_by_its_hashes() {
     );
 
     let odd = 3;
-    let server = servers.remove(&odd).unwrap();
-    server.stop();
-    assert_eq!(server.ended().await, Exit::Stopped);
-    falsify(&configs[&odd].data_dir);
-    servers.insert(odd, Server::start(configs[&odd].clone()).await.unwrap());
+    nodes.stop(odd).await;
+    falsify(&nodes.config(odd));
+    nodes.again(odd).await;
     client.put("since", "true").await.unwrap();
 
     // Wait until all three nodes have applied it.
-    let after = loop {
-        match hashes(&client).await {
-            Some(hashes) if hashes[&1] != before[&1] => break hashes,
-            _ => {}
-        }
-    };
+    let is_later = |hashes: &BTreeMap<u64, u64>| hashes[&1] != before[&1];
+    let after = found(async || hashes(&client).await.filter(is_later)).await;
     assert_eq!(after[&1], after[&2], "{after:?}");
     assert_ne!(after[&1], after[&odd], "{after:?}");
 }

@@ -1,17 +1,15 @@
 //! HTTP on the node's port. The tests write requests to a socket, so that they can break the rules.
 
-use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use raft_kv::client::{Client, Options};
-use raft_kv::node::{NodeConfig, Server};
+use raft_kv::client::Client;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
 use crate::binary::PATIENCE;
-use crate::free_ports::{addresses, port};
+use crate::nodes::{Nodes, found};
 
 /// A parsed answer. The head is in lower case.
 pub(crate) struct Answer {
@@ -52,27 +50,15 @@ pub(crate) fn get(address: &str, path: &str) -> Answer {
 }
 
 /// A cluster of one node, which has a leader.
-async fn alone(home: &std::path::Path) -> (Server, Client, String) {
-    let address = format!("127.0.0.1:{}", port());
-    let cluster = BTreeMap::from([(1, address.clone())]);
-    let config = NodeConfig {
-        segment_bytes: 1 << 20,
-        ..NodeConfig::new(1, home, cluster)
-    };
-    let server = Server::start(config).await.unwrap();
-    let options = Options {
-        timeout: PATIENCE,
-        ..Options::default()
-    };
-    let client = Client::connect([address.clone()], options).unwrap();
-    client.put("a", "1").await.unwrap();
-    (server, client, address)
+async fn alone() -> (Nodes, Client, String) {
+    let (nodes, client) = Nodes::working(1).await;
+    let address = nodes.cluster[&1].clone();
+    (nodes, client, address)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_json_status_extends_that_of_the_command_line() {
-    let home = tempfile::tempdir().unwrap();
-    let (_server, client, address) = alone(home.path()).await;
+    let (_nodes, client, address) = alone().await;
     let overview = client.overview().await;
     let Value::Object(expected) = json!(overview.row(&overview.members[0], None)) else {
         panic!("no row");
@@ -84,7 +70,7 @@ async fn the_json_status_extends_that_of_the_command_line() {
     let mut row: Value = serde_json::from_str(&answer.body).unwrap();
     let row = row.as_object_mut().unwrap();
     let term = row["term"].as_u64().unwrap();
-    assert_eq!(row.remove("election_timeout_ms"), Some(json!(1000)));
+    assert_eq!(row.remove("election_timeout_ms"), Some(json!(500)));
     assert_eq!(row.remove("election_in_ms"), Some(Value::Null));
     // The membership is entry 1 of term 1; then the leader's first entry.
     assert_eq!(row.remove("recent"), Some(json!([[1, 1], [2, term]])));
@@ -101,8 +87,7 @@ async fn the_json_status_extends_that_of_the_command_line() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_break_a_rule_are_refused() {
-    let home = tempfile::tempdir().unwrap();
-    let (_server, _client, address) = alone(home.path()).await;
+    let (_nodes, _client, address) = alone().await;
     spawn_blocking(move || {
         let host = "Host: localhost\r\n";
         let long = format!("{host}X: {}\r\n", "x".repeat(8 << 10));
@@ -173,16 +158,14 @@ async fn requests_that_break_a_rule_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_with_a_slow_request_is_closed() {
-    let home = tempfile::tempdir().unwrap();
-    let (_server, _client, address) = alone(home.path()).await;
+    let (_nodes, _client, address) = alone().await;
     let answer = spawn_blocking(move || ask_raw(&address, b"GET /status.json HTT"));
     assert_eq!(answer.await.unwrap(), "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_above_the_limit_get_status_503() {
-    let home = tempfile::tempdir().unwrap();
-    let (_server, _client, address) = alone(home.path()).await;
+    let (_nodes, _client, address) = alone().await;
     spawn_blocking(move || {
         let refused = || {
             let open = || {
@@ -207,17 +190,12 @@ async fn connections_above_the_limit_get_status_503() {
 
 /// Repeats a request until the answer is as wanted.
 async fn until(address: &str, path: &'static str, wanted: impl Fn(&Answer) -> bool) -> Answer {
-    let asks = async {
-        loop {
-            let address = address.to_owned();
-            let answer = spawn_blocking(move || get(&address, path)).await.unwrap();
-            if wanted(&answer) {
-                return answer;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, asks).await.expect(path)
+    found(async || {
+        let address = address.to_owned();
+        let answer = spawn_blocking(move || get(&address, path)).await;
+        Some(answer.unwrap()).filter(&wanted)
+    })
+    .await
 }
 
 /// Waits until the metrics have these lines.
@@ -231,25 +209,15 @@ async fn shows(address: &str, metrics: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_leader_is_live_but_not_ready() {
-    let home = tempfile::tempdir().unwrap();
-    let cluster = addresses(3);
-    let mut servers = BTreeMap::new();
-    let mut start = async |id: u64| {
-        let config = NodeConfig {
-            election_timeout: Duration::from_millis(500),
-            heartbeat: Duration::from_millis(50),
-            segment_bytes: 1 << 20,
-            ..NodeConfig::new(id, home.path().join(id.to_string()), cluster.clone())
-        };
-        servers.insert(id, Server::start(config).await.unwrap());
-    };
-    start(1).await;
+    let mut nodes = Nodes::new(3);
+    nodes.again(1).await;
+    let cluster = nodes.cluster.clone();
     let first = &cluster[&1];
     until(first, "/livez", |answer| answer.status == 200).await;
     let forming = until(first, "/readyz", |answer| answer.body.contains("waiting")).await;
     assert_eq!(forming.status, 503, "{}", forming.body);
-    start(2).await;
-    start(3).await;
+    nodes.again(2).await;
+    nodes.again(3).await;
 
     // Followers answer linearizable reads too.
     for address in cluster.values() {
@@ -263,11 +231,8 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
         assert!(checks.body.contains(passed), "{}", checks.body);
         shows(address, &["etcd_server_has_leader 1"]).await;
     }
-    for id in [2, 3] {
-        let server = servers.remove(&id).unwrap();
-        server.stop();
-        server.ended().await;
-    }
+    nodes.stop(2).await;
+    nodes.stop(3).await;
     let ready = until(first, "/readyz?verbose", |answer| answer.status == 503).await;
     assert!(ready.body.contains("[+] loop turned"), "{}", ready.body);
     assert!(ready.body.contains("[-] no leader for"), "{}", ready.body);
@@ -291,8 +256,7 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_checks_are_answered_while_too_many_connections_are_open() {
-    let home = tempfile::tempdir().unwrap();
-    let (_server, _client, address) = alone(home.path()).await;
+    let (_nodes, _client, address) = alone().await;
     spawn_blocking(move || {
         let open = || {
             let mut stream = TcpStream::connect(&address).unwrap();

@@ -1,11 +1,5 @@
 //! `raft-kv log`, with the log of a real node that was stopped, killed or damaged.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
@@ -14,9 +8,9 @@ use std::process::Stdio;
 
 use crate::binary::{alone, command, refused, run, start};
 use crate::free_ports::port;
-use crate::node_embedded::{self, Counter, configs};
+use crate::node_embedded::{self, Counter};
+use crate::nodes::{client_of, configs, stop};
 use raft_kv::api::{Command, Compact, KeyRange, Operation};
-use raft_kv::client::{Client, Options};
 use raft_kv::wire::encode_command;
 use serde_json::Value;
 
@@ -37,7 +31,7 @@ impl Stopped {
         let stopped = Self { home, arguments };
         let node = start(&stopped.arguments);
         node.says("role=\"leader\"");
-        let client = Client::connect([format!("127.0.0.1:{port}")], Options::default()).unwrap();
+        let client = client_of(&format!("127.0.0.1:{port}"));
         client.put("colour", SECRET).await.unwrap();
         client.put(&b"\xff"[..], SECRET).await.unwrap();
         client.delete(KeyRange::Key("colour".into())).await.unwrap();
@@ -45,7 +39,7 @@ impl Stopped {
         refused(&["log", "dump", &stopped.dir()], 3, &["in use"]);
         refused(&["log", "verify", &stopped.dir()], 3, &["in use"]);
         node.signal(signal);
-        node.finish();
+        node.status();
         stopped
     }
 
@@ -138,7 +132,7 @@ async fn the_log_of_a_killed_node_is_listed_and_intact() {
     let node = start(&killed.arguments);
     node.says("role=\"leader\"");
     node.signal("-TERM");
-    node.finish();
+    node.status();
     let verdict = killed.verify();
     assert_eq!(
         (&verdict["clean"], &verdict["boots"]),
@@ -341,7 +335,7 @@ async fn commands_of_other_state_machines_are_listed_as_bytes() {
     assert_eq!(operation[..], [6, 5]);
     nodes[0].propose("+++").await.unwrap();
     nodes[0].propose(operation).await.unwrap();
-    node_embedded::stop(&nodes[0]).await;
+    stop(&nodes[0]).await;
     drop(nodes);
     let (status, lines) = dump(&configs[0].data_dir, &[]);
     assert_eq!(status, Some(0), "{lines:?}");

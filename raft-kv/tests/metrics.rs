@@ -6,13 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use raft_kv::client::{Client, Options};
-use raft_kv::node::{NodeConfig, Server};
+use raft_kv::node::NodeConfig;
 use tokio::task::spawn_blocking;
 
-use crate::binary::PATIENCE;
-use crate::free_ports::addresses;
+use crate::binary::is_installed;
 use crate::http::get;
+use crate::nodes::{Nodes, found};
 
 fn docs(name: &str) -> PathBuf {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -31,7 +30,7 @@ fn declared(text: &str) -> BTreeMap<String, String> {
 /// Names and types in docs/metrics.md.
 fn described() -> BTreeMap<String, String> {
     let text = std::fs::read_to_string(docs("metrics.md")).unwrap();
-    let mut found = BTreeMap::new();
+    let mut kinds = BTreeMap::new();
     for line in text.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let [_, name, kind, in_etcd, ..] = cells[..] else {
@@ -41,58 +40,42 @@ fn described() -> BTreeMap<String, String> {
             // Remove the names of the labels.
             let name = name.trim_matches('`').split('{').next().unwrap();
             if !name.is_empty() {
-                found.insert(name.to_owned(), kind.to_owned());
+                kinds.insert(name.to_owned(), kind.to_owned());
             }
         }
     }
-    found
+    kinds
 }
 
 /// The metrics of a leader with followers. Only such a node has all of them.
 async fn metrics_of_a_leader() -> String {
-    let home = tempfile::tempdir().unwrap();
-    let cluster = addresses(3);
-    let mut servers = Vec::new();
-    for &id in cluster.keys() {
-        let config = NodeConfig {
-            segment_bytes: 1 << 20,
-            ..NodeConfig::new(id, home.path().join(id.to_string()), cluster.clone())
-        };
-        servers.push(Server::start(config).await.unwrap());
-    }
-    let options = Options {
-        timeout: PATIENCE,
-        ..Options::default()
+    let mut nodes = Nodes::new(3);
+    // After an election, another node would have counted the requests.
+    let steady = |config| NodeConfig {
+        election_timeout: Duration::from_secs(2),
+        ..config
     };
-    let client = Client::connect(cluster.values().cloned(), options).unwrap();
+    nodes.start_all(steady).await;
+    let client = nodes.client();
     for key in 0..20 {
         client.put(format!("{key}"), "value").await.unwrap();
     }
     client.get("1").await.unwrap();
-    let asks = async {
-        loop {
-            let leader = client.leader().await.unwrap();
-            let address = leader.address;
-            let answer = spawn_blocking(move || get(&address, "/metrics"))
-                .await
-                .unwrap();
-            // A round trip is measured with the next heartbeat.
-            let measured = answer
-                .body
-                .matches("\nraft_kv_peer_round_trip_seconds_count")
-                .count();
-            if answer.body.contains("\nraft_kv_is_leader 1\n") && measured == 2 {
-                assert!(
-                    answer
-                        .head
-                        .contains("content-type: text/plain; version=0.0.4")
-                );
-                return answer.body;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, asks).await.unwrap()
+    let answer = found(async || {
+        let address = client.leader().await?.address;
+        let answer = spawn_blocking(move || get(&address, "/metrics")).await;
+        let answer = answer.unwrap();
+        // A round trip is measured with the next heartbeat.
+        let measured = answer
+            .body
+            .matches("\nraft_kv_peer_round_trip_seconds_count");
+        let leads = answer.body.contains("\nraft_kv_is_leader 1\n");
+        (leads && measured.count() == 2).then_some(answer)
+    })
+    .await;
+    let kind = "content-type: text/plain; version=0.0.4";
+    assert!(answer.head.contains(kind), "{}", answer.head);
+    answer.body
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,19 +106,6 @@ async fn the_metrics_match_their_documentation() {
     check_format(&text);
 }
 
-/// Whether `promtool` is installed. In CI, it must be.
-fn can_check() -> bool {
-    let there = Command::new("promtool").arg("--version").output().is_ok();
-    assert!(
-        there || std::env::var_os("CI").is_none(),
-        "promtool is missing; install Debian's package prometheus"
-    );
-    if !there {
-        println!("skipped: promtool is missing");
-    }
-    there
-}
-
 fn promtool(arguments: &[&str], input: &str) -> Output {
     let mut child = Command::new("promtool")
         .args(arguments)
@@ -153,7 +123,7 @@ fn promtool(arguments: &[&str], input: &str) -> Output {
 /// Checks the output with `promtool`. It must accept all of our names. It dislikes some of etcd's
 /// names, which cannot change.
 fn check_format(text: &str) {
-    if !can_check() {
+    if !is_installed("promtool") {
         return;
     }
     let ours: String = text
@@ -179,7 +149,7 @@ fn check_format(text: &str) {
 
 #[test]
 fn the_recommended_alerts_are_valid_and_fire() {
-    if !can_check() {
+    if !is_installed("promtool") {
         return;
     }
     let rules = docs("alerts.yml");

@@ -1,11 +1,5 @@
 //! A state machine with its own encoding, through the handle.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::time::Duration;
@@ -13,14 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv::api::{Admin, RequestError};
-use raft_kv::client::{Client, Options, WriteError};
+use raft_kv::client::WriteError;
 use raft_kv::node::{
-    ApplyError, COMMAND_BYTES_MAX, Exit, Node, NodeConfig, NodeError, NodeHandle, StartError,
+    ApplyError, COMMAND_BYTES_MAX, Node, NodeConfig, NodeError, NodeHandle, StartError,
     StateMachine, StateSnapshot,
 };
 
-use crate::free_ports;
 use crate::http::get;
+use crate::nodes::{PATIENCE, client_of, configs, found, stop};
 use raft_kv::wire::Encoded;
 
 /// Adds up the lengths of the commands.
@@ -62,18 +56,6 @@ impl StateMachine for Counter {
     }
 }
 
-pub(crate) fn configs(home: &std::path::Path, count: u64) -> Vec<NodeConfig> {
-    let cluster = free_ports::addresses(count);
-    (1..=count)
-        .map(|id| NodeConfig {
-            election_timeout: Duration::from_millis(300),
-            heartbeat: Duration::from_millis(50),
-            segment_bytes: 1 << 20,
-            ..NodeConfig::new(id, home.join(id.to_string()), cluster.clone())
-        })
-        .collect()
-}
-
 /// Starts nodes, and waits until their cluster is ready.
 pub(crate) async fn start<M: StateMachine<Output = Encoded>>(
     configs: &[NodeConfig],
@@ -81,17 +63,13 @@ pub(crate) async fn start<M: StateMachine<Output = Encoded>>(
 ) -> Vec<NodeHandle<M>> {
     let mut nodes = Vec::new();
     for config in configs {
-        nodes.push(Node::start(config.clone(), machine()).await.unwrap());
+        let node = Node::start(config.clone(), machine()).await.unwrap();
+        nodes.push(node.timeout(PATIENCE));
     }
     for node in &nodes {
         node.ready().await.unwrap();
     }
     nodes
-}
-
-pub(crate) async fn stop<M: StateMachine<Output = Encoded>>(node: &NodeHandle<M>) {
-    node.stop();
-    assert_eq!(node.ended().await, Exit::Stopped);
 }
 
 pub(crate) fn count(output: Result<Bytes, NodeError>) -> u64 {
@@ -141,7 +119,7 @@ async fn commands_are_checked_before_they_reach_the_log() {
     assert_eq!(nodes[1].propose("").await, Err(NodeError::Refused(invalid)));
 
     // A client of the key-value store learns why it gets no answer, but it can check the cluster.
-    let client = Client::connect([configs[0].listen.clone()], Options::default()).unwrap();
+    let client = client_of(&configs[0].listen);
     let refused = client.put("a", "1").await.unwrap_err();
     assert!(matches!(refused, WriteError::Refused(_)), "{refused}");
     assert!(refused.to_string().contains("another program"), "{refused}");
@@ -174,16 +152,14 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
     let first = start(&configs[..1], Counter::default).await.remove(0);
     let second = Node::start(configs[1].clone(), Counter::default()).await;
     let second = second.unwrap();
-    let patient = first.timeout(Duration::from_secs(60));
     let learner = Admin::AddMember {
         id: 2,
         address: configs[1].listen.clone(),
         voter: false,
         force: false,
     };
-    patient.admin(learner).await.unwrap();
+    first.admin(learner).await.unwrap();
     second.ready().await.unwrap();
-    drop(patient);
     stop(&first).await;
     drop(first);
     std::fs::remove_dir_all(&configs[0].data_dir).unwrap();
@@ -215,12 +191,8 @@ async fn a_node_stops_with_its_last_handle() {
     assert_eq!(count(clone.propose("+").await), 1);
     drop(clone);
     // The directory and the port are free again.
-    let again = loop {
-        match Node::start(configs[0].clone(), Counter::default()).await {
-            Ok(node) => break node,
-            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-        }
-    };
+    let start = || Node::start(configs[0].clone(), Counter::default());
+    let again = found(async || start().await.ok()).await;
     assert_eq!(again.read(|counter| counter.0).await, Ok(1));
 }
 

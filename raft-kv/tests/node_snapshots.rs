@@ -1,22 +1,17 @@
 //! Snapshots of real nodes in one process: a node takes them, starts from them, and sends them to a
 //! node that was away or has a new disk.
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
-use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv::api::NodeStatus;
-use raft_kv::node::{ApplyError, Exit, Node, NodeConfig, NodeHandle, StateMachine, StateSnapshot};
+use raft_kv::node::{ApplyError, Node, NodeConfig, NodeHandle, StateMachine, StateSnapshot};
+use tokio::task::JoinSet;
 
-use crate::free_ports;
+use crate::nodes::{self, PATIENCE, found, stop};
 use raft_kv::wire::Encoded;
 
 /// Remembers the last commands, and counts all of them.
@@ -70,57 +65,50 @@ impl StateMachine for Lines {
     }
 }
 
-fn configs(home: &Path) -> Vec<NodeConfig> {
-    let cluster = free_ports::addresses(3);
-    (1..=3)
-        .map(|id| NodeConfig {
-            election_timeout: Duration::from_millis(300),
-            heartbeat: Duration::from_millis(50),
-            segment_bytes: 64 << 10,
-            snapshot_every: 100,
-            snapshot_tail: 10,
-            ..NodeConfig::new(id, home.join(id.to_string()), cluster.clone())
-        })
-        .collect()
-}
-
 type Nodes = BTreeMap<u64, NodeHandle<Lines>>;
 
-/// Proposes this number of commands of 1 KiB.
+/// Starts three nodes that take snapshots often.
+async fn start_all(home: &Path) -> (Vec<NodeConfig>, Nodes) {
+    let often = |config| NodeConfig {
+        segment_bytes: 64 << 10,
+        snapshot_every: 100,
+        snapshot_tail: 10,
+        ..config
+    };
+    let configs: Vec<_> = nodes::configs(home, 3).into_iter().map(often).collect();
+    let mut nodes = Nodes::new();
+    for config in &configs {
+        nodes.insert(config.id, start(config).await);
+    }
+    (configs, nodes)
+}
+
+async fn stop_all(nodes: Nodes) {
+    for node in nodes.values() {
+        stop(node).await;
+    }
+}
+
+/// Proposes this number of commands of 1 KiB, ten at a time.
 async fn write(nodes: &Nodes, lines: usize) {
     let node = nodes.values().next().unwrap();
-    for _ in 0..lines {
-        node.propose(vec![7; 1024]).await.unwrap();
+    for first in (0..lines).step_by(10) {
+        let proposals = (first..lines.min(first + 10)).map(|_| {
+            let node = node.clone();
+            async move { node.propose(vec![7; 1024]).await.unwrap() }
+        });
+        proposals.collect::<JoinSet<_>>().join_all().await;
     }
 }
 
-/// Waits at most a minute until `is_reached` is true for a node.
-async fn until(
-    node: &NodeHandle<Lines>,
-    what: &str,
-    is_reached: impl Fn(&NodeStatus) -> bool,
-) -> NodeStatus {
-    let waited = tokio::time::timeout(Duration::from_secs(60), async {
-        loop {
-            if let Some(status) = node.status().await.ok().filter(&is_reached) {
-                return status;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    });
-    match waited.await {
-        Ok(status) => status,
-        Err(_) => panic!("{what}: {:?}", node.status().await),
-    }
-}
-
-async fn stop(node: NodeHandle<Lines>) {
-    node.stop();
-    assert_eq!(node.ended().await, Exit::Stopped);
+/// Waits until the status of a node is as wanted.
+async fn until(node: &NodeHandle<Lines>, is_wanted: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
+    found(async || node.status().await.ok().filter(&is_wanted)).await
 }
 
 async fn start(config: &NodeConfig) -> NodeHandle<Lines> {
-    Node::start(config.clone(), Lines::default()).await.unwrap()
+    let node = Node::start(config.clone(), Lines::default()).await;
+    node.unwrap().timeout(PATIENCE)
 }
 
 fn files(dir: &Path) -> Vec<String> {
@@ -134,46 +122,33 @@ fn files(dir: &Path) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
     let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path());
-    let mut nodes = Nodes::new();
-    for config in &configs {
-        nodes.insert(config.id, start(config).await);
-    }
+    let (configs, mut nodes) = start_all(home.path()).await;
     write(&nodes, 50).await;
     let away = nodes.remove(&3).unwrap();
     let had = away.status().await.unwrap().last;
-    stop(away).await;
+    stop(&away).await;
 
     // Far more than the log retains.
     write(&nodes, 1000).await;
     for node in nodes.values() {
-        until(node, "a snapshot is taken, and the log is cut", |status| {
-            status.first > 800
-        })
-        .await;
+        until(node, |status| status.first > 800).await;
     }
     nodes.insert(3, start(&configs[2]).await);
-    let back = until(&nodes[&3], "it is sent a snapshot", |status| {
-        status.applied > 1050
-    })
-    .await;
+    let back = until(&nodes[&3], |status| status.applied > 1050).await;
     assert!(back.first > had + 1, "{back:?}");
 
     // The log before the snapshot is removed, and no incomplete file remains.
     write(&nodes, 200).await;
     for config in &configs {
-        let names = files(&config.data_dir);
-        let segments = names.iter().filter(|name| name.ends_with(".seg")).count();
-        assert!(segments < 12, "{names:?}");
-        assert!(
-            !names.iter().any(|name| name.ends_with(".tmp")),
-            "{names:?}"
-        );
+        let is_tidy = async || {
+            let names = files(&config.data_dir);
+            let count = |end| names.iter().filter(|name| name.ends_with(end)).count();
+            count(".seg") < 12 && count(".tmp") == 0
+        };
+        nodes::until(is_tidy).await;
     }
 
-    for node in nodes.into_values() {
-        stop(node).await;
-    }
+    stop_all(nodes).await;
     let mut nodes = Nodes::new();
     for config in &configs {
         nodes.insert(config.id, start(config).await);
@@ -183,9 +158,7 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
         let read = node.read(|lines| (lines.count, lines.last.len()));
         assert_eq!(read.await, Ok((1251, 1251)));
     }
-    for node in nodes.into_values() {
-        stop(node).await;
-    }
+    stop_all(nodes).await;
 }
 
 /// The leader's snapshot is damaged on the disk, which it notices when a follower refuses it. It
@@ -193,70 +166,44 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_replaces_a_damaged_snapshot() {
     let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path());
-    let mut nodes = Nodes::new();
-    for config in &configs {
-        nodes.insert(config.id, start(config).await);
-    }
+    let (configs, mut nodes) = start_all(home.path()).await;
     write(&nodes, 50).await;
     let away = nodes.remove(&3).unwrap();
-    stop(away).await;
+    stop(&away).await;
     write(&nodes, 500).await;
     for node in nodes.values() {
-        until(node, "a snapshot is taken, and the log is cut", |status| {
+        until(node, |status| {
             let taking = files(&configs[status.id as usize - 1].data_dir);
             status.first > 300 && !taking.iter().any(|name| name.ends_with(".tmp"))
         })
         .await;
     }
     // Any of them may lead.
-    for id in [1, 2] {
-        let dir = &configs[id as usize - 1].data_dir;
-        for name in files(dir) {
-            if name.ends_with(".snap") {
-                spoil(&dir.join(name));
-            }
-        }
-    }
+    spoil(&configs[0].data_dir);
+    spoil(&configs[1].data_dir);
     nodes.insert(3, start(&configs[2]).await);
-    until(
-        &nodes[&3],
-        "it is sent a snapshot that is sound",
-        |status| status.applied > 500,
-    )
-    .await;
-    for node in nodes.into_values() {
-        stop(node).await;
-    }
+    until(&nodes[&3], |status| status.applied > 500).await;
+    stop_all(nodes).await;
 }
 
-/// Flips a bit in the middle of a file.
-fn spoil(path: &Path) {
-    let mut bytes = std::fs::read(path).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    std::fs::write(path, bytes).unwrap();
+/// Flips a bit in the middle of each snapshot. An older one may not have been deleted yet.
+fn spoil(dir: &Path) {
+    for name in files(dir).iter().filter(|name| name.ends_with(".snap")) {
+        let mut bytes = std::fs::read(dir.join(name)).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        std::fs::write(dir.join(name), bytes).unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_does_not_start_from_a_damaged_snapshot() {
     let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path());
-    let mut nodes = Nodes::new();
-    for config in &configs {
-        nodes.insert(config.id, start(config).await);
-    }
+    let (configs, nodes) = start_all(home.path()).await;
     write(&nodes, 300).await;
-    until(&nodes[&1], "a snapshot is taken", |status| status.first > 1).await;
-    for node in nodes.into_values() {
-        stop(node).await;
-    }
-    let dir = &configs[0].data_dir;
-    let name = files(dir)
-        .into_iter()
-        .find(|name| name.ends_with(".snap"))
-        .unwrap();
-    spoil(&dir.join(name));
+    until(&nodes[&1], |status| status.first > 1).await;
+    stop_all(nodes).await;
+    spoil(&configs[0].data_dir);
     let error = Node::start(configs[0].clone(), Lines::default())
         .await
         .unwrap_err()

@@ -1,12 +1,6 @@
 //! A rolling upgrade of real nodes. They replicate a counter whose second version can also double
 //! its value.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use std::io::{self, Read};
 
 use bytes::Bytes;
@@ -14,7 +8,8 @@ use raft_core::LogId;
 use raft_kv::node::{ApplyError, Node, NodeConfig, NodeHandle, StateMachine, StateSnapshot};
 use raft_kv::release::Release;
 
-use crate::node_embedded::{configs, count, stop};
+use crate::node_embedded::count;
+use crate::nodes::{PATIENCE, configs, stop};
 use raft_kv::wire::Encoded;
 
 const ADD: Bytes = Bytes::from_static(b"+");
@@ -89,7 +84,8 @@ impl StateMachine for Counter {
 
 async fn start(config: &NodeConfig, version_max: u16) -> NodeHandle<Counter> {
     let machine = Counter::supporting(version_max);
-    Node::start(config.clone(), machine).await.unwrap()
+    let node = Node::start(config.clone(), machine).await.unwrap();
+    node.timeout(PATIENCE)
 }
 
 /// Known fault F-O1.

@@ -8,17 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv::api::Admin;
 use raft_kv::backup::{RestoreOptions, recover_state, restore};
-use raft_kv::client::{Client, Options};
 use raft_kv::node::replica::Fatal;
 use raft_kv::node::{Exit, NodeConfig, NodeError, StartError};
 use raft_kv::{Machine, Replicated, State, assert_convertible};
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::free_ports::port;
-use crate::node_embedded::configs;
-
-const LONG: Duration = Duration::from_secs(60);
+use crate::nodes::{PATIENCE, client_of, configs, found, soon};
 
 /// The first version of a program, and the second one, which can also transfer.
 mod v1 {
@@ -128,7 +125,7 @@ mod v2 {
 async fn start<T: State>(config: NodeConfig) -> Replicated<T> {
     loop {
         match Replicated::start(config.clone()).await {
-            Ok(node) => return node,
+            Ok(node) => return node.timeout(PATIENCE),
             // A node that failed may use its directory for a moment longer.
             Err(StartError::Directory(_)) => sleep(Duration::from_millis(10)).await,
             Err(error) => panic!("{error}"),
@@ -144,7 +141,7 @@ async fn start_all<T: State>(configs: &[NodeConfig]) -> Vec<Replicated<T>> {
         .collect();
     let mut nodes = Vec::new();
     for node in starting {
-        nodes.push(timeout(LONG, node).await.unwrap().unwrap());
+        nodes.push(soon(node).await.unwrap());
     }
     nodes
 }
@@ -155,13 +152,8 @@ async fn stop<T: State>(node: Replicated<T>) {
 }
 
 async fn leader<T: State>(nodes: &[Replicated<T>]) -> usize {
-    loop {
-        let leads = |node: &Replicated<T>| node.watch_cluster().borrow().is_leader;
-        if let Some(leader) = nodes.iter().position(leads) {
-            return leader;
-        }
-        sleep(Duration::from_millis(10)).await;
-    }
+    let leads = |node: &Replicated<T>| node.watch_cluster().borrow().is_leader;
+    found(async || nodes.iter().position(leads)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -222,7 +214,7 @@ async fn commands_survive_a_change_of_the_leader() {
     let stopped = nodes.remove(leader(&nodes).await);
     let mut deposits = Vec::new();
     for number in 0..200 {
-        let node = nodes[number % 2].timeout(LONG);
+        let node = nodes[number % 2].clone();
         deposits.push(tokio::spawn(
             async move { node.apply(v1::deposit(1)).await },
         ));
@@ -260,8 +252,7 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
     let mut balance = 0;
     for config in &configs {
         stop(old.remove(0)).await;
-        let node = Replicated::start(config.clone());
-        new.push(timeout(LONG, node).await.unwrap().unwrap());
+        new.push(soon(start(config.clone())).await);
         // Both programs work all the time.
         for node in &old {
             balance += 1;
@@ -280,10 +271,10 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
             assert!(!refused.ends_with(": "), "{refused}");
         }
     }
-    assert_eq!(new[0].timeout(LONG).apply(v2::transfer(3)).await, Ok(3));
+    assert_eq!(new[0].apply(v2::transfer(3)).await, Ok(3));
     let bank = new[2].read(|bank| (bank.transfers, bank.accounts["ann"]));
     assert_eq!(bank.await, Ok((1, balance - 3)));
-    let compared = new[1].timeout(LONG).compare_states().await.unwrap();
+    let compared = new[1].compare_states().await.unwrap();
     assert!(compared.is_equal(), "{compared:?}");
     assert_eq!(compared.hashes.len(), 3);
     for node in new {
@@ -407,7 +398,7 @@ impl State for Undetermined {
 async fn a_comparison_finds_states_that_differ() {
     let home = tempfile::tempdir().unwrap();
     let nodes = start_all::<Undetermined>(&configs(home.path(), 3)).await;
-    let node = nodes[0].timeout(LONG);
+    let node = &nodes[0];
     assert!(node.compare_states().await.unwrap().is_equal());
     node.apply(()).await.unwrap();
     let compared = node.compare_states().await.unwrap();
@@ -421,8 +412,7 @@ async fn sees<T: State>(
     wanted: impl FnMut(&raft_kv::node::ClusterView) -> bool,
 ) {
     let mut view = node.watch_cluster();
-    let seen = timeout(LONG, view.wait_for(wanted)).await;
-    assert!(seen.is_ok_and(|seen| seen.is_ok()));
+    soon(view.wait_for(wanted)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -441,14 +431,13 @@ async fn members_are_added_moved_replaced_and_removed() {
         };
         (address, config)
     };
-    let patient = nodes[0].timeout(LONG);
+    let first = nodes[0].clone();
 
     // A fourth node, which reads the state when it is ready.
     let (address, config) = joins(4, "4");
-    let fourth = tokio::spawn(Replicated::<v1::Bank>::start(config));
+    let fourth = tokio::spawn(start::<v1::Bank>(config));
     // If a client knows only this node, the error says what it waits for.
-    let stranger = Client::connect([address.clone()], Options::default()).unwrap();
-    let stranger = stranger.timeout(Duration::from_millis(200));
+    let stranger = client_of(&address).timeout(Duration::from_millis(200));
     let says_it = async {
         let ask = || stranger.admin(Admin::TransferLeadership { to: 0 });
         while !ask()
@@ -458,20 +447,20 @@ async fn members_are_added_moved_replaced_and_removed() {
             .contains("waiting to be added")
         {}
     };
-    timeout(LONG, says_it).await.unwrap();
-    let members = patient.add_member(4, &address).await.unwrap();
+    soon(says_it).await;
+    let members = first.add_member(4, &address).await.unwrap();
     assert_eq!(members.len(), 4);
-    let fourth = timeout(LONG, fourth).await.unwrap().unwrap().unwrap();
+    let fourth = soon(fourth).await.unwrap();
     assert_eq!(fourth.read(|bank| bank.0["ann"]).await, Ok(7));
     sees(&fourth, |view| view.members.contains(&address)).await;
 
     // Node 3 loses its disk, and comes back at another address.
     stop(nodes.remove(2)).await;
     let (address, config) = joins(3, "3 again");
-    let third = tokio::spawn(Replicated::<v1::Bank>::start(config));
-    patient.remove_member(3).await.unwrap();
-    patient.add_member(3, &address).await.unwrap();
-    let third = timeout(LONG, third).await.unwrap().unwrap().unwrap();
+    let third = tokio::spawn(start::<v1::Bank>(config));
+    first.remove_member(3).await.unwrap();
+    first.add_member(3, &address).await.unwrap();
+    let third = soon(third).await.unwrap();
     assert_eq!(third.read(|bank| bank.0["ann"]).await, Ok(7));
 
     // Node 2 moves.
@@ -481,9 +470,9 @@ async fn members_are_added_moved_replaced_and_removed() {
         listen: address.clone(),
         ..configs[1].clone()
     };
-    let second = tokio::spawn(Replicated::<v1::Bank>::start(moved));
-    patient.move_member(2, &address).await.unwrap();
-    let second = timeout(LONG, second).await.unwrap().unwrap().unwrap();
+    let second = tokio::spawn(start::<v1::Bank>(moved));
+    first.move_member(2, &address).await.unwrap();
+    let second = soon(second).await.unwrap();
     sees(&third, |view| view.members.contains(&address)).await;
 
     // On a busy machine, there may have been an election.
@@ -491,7 +480,7 @@ async fn members_are_added_moved_replaced_and_removed() {
         true => (3, &third),
         false => (4, &fourth),
     };
-    assert_eq!(patient.transfer_leadership(Some(id)).await, Ok(id));
+    assert_eq!(first.transfer_leadership(Some(id)).await, Ok(id));
     sees(next, |view| view.is_leader).await;
     sees(&second, |view| {
         view.leader.as_ref().is_some_and(|leader| leader.node == id)
@@ -499,14 +488,14 @@ async fn members_are_added_moved_replaced_and_removed() {
     .await;
     // The address of the leader changes, without an election.
     let address = format!("localhost:{}", next.local_addr().port());
-    patient.move_member(id, &address).await.unwrap();
+    first.move_member(id, &address).await.unwrap();
     sees(&second, |view| {
         view.leader
             .as_ref()
             .is_some_and(|leader| leader.address == address)
     })
     .await;
-    let left = patient.remove_member(1).await.unwrap();
+    let left = first.remove_member(1).await.unwrap();
     assert_eq!(left.len(), 3);
     assert_eq!(second.status().await.unwrap().role, "follower");
     assert_eq!(second.apply(v1::deposit(1)).await, Ok(8));
@@ -589,7 +578,7 @@ async fn a_snapshot_of_the_largest_state_causes_no_election() {
         })
         .collect();
     let nodes = start_all::<Pile>(&configs).await;
-    let leader = nodes[leader(&nodes).await].timeout(LONG);
+    let leader = &nodes[leader(&nodes).await];
     for _ in 0..CHUNKS {
         leader.apply(vec![7; 1 << 20].into()).await.unwrap();
     }
@@ -601,7 +590,7 @@ async fn a_snapshot_of_the_largest_state_causes_no_election() {
                 leader.apply(Bytes::new()).await.unwrap();
             }
         };
-        timeout(LONG, has_snapshot).await.unwrap();
+        soon(has_snapshot).await;
     }
     let after = leader.status().await.unwrap();
     assert_eq!((after.role, after.term), (before.role, before.term));

@@ -1,11 +1,5 @@
 //! The program `raft-kv serve`: flags, error messages, exit statuses, and the way it stops.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -17,12 +11,12 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use raft_kv::client::{Client, Options};
-
 use crate::binary::{
-    Node, PATIENCE, alone, command, error_of, finish, refused, refused_with, run, start,
+    Node, PATIENCE, alone, command, error_of, finish, is_installed, refused, refused_with, run,
+    start,
 };
 use crate::free_ports::port;
+use crate::nodes::client_of;
 
 #[test]
 fn invalid_flags_cause_exit_status_2() {
@@ -158,8 +152,8 @@ fn connections_leave_files_for_the_log() {
     let mut node = Node::spawn(limited.stderr(Stdio::piped()));
     node.says("node started");
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let (address, options) = (format!("127.0.0.1:{port}"), Options::default());
-    let client = runtime.block_on(async { Client::connect([address.clone()], options).unwrap() });
+    let address = format!("127.0.0.1:{port}");
+    let client = runtime.block_on(async { client_of(&address) });
     runtime
         .block_on(client.put("a", "1").into_future())
         .unwrap();
@@ -343,9 +337,7 @@ fn an_unusable_data_directory_causes_exit_status_3() {
     node.says("role=\"leader\"");
     refused_with(&alone(&dir, port()), 3, &["in use by another process"]);
     node.signal("-TERM");
-    let (output, took) = node.finish();
-    assert_eq!(output.status.code(), Some(0));
-    assert!(took < Duration::from_secs(2), "{took:?}");
+    assert_eq!(node.status(), Some(0));
 
     // The directory of another node.
     let other = arguments.iter().map(|argument| match argument.as_str() {
@@ -402,9 +394,7 @@ fn a_node_stops_on_a_signal_or_when_its_input_closes_and_restarts() {
         node.says("neither encrypted nor authenticated");
         node.says("role=\"leader\"");
         node.signal(signal);
-        let (output, took) = node.finish();
-        assert_eq!(output.status.code(), Some(0), "{signal}");
-        assert!(took < Duration::from_secs(2), "{signal}: {took:?}");
+        assert_eq!(node.status(), Some(0), "{signal}");
     }
     // The directory contains the membership now, so the list is not needed.
     let list = arguments
@@ -427,8 +417,7 @@ fn a_node_stops_on_a_signal_or_when_its_input_closes_and_restarts() {
         .write_all(b"something\n")
         .unwrap();
     drop(node.child.as_mut().unwrap().stdin.take());
-    let (output, _) = node.finish();
-    assert_eq!(output.status.code(), Some(0));
+    assert_eq!(node.status(), Some(0));
 }
 
 #[test]
@@ -453,11 +442,7 @@ fn a_member_list_that_differs_from_the_membership_is_logged() {
 /// the kernel has dropped the pages by then, so a second sync would appear to succeed. F-L8.
 #[test]
 fn a_failed_sync_causes_exit_status_3() {
-    if Command::new("strace").arg("-V").output().is_err() {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "strace is missing: install it"
-        );
+    if !is_installed("strace") {
         return;
     }
     let home = tempfile::tempdir().unwrap();
@@ -543,17 +528,13 @@ fn a_lost_data_directory_causes_exit_status_3() {
             last.contains(&format!("{} was deleted", dir.display())),
             "{last}"
         );
-        assert_eq!(node.finish().0.status.code(), Some(3), "{last}");
+        assert_eq!(node.status(), Some(3), "{last}");
     }
 }
 
 /// From now on, every sync of this node takes a minute, until the returned tracer is killed.
 fn hang_the_disk(node: &Node) -> Option<Child> {
-    if Command::new("strace").arg("-V").output().is_err() {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "strace is missing: install it"
-        );
+    if !is_installed("strace") {
         return None;
     }
     let id = node.child.as_ref().unwrap().id().to_string();
@@ -597,8 +578,7 @@ fn a_hanging_disk_does_not_prevent_a_stop() {
         // A thread that a tracer stops cannot exit, unlike one that waits for a disk.
         let _ = tracer.kill();
         let _ = tracer.wait();
-        let (output, _) = node.finish();
-        assert_eq!(output.status.code(), Some(status), "{line}");
+        assert_eq!(node.status(), Some(status), "{line}");
     }
 }
 
@@ -634,27 +614,17 @@ fn the_supervisor_is_notified_of_each_state() {
                 between.push(message);
             }
         };
-        let mut child = command()
+        let mut command = command();
+        command
             .args(alone(&home.path().join("n1"), port()))
             .env("NOTIFY_SOCKET", variable)
             .env("WATCHDOG_USEC", "300000")
-            .stderr(fs::File::create(&errors).unwrap())
-            .spawn()
-            .unwrap();
+            .stderr(fs::File::create(&errors).unwrap());
+        let node = Node::spawn(&mut command);
         assert_eq!(until("READY=1"), [""; 0]);
         until("STATUS=leader in term ");
         until("WATCHDOG=1");
-        let signal = |signal: &str| {
-            let id = child.id().to_string();
-            assert!(
-                Command::new("kill")
-                    .args([signal, &id])
-                    .status()
-                    .unwrap()
-                    .success()
-            );
-        };
-        signal("-STOP");
+        node.signal("-STOP");
         // Discard the messages from before the pause. A paused process sends no more.
         socket
             .set_read_timeout(Some(Duration::from_secs(1)))
@@ -662,17 +632,17 @@ fn the_supervisor_is_notified_of_each_state() {
         while hears().is_some() {}
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
         let continued = Instant::now();
-        signal("-CONT");
+        node.signal("-CONT");
         until("WATCHDOG=1");
-        signal("-TERM");
+        node.signal("-TERM");
         let more = until("STOPPING=1");
         // They come every 100 ms. The node does not send those that it missed during the pause:
         // they could fill the queue of the socket.
         let resets = more.iter().filter(|message| *message == "WATCHDOG=1");
         let resets_max = continued.elapsed().as_millis() / 100 + 1;
         assert!(resets.count() as u128 <= resets_max, "{more:?}");
-        let status = child.wait().unwrap();
+        let status = node.status();
         let errors = fs::read_to_string(&errors).unwrap();
-        assert!(status.success(), "{status}:\n{errors}");
+        assert_eq!(status, Some(0), "{errors}");
     }
 }

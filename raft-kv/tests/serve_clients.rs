@@ -1,36 +1,53 @@
 //! Clients of a node: the limit on its data, and the end of connections and watches.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::api::{
     Command, CommandReply, Grant, KeyRange, LeaseReply, LeaseRequest, Operation, Put, Query, Reply,
-    Request, RequestError, SessionReply, Step, Watch, WatchReply,
+    Request, RequestError, Response, SessionReply, Step, Watch, WatchReply,
 };
-use raft_kv::client::{Client, Options, WriteError, WriteRefusal};
-use raft_kv::node::{Exit, Node, NodeConfig, Server};
+use raft_kv::client::{WriteError, WriteRefusal};
+use raft_kv::node::{Node, NodeConfig};
 use raft_kv::store::{Settings, Store};
 use raft_kv::wire::{self, kind};
 use raft_net_tcp::{Config, Dial, Link, Local, Role};
-use tokio::time::timeout;
 
-use crate::free_ports::port;
+use crate::nodes::{Nodes, client_of, configs, soon, stop, until};
+
+/// Connects as a client with a limit on the size of received frames.
+async fn connect(address: &str, frame_bytes_max: u32) -> Link {
+    let mut config = Config::default();
+    config.client.frame_bytes_max = frame_bytes_max;
+    let identity = raft_net_tcp::Identity::default();
+    let local = move || Local::new(wire::PROTOCOL, identity);
+    let dial = Dial::new(config, Role::Client, local);
+    dial.connect(address).await.unwrap()
+}
+
+fn send(link: &Link, number: u64, request: &Request) {
+    let request = wire::encode_request(request);
+    link.sender
+        .try_send(kind::REQUEST, number, request)
+        .unwrap();
+}
+
+/// Waits for the next response to a request, and drops the others.
+async fn response(link: &mut Link, number: u64) -> Response {
+    loop {
+        let frame = soon(link.receiver.recv()).await.unwrap();
+        if frame.request_id == number {
+            return wire::decode_response(frame.body).unwrap();
+        }
+    }
+}
 
 /// Retries a command that was applied before the state was full, because its reply was lost.
 async fn a_retry_gets_its_reply(address: &str) {
     let mut link = connect(address, 3 << 20).await;
     let mut ask = async |number, command: &Command| {
-        let request = wire::encode_request(&Request::Write(command.clone()));
-        link.sender
-            .try_send(kind::REQUEST, number, request)
-            .unwrap();
-        loop {
-            let frame = link.receiver.recv().await.unwrap();
-            if frame.request_id == number {
-                return wire::decode_response(frame.body).unwrap().body;
-            }
-        }
+        send(&link, number, &Request::Write(command.clone()));
+        response(&mut link, number).await.body
     };
     let registered = ask(1, &Command::register_session()).await;
     let Ok(Reply::Command(CommandReply::Session(SessionReply::Registered { session }))) =
@@ -59,15 +76,13 @@ async fn a_retry_gets_its_reply(address: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
-    let home = tempfile::tempdir().unwrap();
-    let address = format!("127.0.0.1:{}", port());
+    let mut nodes = Nodes::new(1);
     let config = NodeConfig {
-        segment_bytes: 1 << 20,
         state_max: 50_000,
-        ..NodeConfig::new(1, home.path(), BTreeMap::from([(1, address.clone())]))
+        ..nodes.config(1)
     };
-    let server = Server::start(config).await.unwrap();
-    let client = Client::connect([address.clone()], Options::default()).unwrap();
+    let address = nodes.run(config).await;
+    let client = nodes.client();
     let full = WriteError::Refused(WriteRefusal::Request(RequestError::StateFull));
     // The limit takes effect when the node has noticed it, shortly after the write.
     let mut number = 0;
@@ -93,23 +108,15 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     client.grant(Duration::from_secs(60)).await.unwrap();
     let all = KeyRange::Prefix("k".into());
     assert_eq!(client.delete(all).await.unwrap().count, number);
-    let end = tokio::time::Instant::now() + Duration::from_secs(10);
-    while client.put("again", "1").await.is_err() {
-        assert!(tokio::time::Instant::now() < end, "it stays full");
-    }
+    until(async || client.put("again", "1").await.is_ok()).await;
     client.close().await;
-    server.stop();
-    assert_eq!(server.ended().await, Exit::Stopped);
+    nodes.stop_all().await;
 }
 
 /// The node has no room for all replies at the same time, so the client repeats some reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_large_values_than_there_is_room_for_arrive() {
-    let home = tempfile::tempdir().unwrap();
-    let address = format!("127.0.0.1:{}", port());
-    let config = NodeConfig::new(1, home.path(), BTreeMap::from([(1, address.clone())]));
-    let server = Server::start(config).await.unwrap();
-    let client = Client::connect([address], Options::default()).unwrap();
+    let (mut nodes, client) = Nodes::working(1).await;
     client.put("large", vec![7; 1_000_000]).await.unwrap();
     let reads = (0..300).map(|_| client.get("large").send());
     let reads: tokio::task::JoinSet<_> = reads.collect();
@@ -117,33 +124,15 @@ async fn more_large_values_than_there_is_room_for_arrive() {
         assert_eq!(found.unwrap().kv.unwrap().value.len(), 1_000_000);
     }
     client.close().await;
-    server.stop();
-    assert_eq!(server.ended().await, Exit::Stopped);
-}
-
-/// Connects as a client with a limit on the size of received frames.
-async fn connect(address: &str, frame_bytes_max: u32) -> Link {
-    let mut config = Config::default();
-    config.client.frame_bytes_max = frame_bytes_max;
-    let identity = raft_net_tcp::Identity::default();
-    let local = move || Local::new(wire::PROTOCOL, identity);
-    let dial = Dial::new(config, Role::Client, local);
-    dial.connect(address).await.unwrap()
+    nodes.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
-    let home = tempfile::tempdir().unwrap();
-    let address = format!("127.0.0.1:{}", port());
-    let config = NodeConfig {
-        segment_bytes: 1 << 20,
-        ..NodeConfig::new(1, home.path(), BTreeMap::from([(1, address.clone())]))
-    };
-    let server = Server::start(config).await.unwrap();
-    let client = Client::connect([address.clone()], Options::default()).unwrap();
+    let (mut nodes, client) = Nodes::working(1).await;
     client.put("large", vec![0; 100_000]).await.unwrap();
 
-    let mut link = connect(&address, 10_000).await;
+    let mut link = connect(&nodes.cluster[&1], 10_000).await;
     let ask = |number, key: &'static str| {
         let request = wire::encode_request(&Request::Read {
             query: Query::new(KeyRange::Key(key.into())),
@@ -160,67 +149,44 @@ async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
     ask(2, "large").unwrap();
     // The connection may be closed already.
     let _ = ask(3, "small");
-    let end = timeout(Duration::from_secs(20), link.receiver.recv()).await;
-    assert!(end.expect("it stays open, half-dead").is_err());
-    server.stop();
-    assert_eq!(server.ended().await, Exit::Stopped);
+    assert!(soon(link.receiver.recv()).await.is_err());
+    nodes.stop_all().await;
 }
 
 /// So clients can continue their watches on another node at once, without waiting for the
 /// connection to close.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_ends_its_watches() {
-    let home = tempfile::tempdir().unwrap();
-    let config = NodeConfig {
-        listen: "127.0.0.1:0".into(),
-        segment_bytes: 1 << 20,
-        ..NodeConfig::new(1, home.path(), [(1, "127.0.0.1:1")])
-    };
-    let server = Server::start(config).await.unwrap();
-    let address = server.local_addr().to_string();
     // A node refuses watches before its cluster is formed.
-    let client = Client::connect([address.clone()], Options::default()).unwrap();
-    client.confirm().await.unwrap();
-    let mut link = connect(&address, 1 << 20).await;
+    let (mut nodes, _client) = Nodes::working(1).await;
+    let mut link = connect(&nodes.cluster[&1], 1 << 20).await;
     let watch = Request::Watch(Watch {
         keys: KeyRange::Prefix(Bytes::new()),
         from: 0,
         want_previous: false,
     });
-    let watch = wire::encode_request(&watch);
-    link.sender.try_send(kind::REQUEST, 7, watch).unwrap();
-    let ask = wire::encode_request(&Request::Status);
-    link.sender.try_send(kind::REQUEST, 8, ask).unwrap();
-    let mut answers = async |number| loop {
-        let frame = timeout(Duration::from_secs(20), link.receiver.recv()).await;
-        let frame = frame.unwrap().unwrap();
-        if frame.request_id == number {
-            return wire::decode_response(frame.body).unwrap().body;
-        }
-    };
+    send(&link, 7, &watch);
+    send(&link, 8, &Request::Status);
     // Requests are handled in order, so the watch has begun.
-    answers(8).await.unwrap();
-    server.stop();
-    assert_eq!(answers(7).await, Ok(Reply::Watch(WatchReply::Ended)));
-    assert_eq!(server.ended().await, Exit::Stopped);
+    response(&mut link, 8).await.body.unwrap();
+    nodes.running[&1].stop();
+    let ended = response(&mut link, 7).await.body;
+    assert_eq!(ended, Ok(Reply::Watch(WatchReply::Ended)));
+    nodes.stop_all().await;
 }
 
 /// The leader has recorded a shorter time, so each of these renewals needs another record.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_waits_until_the_state_contains_it() {
     let home = tempfile::tempdir().unwrap();
-    let config = NodeConfig {
-        listen: "127.0.0.1:0".into(),
-        segment_bytes: 1 << 20,
-        ..NodeConfig::new(1, home.path(), [(1, "127.0.0.1:1")])
-    };
+    let config = configs(home.path(), 1).remove(0);
     let settings = Settings {
         long_ttl_ms: 10,
         ..Settings::default()
     };
     let server = Node::start(config, Store::new(settings)).await.unwrap();
     let address = server.local_addr().to_string();
-    let client = Client::connect([address.clone()], Options::default()).unwrap();
+    let client = client_of(&address);
     let ttl = Duration::from_secs(60);
     let granted = client.grant(ttl).await.unwrap();
     let lease = granted.id();
@@ -228,14 +194,8 @@ async fn a_renewal_waits_until_the_state_contains_it() {
     let mut last = 0;
     let mut ask = async |request: Request| {
         last += 1;
-        let request = wire::encode_request(&request);
-        link.sender.try_send(kind::REQUEST, last, request).unwrap();
-        loop {
-            let frame = link.receiver.recv().await.unwrap();
-            if frame.request_id == last {
-                return wire::decode_response(frame.body).unwrap();
-            }
-        }
+        send(&link, last, &request);
+        response(&mut link, last).await
     };
     for _ in 0..10 {
         let renewed = ask(Request::Lease(LeaseRequest::KeepAlive { lease })).await;
@@ -247,6 +207,5 @@ async fn a_renewal_waits_until_the_state_contains_it() {
         // Nobody else writes, so the next command is a record.
         while ask(Request::Status).await.header.applied == renewed.header.applied {}
     }
-    server.stop();
-    assert_eq!(server.ended().await, Exit::Stopped);
+    stop(&server).await;
 }

@@ -1,61 +1,25 @@
 //! A node whose log output is not read: the terminal is paused with Ctrl-S, or the reader of a pipe
 //! hangs.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use std::io::{BufRead, BufReader, PipeWriter, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command};
-
-use raft_kv::client::{Client, Options};
 
 use crate::binary::full_pipe::full_pipe;
-use crate::binary::{PATIENCE, alone, command, finish};
+use crate::binary::{Node, alone, command};
 use crate::free_ports::port;
+use crate::nodes::client_of;
 
-/// A node that is killed at the end of its test.
-struct Node(Option<Child>);
-
-impl Node {
-    fn start(arguments: &[String], stderr: PipeWriter) -> Self {
-        let mut command = command();
-        command.args(arguments).env("RUST_LOG", "debug");
-        Self(Some(command.stderr(stderr).spawn().unwrap()))
-    }
-
-    fn terminate(&self) {
-        let id = self.0.as_ref().unwrap().id().to_string();
-        let kill = Command::new("kill").args(["-TERM", &id]).status();
-        assert!(kill.unwrap().success());
-    }
-
-    /// Its exit status. None if it had to be killed.
-    fn status(mut self) -> Option<i32> {
-        finish(self.0.take().unwrap()).status.code()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.0 {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
+fn start(arguments: &[String], stderr: PipeWriter) -> Node {
+    let mut command = command();
+    command.args(arguments).env("RUST_LOG", "debug");
+    Node::spawn(command.stderr(stderr))
 }
 
 /// Waits until the node has answered a write.
 fn write(port: u16) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let options = Options {
-            timeout: PATIENCE,
-            ..Options::default()
-        };
-        let client = Client::connect([format!("127.0.0.1:{port}")], options).unwrap();
+        let client = client_of(&format!("127.0.0.1:{port}"));
         client.put("a", "1").await.unwrap();
     });
 }
@@ -68,9 +32,9 @@ fn a_node_works_and_stops_when_its_log_output_is_not_read() {
         let (reader, stderr) = full_pipe();
         let reader = reader_is_there.then_some(reader);
         let name = format!("reader-{reader_is_there}");
-        let node = Node::start(&alone(&home.path().join(name), port), stderr);
+        let node = start(&alone(&home.path().join(name), port), stderr);
         write(port);
-        node.terminate();
+        node.signal("-TERM");
         assert_eq!(node.status(), Some(0));
         drop(reader);
     }
@@ -110,7 +74,7 @@ fn a_node_exits_with_its_error_when_its_log_output_is_not_read() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let (_reader, stderr) = full_pipe();
-    let node = Node::start(&alone(&home.path().join("n1"), port), stderr);
+    let node = start(&alone(&home.path().join("n1"), port), stderr);
     assert_eq!(node.status(), Some(1));
 }
 
@@ -119,7 +83,7 @@ fn dropped_log_lines_are_counted_and_the_last_ones_are_kept() {
     let home = tempfile::tempdir().unwrap();
     let port = port();
     let (reader, stderr) = full_pipe();
-    let node = Node::start(&alone(&home.path().join("n1"), port), stderr);
+    let node = start(&alone(&home.path().join("n1"), port), stderr);
     write(port);
     // Each of these connections causes a log line.
     for _ in 0..5000 {
@@ -133,7 +97,7 @@ fn dropped_log_lines_are_counted_and_the_last_ones_are_kept() {
         says_so.contains("dropped=") && says_so.contains("ERROR"),
         "{says_so}"
     );
-    node.terminate();
+    node.signal("-TERM");
     let last = lines.last().unwrap();
     assert!(last.ends_with("stopped"), "{last}");
     assert_eq!(node.status(), Some(0));

@@ -1,11 +1,5 @@
 //! Compares the store with a simple model that remembers every command that was executed.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test says so by panicking"
-)]
-
 use std::collections::BTreeMap;
 
 use crate::store_machine::clients::{

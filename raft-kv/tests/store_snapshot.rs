@@ -1,11 +1,5 @@
 //! Snapshots of the store: a restored store equals the original, and invalid snapshots are refused.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test says so by panicking"
-)]
-
 use std::io::{self, Read, Write};
 
 use crate::store_machine::clients::{Clients, Step, operation, settings, step};

@@ -11,24 +11,19 @@ use std::time::Duration;
 use raft_kv::access::encode_hello;
 use raft_kv::api::Admin;
 use raft_kv::client::{Client, Options, WriteError};
-use raft_kv::node::{Exit, NodeConfig, Server};
+use raft_kv::node::{NodeConfig, Server};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{CloseReason, Config, Dial, Identity, Link, Local, Refusal, Role};
 use tempfile::TempDir;
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use crate::nodes::{config, patient, soon, stop, until};
 use crate::{binary, free_ports};
 use certificates::{Authority, replace};
 
 #[path = "../../raft-net-tcp/tests/common/certificates.rs"]
 pub(crate) mod certificates;
-
-const PATIENCE: Duration = Duration::from_secs(60);
-
-pub(crate) async fn soon<T>(what: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, what).await.expect("it took too long")
-}
 
 /// Three nodes in this process, each with its own certificate.
 pub(crate) struct Nodes {
@@ -61,15 +56,8 @@ impl Nodes {
     /// The settings of a node with TLS.
     pub(crate) fn config(&self, id: u64) -> NodeConfig {
         NodeConfig {
-            election_timeout: Duration::from_millis(500),
-            heartbeat: Duration::from_millis(50),
-            segment_bytes: 1 << 20,
             tls_dir: Some(self.certificates(&format!("node-{id}"))),
-            ..NodeConfig::new(
-                id,
-                self.home.path().join(id.to_string()),
-                self.cluster.clone(),
-            )
+            ..config(self.home.path(), id, &self.cluster)
         }
     }
 
@@ -83,8 +71,7 @@ impl Nodes {
     /// Stops a node, if it runs.
     pub(crate) async fn stop(&mut self, id: u64) {
         if let Some(server) = self.running.remove(&id) {
-            server.stop();
-            assert_eq!(server.ended().await, Exit::Stopped);
+            stop(&server).await;
         }
     }
 
@@ -105,9 +92,8 @@ impl Nodes {
 
     pub(crate) fn client(&self, certificates: Option<PathBuf>) -> Client {
         let options = Options {
-            timeout: PATIENCE,
             tls_dir: certificates,
-            ..Options::default()
+            ..patient()
         };
         Client::connect(self.cluster.values().cloned(), options).unwrap()
     }
@@ -182,13 +168,8 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
         total += counter.finish().await;
     }
     for address in nodes.cluster.values() {
-        soon(async {
-            let done = "no connection without TLS is open";
-            while !secure.status(address).await.unwrap().error.contains(done) {
-                sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await;
+        let done = "no connection without TLS is open";
+        until(async || secure.status(address).await.unwrap().error.contains(done)).await;
     }
     nodes.restart(|config| config).await;
 
@@ -378,14 +359,11 @@ async fn clients_refuse_an_impostor_at_every_address() {
     let says = "no CA in ca.crt has signed";
     for endpoint in [address.clone(), format!("localhost:{port}")] {
         let client = Client::connect([endpoint], options.clone()).unwrap();
-        let error = soon(client.get("a").into_future())
-            .await
-            .unwrap_err()
-            .to_string();
+        let error = soon(client.get("a")).await.unwrap_err().to_string();
         assert!(error.contains(says), "{error}");
     }
     let plain = nodes.client(None).timeout(Duration::from_secs(3600));
-    let error = soon(plain.put("a", "1").into_future()).await.unwrap_err();
+    let error = soon(plain.put("a", "1")).await.unwrap_err();
     assert!(matches!(error, WriteError::NotApplied(_)), "{error}");
     assert!(error.to_string().contains("takes TLS only"), "{error}");
     let removal = Admin::RemoveMember {
@@ -433,12 +411,7 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
         open.extend(soon(dial.connect(address)).await);
     }
     // A node has one place, and one more for an earlier data directory.
-    soon(async {
-        while open.iter().filter(|link| !link.sender.is_closed()).count() > 2 {
-            sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    until(async || open.iter().filter(|link| !link.sender.is_closed()).count() <= 2).await;
     open
 }
 
@@ -446,23 +419,23 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_no_member_keeps_no_member_out() {
     // Otherwise, the nodes would close the connections of a slow thief.
-    let patient = |config| NodeConfig {
+    let slow = |config| NodeConfig {
         election_timeout: Duration::from_secs(3),
         ..config
     };
-    let mut nodes = Nodes::start(patient).await;
+    let mut nodes = Nodes::start(slow).await;
     let client = nodes.client(Some(nodes.ca.user("web")));
-    soon(client.put("a", "1").into_future()).await.unwrap();
+    soon(client.put("a", "1")).await.unwrap();
     let stolen = nodes.ca.node(5);
     for id in 1..=3 {
         nodes.stop(id).await;
     }
     let mut open = Vec::new();
     for id in 1..=3 {
-        nodes.again(id, patient(nodes.config(id))).await;
+        nodes.again(id, slow(nodes.config(id))).await;
         open.extend(occupy(&stolen, &nodes.cluster[&id]).await);
     }
-    soon(client.put("a", "2").into_future()).await.unwrap();
+    soon(client.put("a", "2")).await.unwrap();
     drop(open);
 }
 
@@ -608,9 +581,8 @@ impl Processes {
 
     fn client(&self) -> Client {
         let options = Options {
-            timeout: PATIENCE,
             tls_dir: Some(self.ca.user("web")),
-            ..Options::default()
+            ..patient()
         };
         Client::connect((1..=3).map(|id| self.address(id)), options).unwrap()
     }

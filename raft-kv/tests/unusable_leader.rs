@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::tls::{Nodes, soon};
+use crate::nodes::soon;
+use crate::tls::Nodes;
 
 /// The connections between the nodes stay open, so only the leader itself can notice it. F-O16.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,11 +1,5 @@
 //! Compares the checker with a simple one that tries every order, on random small histories.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test may fail so"
-)]
-
 use std::cell::RefCell;
 
 use crate::linearizability_harness::models::{Cas, Counter, Lock, Machine, Of, Register};

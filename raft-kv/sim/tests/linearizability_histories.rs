@@ -1,11 +1,5 @@
 //! Histories written by hand. They show by example what is linearizable.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test may fail so"
-)]
-
 use crate::linearizability_harness::brute_force;
 use crate::linearizability_harness::models::{Cas, Counter, Lock, Machine, Of, Register};
 use crate::linearizability_harness::store::{only_key, store_history};

@@ -1,11 +1,5 @@
 //! The check of the revisions in the answers.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test may fail so"
-)]
-
 use raft_kv_sim::linearizability::revisions::{
     Claim, RevisionFault, check_missing, check_revisions,
 };

@@ -1,12 +1,6 @@
 //! Long histories of the real store with many clients and lost answers. The checker has to accept
 //! them, and has to find each of several bugs.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test may fail so"
-)]
-
 use std::cell::RefCell;
 use std::time::Instant;
 

@@ -2,12 +2,6 @@
 //! and without a search. It has to find a store that executes only a part of a transaction, or that
 //! ignores fencing tokens.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test may fail so"
-)]
-
 use std::cell::RefCell;
 
 use bytes::Bytes;

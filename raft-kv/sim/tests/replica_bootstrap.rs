@@ -1,12 +1,6 @@
 //! The bootstrap of a cluster, with new and wiped directories, different lists of nodes, and nodes
 //! that start late.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use crate::replica_harness::{Answer, ELECTION_TICKS, World, initial_members};
 use raft_core::{Incarnation, MemberId, NodeId};
 use raft_kv::node::bootstrap::{BootstrapError, BootstrapMessage, Hello, check_initial_members};

@@ -2,12 +2,6 @@
 //! disk. No acknowledged write may be lost or applied twice, all nodes must have equal states, and
 //! every request must have one answer.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use crate::replica_harness::{Answer, ELECTION_TICKS, World};
 use raft_log_sim::{Fault, Keep};
 

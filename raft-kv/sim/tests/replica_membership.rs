@@ -1,11 +1,5 @@
 //! Membership changes and leadership transfers with whole nodes.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use crate::replica_harness::{ELECTION_TICKS, World};
 use bytes::Bytes;
 use raft_core::{

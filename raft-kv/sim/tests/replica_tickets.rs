@@ -1,11 +1,5 @@
 //! The answers of a replica. Every request gets exactly one truthful answer.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use std::time::Duration;
 
 use crate::replica_harness::{Answer, ELECTION_TICKS, WRITES_MAX, World};

@@ -1,11 +1,5 @@
 //! The cluster version in clusters with two releases.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
-
 use crate::replica_harness::{ELECTION_TICKS, World};
 use raft_core::{ChangeStep, MemberRole, MembershipChange};
 use raft_kv::node::StateMachine;

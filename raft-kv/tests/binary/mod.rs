@@ -89,13 +89,11 @@ impl Node {
     pub(crate) fn spawn(command: &mut Command) -> Self {
         let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
         let (sender, lines) = mpsc::channel();
-        let stderr = BufReader::new(child.stderr.take().unwrap());
-        std::thread::spawn(move || {
-            stderr
-                .lines()
-                .map_while(Result::ok)
-                .try_for_each(|line| sender.send(line))
-        });
+        // The test may have given it another place for its log.
+        if let Some(stderr) = child.stderr.take() {
+            let mut lines = BufReader::new(stderr).lines().map_while(Result::ok);
+            std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
+        }
         Self {
             child: Some(child),
             lines,
@@ -126,18 +124,13 @@ impl Node {
 
     pub(crate) fn signal(&self, signal: &str) {
         let id = self.child.as_ref().unwrap().id().to_string();
-        assert!(
-            Command::new("kill")
-                .args([signal, &id])
-                .status()
-                .unwrap()
-                .success()
-        );
+        let sent = Command::new("kill").args([signal, &id]).status();
+        assert!(sent.unwrap().success());
     }
 
-    pub(crate) fn finish(mut self) -> (Output, Duration) {
-        let started = Instant::now();
-        (finish(self.child.take().unwrap()), started.elapsed())
+    /// Waits for its end. Returns its exit status, or None if it had to be killed.
+    pub(crate) fn status(mut self) -> Option<i32> {
+        finish(self.child.take().unwrap()).status.code()
     }
 }
 
@@ -179,4 +172,14 @@ pub(crate) fn refused_with(arguments: &[String], status: i32, says: &[&str]) {
         status,
         says,
     );
+}
+
+/// Whether a program of another project is installed. In CI, it must be.
+pub(crate) fn is_installed(program: &str) -> bool {
+    let is_there = Command::new(program).arg("--version").output().is_ok();
+    if !is_there {
+        assert!(std::env::var_os("CI").is_none(), "install {program}");
+        eprintln!("skipped, because {program} is not installed");
+    }
+    is_there
 }

@@ -8,13 +8,11 @@ use raft_kv::client::lock_queue as queue;
 use raft_kv::client::{LeaseError, LockError, Transacted, Transaction, WatchError, WriteRefusal};
 use raft_kv::store::Store;
 
+use crate::nodes::soon;
+
 const SECOND: Duration = Duration::from_secs(1);
 /// Only a test that hangs reaches this limit.
 const SOON: Duration = Duration::from_secs(20);
-
-async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(SOON, what).await.expect("it hangs")
-}
 
 async fn until(cluster: &FakeCluster, holds: impl Fn(&Sessions<Store>) -> bool) {
     soon(async {

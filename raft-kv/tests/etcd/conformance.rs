@@ -19,7 +19,7 @@ use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
 use super::client::{Etcd, Stream, b64, number};
-use crate::client_nodes::Nodes;
+use crate::nodes::Nodes;
 
 const CASES: &str = include_str!("conformance.txt");
 /// Fields with a revision. The last ones are in requests only.

@@ -254,7 +254,7 @@ async fn thousands_of_leases_can_be_renewed_at_once() {
 /// A stream whose client asks for a leader must not wait for one without a limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_needs_a_leader_ends_without_one() {
-    let mut nodes = crate::client_nodes::Nodes::start(2).await;
+    let mut nodes = crate::nodes::Nodes::start(2).await;
     let client = nodes.client();
     client.confirm().await.unwrap();
     let mut grpc = Grpc::connect(&client.endpoints()[0]).await;
@@ -274,7 +274,7 @@ async fn a_stream_that_needs_a_leader_ends_without_one() {
 /// Programs ask a node for its state just when the cluster does not work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
-    let mut nodes = crate::client_nodes::Nodes::start(2).await;
+    let mut nodes = crate::nodes::Nodes::start(2).await;
     let client = nodes.client();
     client.confirm().await.unwrap();
     let mut grpc = Grpc::connect(&client.endpoints()[0]).await;

@@ -12,7 +12,9 @@ use tokio::task::block_in_place;
 
 use super::client::{Etcd, b64};
 use crate::access::{change, known, user};
-use crate::tls::{Nodes, migrating, plain, soon};
+use crate::binary::is_installed;
+use crate::nodes::soon;
+use crate::tls::{Nodes, migrating, plain};
 
 /// Sends requests to a node with curl.
 struct Curl {
@@ -23,9 +25,7 @@ struct Curl {
 impl Curl {
     /// None if curl is not installed.
     fn new(nodes: &Nodes, node: u64) -> Option<Self> {
-        if Command::new("curl").arg("--version").output().is_err() {
-            assert!(std::env::var_os("CI").is_none(), "install curl");
-            eprintln!("skipped, because curl is not installed");
+        if !is_installed("curl") {
             return None;
         }
         let (_, port) = nodes.cluster[&node].rsplit_once(':').unwrap();

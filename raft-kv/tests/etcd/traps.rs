@@ -9,7 +9,7 @@ use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
 
 use super::client::{Etcd, b64, number};
-use crate::client_nodes::Nodes;
+use crate::nodes::Nodes;
 
 /// A cluster of one node.
 pub(crate) async fn alone() -> (Nodes, Etcd) {

@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::Path;
 
-use xtask::local::{Echo, Journal, Node, free_ports, wait_for};
+use xtask::local::{Echo, Journal, Node, free_ports};
 
-use crate::harness::{PATIENCE, T, TestCluster, binaries, started, wait_for_text};
+use crate::harness::{T, TestCluster, binaries, started, wait_for_text};
 
 const REFUSED: &str = "an older copy of its data directory";
 

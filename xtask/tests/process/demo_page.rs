@@ -6,11 +6,10 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use xtask::cargo::workspace_root;
-use xtask::local::wait_for;
 
 use crate::browser::{Browser, http};
 use crate::cluster_command::{ClusterCommand, base_port};
-use crate::harness::{PATIENCE, alone, eventually};
+use crate::harness::{alone, eventually};
 
 /// Starts a cluster. Returns the address of its page too.
 fn start(folder: &tempfile::TempDir, more: &[&str]) -> (ClusterCommand, String) {

@@ -7,8 +7,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use xtask::local::wait_for;
-
 use crate::harness::{PATIENCE, TestCluster, binaries, eventually, prepared};
 use crate::trace::{Call, parse};
 

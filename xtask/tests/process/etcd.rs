@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use xtask::local::wait_for;
 
 use crate::harness::{PATIENCE, Running, T, TestCluster, eventually, started, started_with};
 use crate::hostile_network::peak_memory_bytes;

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use xtask::local::{Shell, wait_for};
+use xtask::local::Shell;
 
 use crate::harness::{PATIENCE, T, TestCluster, eventually, prepared_with};
 

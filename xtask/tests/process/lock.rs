@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process_group};
-use xtask::local::wait_for;
 
 use crate::harness::{PATIENCE, Running, TestCluster, eventually, started};
 

@@ -1,7 +1,5 @@
 //! The logs of nodes: a normal start has no warnings.
 
-use xtask::local::wait_for;
-
 use crate::harness::{PATIENCE, prepared};
 
 /// The nodes start one after the other. So the first ones wait, and cannot reach the others yet.

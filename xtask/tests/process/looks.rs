@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
-use xtask::local::{Shell, wait_for};
+use xtask::local::Shell;
 
 use crate::harness::{PATIENCE, TestCluster, eventually, wait_for_text};
 

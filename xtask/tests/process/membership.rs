@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 use std::time::Duration;
 
-use xtask::local::{NodeState, wait_for};
+use xtask::local::NodeState;
 use xtask::writers::Writers;
 
 use crate::harness::{PATIENCE, TestCluster, eventually, started, started_with};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tempfile::TempDir;
-use xtask::local::{Client, Echo, Journal, Node, free_ports, wait_for};
+use xtask::local::{Client, Echo, Journal, Node, free_ports};
 
 use crate::harness::{PATIENCE, Running, T, alone, binaries, election_arguments, eventually};
 

@@ -6,9 +6,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use xtask::local::{CliOutput, wait_for};
+use xtask::local::CliOutput;
 
-use crate::harness::{PATIENCE, T, TestCluster, binaries, eventually, prepared_with};
+use crate::harness::{T, TestCluster, binaries, eventually, prepared_with};
 
 /// A cluster of one node with TLS, and its certificates.
 struct Secured {

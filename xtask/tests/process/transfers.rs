@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use fastrand::Rng;
-use xtask::local::wait_for;
 use xtask::writers::Writers;
 
 use crate::harness::{PATIENCE, T, TestCluster, eventually, started_with};

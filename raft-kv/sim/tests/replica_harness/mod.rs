@@ -5,11 +5,6 @@
     unreachable_pub,
     reason = "each test binary uses its own part"
 )]
-#![allow(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test that finds nothing there has failed"
-)]
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

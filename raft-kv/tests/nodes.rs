@@ -1,0 +1,156 @@
+//! Real nodes in this process, and ways to wait for them.
+
+use std::collections::BTreeMap;
+use std::panic::Location;
+use std::path::Path;
+use std::time::Duration;
+
+use raft_kv::client::{Client, Options};
+use raft_kv::node::{Exit, NodeConfig, NodeHandle, Server, StateMachine};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
+use crate::free_ports;
+
+/// Only a test that hangs takes this long, also on a busy machine.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Waits for something that must happen.
+#[track_caller]
+pub(crate) fn soon<T>(what: impl IntoFuture<Output = T>) -> impl Future<Output = T> {
+    let place = Location::caller();
+    let limited = timeout(PATIENCE, what);
+    async move { (limited.await).unwrap_or_else(|_| panic!("waited in vain at {place}")) }
+}
+
+/// Looks for something until it is there.
+#[track_caller]
+pub(crate) fn found<T>(mut find: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
+    soon(async move {
+        loop {
+            match find().await {
+                Some(found) => return found,
+                None => sleep(Duration::from_millis(10)).await,
+            }
+        }
+    })
+}
+
+/// Waits until a condition holds.
+#[track_caller]
+pub(crate) fn until(mut holds: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
+    found(async move || holds().await.then_some(()))
+}
+
+/// The options of a client that does not give up on a busy machine.
+pub(crate) fn patient() -> Options {
+    Options {
+        timeout: PATIENCE,
+        ..Options::default()
+    }
+}
+
+/// A patient client that knows one address.
+pub(crate) fn client_of(address: &str) -> Client {
+    Client::connect([address], patient()).unwrap()
+}
+
+pub(crate) async fn stop<M: StateMachine>(node: &NodeHandle<M>) {
+    node.stop();
+    assert_eq!(node.ended().await, Exit::Stopped);
+}
+
+/// The settings of a node that elects quickly, and has small files.
+pub(crate) fn config(home: &Path, id: u64, cluster: &BTreeMap<u64, String>) -> NodeConfig {
+    NodeConfig {
+        election_timeout: Duration::from_millis(500),
+        heartbeat: Duration::from_millis(50),
+        segment_bytes: 1 << 20,
+        ..NodeConfig::new(id, home.join(id.to_string()), cluster.clone())
+    }
+}
+
+/// The settings of all nodes of a new cluster.
+pub(crate) fn configs(home: &Path, count: u64) -> Vec<NodeConfig> {
+    let cluster = free_ports::addresses(count);
+    (1..=count).map(|id| config(home, id, &cluster)).collect()
+}
+
+/// Nodes of the key-value store. They can be stopped and restarted.
+pub(crate) struct Nodes {
+    pub(crate) cluster: BTreeMap<u64, String>,
+    pub(crate) running: BTreeMap<u64, Server>,
+    pub(crate) home: TempDir,
+}
+
+impl Nodes {
+    /// A new cluster, of which no node runs yet.
+    pub(crate) fn new(count: u64) -> Self {
+        Self {
+            cluster: free_ports::addresses(count),
+            running: BTreeMap::new(),
+            home: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    pub(crate) async fn start(count: u64) -> Self {
+        let mut nodes = Self::new(count);
+        nodes.start_all(|config| config).await;
+        nodes
+    }
+
+    /// Starts a cluster, and a client that has written the value `v` to the key `k`.
+    pub(crate) async fn working(count: u64) -> (Self, Client) {
+        let nodes = Self::start(count).await;
+        let client = nodes.client();
+        client.put("k", "v").await.unwrap();
+        (nodes, client)
+    }
+
+    pub(crate) fn config(&self, id: u64) -> NodeConfig {
+        config(self.home.path(), id, &self.cluster)
+    }
+
+    /// Starts a node, after the end of an earlier one with its id. Returns its address.
+    pub(crate) async fn run(&mut self, config: NodeConfig) -> String {
+        let id = config.id;
+        self.stop(id).await;
+        let server = Server::start(config).await.unwrap();
+        let address = server.local_addr().to_string();
+        self.running.insert(id, server);
+        address
+    }
+
+    /// Starts a node with the usual settings, for the first time or again.
+    pub(crate) async fn again(&mut self, id: u64) {
+        self.run(self.config(id)).await;
+    }
+
+    pub(crate) async fn start_all(&mut self, change: impl Fn(NodeConfig) -> NodeConfig) {
+        for id in self.cluster.clone().into_keys() {
+            self.run(change(self.config(id))).await;
+        }
+    }
+
+    /// Stops a node, if it runs.
+    pub(crate) async fn stop(&mut self, id: u64) {
+        if let Some(server) = self.running.remove(&id) {
+            stop(&server).await;
+        }
+    }
+
+    pub(crate) async fn stop_all(&mut self) {
+        while let Some((_, server)) = self.running.pop_first() {
+            stop(&server).await;
+        }
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client::connect(self.cluster.values().cloned(), patient()).unwrap()
+    }
+
+    /// Waits for a leader and returns its id.
+    pub(crate) async fn leader(&self, client: &Client) -> u64 {
+        found(async || client.leader().await).await.node
+    }
+}
