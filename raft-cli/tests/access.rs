@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value, json};
 
-use crate::common::{World, command, run};
+use crate::common::{World, alone, command, run};
 
 #[test]
 fn an_admin_manages_users_and_closes_access() {
@@ -19,8 +19,7 @@ fn an_admin_manages_users_and_closes_access() {
     );
     // Otherwise, all applications would stop.
     let refused = cli(&["access", "close"]);
-    assert_eq!(refused.status, 9, "{refused:?}");
-    assert!(refused.err.contains("no users"), "{refused:?}");
+    refused.exits(9).says("no users");
     let web = [
         "user",
         "add",
@@ -64,9 +63,7 @@ backend  rw:/app/*  20 %
         (&["user", "allow", "web", "x:a"], 2, ""),
         (&["user", "allow", "web"], 2, ""),
     ] {
-        let refused = cli(arguments);
-        assert_eq!(refused.status, status, "{refused:?}");
-        assert!(refused.err.contains(hint), "{refused:?}");
+        cli(arguments).exits(status).says(hint);
     }
     let closed = "closed: users may do only what their grants allow\n";
     cli(&["access", "close"]).ok(closed);
@@ -84,8 +81,7 @@ backend  rw:/app/*  20 %
     cli(&["access", "open"]).ok(open);
     // Rights and tokens that were taken away since must not come back unnoticed.
     let outdated = cli(&["access", "set", path]);
-    assert_eq!(outdated.status, 9, "{outdated:?}");
-    assert!(outdated.err.contains("remove `version`"), "{outdated:?}");
+    outdated.exits(9).says("remove `version`");
     let mut document: Value = serde_json::from_str(&shown.out).unwrap();
     document.as_object_mut().unwrap().remove("version");
     std::fs::write(file.path(), document.to_string()).unwrap();
@@ -97,21 +93,19 @@ backend  rw:/app/*  20 %
 
     // A removed name stays reserved.
     cli(&["user", "remove", "web"]).ok("removed user web\n");
-    let again = cli(&["user", "add", "web"]);
-    assert_eq!(again.status, 9, "{again:?}");
+    cli(&["user", "add", "web"]).exits(9);
     document["users"].as_object_mut().unwrap().remove("worker");
     document["users"].as_object_mut().unwrap().remove("web");
     std::fs::write(file.path(), document.to_string()).unwrap();
     let forgotten = cli(&["access", "set", path]);
-    assert_eq!(forgotten.status, 9, "{forgotten:?}");
-    assert!(forgotten.err.contains("lacks the user"), "{forgotten:?}");
+    forgotten.exits(9).says("lacks the user");
     let users = cli(&["-o", "json", "user", "list"]).json();
     let id = users[0]["users"][1]["tokens"][0]["id"]
         .as_str()
         .unwrap()
         .to_owned();
     let revoked = cli(&["user", "token", "worker", "--revoke", &id]);
-    assert_eq!(revoked.status, 0, "{revoked:?}");
+    revoked.exits(0);
     assert_eq!(cli(&["user", "token", "worker", "--revoke", &id]).status, 3);
 }
 
@@ -125,7 +119,7 @@ fn a_refusal_names_the_command_that_allows_it() {
     assert_eq!(world.cli(&["access", "close"]).status, 0);
     world.cluster.set_user("web");
     let refused = world.cli(&["-o", "json", "put", "/secret/a b", "1"]);
-    assert_eq!(refused.status, 9);
+    refused.exits(9);
     assert_eq!(refused.json()[0]["error"]["code"], "refused");
     assert_eq!(
         refused.err,
@@ -140,14 +134,12 @@ fn a_refusal_names_the_command_that_allows_it() {
          hint: an admin can allow it: raft-cli user allow web 'w:\\x2a'\n"
     );
     world.cluster.set_user("admin");
-    let allowed = world.cli(&["user", "allow", "web", r"w:\x2a"]);
-    assert_eq!(allowed.status, 0, "{allowed:?}");
+    world.cli(&["user", "allow", "web", r"w:\x2a"]).exits(0);
     world.cluster.set_user("web");
     assert_eq!(world.cli(&["put", "*", "1"]).status, 0);
     assert_eq!(world.cli(&["put", "/b", "1"]).status, 9);
     // Only an admin can open access again.
-    let refused = world.cli(&["access", "open"]);
-    assert_eq!(refused.status, 9, "{refused:?}");
+    world.cli(&["access", "open"]).exits(9);
 }
 
 /// NATS CVE-2026-33247: credentials from arguments. No option takes a secret.
@@ -156,19 +148,18 @@ fn a_token_comes_from_a_file_and_needs_tls() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
     std::fs::write(file.path(), "rkv_web_short").unwrap();
-    let ran = run(command().args(["--token-file", path, "get", "a"]), "");
-    assert_eq!(ran.status, 2, "{ran:?}");
+    let ran = alone(&["--token-file", path, "get", "a"]);
+    ran.exits(2);
     assert!(!ran.err.contains("short"), "{ran:?}");
     std::fs::write(file.path(), format!("rkv_web_{}\n", "x".repeat(43))).unwrap();
     let readable = |mode| std::fs::Permissions::from_mode(mode);
     std::fs::set_permissions(file.path(), readable(0o644)).unwrap();
-    let ran = run(command().args(["--token-file", path, "get", "a"]), "");
-    assert!(ran.status == 2 && ran.err.contains("chmod 600"), "{ran:?}");
+    let ran = alone(&["--token-file", path, "get", "a"]);
+    ran.exits(2).says("chmod 600");
     std::fs::set_permissions(file.path(), readable(0o600)).unwrap();
     let ran = run(
         command().args(["get", "a"]).env("RAFT_TOKEN_FILE", path),
         "",
     );
-    assert_eq!(ran.status, 2, "{ran:?}");
-    assert!(ran.err.contains("a token needs TLS"), "{ran:?}");
+    ran.exits(2).says("a token needs TLS");
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use crate::common::{Ran, command, run};
+use crate::common::{Ran, command, run, words};
 use crate::free_ports::port;
 
 /// A directory in which certificates are created.
@@ -64,15 +64,7 @@ impl Certificates {
 #[test]
 fn openssl_accepts_every_certificate() {
     let certificates = Certificates::new();
-    certificates.ok(&[
-        "node",
-        "1",
-        "2",
-        "--host",
-        "kv.example",
-        "--host",
-        "10.0.0.1",
-    ]);
+    certificates.ok(&words("node 1 2 --host kv.example --host 10.0.0.1"));
     certificates.ok(&["node", "*"]);
     certificates.ok(&["client", "admin", "web"]);
     let verify = |options: &str, directory: &str| {
@@ -141,12 +133,7 @@ fn a_certificate_is_renewed_and_a_ca_is_not() {
 
     let ca = certificates.read("ca/ca.key");
     let ran = certificates.run(&["ca"]);
-    assert_eq!((ran.status, ran.out.as_str()), (2, ""));
-    assert!(
-        ran.err.contains("certs/ca/ca.key already exists"),
-        "{}",
-        ran.err
-    );
+    ran.fails(2).says("certs/ca/ca.key already exists");
     assert_eq!(certificates.read("ca/ca.key"), ca);
 
     // While a cluster changes its CA, `ca.crt` has both, and the new one signs.
@@ -163,8 +150,7 @@ fn a_certificate_is_renewed_and_a_ca_is_not() {
     }
     fs::write(place.join("ca/ca.crt"), certificates.read("old/ca.crt")).unwrap();
     let ran = certificates.run(&["node", "1"]);
-    assert_eq!(ran.status, 1);
-    assert!(ran.err.contains("does not belong to the CA"), "{}", ran.err);
+    ran.exits(1).says("does not belong to the CA");
 }
 
 #[test]
@@ -180,13 +166,8 @@ fn show_knows_when_certificates_end() {
     assert_eq!(certificates.run(&["show"]).status, 0);
     certificates.ok(&["client", "admin", "--days", "30"]);
     let ran = certificates.run(&["show"]);
-    assert_eq!(ran.status, 10);
-    assert!(
-        ran.err
-            .starts_with("error: certs/admin/tls.crt ends in 30 days\n"),
-        "{}",
-        ran.err
-    );
+    ran.exits(10)
+        .says_first("error: certs/admin/tls.crt ends in 30 days\n");
 
     // Certificates of other programs, with both forms of a time.
     for (name, days) in [("short", 1), ("long", 20_000)] {
@@ -222,13 +203,7 @@ fn show_knows_when_certificates_end() {
 fn wrong_files_and_names_are_explained() {
     let certificates = Certificates(tempfile::tempdir().unwrap());
     let fails = |arguments: &[&str], status: i32, message: &str| {
-        let ran = certificates.run(arguments);
-        assert_eq!(
-            (ran.status, ran.out.as_str()),
-            (status, ""),
-            "{arguments:?}"
-        );
-        assert!(ran.err.contains(message), "{arguments:?}: {}", ran.err);
+        certificates.run(arguments).fails(status).says(message);
     };
     fails(
         &["node", "1"],
@@ -298,12 +273,11 @@ fn bench_and_commands_with_a_lock_use_the_certificates() {
         );
     }
     let bench = ["bench", "--seconds", "1", "--warm-up", "0", "--keys", "9"];
-    let ran = cli(&[&web[..], &bench].concat());
-    assert_eq!(ran.status, 0, "{ran:?}");
+    cli(&[&web[..], &bench].concat()).exits(0);
 
     let admin = ["--tls-dir", "certs/admin"];
     let added = cli(&[&admin[..], &["user", "add", "batch"]].concat());
-    assert_eq!(added.status, 0, "{added:?}");
+    added.exits(0);
     let token = cli(&[&admin[..], &["user", "token", "batch"]].concat());
     let (valid, invalid) = (home.join("valid"), home.join("invalid"));
     fs::write(&valid, token.out).unwrap();
@@ -313,26 +287,15 @@ fn bench_and_commands_with_a_lock_use_the_certificates() {
     }
     let by_token = ["--tls-dir", "certs/ca", "--token-file"];
     let ran = cli(&[&by_token, &["valid"][..], &bench].concat());
-    assert_eq!(ran.status, 0, "{ran:?}");
+    ran.exits(0);
     let ran = cli(&[&by_token, &["invalid", "--timeout", "1s", "get", "a"][..]].concat());
-    assert!(
-        ran.status == 6
-            && ran
-                .err
-                .contains("hint: use --tls-dir with the certificate of a user"),
-        "{ran:?}"
-    );
+    ran.exits(6)
+        .says("hint: use --tls-dir with the certificate of a user");
 
     let ran = cli(&["--timeout", "1s", "get", "a"]);
-    assert!(
-        ran.status == 6 && ran.err.contains("hint: if the cluster uses TLS"),
-        "{ran:?}"
-    );
+    ran.exits(6).says("hint: if the cluster uses TLS");
     let ran = cli(&["--tls-dir", "certs/ca", "get", "a"]);
-    assert!(
-        ran.status == 2 && ran.err.contains("certs/ca has no tls.crt"),
-        "{ran:?}"
-    );
+    ran.exits(2).says("certs/ca has no tls.crt");
     server.stop();
     runtime.block_on(server.ended());
 }

@@ -5,21 +5,16 @@ use std::process::Stdio;
 
 use raft_kv::api::{Operation, Put, STEPS_MAX, Step, Transaction};
 use raft_kv::client::raw::write;
-use raft_kv::client::{Client, Options};
 use raft_kv::fake::Fault;
 use raft_kv::store::DELETED_MAX;
 use serde_json::json;
 
-use crate::common::{Ran, World, command, run};
+use crate::common::{Ran, World, alone, command, run};
 
 #[test]
 fn snapshot_restore_names_the_right_command() {
-    let ran = run(
-        command().args(["snapshot", "restore", "a.snap", "--data-dir", "d"]),
-        "",
-    );
-    assert_eq!(ran.status, 2, "{ran:?}");
-    assert!(ran.err.contains("`raft-kv restore`"), "{ran:?}");
+    let ran = alone(&["snapshot", "restore", "a.snap", "--data-dir", "d"]);
+    ran.exits(2).says("`raft-kv restore`");
 }
 
 #[test]
@@ -30,7 +25,7 @@ fn put_and_get() {
     world.cli(&["get", "a"]).ok("2\n");
     world.cli(&["get", "a", "--stale"]).ok("2\n");
     let missing = world.cli(&["get", "b"]);
-    assert_eq!((missing.status, missing.out.as_str()), (3, ""));
+    missing.fails(3);
     assert_eq!(missing.err, "error: there is no key \"b\"\n");
 
     let found = world.cli(&["-o", "json", "get", "a"]);
@@ -124,8 +119,7 @@ fn a_request_with_a_too_large_reply_changes_nothing() {
             r#"{"then": [{"get": "p/", "prefix": true}]}"#,
         ),
     ] {
-        assert_eq!(ran.status, 9, "{}", ran.err);
-        assert!(ran.err.contains("nothing was changed"), "{}", ran.err);
+        ran.exits(9).says("nothing was changed");
         assert!(!ran.out.contains("xxx"), "a part was printed");
     }
     world.cli(&["range", "--prefix", "p/", "--count"]).ok("2\n");
@@ -144,10 +138,9 @@ fn empty_variables_count_as_unset() {
     assert_ne!(ran.status, 2, "{}", ran.err);
     let world = World::new(1);
     let ran = world.run(command().args(["get", "a"]).env("RAFT_TIMEOUT", ""), "");
-    assert_eq!(ran.status, 3, "{}", ran.err);
+    ran.exits(3);
     let ran = world.run(command().args(["get", "a"]).env("RAFT_TIMEOUT", "5"), "");
-    assert_eq!(ran.status, 2);
-    assert!(ran.err.contains("RAFT_TIMEOUT"), "{}", ran.err);
+    ran.exits(2).says("RAFT_TIMEOUT");
 }
 
 #[test]
@@ -194,10 +187,9 @@ fn a_failed_put_with_ttl_leaves_no_lease() {
     let world = World::new(1);
     world.cli(&["put", "a", "1"]).ok("OK 2\n");
     let refused = world.cli(&["put", "a", "2", "--ttl", "1h", "--if-absent"]);
-    assert_eq!(refused.status, 4, "{refused:?}");
+    refused.exits(4);
     let large = "x".repeat(5000);
-    let refused = world.cli(&["put", &large, "2", "--ttl", "1h"]);
-    assert_eq!(refused.status, 9, "{refused:?}");
+    world.cli(&["put", &large, "2", "--ttl", "1h"]).exits(9);
     world.cli(&["lease", "list"]).ok("");
 }
 
@@ -208,7 +200,7 @@ fn a_put_with_an_unknown_outcome_keeps_its_lease() {
     // The first write is the grant.
     world.cluster.fault([Fault::Nothing, Fault::NoAnswer]);
     let put = world.cli(&["--timeout", "1s", "put", "a", "1", "--ttl", "1h"]);
-    assert_eq!(put.status, 7, "{put:?}");
+    put.exits(7);
     world.cli(&["get", "a"]).ok("1\n");
     let leases = world.cli(&["lease", "list"]).out;
     assert_eq!(leases.lines().count(), 1, "{leases}");
@@ -228,7 +220,7 @@ fn txn_with_ttl_binds_its_puts() {
     world.cli(&["lease", "list"]).ok(&format!("{lease}\t30s\n"));
     world.cli(&["lease", "revoke", &lease]).ok("2\n");
     let useless = txn(&["--ttl", "30s"], r#"{"then": [{"get": "a"}]}"#);
-    assert_eq!(useless.status, 2, "{useless:?}");
+    useless.exits(2);
 }
 
 #[test]
@@ -263,14 +255,9 @@ fn values_come_from_files_and_standard_input() {
     world.cli(&["get", "copy"]).ok("from\nthe pipe\n");
 
     let absent = world.cli(&["put", "x", "@/nowhere/at/all"]);
-    assert_eq!(absent.status, 2);
-    assert!(
-        absent
-            .err
-            .starts_with("error: cannot open /nowhere/at/all: "),
-        "{}",
-        absent.err
-    );
+    absent
+        .exits(2)
+        .says_first("error: cannot open /nowhere/at/all: ");
 }
 
 #[test]
@@ -293,7 +280,7 @@ fn a_failed_condition_exits_with_4() {
         ),
     ] {
         let ran = world.cli(&[&["put", "a", "2"], arguments].concat());
-        assert_eq!((ran.status, ran.out.as_str()), (4, ""), "{arguments:?}");
+        ran.fails(4);
         assert_eq!(
             ran.err,
             format!("error: the condition does not hold: {why}\n")
@@ -310,8 +297,7 @@ fn a_failed_condition_exits_with_4() {
     world.cli(&["cas", "a", "2", "3"]).ok("OK 4\n");
     let stands = world.cli(&["cas", "a", "2", "4"]);
     assert_eq!((stands.status, stands.out.as_str()), (4, "3\n"));
-    let nothing = world.cli(&["cas", "b", "2", "4"]);
-    assert_eq!((nothing.status, nothing.out.as_str()), (4, ""));
+    world.cli(&["cas", "b", "2", "4"]).fails(4);
 
     let stands = world.cli(&["-o", "json", "cas", "a", "2", "4"]);
     let error = &stands.json()[0]["error"];
@@ -321,12 +307,7 @@ fn a_failed_condition_exits_with_4() {
     );
     assert_eq!(error["current"]["value"], json!("3"));
     let delete = world.cli(&["delete", "a", "--if-rev", "2"]);
-    assert_eq!(delete.status, 4);
-    assert!(
-        delete.err.contains("is at revision 4, not 2"),
-        "{}",
-        delete.err
-    );
+    delete.exits(4).says("is at revision 4, not 2");
 }
 
 #[test]
@@ -373,8 +354,7 @@ fn range_and_delete() {
     assert_eq!(deleted.json(), [json!({"deleted": 2, "revision": 7})]);
 
     let all = world.cli(&["delete", "--prefix", ""]);
-    assert_eq!((all.status, all.out.as_str()), (2, ""));
-    assert!(all.err.contains("hint: ") && all.err.contains("--all"));
+    all.fails(2).says("hint: ").says("--all");
     assert_eq!(world.cli(&["delete", "c", "--all"]).status, 2);
     world.cli(&["get", "c"]).ok("vc\n");
     world.cli(&["delete", "--prefix", "", "--all"]).ok("1\n");
@@ -386,7 +366,7 @@ fn range_and_delete() {
 fn delete_has_no_limit() {
     let world = World::new(1);
     let _guard = world.runtime.enter();
-    let client = Client::connect(world.cluster.endpoints(), Options::default()).unwrap();
+    let client = world.client();
     let put = |number: usize| Step::Put(Put::new(format!("p/{number}"), ""));
     let puts: Vec<Step> = (0..=DELETED_MAX).map(put).collect();
     let groups = puts.chunks(STEPS_MAX).map(|steps| {
@@ -405,12 +385,7 @@ fn delete_has_no_limit() {
     }
     let txn = r#"{"then": [{"delete": "p/", "prefix": true}]}"#;
     let refused = world.run(command().arg("txn"), txn);
-    assert_eq!(refused.status, 9);
-    assert!(
-        refused.err.contains("at most 10,000 keys"),
-        "{}",
-        refused.err
-    );
+    refused.exits(9).says("at most 10,000 keys");
     world.cli(&["delete", "--prefix", "p/"]).ok("10001\n");
     world.cli(&["range", "--count"]).ok("0\n");
 }
@@ -423,12 +398,7 @@ fn a_failed_write_to_standard_output_is_an_error() {
         .write(true)
         .open("/dev/full")
         .unwrap();
-    let output = command()
-        .args(["get", "a"])
-        .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
-        .stdout(full)
-        .output()
-        .unwrap();
+    let output = world.command(&["get", "a"]).stdout(full).output().unwrap();
     let message = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(
@@ -478,9 +448,8 @@ fn a_closed_pipe_is_no_error() {
         .map(|number| format!("put k{number} {value}\n"))
         .collect();
     world.shell(&[], &lines);
-    let mut child = command()
-        .arg("range")
-        .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
+    let mut child = world
+        .command(&["range"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -503,15 +472,10 @@ fn an_unknown_outcome_exits_with_7_and_not_applied_with_6() {
     let world = World::new(3);
     world.cluster.fault([Fault::NoAnswer]);
     let unknown = world.cli(&["--timeout", "400ms", "put", "a", "1"]);
-    assert_eq!((unknown.status, unknown.out.as_str()), (7, ""));
-    assert!(
-        unknown
-            .err
-            .contains("outcome unknown, it may have been applied")
-            && unknown.err.contains("\nhint: "),
-        "{}",
-        unknown.err
-    );
+    unknown
+        .fails(7)
+        .says("outcome unknown, it may have been applied")
+        .says("\nhint: ");
     world.cluster.fault([Fault::NoAnswer]);
     let unknown = world.cli(&["--timeout", "400ms", "-o", "json", "put", "a", "2"]);
     assert_eq!(unknown.json()[0]["error"]["maybe_applied"], json!(true));
@@ -519,13 +483,9 @@ fn an_unknown_outcome_exits_with_7_and_not_applied_with_6() {
 
     world.cluster.lead(None);
     let sure = world.cli(&["--timeout", "400ms", "put", "a", "3"]);
-    assert_eq!(sure.status, 6);
+    sure.exits(6);
     for endpoint in world.cluster.endpoints() {
-        assert!(
-            sure.err.contains(&format!("{endpoint}: knows no leader")),
-            "{}",
-            sure.err
-        );
+        sure.says(&format!("{endpoint}: knows no leader"));
     }
     world.cli(&["get", "a", "--stale"]).ok("2\n");
 }
@@ -535,8 +495,7 @@ fn a_too_large_key_exits_with_9() {
     let world = World::new(1);
     let long = "k".repeat(4097);
     let refused = world.cli(&["put", &long, "v"]);
-    assert_eq!(refused.status, 9, "{}", refused.err);
-    assert!(refused.err.contains("4097 bytes"), "{}", refused.err);
+    refused.exits(9).says("4097 bytes");
     assert_eq!(world.cli(&["get", &long]).status, 9);
 }
 
@@ -573,7 +532,7 @@ get a
         (text.status, text.out.as_str()),
         (3, "OK 2\none two\none two\none two\n")
     );
-    assert!(text.err.starts_with("error: line 5: "), "{}", text.err);
+    text.says_first("error: line 5: ");
     assert_eq!(
         text.err
             .lines()
@@ -595,7 +554,7 @@ get a
         .take(4)
         .map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap())
         .collect();
-    assert_eq!(json.status, 7);
+    json.exits(7);
     assert_eq!(lines[0]["error"]["code"], json!("unknown"));
     assert_eq!(lines[0]["error"]["maybe_applied"], json!(true));
     assert_eq!(lines[1]["revision"], json!(4));
@@ -608,7 +567,7 @@ get a
 fn the_shell_keeps_its_exit_status_if_nobody_reads_the_output() {
     let world = World::new(1);
     let mut shell = command()
-        .args(["--endpoints", &world.cluster.endpoints().join(","), "shell"])
+        .args(["--endpoints", &world.endpoints(), "shell"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -624,9 +583,8 @@ fn the_shell_keeps_its_exit_status_if_nobody_reads_the_output() {
 #[test]
 fn the_shell_uses_one_connection_and_one_session() {
     let world = World::new(1);
-    let mut child = command()
-        .arg("shell")
-        .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
+    let mut child = world
+        .command(&["shell"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()

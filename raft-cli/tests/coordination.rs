@@ -3,7 +3,6 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::{ChildStdout, Stdio};
 
-use raft_kv::client::{Client, Options};
 use serde_json::{Value, json};
 
 use crate::common::{Running, World, command, wait_until};
@@ -30,12 +29,6 @@ impl Lines {
     }
 }
 
-/// A client in the same runtime as the cluster.
-fn client(world: &World) -> Client {
-    let _guard = world.runtime.enter();
-    Client::connect(world.cluster.endpoints(), Options::default()).expect("endpoints")
-}
-
 #[test]
 fn a_transaction_comes_from_a_file_or_standard_input() {
     let world = World::new(1);
@@ -52,7 +45,7 @@ fn a_transaction_comes_from_a_file_or_standard_input() {
     let file = folder.path().join("txn.json");
     std::fs::write(&file, &form).unwrap();
     let other = world.cli(&["-o", "json", "txn", &file.display().to_string()]);
-    assert_eq!(other.status, 0, "{}", other.err);
+    other.exits(0);
     let answer = &other.json()[0];
     assert_eq!(
         (&answer["branch"], &answer["revision"]),
@@ -71,21 +64,18 @@ fn a_transaction_comes_from_a_file_or_standard_input() {
         .ok("else 3\n1 found 1\na\t1\n2 deleted 0\n3 found 0\n");
 
     let wrong = world.run(command().args(["txn"]), r#"{"then": [{"putt": "a"}]}"#);
-    assert_eq!((wrong.status, wrong.out.as_str()), (2, ""));
-    assert!(wrong.err.contains("then[0]: \"put\""), "{}", wrong.err);
-    let wrong = world.run(command().args(["txn"]), "{");
-    assert_eq!(wrong.status, 2);
+    wrong.fails(2).says("then[0]: \"put\"");
+    world.run(command().args(["txn"]), "{").exits(2);
     let refused = json!({ "then": [{ "put": "a", "value": "1", "lease": "99" }] }).to_string();
-    let refused = world.run(command().arg("txn"), &refused);
-    assert_eq!(refused.status, 3, "{}", refused.err);
+    world.run(command().arg("txn"), &refused).exits(3);
     let many = vec![json!({ "put": "a", "value": "1" }); 3000];
     let refused = world.run(command().arg("txn"), &json!({ "else": many }).to_string());
-    assert_eq!(refused.status, 9, "{}", refused.err);
+    refused.exits(9);
     let message = "error: 3000 steps in a branch; at most 128 are allowed\n";
     assert_eq!(refused.err, message);
     // There, standard input has the commands.
     let shell = world.shell(&[], &format!("txn\ntxn {}\n", file.display()));
-    assert!(shell.err.contains("give a FILE"), "{}", shell.err);
+    shell.says("give a FILE");
     assert!(shell.out.starts_with("else 3\n"), "{}", shell.out);
 }
 
@@ -128,8 +118,7 @@ fn old_revisions_can_be_read_until_they_are_compacted() {
     }
     world.cli(&["get", "a", "--rev", "3"]).ok("2\n");
     world.cli(&["range", "--rev", "2"]).ok("a\t1\n");
-    let late = world.cli(&["get", "a", "--rev", "9"]);
-    assert_eq!(late.status, 9, "{}", late.err);
+    world.cli(&["get", "a", "--rev", "9"]).exits(9);
     world.cli(&["compact", "3"]).ok("OK 3\n");
     world.cli(&["get", "a", "--rev", "3"]).ok("2\n");
     for (oldest, arguments) in [
@@ -138,7 +127,7 @@ fn old_revisions_can_be_read_until_they_are_compacted() {
         (3, &["watch", "a", "--rev", "2"]),
     ] {
         let gone = world.cli(&[&["-o", "json"], arguments].concat());
-        assert_eq!(gone.status, 8, "{arguments:?}: {}", gone.err);
+        gone.exits(8);
         let error = &gone.json()[0]["error"];
         assert_eq!(
             (&error["code"], &error["oldest"]),
@@ -184,12 +173,11 @@ fn leases_can_be_granted_renewed_shown_and_revoked() {
         &["put", "a", "1", "--lease", &id],
     ] {
         let gone = world.cli(arguments);
-        assert_eq!(gone.status, 3, "{arguments:?}: {}", gone.err);
+        gone.exits(3);
         let message = format!("error: there is no lease {id}\n");
         assert_eq!(gone.err, message, "{arguments:?}");
     }
-    let short = world.cli(&["lease", "grant", "10ms"]);
-    assert_eq!(short.status, 2, "{}", short.err);
+    world.cli(&["lease", "grant", "10ms"]).exits(2);
     // The shell does not renew it either.
     world.shell(&[], "lease grant 1s\n");
     wait_until("the lease has expired", || {
@@ -205,7 +193,7 @@ fn the_lease_of_a_lock_can_be_copied_from_its_key() {
     for number in 0..10 {
         world.cli(&["put", "a", &number.to_string()]);
     }
-    let lock = client(&world).lock("jobs").acquire();
+    let lock = world.client().lock("jobs").acquire();
     let lock = world.runtime.block_on(lock).unwrap();
     let listed = world.cli(&["ls", "jobs/"]).out;
     let id = listed.trim_end().strip_prefix("jobs/").unwrap();
@@ -233,7 +221,7 @@ fn keep_alive_runs_until_the_lease_ends() {
 #[test]
 fn a_write_with_an_old_token_is_refused() {
     let world = World::new(1);
-    let client = client(&world);
+    let client = world.client();
     let lock = world
         .runtime
         .block_on(client.lock("a:b").acquire())
@@ -259,14 +247,13 @@ fn a_write_with_an_old_token_is_refused() {
     ];
     for command in late {
         let late = write(command);
-        assert_eq!((late.status, late.out.as_str()), (4, ""), "{command:?}");
+        late.fails(4);
         let message = format!("key {key:?} does not hold a lock with token");
-        assert!(late.err.contains(&message), "{}", late.err);
+        late.says(&message);
     }
     // Another key with that name does not hold the lock, and its value is not that of `k`.
     world.cli(&["put", &key, "new"]);
-    let late = write(&["cas", "k", "2", "3"]);
-    assert_eq!((late.status, late.out.as_str()), (4, ""), "{}", late.err);
+    write(&["cas", "k", "2", "3"]).fails(4);
     world.cli(&["get", "k"]).ok("2\n");
 }
 
@@ -297,7 +284,7 @@ fn a_watch_prints_every_event_while_nodes_restart() {
     let counted = world.cli(&[
         "-o", "json", "watch", "a", "--rev", "1", "--count", "3", "--prev",
     ]);
-    assert_eq!(counted.status, 0);
+    counted.exits(0);
     let events = counted.json();
     let told = |field: &str| {
         events
@@ -324,7 +311,7 @@ fn a_watch_reports_outages() {
     let world = World::new(1);
     let mut command = command();
     command.args(["--timeout", "300ms", "watch", "a"]);
-    command.env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","));
+    command.env("RAFT_ENDPOINTS", world.endpoints());
     let mut watch = command.stderr(Stdio::piped()).spawn().unwrap();
     let mut message = BufReader::new(watch.stderr.take().unwrap()).lines();
     let mut line = || message.next().unwrap().unwrap();
@@ -361,9 +348,8 @@ fn a_watch_starts_now_by_default() {
 fn endless_commands_end_when_their_output_is_closed() {
     let world = World::new(1);
     for arguments in [&["watch", "a"][..], &["elect", "--observe", "e"]] {
-        let mut watch = command()
-            .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
-            .args(arguments)
+        let mut watch = world
+            .command(arguments)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -388,7 +374,7 @@ fn observe_shows_the_leader_and_each_change() {
     assert_eq!((nobody.status, nobody.out.as_str()), (3, "-\n"));
     let mut observe = Lines::of(&world, &["elect", "--observe", "e"]);
     assert_eq!(observe.next(), "-\n");
-    let client = client(&world);
+    let client = world.client();
     let first = world
         .runtime
         .block_on(client.campaign("e", "one").acquire())
@@ -465,20 +451,18 @@ fn without_a_leader_the_exit_status_is_6() {
         &["get", "a", "--rev", "1"],
     ] {
         let ran = world.cli(&[&["--timeout", "400ms"], arguments].concat());
-        assert_eq!((ran.status, ran.out.as_str()), (6, ""), "{arguments:?}");
-        assert!(ran.err.contains("knows no leader"), "{}", ran.err);
+        ran.fails(6).says("knows no leader");
     }
     let form = r#"{"then": [{"put": "a", "value": "1"}]}"#;
     let ran = world.run(command().args(["--timeout", "400ms", "txn"]), form);
-    assert_eq!(ran.status, 6, "{}", ran.err);
+    ran.exits(6);
 }
 
 #[test]
 fn the_shell_has_the_same_commands() {
     let world = World::new(1);
-    let mut shell = command()
-        .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
-        .args(["-o", "json", "shell"])
+    let mut shell = world
+        .command(&["-o", "json", "shell"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()

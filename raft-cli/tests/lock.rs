@@ -5,13 +5,13 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use raft_kv::api::{KeyRange, KeyValue, Query, SortBy};
-use raft_kv::client::{Client, Options};
 use raft_kv::node::Sessions;
 use rustix::process::{Pid, Signal, test_kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{Running, World, command, run, wait_until};
+use crate::common::{Running, World, alone, command, run, wait_until, words};
+use crate::free_ports::port;
 
 /// A running `raft-cli` in its own directory.
 struct Holder {
@@ -27,7 +27,7 @@ impl Holder {
     fn start_command(world: &World, command: &mut Command) -> Holder {
         let folder = tempfile::tempdir().unwrap();
         let process = command
-            .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
+            .env("RAFT_ENDPOINTS", world.endpoints())
             .current_dir(folder.path())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -73,6 +73,11 @@ impl Holder {
         stderr.read_to_string(&mut text).unwrap();
         (status.code().unwrap(), text)
     }
+
+    fn ends_without_its_lock(&mut self) {
+        let message = "error: the lock was lost, so the command was stopped\n";
+        assert_eq!(self.wait(), (125, message.to_owned()));
+    }
 }
 
 /// The keys in the queue of a lock, the holder's first.
@@ -87,7 +92,7 @@ fn queued(world: &World, lock: &str) -> Vec<KeyValue> {
 
 fn revoke(world: &World, leases: impl IntoIterator<Item = u64>) {
     world.runtime.block_on(async {
-        let client = Client::connect(world.cluster.endpoints(), Options::default()).unwrap();
+        let client = world.client();
         for lease in leases {
             client.revoke(lease).await.unwrap();
         }
@@ -117,14 +122,9 @@ fn the_exit_status_is_that_of_the_command() {
         assert_nothing_left(&world);
     }
     let ran = world.cli(&["lock", "job", "--", "/nowhere/at/all"]);
-    assert_eq!((ran.status, ran.out.as_str()), (127, ""));
-    assert!(
-        ran.err.starts_with("error: cannot run /nowhere/at/all: "),
-        "{}",
-        ran.err
-    );
-    let ran = world.cli(&["lock", "job", "--", "/"]);
-    assert_eq!((ran.status, ran.out.as_str()), (126, ""));
+    ran.fails(127)
+        .says_first("error: cannot run /nowhere/at/all: ");
+    world.cli(&["lock", "job", "--", "/"]).fails(126);
     assert_nothing_left(&world);
 }
 
@@ -142,16 +142,8 @@ fn the_command_has_standard_input_and_the_variables_of_the_lock() {
 
     let script = "echo $RAFT_ELECTION_NAME $RAFT_ELECTION_VALUE $RAFT_ELECTION_TOKEN; \
         \"$0\" put done 2 --if-lock \"$RAFT_ELECTION_KEY:$RAFT_ELECTION_TOKEN\"";
-    let ran = world.cli(&[
-        "elect",
-        "boss",
-        "10.0.0.7:80",
-        "--",
-        "sh",
-        "-c",
-        script,
-        own,
-    ]);
+    let elect = words("elect boss 10.0.0.7:80 -- sh -c");
+    let ran = world.cli(&[&elect[..], &[script, own]].concat());
     let token = revision() - 2;
     ran.ok(&format!("boss 10.0.0.7:80 {token}\nOK {}\n", token + 1));
 }
@@ -167,12 +159,8 @@ fn a_key_that_blocks_a_lock_is_named() {
         (&["lock", "job", "--", "true"], 125),
     ] {
         let ran = world.cli(arguments);
-        assert_eq!((ran.status, ran.out.as_str()), (status, ""));
-        assert!(
-            ran.err.contains("the key \"job/log\" blocks the lock"),
-            "{}",
-            ran.err
-        );
+        ran.fails(status)
+            .says("the key \"job/log\" blocks the lock");
     }
 }
 
@@ -183,14 +171,7 @@ fn deleting_the_locks_key_ends_the_command() {
     let script = "echo > ready; exec sleep 1000";
     let mut held = Holder::script(&world, &["lock", "job", "--ttl", "1h"], script);
     assert_eq!(world.cli(&["delete", "--prefix", "job/"]).out, "1\n");
-    let (status, message) = held.wait();
-    assert_eq!(
-        (status, message.as_str()),
-        (
-            125,
-            "error: the lock was lost, so the command was stopped\n"
-        )
-    );
+    held.ends_without_its_lock();
 }
 
 #[test]
@@ -229,22 +210,11 @@ fn without_a_command_the_lock_is_held_until_a_signal() {
 #[test]
 fn the_command_gets_the_endpoints() {
     let world = World::new(2);
-    let endpoints = world.cluster.endpoints().join(",");
+    let endpoints = world.endpoints();
     let script = "echo $RAFT_ENDPOINTS";
-    let asked = [
-        "--endpoints",
-        &endpoints,
-        "lock",
-        "a",
-        "--",
-        "sh",
-        "-c",
-        script,
-    ];
-    let mut command = command();
-    let ran = command.env_remove("RAFT_ENDPOINTS").args(asked).output();
-    let ran = ran.unwrap();
-    assert_eq!(String::from_utf8(ran.stdout).unwrap(), endpoints + "\n");
+    let lock = ["lock", "a", "--", "sh", "-c", script];
+    let ran = alone(&[&["--endpoints", &endpoints], &lock[..]].concat());
+    ran.ok(&(endpoints + "\n"));
 }
 
 #[test]
@@ -289,7 +259,7 @@ fn a_client_that_gives_up_names_the_holder() {
     );
     // With a command, standard output belongs to the command.
     let ran = world.cli(&["-o", "json", "lock", "job", "--try", "--", "true"]);
-    assert_eq!((ran.status, ran.out.as_str()), (124, ""));
+    ran.fails(124);
 }
 
 /// A script may ignore that another client holds the lock, but not that the cluster is down.
@@ -307,8 +277,7 @@ fn without_a_leader_a_client_that_waits_reports_the_outage() {
 
     for (command, status) in [(&[][..], 6), (&["--", "echo", "never"], 125)] {
         let ran = world.cli(&[&["lock", "free", "--wait", "200ms"], command].concat());
-        assert_eq!((ran.status, ran.out.as_str()), (status, ""), "{}", ran.err);
-        assert!(ran.err.contains("knows no leader"), "{}", ran.err);
+        ran.fails(status).says("knows no leader");
     }
 }
 
@@ -406,14 +375,7 @@ fn revoking_the_lease_ends_the_command() {
         .cluster
         .store(|store| store.leases(0).map(|(lease, _)| lease).collect());
     revoke(&world, leases);
-    let (status, message) = held.wait();
-    assert_eq!(
-        (status, message.as_str()),
-        (
-            125,
-            "error: the lock was lost, so the command was stopped\n"
-        )
-    );
+    held.ends_without_its_lock();
     let (status, message) = plain.wait();
     assert_eq!(status, 1);
     assert_eq!(
@@ -464,14 +426,7 @@ fn a_silent_cluster_ends_the_command_in_time() {
         silenced.elapsed() < Duration::from_secs(2),
         "the lease ended first"
     );
-    let (status, message) = held.wait();
-    assert_eq!(
-        (status, message.as_str()),
-        (
-            125,
-            "error: the lock was lost, so the command was stopped\n"
-        )
-    );
+    held.ends_without_its_lock();
 }
 
 /// A command that reads from the terminal is moved to the foreground.
@@ -489,7 +444,7 @@ fn a_command_can_read_from_the_terminal() {
     let typed = folder.path().join("typed");
     std::fs::write(&typed, "one\ntwo\n").unwrap();
     let mut process = script
-        .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
+        .env("RAFT_ENDPOINTS", world.endpoints())
         .stdin(std::fs::File::open(&typed).unwrap())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -512,17 +467,13 @@ fn a_command_can_read_from_the_terminal() {
 
 #[test]
 fn without_a_cluster_the_command_is_not_run() {
-    let closed = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr();
-    let endpoint = closed.unwrap().to_string();
+    let endpoint = format!("127.0.0.1:{}", port());
     for (arguments, status) in [
         (&["lock", "job"][..], 6),
         (&["lock", "job", "--", "echo", "ran"], 125),
     ] {
         let common = ["--endpoints", &endpoint, "--timeout", "300ms"];
         let ran = run(command().args(common).args(arguments), "");
-        assert_eq!((ran.status, ran.out.as_str()), (status, ""), "{}", ran.err);
-        assert!(ran.err.contains(&endpoint), "{}", ran.err);
+        ran.fails(status).says(&endpoint);
     }
 }

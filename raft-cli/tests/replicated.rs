@@ -154,7 +154,7 @@ fn cli(endpoints: &str, arguments: &[&str]) -> Ran {
             .args(arguments),
         "",
     );
-    assert_eq!(ran.status, 0, "{arguments:?}: {ran:?}");
+    ran.exits(0);
     ran
 }
 

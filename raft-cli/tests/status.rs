@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::{World, command, run, wait_until};
+use crate::common::{World, alone, command, run, wait_until};
 
 #[test]
 fn status_shows_members_that_do_not_answer() {
@@ -16,21 +16,13 @@ fn status_shows_members_that_do_not_answer() {
     let endpoints = world.cluster.endpoints();
     let begun = Instant::now();
     // One endpoint is enough, because it knows the other members.
-    let status = run(
-        command().env("RAFT_TIMEOUT", "600s").args([
-            "--endpoints",
-            &endpoints[0],
-            "-o",
-            "json",
-            "status",
-        ]),
-        "",
-    );
+    let line = ["--endpoints", &endpoints[0], "-o", "json", "status"];
+    let status = run(command().env("RAFT_TIMEOUT", "600s").args(line), "");
     assert!(
         begun.elapsed() < Duration::from_secs(60),
         "it waits for a silent node"
     );
-    assert_eq!(status.status, 0);
+    status.exits(0);
     let members = status.json()[0]["members"].clone();
     let roles: Vec<_> = members
         .as_array()
@@ -84,9 +76,7 @@ fn health_uses_the_connections_of_the_leader() {
     let warning = "node 3: the leader last heard from it 13 s ago";
     assert_eq!(answer["warnings"], json!([warning]));
 
-    let ill = world.cli(&["health", "--all"]);
-    assert_eq!(ill.status, 10);
-    assert!(ill.err.contains(warning), "{}", ill.err);
+    world.cli(&["health", "--all"]).exits(10).says(warning);
     let status = world.cli(&["status"]).out;
     let line = "\nnode 3: it answers clients, but the leader last heard from it 13 s ago\n";
     assert!(status.contains(line), "{status}");
@@ -106,18 +96,13 @@ fn health_exits_with_10_and_a_reason() {
         .ok("healthy: node 1 leads, 3 of 3 voters answer\n");
     world.cluster.lead(None);
     let ill = world.cli(&["--timeout", "500ms", "health"]);
-    assert_eq!(ill.status, 10);
-    assert!(
-        ill.err
-            .starts_with("error: unhealthy: there is no leader\n"),
-        "{}",
-        ill.err
-    );
+    ill.exits(10)
+        .says_first("error: unhealthy: there is no leader\n");
     world.cluster.lead(Some(1));
     world.cluster.stop(2);
     world.cluster.stop(3);
     let ill = world.cli(&["-o", "json", "health"]);
-    assert_eq!(ill.status, 10);
+    ill.exits(10);
     let answer = &ill.json()[0];
     assert_eq!(
         (
@@ -136,12 +121,7 @@ fn check_needs_two_answers() {
     world.cluster.stop(2);
     world.cluster.stop(3);
     let alone = world.cli(&["check"]);
-    assert_eq!(alone.status, 6);
-    assert!(
-        alone.err.starts_with("error: only node 1 answered"),
-        "{}",
-        alone.err
-    );
+    alone.exits(6).says_first("error: only node 1 answered");
 }
 
 /// The silent member uses up its time limit, and there must be time left for the read.
@@ -163,8 +143,7 @@ fn health_can_require_all_members() {
         .ok("healthy: node 1 leads, 3 of 3 voters answer\n");
     world.cluster.stop(3);
     let ill = world.cli(&["health", "--all"]);
-    assert_eq!(ill.status, 10);
-    assert!(ill.err.contains("node 3 does not answer"), "{}", ill.err);
+    ill.exits(10).says("node 3 does not answer");
     world.cli(&["health"]).ok(&with_node_3_silent());
 }
 
@@ -173,14 +152,13 @@ fn health_can_wait_for_a_leader() {
     let world = World::new(3);
     world.cluster.lead(None);
     let vain = world.cli(&["-o", "json", "--timeout", "300ms", "health", "--wait", "1s"]);
-    assert_eq!(vain.status, 10, "{}", vain.err);
+    vain.exits(10);
     assert_eq!(vain.json().len(), 1);
     assert_eq!(vain.json()[0]["healthy"], json!(false));
 
     let before = world.cluster.connections();
-    let waiting = command()
-        .args(["health", "--wait", "10m"])
-        .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
+    let waiting = world
+        .command(&["health", "--wait", "10m"])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -199,7 +177,7 @@ fn any_endpoint_finds_the_leader() {
     let world = World::new(3);
     world.cluster.lead(Some(3));
     let endpoints = world.cluster.endpoints();
-    let leader = run(command().args(["--endpoints", &endpoints[1], "leader"]), "");
+    let leader = alone(&["--endpoints", &endpoints[1], "leader"]);
     leader.ok(&format!("3 {}\n", endpoints[2]));
     assert_eq!(
         world.cli(&["-o", "json", "leader"]).json(),
@@ -207,6 +185,5 @@ fn any_endpoint_finds_the_leader() {
     );
     world.cluster.lead(None);
     let none = world.cli(&["--timeout", "300ms", "leader"]);
-    assert_eq!(none.status, 6);
-    assert!(none.err.contains("there is no leader"), "{}", none.err);
+    none.exits(6).says("there is no leader");
 }

@@ -5,7 +5,6 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use raft_kv::client::backup_file::Backup;
-use raft_kv::client::{Client, Options};
 use raft_kv::node::{NodeConfig, Server};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -32,7 +31,7 @@ fn a_lease_is_renewed_even_if_nobody_reads_the_output() {
 fn a_signal_ends_a_process_whose_error_nobody_reads() {
     let world = World::new(1);
     let _guard = world.runtime.enter();
-    let client = Client::connect(world.cluster.endpoints(), Options::default()).unwrap();
+    let client = world.client();
     let _held = world.runtime.block_on(client.lock("l").acquire()).unwrap();
     for arguments in [&["--", "true"][..], &[]] {
         let (_reader, stderr) = full_pipe();
@@ -101,7 +100,7 @@ fn signals_end_process_1() {
                 return;
             };
             let process = command
-                .env("RAFT_ENDPOINTS", world.cluster.endpoints().join(","))
+                .env("RAFT_ENDPOINTS", world.endpoints())
                 .args(arguments)
                 .stdout(Stdio::piped())
                 .spawn();

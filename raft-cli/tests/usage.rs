@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::{World, command, run};
+use crate::common::{World, alone, command, run, words};
+use crate::free_ports::addresses;
 
 /// Much longer than the time limit on the command line, and much shorter than RAFT_TIMEOUT.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -64,20 +65,11 @@ fn wrong_usage_exits_with_2_and_one_error() {
     ];
     for arguments in wrong {
         let ran = run(command().args(*arguments), "");
-        assert_eq!(
-            (ran.status, ran.out.as_str()),
-            (2, ""),
-            "{arguments:?}: {}",
-            ran.err
-        );
+        ran.fails(2);
         assert!(!ran.err.is_empty());
     }
-    let ran = run(command().args(["--endpoints", "nowhere", "get", "a"]), "");
-    assert!(
-        ran.err.starts_with("error: \"nowhere\" is not an endpoint"),
-        "{}",
-        ran.err
-    );
+    let ran = alone(&["--endpoints", "nowhere", "get", "a"]);
+    ran.says_first("error: \"nowhere\" is not an endpoint");
 }
 
 #[test]
@@ -108,9 +100,7 @@ fn common_mistakes_get_a_hint() {
             "write a space instead of =: --prefix app/",
         ),
     ] {
-        let ran = run(command().args(arguments), "");
-        assert_eq!(ran.status, 2, "{arguments:?}");
-        assert!(ran.err.contains(message), "{arguments:?}: {}", ran.err);
+        run(command().args(arguments), "").exits(2).says(message);
         // The shell prints the hint on the same line.
         let line = arguments.iter().map(|word| format!("'{word}' "));
         let ran = run(command().arg("shell"), &line.collect::<String>());
@@ -125,7 +115,7 @@ fn the_usage_leaves_out_options_from_the_environment() {
     put.env("RAFT_ENDPOINTS", "127.0.0.1:1");
     let ran = run(put.args(["put", "a"]), "");
     let usage = "Usage: raft-cli put [OPTIONS] <KEY> <VALUE>\n";
-    assert!(ran.err.contains(usage), "{}", ran.err);
+    ran.says(usage);
 }
 
 /// There is no server, so the client must check the file first.
@@ -134,7 +124,7 @@ fn a_backup_file_that_cannot_be_created_is_refused_at_once() {
     let home = tempfile::tempdir().unwrap();
     let save = |file: &std::path::Path| {
         let ran = run(command().args(["snapshot", "save"]).arg(file), "");
-        assert_eq!(ran.status, 2, "{}", ran.err);
+        ran.exits(2);
         ran.err
     };
     let message = save(&home.path().join("none/x.snap"));
@@ -158,7 +148,7 @@ fn wrong_usage_can_be_json() {
     ];
     for arguments in wrong {
         let ran = run(command().args(arguments), "");
-        assert_eq!(ran.status, 2, "{arguments:?}: {}", ran.err);
+        ran.exits(2);
         assert!(!ran.err.is_empty());
         let objects = ran.json();
         assert_eq!(objects.len(), 1, "{arguments:?}");
@@ -174,21 +164,12 @@ fn wrong_usage_can_be_json() {
 #[test]
 fn an_option_overrides_its_variable() {
     let ran = run(command().env("RAFT_TIMEOUT", "soon").args(["get", "a"]), "");
-    assert_eq!(ran.status, 2);
-    assert!(ran.err.contains("500ms"), "{}", ran.err);
+    ran.exits(2).says("500ms");
 
     let world = World::new(1);
-    let endpoints = world.cluster.endpoints().join(",");
-    let ran = run(
-        command().env("RAFT_ENDPOINTS", "nonsense").args([
-            "--endpoints",
-            &endpoints,
-            "put",
-            "a",
-            "1",
-        ]),
-        "",
-    );
+    let endpoints = world.endpoints();
+    let put = ["--endpoints", &endpoints, "put", "a", "1"];
+    let ran = run(command().env("RAFT_ENDPOINTS", "nonsense").args(put), "");
     ran.ok("OK 2\n");
     let ran = run(
         command()
@@ -203,7 +184,7 @@ fn an_option_overrides_its_variable() {
 #[test]
 fn help_lists_all_commands() {
     let help = run(command().arg("--help"), "");
-    assert_eq!(help.status, 0);
+    help.exits(0);
     for command in [
         "put",
         "get",
@@ -238,13 +219,13 @@ fn help_lists_all_commands() {
             help.out
         );
     }
-    let completions = run(command().args(["completions", "bash"]), "");
+    let completions = alone(&["completions", "bash"]);
     assert!(completions.out.contains("raft-cli"), "{}", completions.err);
 }
 
 #[test]
 fn bash_completes_after_a_subcommand() {
-    let script = run(command().args(["completions", "bash"]), "").out;
+    let script = alone(&["completions", "bash"]).out;
     let asked = r#"
         COMP_WORDS=(raft-cli member pro) COMP_CWORD=2
         _raft__cli raft-cli pro member
@@ -254,15 +235,10 @@ fn bash_completes_after_a_subcommand() {
     assert_eq!(ran.out, "promote\n", "{}", ran.err);
 }
 
-/// Addresses on which no process listens.
+/// Addresses on which no process listens. The kernel does not give them to the fake cluster of
+/// another test.
 fn closed_ports() -> Vec<String> {
-    let sockets: Vec<TcpListener> = (0..2)
-        .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
-        .collect();
-    sockets
-        .iter()
-        .map(|socket| socket.local_addr().unwrap().to_string())
-        .collect()
+    addresses(2).into_values().collect()
 }
 
 #[test]
@@ -283,40 +259,18 @@ fn without_a_server_the_error_names_every_endpoint() {
                 .args(arguments),
             "",
         );
-        assert_eq!(
-            (ran.status, ran.out.as_str()),
-            (6, ""),
-            "{arguments:?}: {}",
-            ran.err
-        );
+        ran.fails(6);
         assert!(begun.elapsed() < PATIENCE, "it has a timeout of its own");
         for endpoint in &endpoints {
-            assert!(
-                ran.err.contains(endpoint.as_str()),
-                "{endpoint}: {}",
-                ran.err
-            );
+            ran.says(endpoint.as_str());
         }
-        assert!(
-            ran.err.contains("refused") && ran.err.contains("\nhint: "),
-            "{}",
-            ran.err
-        );
+        ran.says("refused").says("\nhint: ");
     }
-    let json = run(
-        command().args([
-            "--endpoints",
-            &endpoints[0],
-            "--timeout",
-            "300ms",
-            "-o",
-            "json",
-            "put",
-            "a",
-            "1",
-        ]),
-        "",
+    let put = format!(
+        "--endpoints {} --timeout 300ms -o json put a 1",
+        endpoints[0]
     );
+    let json = alone(&words(&put));
     let error = &json.json()[0]["error"];
     assert_eq!(
         (&error["code"], &error["maybe_applied"]),
@@ -330,47 +284,24 @@ fn the_client_gives_up_on_a_silent_server() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = silent.local_addr().unwrap().to_string();
     let begun = Instant::now();
-    let ran = run(
-        command().env("RAFT_TIMEOUT", "600s").args([
-            "--endpoints",
-            &endpoint,
-            "--timeout",
-            "500ms",
-            "put",
-            "a",
-            "1",
-        ]),
-        "",
-    );
-    assert_eq!(ran.status, 6, "{}", ran.err);
+    let put = format!("--endpoints {endpoint} --timeout 500ms put a 1");
+    let ran = run(command().env("RAFT_TIMEOUT", "600s").args(words(&put)), "");
+    ran.exits(6);
     assert!(begun.elapsed() < PATIENCE, "it has a timeout of its own");
-    assert!(ran.err.contains(&endpoint), "{}", ran.err);
+    ran.says(&endpoint);
 
-    let ran = run(
-        command().args(["--endpoints", &endpoint, "--timeout", "2s", "get", "a"]),
-        "",
-    );
-    assert_eq!(ran.status, 6, "{}", ran.err);
+    let ran = alone(&["--endpoints", &endpoint, "--timeout", "2s", "get", "a"]);
+    ran.exits(6);
     let message = "connection accepted, but no answer";
-    assert!(ran.err.contains(message), "{}", ran.err);
+    ran.says(message);
     let hint = "hint: the process there may be paused";
-    assert!(ran.err.contains(hint), "{}", ran.err);
+    ran.says(hint);
 }
 
 #[test]
 fn an_unknown_host_name_has_a_clear_error() {
-    let ran = run(
-        command().args([
-            "--endpoints",
-            "nohost.invalid:7101",
-            "--timeout",
-            "2s",
-            "get",
-            "a",
-        ]),
-        "",
-    );
-    assert_eq!(ran.status, 6, "{}", ran.err);
+    let ran = alone(&words("--endpoints nohost.invalid:7101 --timeout 2s get a"));
+    ran.exits(6);
     assert!(!ran.err.contains("uncategorized"), "{}", ran.err);
 }
 
@@ -382,7 +313,7 @@ fn status_and_health_work_without_a_server() {
         command().args(&arguments).args(["-o", "json", "status"]),
         "",
     );
-    assert_eq!(status.status, 6);
+    status.exits(6);
     let members = &status.json()[0]["members"];
     assert_eq!(members.as_array().unwrap().len(), 2);
     assert_eq!(
@@ -390,6 +321,5 @@ fn status_and_health_work_without_a_server() {
         (&json!("unreachable"), &json!(false))
     );
     let health = run(command().args(&arguments).arg("health"), "");
-    assert_eq!(health.status, 10);
-    assert!(health.err.contains(&endpoints[1]), "{}", health.err);
+    health.exits(10).says(&endpoints[1]);
 }

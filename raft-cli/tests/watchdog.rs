@@ -37,6 +37,15 @@ struct Watchdog {
 }
 
 impl Watchdog {
+    /// Runs a shell script until it has created a file. No deadline is near, so a slow start does
+    /// no harm. Returns its process group too.
+    fn running(script: &str, file: &str) -> (Watchdog, Pid) {
+        let mut watchdog = Watchdog::start(script, LATER, LATER);
+        let group = watchdog.group();
+        watchdog.wait_for_file(file);
+        (watchdog, group)
+    }
+
     /// Runs a shell script in its own directory. It gets SIGTERM and SIGKILL after these times, in
     /// milliseconds.
     fn start(script: &str, terminate: u64, kill: u64) -> Watchdog {
@@ -167,10 +176,10 @@ fn a_background_process_that_ignores_sigterm_is_killed() {
 #[test]
 fn without_a_renewal_the_command_gets_sigterm() {
     let script = "trap 'echo > asked; exit 7' TERM; echo > ready; while :; do sleep 0.01; done";
-    let mut watchdog = Watchdog::start(script, 1000, LATER);
-    let group = watchdog.group();
+    let (mut watchdog, group) = Watchdog::running(script, "ready");
+    watchdog.send(&deadlines(200, LATER));
     assert_eq!(watchdog.report(), ended("Exited", 7, "Deadline"));
-    assert!(watchdog.path("ready").exists() && watchdog.path("asked").exists());
+    assert!(watchdog.path("asked").exists());
     assert!(is_gone(group));
 }
 
@@ -178,10 +187,9 @@ fn without_a_renewal_the_command_gets_sigterm() {
 #[test]
 fn a_command_that_ignores_sigterm_is_killed_with_its_group() {
     let script = format!("({STUBBORN}) & {STUBBORN}");
-    let mut watchdog = Watchdog::start(&script, 500, 1000);
-    let killed = now() + 1000;
-    let group = watchdog.group();
-    watchdog.wait_for_file("ticks");
+    let (mut watchdog, group) = Watchdog::running(&script, "ticks");
+    let killed = now() + 600;
+    watchdog.send(&deadlines(200, 600));
     assert_eq!(watchdog.report(), ended("Signaled", 9, "Deadline"));
     assert!(now() + 100 >= killed, "too early");
     assert!(is_gone(group));
@@ -189,21 +197,18 @@ fn a_command_that_ignores_sigterm_is_killed_with_its_group() {
 
 #[test]
 fn a_renewal_postpones_the_end_unless_it_is_too_late() {
-    let script =
-        "trap 'echo > told' USR1; trap '' TERM; echo > ready; while :; do sleep 0.01; done";
-    let mut watchdog = Watchdog::start(script, 2000, 2000);
+    let script = "trap 'echo > told' USR1; trap 'echo > asked' TERM; echo > ready; \
+        while :; do sleep 0.01; done";
+    let (mut watchdog, group) = Watchdog::running(script, "ready");
     let end = now() + 2000;
-    let group = watchdog.group();
-    watchdog.wait_for_file("ready");
-    watchdog.send(&deadlines(LATER, LATER));
+    watchdog.send(&(deadlines(2000, 2000) + &deadlines(LATER, LATER)));
     wait_until("its first time is over", || now() > end + 100);
     watchdog.forward(Signal::USR1);
     watchdog.wait_for_file("told");
 
     // A renewal after SIGTERM does not save the command.
-    let end = now() + 700;
-    watchdog.send(&deadlines(0, 700));
-    wait_until("SIGTERM was sent", || now() > end - 600);
+    watchdog.send(&deadlines(0, 2000));
+    watchdog.wait_for_file("asked");
     watchdog.send(&deadlines(LATER, LATER));
     assert_eq!(watchdog.report(), ended("Signaled", 9, "Deadline"));
     assert!(is_gone(group));
@@ -212,9 +217,7 @@ fn a_renewal_postpones_the_end_unless_it_is_too_late() {
 #[test]
 fn a_lost_lock_kills_the_command_at_once() {
     let script = "trap 'echo > asked; sleep 1000' TERM; echo > ready; while :; do sleep 0.01; done";
-    let mut watchdog = Watchdog::start(script, LATER, LATER);
-    let group = watchdog.group();
-    watchdog.wait_for_file("ready");
+    let (mut watchdog, group) = Watchdog::running(script, "ready");
     watchdog.send(&deadlines_at(0, 0));
     assert_eq!(watchdog.report(), ended("Signaled", 9, "Deadline"));
     assert!(is_gone(group));
@@ -275,10 +278,9 @@ fn a_watchdog_ignores_signals_until_the_command_ends() {
 /// As in a paused container: all processes are stopped until the deadline has passed. F-C11.
 #[test]
 fn a_stopped_watchdog_ends_the_command_when_it_continues() {
-    let mut watchdog = Watchdog::start(STUBBORN, 1000, 1000);
+    let (mut watchdog, group) = Watchdog::running(STUBBORN, "ticks");
     let end = now() + 1000;
-    let group = watchdog.group();
-    watchdog.wait_for_file("ticks");
+    watchdog.send(&deadlines(1000, 1000));
     watchdog.signal(Signal::STOP);
     wait_until("its time is over", || now() > end + 200);
     let before = lines(&watchdog.path("ticks"));
@@ -296,9 +298,7 @@ fn a_stopped_watchdog_ends_the_command_when_it_continues() {
 #[test]
 #[cfg(target_os = "linux")]
 fn the_command_ends_with_the_watchdog() {
-    let mut watchdog = Watchdog::start(STUBBORN, LATER, LATER);
-    let group = watchdog.group();
-    watchdog.wait_for_file("ticks");
+    let (watchdog, group) = Watchdog::running(STUBBORN, "ticks");
     watchdog.signal(Signal::KILL);
     wait_until("the command is gone", || {
         // A zombie counts as gone: the process that waits for orphans here may be slow.
@@ -312,9 +312,7 @@ fn a_stopped_command_is_reported_and_gets_sigterm() {
     // The background process reports that both are ready. Before that, a signal could get lost: a
     // shell cannot stop during vfork, and its child ignores SIGTERM until it runs the program.
     let script = "trap 'exit 5' TERM; sh -c 'echo > ready; exec sleep 100' & wait";
-    let mut watchdog = Watchdog::start(script, LATER, LATER);
-    let group = watchdog.group();
-    watchdog.wait_for_file("ready");
+    let (mut watchdog, group) = Watchdog::running(script, "ready");
     watchdog.forward(Signal::TSTP);
     assert_eq!(
         watchdog.report(),

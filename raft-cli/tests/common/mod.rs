@@ -1,7 +1,6 @@
 //! Runs the binary against a fake cluster, or against nothing.
 
 #![allow(dead_code, reason = "each test file uses its own part")]
-#![allow(clippy::unwrap_used, reason = "a test may fail so")]
 
 #[path = "../../../raft-kv/tests/binary/full_pipe.rs"]
 pub(crate) mod full_pipe;
@@ -10,6 +9,7 @@ use std::io::Write;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use raft_kv::client::{Client, Options};
 use raft_kv::fake::FakeCluster;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -66,23 +66,36 @@ impl World {
         World { runtime, cluster }
     }
 
+    /// The value of `--endpoints`.
+    pub(crate) fn endpoints(&self) -> String {
+        self.cluster.endpoints().join(",")
+    }
+
+    /// A client in the same runtime as the cluster.
+    pub(crate) fn client(&self) -> Client {
+        let _guard = self.runtime.enter();
+        let options = Options {
+            timeout: PATIENCE,
+            ..Options::default()
+        };
+        Client::connect(self.cluster.endpoints(), options).unwrap()
+    }
+
     /// Runs `raft-cli` with these arguments.
     pub(crate) fn cli(&self, arguments: &[&str]) -> Ran {
         self.run(command().args(arguments), "")
     }
 
     pub(crate) fn run(&self, command: &mut Command, input: &str) -> Ran {
-        run(
-            command.env("RAFT_ENDPOINTS", self.cluster.endpoints().join(",")),
-            input,
-        )
+        run(command.env("RAFT_ENDPOINTS", self.endpoints()), input)
     }
 
     /// A `raft-cli` for this cluster, to be started by the test.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = command();
-        let endpoints = self.cluster.endpoints().join(",");
-        command.args(arguments).env("RAFT_ENDPOINTS", endpoints);
+        command
+            .args(arguments)
+            .env("RAFT_ENDPOINTS", self.endpoints());
         command
     }
 
@@ -94,6 +107,8 @@ impl World {
 /// The result of a run.
 #[derive(Debug)]
 pub(crate) struct Ran {
+    /// The command line, for the message of a failed assertion.
+    command: String,
     pub(crate) status: i32,
     pub(crate) out: String,
     pub(crate) err: String,
@@ -109,7 +124,35 @@ impl Ran {
             .collect()
     }
 
+    #[track_caller]
+    pub(crate) fn exits(&self, status: i32) -> &Ran {
+        assert_eq!(self.status, status, "{}: {}", self.command, self.err);
+        self
+    }
+
+    /// Asserts that the command failed with this status, and without output.
+    #[track_caller]
+    pub(crate) fn fails(&self, status: i32) -> &Ran {
+        assert_eq!(self.exits(status).out, "", "{}", self.command);
+        self
+    }
+
+    /// Asserts that standard error contains this text.
+    #[track_caller]
+    pub(crate) fn says(&self, text: &str) -> &Ran {
+        assert!(self.err.contains(text), "{}: {}", self.command, self.err);
+        self
+    }
+
+    /// Asserts that standard error starts with this text.
+    #[track_caller]
+    pub(crate) fn says_first(&self, text: &str) -> &Ran {
+        assert!(self.err.starts_with(text), "{}: {}", self.command, self.err);
+        self
+    }
+
     /// Asserts that the command succeeded with this output.
+    #[track_caller]
     pub(crate) fn ok(self, out: &str) -> Ran {
         assert_eq!(
             (self.status, self.out.as_str(), self.err.as_str()),
@@ -130,6 +173,16 @@ pub(crate) fn command() -> Command {
     command
 }
 
+/// Runs `raft-cli` without a fake cluster.
+pub(crate) fn alone(arguments: &[&str]) -> Ran {
+    run(command().args(arguments), "")
+}
+
+/// The arguments of a command line without quotes.
+pub(crate) fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
 pub(crate) fn run(command: &mut Command, input: &str) -> Ran {
     let mut child = command
         .stdin(Stdio::piped())
@@ -145,6 +198,7 @@ pub(crate) fn run(command: &mut Command, input: &str) -> Ran {
         stderr,
     } = child.wait_with_output().unwrap();
     Ran {
+        command: format!("{command:?}"),
         status: status.code().expect("a signal ended it"),
         out: String::from_utf8_lossy(&stdout).into_owned(),
         err: String::from_utf8(stderr).unwrap(),
