@@ -163,21 +163,30 @@ struct Stage {
 /// The parts that run if none is named: all except `bench`.
 ///
 /// Only one cargo compiles at a time; others wait for it. The tests of `quick-start` call cargo, so
-/// only `sim` runs beside them, which `simulator` has compiled. In the last stage, the parts that
+/// only `engine` runs beside them, which `clippy` has compiled. In the last stage, the parts that
 /// compile come first. So they have usually ended when `test` calls cargo.
 const STAGES: [Stage; 3] = [
     Stage {
-        parts: &["fmt", "tidy", "graph", "build", "clippy", "simulator"],
+        parts: &["fmt", "tidy", "graph", "build", "clippy"],
         background: &[],
     },
     Stage {
         parts: &["quick-start"],
-        background: &["sim"],
+        background: &["engine"],
     },
     Stage {
         parts: &["process", "test"],
         background: &[
-            "bare", "install", "doc", "fuzz", "examples", "search", "bugs", "engine", "replay",
+            "simulator",
+            "bare",
+            "install",
+            "doc",
+            "fuzz",
+            "examples",
+            "sim",
+            "search",
+            "bugs",
+            "replay",
         ],
     },
 ];
@@ -407,22 +416,36 @@ pub const PROGRAMS_FOLDER: &str = "RAFT_PROGRAMS_FOLDER";
 /// Tests of `cargo xtask` commands that call cargo.
 const CALL_CARGO: [&str; 3] = ["cluster_command::", "demo_page::", "quick_start::"];
 
+/// Tests that take all processor time, or that fail if the cluster stalls for a moment.
+const NEED_THE_MACHINE: [&str; 7] = [
+    "slow_disk",
+    "etcd::",
+    "history::",
+    "hostile_network::",
+    "lock::",
+    "moved_members::",
+    "transfers::",
+];
+
 fn quick_start() -> Result<()> {
-    process_tests(&CALL_CARGO)
+    process_tests("1", &CALL_CARGO)
 }
 
 fn process() -> Result<()> {
-    process_tests(&CALL_CARGO.map(|tests| ["--skip", tests]).concat())
+    process_tests("1", &NEED_THE_MACHINE)?;
+    // Each test starts several processes, so more than two at a time would not be faster.
+    let others = CALL_CARGO.iter().chain(&NEED_THE_MACHINE);
+    let skipped: Vec<&str> = others.flat_map(|tests| ["--skip", tests]).collect();
+    process_tests("2", &skipped)
 }
 
-fn process_tests(filter: &[&str]) -> Result<()> {
+fn process_tests(threads: &str, filter: &[&str]) -> Result<()> {
     let mut build = cargo::command(&["test", "--no-run", "--tests"]);
     let programs = Binaries::built_by(build.args(TESTED))?;
     let folder = programs.server.with_file_name("tested");
     programs.kept_in(&folder)?;
     let folder = folder.to_str().context("the path is not UTF-8")?;
-    // Run one test at a time, because each starts several processes and has its own time limits.
-    let arguments = [&["--test-threads", "1"], filter].concat();
+    let arguments = [&["--test-threads", threads], filter].concat();
     let tests = TestProgram::compile(&["--test", "process"])?;
     let environment = [(PROGRAMS_FOLDER, folder)];
     tests
