@@ -160,8 +160,8 @@ pub enum Message {
         full: bool,
         /// Whether clients cannot connect to the follower.
         unusable: bool,
-        /// How long the follower waits for its machine, if it has measured that.
-        delays: Option<Delays>,
+        /// How long the follower waits for its machine.
+        delays: Delays,
     },
     /// Asks the target of a leadership transfer to start an election at once (thesis §3.10).
     TimeoutNow {

@@ -73,7 +73,7 @@ pub(crate) struct Progress {
     /// before the first one.
     pub(crate) unusable: Option<bool>,
     /// The delays in its last heartbeat response.
-    pub(crate) delays: Option<Delays>,
+    pub(crate) delays: Delays,
     /// Whether the driver is reading entries for this peer.
     pub(crate) fetching: bool,
     /// When the next such request is allowed.
@@ -99,7 +99,7 @@ impl Progress {
             sent_commit: Index::ZERO,
             full: false,
             unusable: None,
-            delays: None,
+            delays: Delays::default(),
             fetching: false,
             fetch_not_before: 0,
         }

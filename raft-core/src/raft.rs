@@ -19,7 +19,7 @@ use crate::pending_writes::PendingWrites;
 use crate::read_index::ReadOrigin;
 use crate::rng::Rng;
 use crate::role::{Leadership, OpenProposal, Role, RoleName};
-use crate::slow_members::{Delays, Probation};
+use crate::slow_members::Delays;
 use crate::small_map::SmallMap;
 use crate::snapshot::Snapshots;
 use crate::transfer::Attempt;
@@ -64,10 +64,10 @@ pub struct Raft {
     pub(crate) full: bool,
     /// Whether clients cannot connect to this node.
     pub(crate) unusable: bool,
-    /// How long this node waits for its machine, if the driver measures that.
-    pub(crate) delays: Option<Delays>,
-    /// Set for a while after this node has taken over from a slow leader.
-    pub(crate) probation: Option<Probation>,
+    /// How long this node waits for its machine.
+    pub(crate) delays: Delays,
+    /// Until this time, being slow is no reason for this node to transfer leadership.
+    pub(crate) keeps_leading_until: u64,
     /// This node's last attempts to transfer leadership to members that have not led since.
     pub(crate) transfer_attempts: SmallMap<MemberId, Attempt>,
     /// The last append in this term whose commands were rejected because the disk is full.

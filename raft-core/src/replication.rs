@@ -108,7 +108,7 @@ impl Raft {
         match_index: Index,
         full: bool,
         unusable: bool,
-        delays: Option<Delays>,
+        delays: Delays,
     ) {
         let (now, base, last) = (self.now, self.log.base().index, self.log.last().index);
         let newest = self.last_number;

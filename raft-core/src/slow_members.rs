@@ -8,12 +8,13 @@
 //!
 //! - Members are compared with each other. If all are equally slow, none counts as slow.
 //! - A member must be slow without a break for some time. Short disturbances change nothing.
-//! - If the successor of a slow leader is slow too, it stays ([`Probation`]).
+//! - The successor of a slow leader stays for a long time, even if it becomes slow too. A leader
+//!   has more work than its followers. If that work makes it slow, as with a quota on processor
+//!   time, each leader in turn would pass its leadership on.
 
 use alloc::vec::Vec;
 
 use crate::effect::{Effect, Event};
-use crate::progress::Progress;
 use crate::quorum::{self, Tally};
 use crate::raft::Raft;
 use crate::role::Role;
@@ -30,18 +31,14 @@ const DIFFERENCE_MICROS_MIN: u64 = 20_000;
 /// the time of a sync is not measured again.
 const ENTRIES_MIN: u64 = 10;
 
-/// Probation ends when the leader has not been slow for this many election timeouts.
-const PROBATION_TIMEOUTS: u64 = 10;
-
-/// Probation ends after this many election timeouts in any case: half an hour by default. Two
-/// machines may really have become slow one after the other.
-const PROBATION_TIMEOUTS_MAX: u64 = 1_800;
+/// For how many election timeouts the successor of a slow leader stays: half an hour by default.
+const STAY_TIMEOUTS: u64 = 1_800;
 
 /// How long a node typically waits for its machine. See [`Raft::set_delays`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Delays {
-    /// The time to write and sync the log, in microseconds.
-    pub sync_micros: u32,
+    /// The time to write and sync the log, in microseconds. None if it was not measured recently.
+    pub sync_micros: Option<u32>,
     /// How late the process wakes up from a sleep, in microseconds. This is long if it gets too
     /// little processor time.
     pub wake_up_micros: u32,
@@ -51,15 +48,19 @@ impl Delays {
     /// Whether the disk causes more of the delay than the processor.
     #[must_use]
     pub fn is_disk_slower(self) -> bool {
-        self.sync_micros > self.wake_up_micros
+        self.sync_micros > Some(self.wake_up_micros)
     }
 
     pub(crate) fn total_micros(self) -> u64 {
-        u64::from(self.sync_micros) + u64::from(self.wake_up_micros)
+        u64::from(self.sync_micros.unwrap_or(0)) + u64::from(self.wake_up_micros)
     }
 
-    fn is_much_longer_than(self, other: Self) -> bool {
-        let (own, other) = (self.total_micros(), other.total_micros());
+    pub(crate) fn is_much_longer_than(self, other: Self) -> bool {
+        let (own, other) = match self.sync_micros.and(other.sync_micros) {
+            Some(_) => (self.total_micros(), other.total_micros()),
+            // Disks can be compared only if both were measured.
+            None => (self.wake_up_micros.into(), other.wake_up_micros.into()),
+        };
         own >= FACTOR * other && own >= other + DIFFERENCE_MICROS_MIN
     }
 }
@@ -74,35 +75,16 @@ pub(crate) struct SlowMember {
     confirmed: bool,
 }
 
-/// The time in which the successor of a slow leader keeps its leadership, even if it is slow.
-///
-/// A leader has more work than its followers. If that work makes it slow, as with a quota on
-/// processor time, each leader in turn would pass its leadership on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Probation {
-    began_at: u64,
-    /// When this node was last slow.
-    slow_at: u64,
-}
-
-impl Probation {
-    pub(crate) fn new(now: u64) -> Self {
-        Self {
-            began_at: now,
-            slow_at: now,
-        }
-    }
-}
-
 impl Raft {
     /// Tells the node how long it typically waits for its disk and its processor. Pass a median of
     /// recent measurements, whenever it changes. Without this call, no member counts as slow.
     ///
     /// A member is slow if its delays are three times as long as those of a majority, and 20 ms
     /// longer, for one and a half election timeouts. The leader then reports
-    /// [`Event::MemberSlow`]. If it is slow itself, it transfers leadership to a faster voter.
+    /// [`Event::MemberSlow`]. If it is slow itself, it transfers leadership to a faster voter,
+    /// unless it has taken over from a slow leader within the last 1,800 election timeouts.
     pub fn set_delays(&mut self, delays: Delays) {
-        self.delays = Some(delays);
+        self.delays = delays;
     }
 
     /// The slow members and their delays. Only the leader knows them.
@@ -119,11 +101,6 @@ impl Raft {
         self.slow_members().any(|(node, _)| node == self.me().node)
     }
 
-    pub(crate) fn is_much_slower_than(&self, peer: &Progress) -> bool {
-        let both = self.delays.zip(peer.delays);
-        both.is_some_and(|(own, other)| own.is_much_longer_than(other))
-    }
-
     /// Compares the delays of all members. The leader calls this on each tick.
     pub(crate) fn find_slow_members(&mut self) {
         let members = self.membership().members();
@@ -132,7 +109,6 @@ impl Raft {
             .filter(|(_, delays)| self.is_majority_much_faster(*delays))
             .collect();
         let is_slow_now = |node| slow_now.iter().any(|(slow, _)| *slow == node);
-        self.continue_probation(is_slow_now(self.me().node));
         let patience = u64::from(self.config.election_timeout_ticks) * 3 / 2;
         let Role::Leader(leadership) = &mut self.role else {
             return;
@@ -161,16 +137,20 @@ impl Raft {
         }
     }
 
-    /// The delays of a member. None if it has not measured them, or does not answer.
+    /// The delays of a member. None if it does not answer.
     fn delays_of(&self, node: NodeId) -> Option<Delays> {
         let Role::Leader(leadership) = &self.role else {
             return None;
         };
         let timeout = u64::from(self.config.election_timeout_ticks);
         match leadership.peers.get(&node) {
-            Some(peer) => peer.delays.filter(|_| self.now - peer.heard_at < timeout),
+            Some(peer) => {
+                // Only heartbeat responses contain the delays.
+                let answers = peer.round > 0 && self.now - peer.heard_at < timeout;
+                answers.then_some(peer.delays)
+            }
             // The leader is not among its peers.
-            None => self.delays,
+            None => Some(self.delays),
         }
     }
 
@@ -181,18 +161,9 @@ impl Raft {
             && quorum::tally(self.membership(), is_faster) == Tally::Won
     }
 
-    fn continue_probation(&mut self, is_slow: bool) {
-        let Some(probation) = &mut self.probation else {
-            return;
-        };
-        if is_slow {
-            probation.slow_at = self.now;
-        }
-        let timeout = u64::from(self.config.election_timeout_ticks);
-        if self.now - probation.slow_at >= PROBATION_TIMEOUTS * timeout
-            || self.now - probation.began_at >= PROBATION_TIMEOUTS_MAX * timeout
-        {
-            self.probation = None;
-        }
+    /// The leader has asked this node to take over, because it is `slow` or for another reason.
+    pub(crate) fn note_takeover(&mut self, slow: bool) {
+        let stay = STAY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        self.keeps_leading_until = if slow { self.now + stay } else { 0 };
     }
 }

@@ -17,6 +17,7 @@ use crate::pending_writes::{PendingWrites, SnapshotRecord};
 use crate::raft::Raft;
 use crate::rng::Rng;
 use crate::role::{Role, RoleName};
+use crate::slow_members::Delays;
 use crate::small_map::SmallMap;
 use crate::snapshot::{Snapshot, Snapshots};
 use crate::types::{ClusterId, HardState, Identity, Index, LogId, Term};
@@ -257,8 +258,8 @@ impl Raft {
             snapshots: Snapshots::new(None, applied),
             full: false,
             unusable: false,
-            delays: None,
-            probation: None,
+            delays: Delays::default(),
+            keeps_leading_until: 0,
             transfer_attempts: SmallMap::default(),
             rejected_append: None,
             forwarded: ForwardedReads::default(),

@@ -9,7 +9,6 @@ use crate::message::{Message, RequestId};
 use crate::progress::{Mode, Progress};
 use crate::raft::Raft;
 use crate::role::{Leadership, Role};
-use crate::slow_members::Probation;
 use crate::types::{MemberId, NodeId, Term};
 
 /// After how many election timeouts a leader that cannot serve all requests tries another transfer.
@@ -120,8 +119,9 @@ impl Raft {
                     // After a failure, try each of the others first.
                     core::cmp::Reverse(self.last_attempt(peer.member).map(|last| last.at)),
                     member.map_or(0, |member| member.priority),
-                    peer.delays
-                        .map(|delays| core::cmp::Reverse(delays.total_micros())),
+                    // A disk that was not measured must not seem to be the fastest.
+                    peer.delays.sync_micros.is_some(),
+                    core::cmp::Reverse(peer.delays.total_micros()),
                     peer.match_index,
                     core::cmp::Reverse(peer.member),
                 )
@@ -221,8 +221,7 @@ impl Raft {
         let is_free = self
             .leadership()
             .is_some_and(|leadership| leadership.transfer.is_none());
-        // On probation, the load is the likely cause, and would slow the next leader too.
-        let slow = self.is_slow_leader() && self.probation.is_none();
+        let slow = self.is_slow_leader() && self.now >= self.keeps_leading_until;
         if !is_free || !(self.full || self.unusable || slow) {
             return;
         }
@@ -238,7 +237,7 @@ impl Raft {
             // The target must have none of the problems that this node does not have. Otherwise
             // nodes with different problems would depose each other forever.
             let unusable = peer.unusable.unwrap_or(true);
-            let is_faster = slow && self.is_much_slower_than(peer);
+            let is_faster = slow && self.delays.is_much_longer_than(peer.delays);
             peer.full <= self.full
                 && unusable <= self.unusable
                 && ((peer.full, unusable) != (self.full, self.unusable) || is_faster)
@@ -325,7 +324,7 @@ impl Raft {
             // The requests would have to wait for the disk, and might leave too late.
             && self.pending_writes.state_job().is_none()
         {
-            self.probation = slow.then(|| Probation::new(self.now));
+            self.note_takeover(slow);
             self.become_candidate(true);
         }
     }

@@ -223,7 +223,10 @@ impl Script {
     fn delays(&mut self, command: &Command) -> Res<String> {
         let mut args = command.consume_args();
         let delays = raft_core::Delays {
-            sync_micros: 1000 * args.take_key("sync").map_or(Ok(1), parse::<u32>)?,
+            sync_micros: match args.take_key("sync").unwrap_or("1") {
+                "none" => None,
+                millis => Some(1000 * parse::<u32>(millis)?),
+            },
             wake_up_micros: 1000 * args.take_key("wake-up").map_or(Ok(0), parse::<u32>)?,
         };
         while let Some(id) = args.next_pos() {

@@ -119,7 +119,7 @@ fn disturb(cluster: &mut Cluster, rng: &mut Rng, faults: &Faults, id: u64) {
         let unusable = rng.chance(faults.full);
         cluster.raft(id).set_unusable(unusable);
         cluster.raft(id).set_delays(raft_core::Delays {
-            sync_micros: 1000,
+            sync_micros: Some(1000),
             wake_up_micros: 50_000 * u32::from(rng.chance(faults.slow)),
         });
     }

@@ -148,10 +148,10 @@ fn message() -> impl Strategy<Value = Message> {
                     match_index: index,
                     full: granted,
                     unusable: index.0 % 2 == 1,
-                    delays: (index.0 % 3 == 1).then_some(raft_core::Delays {
-                        sync_micros: index.0 as u32,
+                    delays: raft_core::Delays {
+                        sync_micros: (index.0 % 3 == 1).then_some(index.0 as u32),
                         wake_up_micros: id.number as u32
-                    })
+                    }
                 }),
                 Just(Message::AppendResponse {
                     id,

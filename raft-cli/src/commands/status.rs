@@ -20,8 +20,8 @@ const NARROW_COLUMNS: [&str; 6] = ["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "
 
 /// Show the state of each member
 ///
-/// LAG is the number of committed entries that a member has not applied yet. Problems are
-/// listed below the table. The table fits 80 columns, and long addresses are shortened.
+/// LAG is the number of committed entries that a member has not yet applied or synced. Problems
+/// are listed below the table. The table fits 80 columns, and long addresses are shortened.
 ///
 /// With --wide, VERSION is the member's release. CLUSTER shows the cluster version in force and
 /// the newest one that the member supports: `1 of 2` on every member means that the leader is

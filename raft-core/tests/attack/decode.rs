@@ -159,10 +159,10 @@ impl Source<'_> {
                 match_index: self.index(),
                 full: granted,
                 unusable: id.number % 2 == 1,
-                delays: Some(raft_core::Delays {
-                    sync_micros: u32::MAX >> (id.number % 32),
+                delays: raft_core::Delays {
+                    sync_micros: u32::MAX.checked_shr((id.number % 40) as u32),
                     wake_up_micros: u32::MAX >> (id.number % 31),
-                }),
+                },
             },
             10 => Message::ReadRequest { id },
             11 => Message::ReadResponse {

@@ -439,7 +439,7 @@ impl Victim {
                 match_index: if granted { commit } else { Index::ZERO },
                 full: false,
                 unusable: false,
-                delays: None,
+                delays: raft_core::Delays::default(),
             },
             Message::ReadRequest { id } => Message::ReadResponse {
                 id,

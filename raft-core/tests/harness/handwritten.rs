@@ -77,7 +77,7 @@ pub fn handwritten(kind: &str, id: RequestId, fields: Fields) -> Option<Message>
             match_index,
             full: false,
             unusable: false,
-            delays: None,
+            delays: raft_core::Delays::default(),
         },
         _ => return None,
     })

@@ -123,12 +123,19 @@ impl Overview {
         }
     }
 
-    /// How many of the leader's committed entries a member has not applied. None without a leader,
-    /// and for a member that does not answer.
+    /// How many of the leader's committed entries a member has not yet applied or written to disk.
+    /// None without a leader, and for a member that does not answer.
     pub fn lag(&self, member: &Member) -> Option<u64> {
         let applied = member.status.as_ref().ok()?.applied;
+        let leader = self.leader()?;
+        // A member with a slow disk applies entries before it has synced them.
+        let seen = leader
+            .members
+            .iter()
+            .find(|seen| Some(seen.id) == member.id);
+        let complete = seen.map_or(applied, |seen| applied.min(seen.match_index));
         // The member may have answered later than the leader, and be ahead of it.
-        Some(self.leader()?.commit.saturating_sub(applied))
+        Some(leader.commit.saturating_sub(complete))
     }
 
     /// The leader. If several nodes claim to lead, the one with the highest term.

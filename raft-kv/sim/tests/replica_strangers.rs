@@ -4,6 +4,7 @@
 use crate::replica_harness::{ELECTION_TICKS, TestReplica, World};
 use bytes::Bytes;
 use raft_core::*;
+use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, Formed, Hello};
 use raft_kv::node::replica::Action;
 use raft_kv::wire::{SnapshotFile, Transfer};
@@ -113,7 +114,7 @@ fn messages(to: &Status, term: Term) -> Vec<Message> {
             match_index,
             full: true,
             unusable: true,
-            delays: None,
+            delays: Delays::default(),
         },
         Message::TimeoutNow {
             id: newest,
@@ -293,6 +294,18 @@ fn add(world: &mut World, member: MemberId) {
     );
 }
 
+/// Real members connect to each other at once. Here, they do so only when they send a message.
+fn connect(world: &mut World, from: u64, to: u64) {
+    let replica = world.replica(from);
+    let connected = PeerEvent::NodeInfo {
+        from: replica.identity().member,
+        boot: replica.identity().boot,
+        release: replica.release().clone(),
+        address: None,
+    };
+    connected.pass_to(world.replica_mut(to));
+}
+
 fn lead(world: &mut World, node: u64) {
     let leader = world.leader().unwrap();
     if leader != node {
@@ -325,6 +338,7 @@ fn a_node_that_was_away_leaves_a_removed_member_that_it_heard_first() {
     for commit in [Index::ZERO, Index(1 << 40)] {
         let (mut world, removed) = replace_node_2();
         world.start(3);
+        connect(&mut world, 4, 3);
         let attack = |world: &mut World| {
             for _ in 0..LONG {
                 let to = world.replica(3).status().unwrap();
@@ -408,10 +422,31 @@ fn a_node_that_was_away_follows_a_leader_that_was_added_again() {
         world.crash(node);
     }
     world.start(3);
+    connect(&mut world, 5, 3);
     world.run(LONG);
     assert_eq!(world.leader(), Some(2));
     assert_eq!(
         world.replica(3).view().applied,
         world.replica(2).view().applied
     );
+}
+
+/// A node without a leader asks the members that a removed node names, but only real ones.
+#[test]
+fn a_removed_node_does_not_make_a_member_connect_to_invented_nodes() {
+    let mut world = without_node_4(false);
+    world.isolate(1);
+    let invented = Membership::of_voters([(stranger(9), Bytes::from("evil:1"))]).unwrap();
+    let formed = Formed {
+        cluster: world.replica(1).identity().cluster,
+        initial_membership: invented.clone(),
+        current: invented,
+        current_at: LogId::new(1 << 40, 1 << 40),
+    };
+    for _ in 0..LONG {
+        let message = BootstrapMessage::Formed(formed.clone());
+        world.replica_mut(1).receive_bootstrap(stranger(4), message);
+        world.run(1);
+        assert!(!world.knows(1, 9));
+    }
 }

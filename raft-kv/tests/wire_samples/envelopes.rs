@@ -167,10 +167,10 @@ pub(super) fn heartbeats() -> Vec<Sample> {
                 match_index: Index(4),
                 full: false,
                 unusable: false,
-                delays: Some(raft_core::Delays {
-                    sync_micros: 0x500,
+                delays: raft_core::Delays {
+                    sync_micros: Some(0x500),
                     wake_up_micros: 0x60,
-                }),
+                },
             }),
             "01 08 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
                 0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
@@ -188,11 +188,11 @@ pub(super) fn fullness_and_reads() -> Vec<Sample> {
                 match_index: Index(4),
                 full: true,
                 unusable: false,
-                delays: None,
+                delays: raft_core::Delays::default(),
             }),
             "01 08 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
                 0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
-                0900000000000000 0400000000000000 01 00 00",
+                0900000000000000 0400000000000000 01 00 00 00000000 00000000",
         ),
         (
             "append response: full",

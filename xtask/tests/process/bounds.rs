@@ -153,14 +153,15 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
     let mut cluster = started(3);
     let slow = cluster.follower();
     restart_with_slow_disk(&mut cluster, slow, 120);
-    wait_for("the slow node to lead", PATIENCE, || {
-        let moved = cluster.client().run(&["leader", "move", &slow.to_string()]);
-        moved?.success()
-    })
-    .unwrap();
     let mut shell = cluster.patient_shell();
     let named = format!("node {slow} is much slower than most members: a sync takes");
     wait_for("another leader to name the slow node", PATIENCE, || {
+        // Again if an ordinary election has ended its leadership before it has noticed anything.
+        if !std::fs::read_to_string(cluster.log_file(slow))?.contains(&named) {
+            cluster
+                .client()
+                .run(&["leader", "move", &slow.to_string()])?;
+        }
         // Only writes show how fast the disks are.
         (0..10).for_each(|_| drop(put(&mut shell, "key", "value")));
         let leader = cluster.client().leader()?;
@@ -168,11 +169,11 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
         anyhow::ensure!(leader != slow && row.to_string().contains(&named), "{row}");
         let sample = format!("raft_kv_slow_member_seconds{{member=\"{slow}\",cause=\"disk\"}} 0.");
         anyhow::ensure!(metrics(&cluster, leader).contains(&sample), "no {sample}");
+        let log = std::fs::read_to_string(cluster.log_file(slow))?;
+        anyhow::ensure!(log.contains(&named), "the slow node has not noticed it");
         Ok(())
     })
     .unwrap();
-    let log = std::fs::read_to_string(cluster.log_file(slow)).unwrap();
-    assert!(log.contains(&named), "{log}");
 }
 
 /// One of three disks is slow. The other two nodes acknowledge writes while it falls behind.

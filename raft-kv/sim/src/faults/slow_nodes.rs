@@ -69,8 +69,15 @@ impl<A: App> World<A> {
             return Ok(());
         };
         self.app.set_resting(false);
+        // The leader may be the successor of a slow one, and then it would stay in any case.
+        if let Some(process) = &mut self.hosts[leader].process {
+            let _ = process.replica.transfer_leadership(None);
+            self.schedule_round(leader);
+        }
         // Nodes that have just started do not know their delays yet.
-        if self.run_under_load(&voters, |_| {})? {
+        if self.run_under_load(&voters, |_| {})?
+            && let Some((leader, voters)) = self.running_voters()
+        {
             self.check_leader_changes(leader, &voters)?;
         }
         self.heal_all();
@@ -139,9 +146,8 @@ impl<A: App> World<A> {
         (voters.len() > membership.voters().len() / 2 + 1).then_some((leader, voters))
     }
 
-    /// Runs until each voter has made [`SYNCS`] syncs, and for at least 12 election timeouts, which
-    /// ends an earlier probation. Calls `each_step` regularly. Returns false if the clients write
-    /// too little for that.
+    /// Runs until each voter has made [`SYNCS`] syncs, and for at least 8 election timeouts. Calls
+    /// `each_step` regularly. Returns false if the clients write too little for that.
     fn run_under_load(&mut self, voters: &[usize], each_step: impl Fn(&mut Self)) -> Checked<bool> {
         let syncs = |world: &Self, host: usize| {
             let process = world.hosts[host].process.as_ref();
@@ -153,7 +159,7 @@ impl<A: App> World<A> {
             each_step(self);
             self.run_until(self.now() + Duration::from_millis(20))?;
             let mut all = voters.iter().zip(&goals);
-            if self.now() >= began + self.setup.tuning.election_timeout * 12
+            if self.now() >= began + self.setup.tuning.election_timeout * 8
                 && all.all(|(host, goal)| syncs(self, *host) >= *goal)
             {
                 return Ok(true);

@@ -441,7 +441,7 @@ fn peers(all: &All, read: fn(&PeerMetrics) -> Sample) -> Vec<Sample> {
 fn slow_member(all: &All, id: u64) -> [Sample; 2] {
     let slow = all.node.slow_members.iter().find(|(node, _)| node.0 == id);
     let (disk, processor) = match slow {
-        Some((_, delays)) if delays.is_disk_slower() => (delays.sync_micros, 0),
+        Some((_, delays)) if delays.is_disk_slower() => (delays.sync_micros.unwrap_or(0), 0),
         Some((_, delays)) => (0, delays.wake_up_micros),
         None => (0, 0),
     };

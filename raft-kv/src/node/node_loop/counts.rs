@@ -135,7 +135,7 @@ mod tests {
                 match_index: Index(1),
                 full: false,
                 unusable: false,
-                delays: None,
+                delays: raft_core::Delays::default(),
             };
             counts.heard(&envelope(2, 1, message));
         };

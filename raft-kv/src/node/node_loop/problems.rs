@@ -211,11 +211,13 @@ fn slow_disk(sync_time: Duration) -> String {
 
 /// Describes a member that is much slower than a majority, and says what helps.
 pub(super) fn slow_member(node: NodeId, delays: Delays) -> String {
-    let sync_ms = delays.sync_micros.div_ceil(1000);
-    let why = match delays.is_disk_slower() {
-        true => format!("a sync takes {sync_ms} ms; move its data directory to a faster disk"),
-        false => format!(
-            "it waits {} ms for a processor, and a sync takes {sync_ms} ms; give it more processor time",
+    let why = match delays.sync_micros {
+        Some(sync_micros) if delays.is_disk_slower() => format!(
+            "a sync takes {} ms; move its data directory to a faster disk",
+            sync_micros / 1000
+        ),
+        _ => format!(
+            "it waits {} ms for a processor; give it more processor time",
             delays.wake_up_micros / 1000
         ),
     };

@@ -222,7 +222,16 @@ impl NodeLoop {
         }
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
         let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
-        problems.extend(slow.map(|(node, delays)| slow_member(node, delays)));
+        problems.extend(slow.map(|(node, delays)| {
+            // Only the leader reports slow members, so it could not transfer leadership by itself.
+            let leads = node == replica.identity().member.node;
+            let hint = if leads {
+                ", or run `raft-cli leader move`"
+            } else {
+                ""
+            };
+            slow_member(node, delays) + hint
+        }));
         let contradictions = self.problems.contradictions_at(replica.ticks());
         problems.extend(contradictions.cloned());
         for now in replica.wiped() {

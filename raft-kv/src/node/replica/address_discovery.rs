@@ -67,7 +67,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let core = &self.config.core;
         match self.raft()? {
             raft if raft.role() == RoleName::Leader => Some(core.heartbeat_ticks),
-            raft if raft.leader().is_none() || self.doubts_leader() => {
+            raft if raft.leader().is_none() || self.has_doubts() => {
                 Some(core.election_timeout_ticks)
             }
             _ => None,
@@ -75,7 +75,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     }
 
     /// Announces the membership if it is time: a leader to silent members, and a member without a
-    /// leader, or with doubts about it, to all others.
+    /// leader, or with doubts about a member, to all others.
     pub(super) fn announce_membership(&mut self) {
         let Some(every) = self.announcement_interval() else {
             return;

@@ -12,6 +12,9 @@ use crate::node::StateMachine;
 /// The number of measurements behind a median. A few slow ones change nothing.
 const SAMPLES: usize = 15;
 
+/// After a minute without a sync, the speed of the disk is unknown again.
+const IDLE_TICKS_MAX: u64 = 6_000;
+
 /// The last measurements of a time, in microseconds.
 #[derive(Debug, Default)]
 pub(crate) struct RecentTimes(VecDeque<u32>);
@@ -40,16 +43,23 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.wake_up_micros = micros;
     }
 
+    /// A write to the log has ended, and took this long.
+    pub(super) fn note_sync(&mut self, took: Duration) {
+        self.sync_times.add(took);
+        self.synced_at = self.ticks;
+    }
+
     pub(super) fn report_delays(&mut self) {
-        let wake_up_micros = self.wake_up_micros;
-        // A node that has not measured its disk must not seem faster than the others.
-        if let Some(sync_micros) = self.sync_times.median_micros()
-            && let Some(core) = self.core()
-        {
-            core.set_delays(Delays {
-                sync_micros,
-                wake_up_micros,
-            });
+        // Otherwise a disk that was slow for a moment would count as slow until the next writes.
+        if self.ticks - self.synced_at > IDLE_TICKS_MAX {
+            self.sync_times.0.clear();
+        }
+        let delays = Delays {
+            sync_micros: self.sync_times.median_micros(),
+            wake_up_micros: self.wake_up_micros,
+        };
+        if let Some(core) = self.core() {
+            core.set_delays(delays);
         }
     }
 }

@@ -117,7 +117,7 @@ impl<S: StateMachine> DiskEvent<S> {
     pub fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S>, Exit> {
         match self {
             Self::Durable { job, took } => {
-                replica.sync_times.add(took);
+                replica.note_sync(took);
                 replica.persisted(job);
             }
             Self::Full(full) => replica.storage_full(full),
@@ -190,6 +190,7 @@ impl PeerEvent {
                 address: _,
             } => {
                 replica.on_node_connected(from);
+                replica.note_visitor(from.node);
                 replica.hear_release(from, boot, release);
                 replica.connect_for_a_while(from.node);
             }

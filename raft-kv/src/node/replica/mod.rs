@@ -106,6 +106,8 @@ where
     reads: Reads<R>,
     backlog: Backlog,
     sync_times: RecentTimes,
+    /// When the last of these syncs ended, in ticks since the start.
+    synced_at: u64,
     /// How late this process typically wakes up from a sleep.
     wake_up_micros: u32,
     unapplied: Unapplied,
@@ -124,6 +126,8 @@ where
     catching_up: Option<CatchingUp>,
     /// The newest announcement of each node that is ahead of this node's log.
     statements: BTreeMap<NodeId, Statement>,
+    /// The nodes that have connected to this one most recently.
+    visitors: VecDeque<NodeId>,
     announce_in_ticks: u32,
     /// Nodes that answer at another address than the one in the membership.
     moved: NodeAddresses,

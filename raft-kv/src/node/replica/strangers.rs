@@ -25,7 +25,7 @@
 //! | all other messages of the core | none |
 //! | messages about snapshot files | none |
 //! | `BootstrapMessage::Hello` | an answer with the addresses of the members |
-//! | `BootstrapMessage::Formed` | a node that has had no leader for long asks the members in it |
+//! | `BootstrapMessage::Formed` | a node that has had no leader for long asks those members in it that have connected |
 //! | a handshake as a node | members connect to its former address for a while, for the answers |
 //! | a handshake as a client, or HTTP | the same as without a certificate (`security.rs`) |
 
@@ -83,20 +83,13 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// The leader that this node has to catch up with, if it is not silent.
     fn catches_up_with(&self) -> Option<NodeId> {
-        let known = self.catching_up?;
+        let (known, raft) = (self.catching_up?, self.raft()?);
         let timeout = u64::from(self.config.core.election_timeout_ticks);
-        let is_current = self.is_behind_leader()
+        let is_current = raft.leader() == Some(known.leader)
+            && raft.commit() < known.commit
             && self.ticks - known.heard_at < timeout
             && self.ticks - known.since < u64::from(CATCH_UP_TIMEOUTS) * timeout;
         is_current.then_some(known.leader)
-    }
-
-    /// Whether this node lacks entries that were committed when it first heard its leader.
-    pub(super) fn is_behind_leader(&self) -> bool {
-        let both = self.catching_up.zip(self.raft());
-        both.is_some_and(|(known, raft)| {
-            raft.leader() == Some(known.leader) && raft.commit() < known.commit
-        })
     }
 
     /// Whether this node may know no member any more, because it has had no leader for long.

@@ -3,7 +3,8 @@
 //! Its log is outdated, so it may follow a removed member that has kept its key. The real leader
 //! says that this member was removed, but the removed member can say the same about the leader. So
 //! the node asks all others, also those that only the announcement names, and believes two
-//! witnesses. One stolen key makes only one.
+//! witnesses. One stolen key makes only one. If the removed member has already written a membership
+//! into this node's log, nothing helps, and an operator has to replace the node.
 //!
 //! The opposite case is a leader that was removed and added again. The node does not listen to it,
 //! and may know no other member. After some time without a leader, it asks the members that this
@@ -24,6 +25,8 @@ const STATEMENT_TIMEOUTS: u32 = 3;
 pub(super) struct Statement {
     membership: Membership,
     at: LogId,
+    /// Whether this node listened to the sender. A stranger can only confirm what another one says.
+    is_trusted: bool,
     age_ticks: u32,
 }
 
@@ -44,55 +47,70 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             let statement = Statement {
                 membership: formed.current.clone(),
                 at: formed.current_at,
+                is_trusted: self.listens_to(from),
                 age_ticks: 0,
             };
             self.statements.insert(from, statement);
         }
     }
 
-    /// The other nodes that say that `node` was removed, and that are not known to be removed
-    /// themselves. Each comes with whether this node knows it as a member.
-    fn witnesses_against(&self, node: NodeId) -> impl Iterator<Item = bool> {
-        let statements = self.statements.iter();
+    /// Remembers a node that has connected, and so has shown the certificate for its id.
+    pub(super) fn note_visitor(&mut self, node: NodeId) {
+        self.visitors.retain(|known| *known != node);
+        self.visitors.truncate(Membership::MEMBERS_MAX - 1);
+        self.visitors.push_front(node);
+    }
+
+    /// The statements of other nodes that `node` was removed.
+    fn witnesses_against(&self, node: NodeId) -> impl Iterator<Item = &Statement> {
         // A leader that removes itself leads until it has transferred its leadership.
-        let against = statements.filter(move |(by, said)| **by != node && said.removes(node));
-        against.filter_map(|(by, _)| {
-            let raft = self.raft()?;
-            let is_member = raft.may_know_as_member(*by);
-            (is_member || !raft.membership().removed().contains(by)).then_some(is_member)
-        })
+        let counts = move |by: NodeId| by != node && !self.knows_as_removed(by);
+        let statements = self.statements.iter();
+        let against = statements.filter(move |(by, said)| said.removes(node) && counts(**by));
+        against.map(|(_, said)| said)
     }
 
-    /// Whether a member and a second witness say that `node` was removed.
+    fn knows_as_removed(&self, node: NodeId) -> bool {
+        let raft = self.raft();
+        raft.is_some_and(|raft| raft.membership().removed().contains(&node))
+    }
+
+    /// Whether a trusted witness says that `node` was removed.
+    fn is_in_doubt(&self, node: NodeId) -> bool {
+        self.witnesses_against(node).any(|said| said.is_trusted)
+    }
+
+    /// Whether a second witness confirms that.
     pub(super) fn is_witnessed_as_removed(&self, node: NodeId) -> bool {
-        self.witnesses_against(node).any(|is_member| is_member)
-            && self.witnesses_against(node).count() >= 2
+        self.is_in_doubt(node) && self.witnesses_against(node).count() >= 2
     }
 
-    /// Whether a member says that this node's leader was removed.
-    pub(super) fn doubts_leader(&self) -> bool {
-        let leader = self.raft().and_then(raft_core::Raft::leader);
-        leader.is_some_and(|leader| self.witnesses_against(leader).any(|is_member| is_member))
+    /// Whether a member in this node's log is in doubt. Then this node asks all others regularly,
+    /// so that their statements do not expire.
+    pub(super) fn has_doubts(&self) -> bool {
+        // Fast path: usually there are no statements.
+        let raft = self.raft().filter(|_| !self.statements.is_empty());
+        let mut members = raft
+            .into_iter()
+            .flat_map(|raft| raft.membership().members());
+        members.any(|(member, _)| self.is_in_doubt(member.node))
     }
 
-    /// The addresses of possible witnesses, if this node needs any. A stranger must not choose what
-    /// a node connects to, unless that node has nobody else left to ask.
+    /// The addresses of possible witnesses, if this node needs any. Members connect to each other,
+    /// so only visitors count: a removed node must not make this one connect to invented nodes.
     pub(super) fn witness_addresses(&self) -> NodeAddresses {
-        let Some(raft) = self.raft() else {
-            return NodeAddresses::new();
-        };
-        let counts = |by| self.is_lost() || (self.doubts_leader() && raft.may_know_as_member(by));
-        let statements = self.statements.iter().filter(|(by, _)| counts(**by));
-        let all = statements.flat_map(|(_, said)| addresses(&said.membership));
-        // Removed nodes are no witnesses, so their addresses stay as they were.
-        all.filter(|(node, _)| !raft.membership().removed().contains(node))
+        let (is_lost, has_doubts) = (self.is_lost(), self.has_doubts());
+        let counts = |said: &&Statement| is_lost || (has_doubts && said.is_trusted);
+        let statements = self.statements.values().filter(counts);
+        let all = statements.flat_map(|said| addresses(&said.membership));
+        all.filter(|(node, _)| self.visitors.contains(node) && !self.knows_as_removed(*node))
             .collect()
     }
 
-    /// Forgets old statements: their membership may have been truncated. But while this node
-    /// catches up, nobody repeats them, and they still protect it.
+    /// Forgets statements that the log has reached, and old ones: their membership may have been
+    /// truncated.
     pub(super) fn expire_statements(&mut self, elapsed_ticks: u32) {
-        if self.statements.is_empty() || self.is_behind_leader() {
+        if self.statements.is_empty() {
             return;
         }
         let own_at = self.status().map_or(LogId::ZERO, |own| own.membership_at);

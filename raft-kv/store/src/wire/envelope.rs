@@ -318,22 +318,22 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
     })
 }
 
-fn put_delays(out: &mut Vec<u8>, delays: Option<Delays>) {
-    out.put_u8(u8::from(delays.is_some()));
-    if let Some(delays) = delays {
-        out.put_u32_le(delays.sync_micros);
-        out.put_u32_le(delays.wake_up_micros);
-    }
+fn put_delays(out: &mut Vec<u8>, delays: Delays) {
+    out.put_u8(u8::from(delays.sync_micros.is_some()));
+    out.put_u32_le(delays.sync_micros.unwrap_or(0));
+    out.put_u32_le(delays.wake_up_micros);
 }
 
-fn read_delays(reader: &mut Reader) -> Result<Option<Delays>, DecodeError> {
-    if !reader.bool()? {
-        return Ok(None);
+fn read_delays(reader: &mut Reader) -> Result<Delays, DecodeError> {
+    let (is_measured, sync_micros) = (reader.bool()?, reader.u32()?);
+    // Only one encoding is valid for each message.
+    if !is_measured && sync_micros != 0 {
+        return Err(reader.malformed("it has the time of a sync that was not measured"));
     }
-    Ok(Some(Delays {
-        sync_micros: reader.u32()?,
+    Ok(Delays {
+        sync_micros: is_measured.then_some(sync_micros),
         wake_up_micros: reader.u32()?,
-    }))
+    })
 }
 
 fn read_member(reader: &mut Reader) -> Result<MemberId, DecodeError> {
