@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::backend::{Backend, etcd_options};
 use crate::load::Connection;
-use crate::process::{self, Process};
+use crate::process::{self, Process, Throttle};
 use crate::run::{self, Run};
 
 const ASK_WITHIN: Duration = Duration::from_secs(2);
@@ -96,12 +96,70 @@ impl Cluster<'_> {
 
     /// Starts a node that is not running.
     pub(crate) fn start_node(&mut self, node: usize) -> Result<()> {
+        self.start_under(node, "")
+    }
+
+    /// Restarts a node so that each of its syncs takes longer, and waits until it has caught up.
+    pub(crate) async fn restart_with_slow_disk(
+        &mut self,
+        node: usize,
+        delay: Duration,
+    ) -> Result<()> {
+        let applied = self.applied(node).await?;
+        self.kill(node);
+        // With -D, the server is the child of this process, and strace ends with it.
+        let strace = format!(
+            "strace -D -f -qq --seccomp-bpf -o /dev/null -e signal=none -e trace=fdatasync \
+             -e inject=fdatasync:delay_enter={}",
+            delay.as_micros()
+        );
+        self.start_under(node, &strace)?;
+        let begun = Instant::now();
+        while !self.applied(node).await.is_ok_and(|now| now >= applied) {
+            self.leader_within(READY_WITHIN).await?;
+            ensure!(
+                begun.elapsed() < READY_WITHIN,
+                "the slow node does not catch up"
+            );
+            sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+
+    /// Lets a node run for only a tenth of the time, until the result is dropped.
+    pub(crate) fn throttle(&self, node: usize) -> Result<Throttle> {
+        self.nodes[node]
+            .process
+            .as_ref()
+            .context("the node does not run")?
+            .throttle()
+    }
+
+    /// Transfers leadership to a node.
+    pub(crate) async fn move_leader(&mut self, to: usize) -> Result<()> {
+        let begun = Instant::now();
+        loop {
+            let leader = self.leader_within(READY_WITHIN).await?;
+            if leader == to {
+                return Ok(());
+            }
+            ensure!(begun.elapsed() < READY_WITHIN, "leadership does not move");
+            // Both sides have etcd's API. The transfer fails while the target is far behind.
+            let connect = |node| etcd_client::Client::connect([self.endpoint(node)], None);
+            let status = connect(to).await?.status().await?;
+            let id = status.header().context("no header")?.member_id();
+            let _ = connect(leader).await?.move_leader(id).await;
+        }
+    }
+
+    /// Starts a node as the argument of another command, which may be empty.
+    fn start_under(&mut self, node: usize, wrapper: &str) -> Result<()> {
         let (program, arguments) = match (self.side, &self.run.against) {
             (Side::Etcd, Some(etcd)) => (etcd, self.etcd_arguments(node)),
             _ => (&self.run.raft_kv, self.raft_kv_arguments(node)),
         };
         let log = self.dir.join(format!("n{}.log", node + 1));
-        let process = Process::start(program, &arguments, &log)?;
+        let process = Process::start(wrapper, program, &arguments, &log)?;
         self.nodes[node].process = Some(process);
         Ok(())
     }

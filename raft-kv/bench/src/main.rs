@@ -16,6 +16,7 @@ mod machine;
 mod process;
 mod restart;
 mod run;
+mod slow_node;
 mod table;
 
 use anyhow::{Context, Result};
@@ -52,6 +53,7 @@ async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
             Part::Failover => failover::measure(run, round, table).await?,
             Part::Restart => restart::measure(run, round, table).await?,
             Part::CatchUp => catch_up::measure(run, round, table).await?,
+            Part::SlowNode => slow_node::measure(run, round, table).await?,
             Part::Coordination => coordination::measure(run, round, table).await?,
             Part::Arrivals => arrivals::measure(run, round, table).await?,
         }

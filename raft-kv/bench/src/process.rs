@@ -3,6 +3,8 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,14 +16,20 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts a program, and appends its output to the file `log`.
+    /// Starts a program, and appends its output to the file `log`. `wrapper` is a command that runs
+    /// the program, or empty.
     ///
     /// Call this in the main thread: the kernel kills the process when the thread that started it
     /// ends, for whatever reason.
     ///
     /// # Errors
     /// If the log cannot be written, or `setpriv` cannot be run.
-    pub(crate) fn start(program: &Path, arguments: &[String], log: &Path) -> Result<Process> {
+    pub(crate) fn start(
+        wrapper: &str,
+        program: &Path,
+        arguments: &[String],
+        log: &Path,
+    ) -> Result<Process> {
         let unwritable = || format!("cannot write {}", log.display());
         let output = File::options()
             .append(true)
@@ -31,6 +39,7 @@ impl Process {
         // `setpriv` asks the kernel to kill the server with this program.
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "--"])
+            .args(wrapper.split_whitespace())
             .arg(program)
             .args(arguments)
             .stdin(Stdio::null())
@@ -68,11 +77,34 @@ impl Process {
         self.signal(Signal::CONT)
     }
 
-    fn signal(&self, signal: Signal) -> Result<()> {
-        let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        let pid = pid.context("no process id")?;
-        kill_process(pid, signal).context("cannot signal a server")
+    /// Suspends the process for 90 ms in every 100 ms, as a quota of Linux would.
+    pub(crate) fn throttle(&self) -> Result<Throttle> {
+        let (pid, (keep, dropped)) = (self.id()?, mpsc::channel());
+        std::thread::spawn(move || {
+            while dropped.recv_timeout(Duration::from_millis(10)) == Err(RecvTimeoutError::Timeout)
+            {
+                // This fails only if the process has ended.
+                let _ = kill_process(pid, Signal::STOP);
+                std::thread::sleep(Duration::from_millis(90));
+                let _ = kill_process(pid, Signal::CONT);
+            }
+        });
+        Ok(Throttle { _keep: keep })
     }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        kill_process(self.id()?, signal).context("cannot signal a server")
+    }
+
+    fn id(&self) -> Result<Pid> {
+        let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
+        pid.context("no process id")
+    }
+}
+
+/// Dropping this lets a throttled process run normally again.
+pub(crate) struct Throttle {
+    _keep: mpsc::Sender<()>,
 }
 
 impl Drop for Process {

@@ -71,6 +71,8 @@ pub(crate) enum Part {
     Restart,
     /// A follower catches up while 64 clients write
     CatchUp,
+    /// Puts with one slow node, compared with the healthy cluster; needs strace
+    SlowNode,
     /// 10,000 leases, and 10,000 watches: from sending a put to its last event
     Coordination,
     /// 1,000 clients connect while 64 others write

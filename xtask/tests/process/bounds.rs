@@ -157,7 +157,9 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
     let named = format!("node {slow} is much slower than most members: a sync takes");
     wait_for("another leader to name the slow node", PATIENCE, || {
         // Again if an ordinary election has ended its leadership before it has noticed anything.
-        if !std::fs::read_to_string(cluster.log_file(slow))?.contains(&named) {
+        let log = cluster.node(slow)?.journal.lines();
+        let has_noticed = log.iter().any(|line| line.contains(&named));
+        if !has_noticed {
             cluster
                 .client()
                 .run(&["leader", "move", &slow.to_string()])?;
@@ -169,8 +171,7 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
         anyhow::ensure!(leader != slow && row.to_string().contains(&named), "{row}");
         let sample = format!("raft_kv_slow_member_seconds{{member=\"{slow}\",cause=\"disk\"}} 0.");
         anyhow::ensure!(metrics(&cluster, leader).contains(&sample), "no {sample}");
-        let log = std::fs::read_to_string(cluster.log_file(slow))?;
-        anyhow::ensure!(log.contains(&named), "the slow node has not noticed it");
+        anyhow::ensure!(has_noticed, "the slow node has not noticed it");
         Ok(())
     })
     .unwrap();
