@@ -3,17 +3,21 @@
 //! what reads and writes cost.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_core::{ClusterId, Index};
+use raft_core::{Boot, ClusterId, Config, Incarnation, Index, MemberId, NodeId, SnapshotPolicy};
 use raft_kv::access::Caller;
 use raft_kv::api::{
-    Compact, KeyRange, KeyValue, Operation, Put, Query, RequestError, Revision, SortBy, Step,
-    Transaction, Watch,
+    Command, Compact, KeyRange, KeyValue, Operation, Put, Query, RequestError, Revision, SortBy,
+    Step, Transaction, Watch,
 };
+use raft_kv::internals::inbox::DiskEvent;
+use raft_kv::internals::snapshot::SnapshotResult;
 use raft_kv::internals::watchers::Watchers;
-use raft_kv::node::history::HistoryConfig;
+use raft_kv::node::history::{HistoryAction, HistoryConfig};
+use raft_kv::node::replica::{Action, Origin, Replica, ReplicaConfig, Start};
 use raft_kv::wire::{self, HistoryMessage};
 use raft_log_sim::SimDisk;
 
@@ -147,6 +151,65 @@ fn saved_changes_survive_a_power_loss_at_every_operation() {
         }
     }
     assert_eq!(snapshot.revision(), 15);
+}
+
+#[test]
+fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
+    let snapshots = Some(SnapshotPolicy {
+        entries_max: 10,
+        ..SnapshotPolicy::new()
+    });
+    let config = ReplicaConfig::new(Config {
+        snapshots,
+        ..Config::new(1)
+    });
+    let start = Start {
+        member: MemberId {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+        },
+        boot: Boot(1),
+        origin: Origin::Bootstrap([(NodeId(1), "node:1".into())].into()),
+        disk: None,
+    };
+    let mut replica = Replica::<_, (), ()>::start(config, start, empty_store(3)).unwrap();
+    let mut worker = Node::start(SimDisk::new(), SMALL, &empty_store(3)).worker;
+    let (mut tasks, mut snapshots) = (Vec::new(), 0);
+    for round in 1..=40 {
+        let now = Duration::from_secs(round);
+        replica.advance(now);
+        let command = wire::encode_command(&Command {
+            operation: Some(put("k", "v")),
+            ..Command::end_session(1)
+        });
+        replica.write(vec![(
+            wire::split_command(&command).unwrap().1.unwrap(),
+            (),
+        )]);
+        while let Some(action) = replica
+            .next_action()
+            .or_else(|| replica.next_deferred_action(|| now))
+        {
+            match action {
+                Action::Persist(job) => replica.persisted(job.id),
+                Action::History(HistoryAction::Do(task)) => tasks.push(task),
+                Action::Snapshot(_) => snapshots += 1,
+                _ => {}
+            }
+        }
+        // The disk hangs for the first 30 rounds.
+        if round >= 30 {
+            assert!(round > 30 || (snapshots == 0 && replica.machine().revision() > 20));
+            for result in tasks
+                .drain(..)
+                .filter_map(|task| worker.run(task, &|| false))
+            {
+                let event = DiskEvent::Snapshot(SnapshotResult::History(result));
+                event.pass_to(&mut replica).unwrap();
+            }
+        }
+    }
+    assert_eq!(snapshots, 1);
 }
 
 #[test]

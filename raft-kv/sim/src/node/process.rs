@@ -81,6 +81,8 @@ pub(crate) struct Process<A: App> {
     pub(crate) reported_full: bool,
     pub(crate) rotations: u64,
     pub(crate) led: bool,
+    /// The oldest revision that it had after the last round. None if it may have lost some since.
+    pub(crate) oldest_revision: Option<u64>,
 }
 
 impl<A: App> Process<A> {
@@ -122,6 +124,7 @@ impl<A: App> Process<A> {
             reported_full: false,
             rotations: 0,
             led: false,
+            oldest_revision: None,
         }
     }
 
@@ -293,6 +296,7 @@ impl<A: App> World<A> {
         }
         self.check_state(host)?;
         self.check_applied(host)?;
+        self.check_history_kept(host)?;
         self.check_leader_applies(host)?;
         self.report_changes(host)?;
         self.schedule_next_round(host);

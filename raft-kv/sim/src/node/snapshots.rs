@@ -10,6 +10,7 @@ use raft_log_sim::SimDisk;
 
 use crate::app::{App, Machine};
 use crate::coverage::Mark;
+use crate::invariants::Violation;
 use crate::network::Channel;
 use crate::node::disk::lost_power;
 use crate::node::host::dir;
@@ -69,6 +70,30 @@ impl<A: App> World<A> {
                 let body = wire::encode_history(&message);
                 self.send_body(host, Channel::messages(to), (wire::kind::HISTORY, body));
             }
+        }
+    }
+
+    /// Checks that a node has given up only compacted revisions, unless it has a reason (I24).
+    pub(crate) fn check_history_kept(&mut self, host: usize) -> Checked {
+        let machine = &mut self.hosts[host];
+        let Some(process) = machine.process.as_mut().filter(|_| !machine.damaged) else {
+            return Ok(());
+        };
+        let (keeper, store) = (process.replica.history(), &process.replica.machine().inner);
+        let Some(store) = A::store(store).filter(|_| keeper.bytes_max() == u64::MAX) else {
+            return Ok(());
+        };
+        let oldest = keeper.archive().oldest(store.history());
+        match process.oldest_revision.replace(oldest) {
+            Some(before) if oldest > before.max(store.history().compacted()) => Err(Violation {
+                invariant: "I24 a node keeps its history until it is compacted",
+                what: format!(
+                    "node {} has lost revisions {before} to {}",
+                    host + 1,
+                    oldest - 1
+                ),
+            }),
+            _ => Ok(()),
         }
     }
 
@@ -149,6 +174,9 @@ impl<A: App> World<A> {
     /// A received snapshot has replaced the state of a node.
     pub(crate) fn installed(&mut self, host: usize, last: LogId, hash: u64) -> Checked {
         self.hit(Mark::SnapshotInstalled);
+        if let Some(process) = &mut self.hosts[host].process {
+            process.oldest_revision = None;
+        }
         self.record(Some(host), TraceEvent::Installed { last });
         self.checks.on_restored(host, last, hash)
     }
