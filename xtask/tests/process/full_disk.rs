@@ -13,7 +13,8 @@ use xtask::local::Shell;
 
 use crate::harness::{PATIENCE, T, TestCluster, eventually, prepared_with};
 
-const DISK_BYTES: u64 = 16 << 20;
+/// Room for the log, the snapshots and the history of all writes, which nobody compacts here.
+const DISK_BYTES: u64 = 64 << 20;
 const VALUE_BYTES: usize = 64 << 10;
 
 /// A tmpfs with the data directory of a node. Dropping this unmounts it.
