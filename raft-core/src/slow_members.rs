@@ -10,7 +10,7 @@
 //! - A member must be slow without a break for some time. Short disturbances change nothing.
 //! - The successor of a slow leader stays for a long time, even if it becomes slow too. A leader
 //!   has more work than its followers. If that work makes it slow, as with a quota on processor
-//!   time, each leader in turn would pass its leadership on.
+//!   time, leadership would otherwise move in circles.
 
 use alloc::vec::Vec;
 
@@ -24,7 +24,7 @@ use crate::types::{Index, NodeId};
 /// [`DIFFERENCE_MICROS_MIN`].
 const FACTOR: u64 = 3;
 
-/// Healthy machines differ by less than this.
+/// The delays of healthy machines differ by less than this.
 const DIFFERENCE_MICROS_MIN: u64 = 20_000;
 
 /// A disk counts as slow only if it stays so while this many entries are committed. Without writes,
@@ -161,7 +161,8 @@ impl Raft {
             && quorum::tally(self.membership(), is_faster) == Tally::Won
     }
 
-    /// The leader has asked this node to take over, because it is `slow` or for another reason.
+    /// The leader has asked this node to take over. If that leader is `slow`, this node will stay
+    /// for a long time.
     pub(crate) fn note_takeover(&mut self, slow: bool) {
         let stay = STAY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
         self.keeps_leading_until = if slow { self.now + stay } else { 0 };

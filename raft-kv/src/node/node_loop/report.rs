@@ -223,7 +223,7 @@ impl NodeLoop {
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
         let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
         problems.extend(slow.map(|(node, delays)| {
-            // Only the leader reports slow members, so it could not transfer leadership by itself.
+            // A slow leader stays if it has replaced another one, or if its transfer has failed.
             let leads = node == replica.identity().member.node;
             let hint = if leads {
                 ", or run `raft-cli leader move`"

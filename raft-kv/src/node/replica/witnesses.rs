@@ -2,9 +2,10 @@
 //!
 //! Its log is outdated, so it may follow a removed member that has kept its key. The real leader
 //! says that this member was removed, but the removed member can say the same about the leader. So
-//! the node asks all others, also those that only the announcement names, and believes two
-//! witnesses. One stolen key makes only one. If the removed member has already written a membership
-//! into this node's log, nothing helps, and an operator has to replace the node.
+//! the node asks all others, including the new members that the real leader names, and believes two
+//! witnesses. A thief with one key can forge only one witness. If the removed member has already
+//! written a membership into this node's log, nothing helps, and an operator has to replace the
+//! node.
 //!
 //! The opposite case is a leader that was removed and added again. The node does not listen to it,
 //! and may know no other member. After some time without a leader, it asks the members that this
@@ -63,7 +64,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// The statements of other nodes that `node` was removed.
     fn witnesses_against(&self, node: NodeId) -> impl Iterator<Item = &Statement> {
-        // A leader that removes itself leads until it has transferred its leadership.
+        // A node is no witness against itself: a leader announces its own removal, and has to be
+        // heard until it has transferred its leadership.
         let counts = move |by: NodeId| by != node && !self.knows_as_removed(by);
         let statements = self.statements.iter();
         let against = statements.filter(move |(by, said)| said.removes(node) && counts(**by));
@@ -96,8 +98,9 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         members.any(|(member, _)| self.is_in_doubt(member.node))
     }
 
-    /// The addresses of possible witnesses, if this node needs any. Members connect to each other,
-    /// so only visitors count: a removed node must not make this one connect to invented nodes.
+    /// The addresses of possible witnesses, if this node needs any. It asks only nodes that have
+    /// connected to it, as real members do. So a removed node cannot make it connect to invented
+    /// nodes.
     pub(super) fn witness_addresses(&self) -> NodeAddresses {
         let (is_lost, has_doubts) = (self.is_lost(), self.has_doubts());
         let counts = |said: &&Statement| is_lost || (has_doubts && said.is_trusted);
@@ -107,8 +110,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             .collect()
     }
 
-    /// Forgets statements that the log has reached, and old ones: their membership may have been
-    /// truncated.
+    /// Forgets statements whose membership is no newer than the one in the log. Also forgets old
+    /// ones, because their membership may have been truncated.
     pub(super) fn expire_statements(&mut self, elapsed_ticks: u32) {
         if self.statements.is_empty() {
             return;
