@@ -19,7 +19,7 @@ use raft_kv::internals::watchers::Watchers;
 use raft_kv::node::history::{HistoryAction, HistoryConfig};
 use raft_kv::node::replica::{Action, Origin, Replica, ReplicaConfig, Start};
 use raft_kv::wire::{self, HistoryMessage};
-use raft_log_sim::SimDisk;
+use raft_log_sim::{Fault, SimDisk};
 
 use crate::history_harness::{
     Cluster, Node, SMALL, all, at, delete, dir, empty_store, joined, key_of, put,
@@ -321,7 +321,10 @@ fn the_history_gives_way_on_a_full_disk() {
     assert!((before / 3..=before / 2).contains(&bytes(&cluster)));
     cluster.nodes[0].keeper.set_log_full(true);
     cluster.wait(10);
-    assert!(bytes(&cluster) <= 2 * SMALL.file_bytes);
+    assert!(cluster.nodes[0].disk.files().is_empty());
+    let operations = cluster.nodes[0].disk.operations();
+    cluster.put_many(20);
+    assert_eq!(cluster.nodes[0].disk.operations(), operations);
     cluster.nodes[0].keeper.set_log_full(false);
     cluster.assert_history(0, cluster.nodes[0].oldest());
     cluster.wait(3600);
@@ -351,6 +354,72 @@ fn a_disk_that_hangs_costs_bounded_memory_and_others_fill_the_gap() {
     cluster.nodes[0].hangs = false;
     cluster.wait(10);
     cluster.assert_history(0, 1);
+}
+
+#[test]
+fn a_slow_disk_holds_requests_back_only_once() {
+    let config = HistoryConfig {
+        unsaved_bytes_max: 80_000,
+        ..SMALL
+    };
+    let mut cluster = Cluster::with_puts(1, config, 10);
+    cluster.nodes[0].hangs = true;
+    cluster.put_many(150);
+    cluster.wait(2);
+    cluster.nodes[0].hangs = false;
+    while cluster.step() {
+        assert!(!cluster.nodes[0].keeper.is_behind());
+    }
+    cluster.assert_history(0, 1);
+}
+
+#[test]
+fn deletions_above_the_limit_on_unsaved_changes_are_saved() {
+    let config = HistoryConfig {
+        unsaved_bytes_max: 20_000,
+        ..SMALL
+    };
+    let mut cluster = Cluster::new(1, config);
+    for number in 0..21 {
+        cluster.apply(&put(format!("{}{number}", number % 2), vec![0; 3000]));
+        cluster.settle();
+    }
+    cluster.nodes[0].hangs = true;
+    for prefix in ["0", "1"] {
+        cluster.apply(&Operation::Delete(
+            delete(KeyRange::Prefix(prefix.into())),
+            vec![],
+        ));
+        cluster.put_many(4);
+        assert!(!cluster.nodes[0].keeper.is_behind());
+    }
+    cluster.nodes[0].hangs = false;
+    cluster.wait(1);
+    cluster.assert_history(0, 1);
+}
+
+#[test]
+fn errors_of_the_own_disk_lose_no_history_that_others_have() {
+    let mut cluster = Cluster::with_puts(1, SMALL, 30);
+    let new = cluster.join();
+    let received = dir().join("history-received.part");
+    cluster.nodes[new]
+        .disk
+        .fail_next(raft_log_sim::Operation::Create, &received, Fault::Io);
+    cluster.settle();
+    assert_eq!(
+        cluster.nodes[new].query(&at(5, all())),
+        Err(RequestError::ReadFailed)
+    );
+    cluster.wait(3);
+    cluster.assert_history(new, 1);
+
+    // After the directory is listed, its first file cannot be opened, however often it is tried.
+    cluster.nodes[new].restart();
+    let disk = &cluster.nodes[new].disk;
+    (2..=3).for_each(|nth| disk.fail_read(disk.reads() + nth));
+    cluster.settle();
+    cluster.assert_history(new, 1);
 }
 
 #[test]
@@ -540,7 +609,13 @@ fn reads_and_quiet_watches_do_not_walk_all_changes() {
         ..at(15_000, all())
     };
     let counted = reads(&|| assert_eq!(node.query(&count).unwrap().count, 5001));
+    let page = Query {
+        limit: 3,
+        ..at(15_000, KeyRange::Prefix("k".into()))
+    };
+    let paged = reads(&|| assert_eq!(node.query(&page).unwrap().kvs.len(), 3));
     let blocks = bytes / (16 << 10);
+    assert!(paged < blocks / 10, "{paged} of {blocks}");
     assert!(one <= 5 * files && quiet <= 3 * files, "{one}, {quiet}");
     assert!(counted < blocks / 10, "{counted} of {blocks}");
 }

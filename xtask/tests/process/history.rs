@@ -91,7 +91,14 @@ fn quiet_watches_queued_locks_and_mirrors_go_on_after_a_snapshot() {
     wait_for_output(&cluster, "waiter", "job/");
 
     // After a restart, the node still has what it has fetched.
-    let old = ["get", "quiet", "--rev", &first, "--consistency=s"];
+    let old = [
+        "get",
+        "quiet",
+        "--rev",
+        &first,
+        "--consistency=s",
+        "--command-timeout=60s",
+    ];
     for restarts in [false, true] {
         if restarts {
             cluster.node(away).unwrap().kill().unwrap();

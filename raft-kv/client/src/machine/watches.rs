@@ -381,7 +381,7 @@ impl Machine {
                 | RequestError::Invalid(_)
                 | RequestError::TooLarge { .. }),
             ) => {
-                // Every other node would refuse the watch for the same reason.
+                // Other nodes would refuse the watch too, unless they keep more history.
                 self.drop_attempt(request_id);
                 self.end_watch(key, Cause::Refused(error));
             }

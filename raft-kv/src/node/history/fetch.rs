@@ -158,12 +158,20 @@ impl Fetch {
     pub(super) fn on_written(
         &mut self,
         is_whole: Result<bool, &io::Error>,
+        now_ms: u64,
         actions: &mut Vec<HistoryAction>,
     ) {
         self.step = Step::Idle;
         match is_whole {
             Ok(true) => self.file = None,
             Ok(false) => {}
+            // The fault is that of this node, so the revisions are not lost.
+            Err(error) if error.kind() != io::ErrorKind::InvalidData => {
+                warn!(%error, "cannot store the history file of another member");
+                self.abandon(actions);
+                let until_ms = now_ms + REPLY_MS;
+                self.step = Step::Paused { until_ms };
+            }
             Err(error) => {
                 let from = self.source.map(|node| node.0);
                 warn!(from, %error, "cannot use the history file of another member");

@@ -38,7 +38,7 @@ pub use worker::{HistoryResult, HistoryTask, HistoryWorker};
 pub(crate) const HISTORY_BYTES_MAX: u64 = 2 << 30;
 /// The pause after the disk has failed, and between two looks for damaged files, in milliseconds.
 const RETRY_MS: u64 = 1000;
-/// How long a leader holds back requests for the sake of one file, in milliseconds. With a slower
+/// How long a leader holds back requests until the files catch up, in milliseconds. With a slower
 /// disk, serving clients matters more than the history.
 const HOLD_MS_MAX: u64 = 1000;
 /// How long the limit stays lower after the disk was full, in milliseconds.
@@ -93,7 +93,7 @@ pub enum HistoryAction {
 #[derive(Clone, Copy, Debug)]
 enum Pending {
     Open,
-    Write { last: Revision, since_ms: u64 },
+    Write { last: Revision },
 }
 
 /// Decides which history files a node has.
@@ -113,7 +113,10 @@ pub struct Keeper {
     lowered: Option<(u64, u64)>,
     /// The share of the limit that the last warning was about, in percent.
     warned_percent: u64,
-    is_behind: bool,
+    /// Since when many changes have been waiting for the disk.
+    behind_since_ms: Option<u64>,
+    /// The largest size of all keys and values since the files were last up to date.
+    state_bytes_peak: u64,
     fetch: Fetch,
     /// The members for which a chunk is being read.
     sending: BTreeSet<NodeId>,
@@ -137,7 +140,8 @@ impl Keeper {
             file_was_full: false,
             lowered: None,
             warned_percent: 0,
-            is_behind: false,
+            behind_since_ms: None,
+            state_bytes_peak: 0,
             fetch: Fetch::default(),
             sending: BTreeSet::new(),
             now_ms: 0,
@@ -158,13 +162,16 @@ impl Keeper {
 
     /// Whether a leader should take no requests, so that the files catch up.
     pub fn is_behind(&self) -> bool {
-        self.is_behind
+        let is_recent = |since_ms| self.now_ms < since_ms + HOLD_MS_MAX;
+        self.retry_at_ms.is_none() && self.behind_since_ms.is_some_and(is_recent)
     }
 
     /// Whether a snapshot may replace the log before this revision: the files have all older
     /// changes, or waiting for them is in vain.
     pub fn has_saved(&self, memory: &History, before: Revision) -> bool {
-        self.archive.first_unsaved(memory) >= before || self.retry_at_ms.is_some()
+        self.archive.first_unsaved(memory) >= before
+            || self.retry_at_ms.is_some()
+            || self.log_is_full
     }
 
     /// Whether the log has no space. Then the history gives way.
@@ -200,7 +207,7 @@ impl Keeper {
         let lacks = self.is_open && oldest > self.archive.oldest_wanted(memory);
         let revision = if lacks { oldest - 1 } else { 0 };
         self.fetch.seek(revision, &mut self.actions);
-        if let Some(members) = members {
+        if let Some(members) = members.filter(|_| !self.log_is_full) {
             self.fetch.ask(members, now_ms, &mut self.actions);
         }
         self.archive.missing_before = self.fetch.missing().map_or(0, |revision| revision + 1);
@@ -224,30 +231,42 @@ impl Keeper {
         let last = last.unwrap_or(first);
         // The limit would discard the file at once.
         if memory.size(first, last + 1) > self.bytes_max() {
+            self.retry_at_ms = None;
             return self.discard_before(last + 1);
+        }
+        if self.log_is_full {
+            return;
         }
         let task = HistoryTask::Write {
             history: memory.clone(),
             span: Span { first, last },
             file_bytes,
         };
-        let since_ms = self.now_ms;
-        self.start(Pending::Write { last, since_ms }, task);
+        self.start(Pending::Write { last }, task);
     }
 
     /// Releases the changes from memory that are saved, or for which there is no more room.
     fn release(&mut self, store: &mut Store) {
         let memory = store.history();
-        let mut before = self.archive.first_unsaved(memory).min(memory.replicated());
-        // The file that is being written does not count. It may hold one huge revision.
-        let (waiting, may_hold) = match self.pending {
-            Some(Pending::Write { last, since_ms }) => {
-                (before.max(last + 1), self.now_ms < since_ms + HOLD_MS_MAX)
-            }
-            _ => (before, false),
+        let unsaved = self.archive.first_unsaved(memory);
+        let mut before = unsaved.min(memory.replicated());
+        if memory.size(unsaved, Revision::MAX) < self.config.file_bytes {
+            self.state_bytes_peak = 0;
+        }
+        self.state_bytes_peak = self.state_bytes_peak.max(store.state_bytes());
+        // Deleted keys were in memory before, so they may wait however many they are. They count
+        // up to twice as much in the history.
+        let deleted_bytes = 2 * (self.state_bytes_peak - store.state_bytes());
+        let waiting = match self.pending {
+            Some(Pending::Write { last }) => before.max(last + 1),
+            _ => before,
         };
         let waiting_bytes = memory.size(waiting, memory.replicated());
-        self.is_behind = may_hold && waiting_bytes > self.config.unsaved_bytes_max / 8;
+        let waiting_bytes = waiting_bytes.saturating_sub(deleted_bytes);
+        self.behind_since_ms = match waiting_bytes > self.config.unsaved_bytes_max / 8 {
+            true => self.behind_since_ms.or(Some(self.now_ms)),
+            false => None,
+        };
         if waiting_bytes > self.config.unsaved_bytes_max {
             before = memory.replicated();
             warn!(
@@ -323,8 +342,8 @@ impl Keeper {
     /// stays low for a while, or the history would soon fill the disk again.
     fn adapt_limit(&mut self) {
         let is_full = std::mem::take(&mut self.file_was_full) || self.log_is_full;
-        let bytes_max = (self.archive.bytes() / 2).max(2 * self.config.file_bytes);
-        if is_full && bytes_max < self.archive.bytes() {
+        let bytes_max = self.archive.bytes() / 2;
+        if is_full && self.is_open && bytes_max < self.bytes_max() {
             warn!(
                 bytes_max,
                 "the disk is full; lowering the limit on the history for an hour"
@@ -357,7 +376,9 @@ impl Keeper {
             HistoryResult::Written(file) => self.on_files(file.map(|file| vec![file])),
             HistoryResult::Received(file) => {
                 let is_whole = file.as_ref().map(Option::is_some);
-                self.fetch.on_written(is_whole, &mut self.actions);
+                self.file_was_full |= is_whole.is_err_and(is_full);
+                self.fetch
+                    .on_written(is_whole, self.now_ms, &mut self.actions);
                 if let Ok(Some(file)) = file {
                     self.add(vec![file]);
                 }
@@ -377,7 +398,7 @@ impl Keeper {
                 self.add(files);
             }
             Err(error) => {
-                self.file_was_full |= error.kind() == ErrorKind::StorageFull;
+                self.file_was_full |= is_full(&error);
                 if self.retry_at_ms.replace(self.now_ms + RETRY_MS).is_none() {
                     warn!(%error, "cannot save the history; trying again every second");
                 }
@@ -417,4 +438,11 @@ impl Keeper {
             bytes_max: self.config.chunk_bytes,
         }));
     }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
 }

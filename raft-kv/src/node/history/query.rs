@@ -2,8 +2,8 @@
 //!
 //! The first change of a key after the revision has its key-value at that revision. The indexes of
 //! the files say which keys of the range have changed, and where their first changes are. The other
-//! keys come from the store. So the time depends on the number of files and of returned keys, and
-//! hardly on the number of changes.
+//! keys come from the store. So a read visits a few blocks of each file's index, the index entries
+//! of the keys that it returns, and one record for each of these keys.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -59,6 +59,10 @@ impl Archive {
             parts: &parts,
             rest: Some(query.keys.clone()),
             changed: BTreeMap::new(),
+            changed_max: match usize::try_from(query.limit) {
+                Ok(limit @ 1..CHANGED_MAX) if !query.looks_at_all() => limit + 1,
+                _ => CHANGED_MAX,
+            },
             later: later.peekable(),
             loaded_bytes: 0,
         };
@@ -121,6 +125,8 @@ struct OldItems<'a> {
     rest: Option<KeyRange>,
     /// The next keys that the files change.
     changed: BTreeMap<Bytes, FirstChange<'a>>,
+    /// How many to look for. A query with a limit usually needs few.
+    changed_max: usize,
     /// The items after all changes in the files.
     later: Peekable<Box<dyn Iterator<Item = &'a Item> + 'a>>,
     loaded_bytes: usize,
@@ -186,6 +192,7 @@ impl<'a> OldItems<'a> {
             }
         }
         self.rest = self.last_key().map(|last| keys.after(last, reverse));
+        self.changed_max = CHANGED_MAX.min(2 * self.changed_max);
         Ok(())
     }
 
@@ -196,7 +203,7 @@ impl<'a> OldItems<'a> {
             true => keys.next(),
             false => keys.next_back(),
         };
-        last.filter(|_| self.changed.len() == CHANGED_MAX)
+        last.filter(|_| self.changed.len() == self.changed_max)
     }
 
     /// Adds the changes in a block of the index.
@@ -224,7 +231,7 @@ impl<'a> OldItems<'a> {
                 self.changed
                     .insert(Bytes::copy_from_slice(entry.key), change);
             }
-            if self.changed.len() > CHANGED_MAX {
+            if self.changed.len() > self.changed_max {
                 match self.query.is_key_order_reversed() {
                     true => self.changed.pop_first(),
                     false => self.changed.pop_last(),

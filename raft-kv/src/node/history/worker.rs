@@ -146,8 +146,14 @@ impl<F: Files> HistoryWorker<F> {
             let path = self.dir.join(&name);
             match file::span_of(cluster, &name) {
                 Some(span) => {
-                    let bytes = self.files.open_read(&path)?.len()?;
-                    found.push(self.file(&name, span, bytes));
+                    let length = || self.files.open_read(&path)?.len();
+                    match length().or_else(|_| length()) {
+                        Ok(bytes) => found.push(self.file(&name, span, bytes)),
+                        // The node fetches its revisions from another member.
+                        Err(error) => {
+                            tracing::warn!(file = %path.display(), %error, "cannot open a history file");
+                        }
+                    }
                 }
                 // It is incomplete, or its revisions are those of another cluster.
                 None if name.starts_with(PREFIX) => self.remove(&path),
