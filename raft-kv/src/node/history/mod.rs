@@ -2,12 +2,12 @@
 //! and for reads of old revisions.
 //!
 //! The replicated state has only the newest changes. Each node writes its changes to immutable
-//! [files](mod@file), and then releases them from memory. The files are not replicated state: no
+//! files, and then releases them from memory. The files are not replicated state: no
 //! command depends on them, and each node has its own limit. They hold only committed changes, so a
 //! file stays valid even if it is ahead of the log after a crash.
 //!
-//! The [`Keeper`] decides what to write, remove and [`fetch`]. It does no I/O: the [`worker`] runs
-//! its tasks. Readers use the [`Archive`], the list of the files, for a [`query`] or a [`watch`].
+//! The [`Keeper`] decides what to write, remove and `fetch`. It does no I/O: the `worker` runs
+//! its tasks. Readers use the [`Archive`], the list of the files, for a `query` or a `watch`.
 
 mod archive;
 mod fetch;
