@@ -97,7 +97,7 @@ impl<A: App> World<A> {
         };
         let Some(known) = now.member(node) else {
             // A damaged node may never start again, so it must not get a vote.
-            if damaged {
+            if damaged || self.takes_all_for_removed(picked, now) {
                 return None;
             }
             return Some((format!("add {here}"), MembershipChange::of(add(role))));
@@ -130,6 +130,17 @@ impl<A: App> World<A> {
             )),
             _ => None,
         }
+    }
+
+    /// Returns whether the old log of a node says that all voters were removed. They were added
+    /// again since, but no other member can confirm that. So the node needs an empty directory.
+    fn takes_all_for_removed(&self, host: usize, now: &Membership) -> bool {
+        let process = self.hosts[host].process.as_ref();
+        let raft = process.and_then(|process| process.replica.raft());
+        raft.is_some_and(|raft| {
+            let removed = raft.membership().removed();
+            now.voters().iter().all(|voter| removed.contains(voter))
+        })
     }
 
     /// Returns whether the remaining voters have a majority with data.
