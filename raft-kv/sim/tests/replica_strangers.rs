@@ -180,6 +180,7 @@ fn announce(replica: &mut TestReplica, from: MemberId) {
         initial_membership: membership.clone(),
         current: membership,
         current_at: LogId::new(1 << 40, to.term.0),
+        committed: true,
     });
     let hello = BootstrapMessage::Hello(Hello {
         from,
@@ -389,6 +390,7 @@ fn one_witness_does_not_remove_the_leader() {
         initial_membership: forged.clone(),
         current: forged,
         current_at: LogId::new(1 << 40, 1 << 40),
+        committed: true,
     };
     for _ in 0..LONG {
         let message = BootstrapMessage::Formed(formed.clone());
@@ -442,11 +444,35 @@ fn a_removed_node_does_not_make_a_member_connect_to_invented_nodes() {
         initial_membership: invented.clone(),
         current: invented,
         current_at: LogId::new(1 << 40, 1 << 40),
+        committed: true,
     };
     for _ in 0..LONG {
         let message = BootstrapMessage::Formed(formed.clone());
         world.replica_mut(1).receive_bootstrap(stranger(4), message);
         world.run(1);
         assert!(!world.knows(1, 9));
+    }
+}
+
+/// Node 2 may have to be elected once more, to commit its own removal.
+#[test]
+fn witnesses_of_a_removal_count_only_when_it_is_committed() {
+    let (mut world, _) = replace_node_2();
+    let leader = world.replica(1).status().unwrap();
+    let witnesses = [1, 4].map(|node| world.replica(node).identity().member);
+    world.start(3);
+    for committed in [false, true] {
+        let formed = Formed {
+            cluster: leader.identity.cluster,
+            initial_membership: leader.membership.clone(),
+            current: leader.membership.clone(),
+            current_at: leader.membership_at,
+            committed,
+        };
+        for from in witnesses {
+            let message = BootstrapMessage::Formed(formed.clone());
+            world.replica_mut(3).receive_bootstrap(from, message);
+        }
+        assert_eq!(world.replica(3).listens_to(NodeId(2)), !committed);
     }
 }

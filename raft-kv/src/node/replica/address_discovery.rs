@@ -136,6 +136,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 initial_membership: initial_membership.clone(),
                 current: status.membership.clone(),
                 current_at: status.membership_at,
+                committed: status.membership_committed,
             });
             self.actions
                 .push_back(Action::SendBootstrap { to, message });

@@ -26,6 +26,7 @@ const STATEMENT_TIMEOUTS: u32 = 3;
 pub(super) struct Statement {
     membership: Membership,
     at: LogId,
+    committed: bool,
     /// Whether this node listened to the sender. A stranger can only confirm what another one says.
     is_trusted: bool,
     age_ticks: u32,
@@ -33,7 +34,11 @@ pub(super) struct Statement {
 
 impl Statement {
     fn removes(&self, node: NodeId) -> bool {
-        self.membership.removed().contains(&node) && self.membership.member(node).is_none()
+        // Until its removal is committed, a node may be the only one that can be elected (thesis
+        // §4.2.2).
+        self.committed
+            && self.membership.removed().contains(&node)
+            && self.membership.member(node).is_none()
     }
 }
 
@@ -48,6 +53,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             let statement = Statement {
                 membership: formed.current.clone(),
                 at: formed.current_at,
+                committed: formed.committed,
                 is_trusted: self.listens_to(from),
                 age_ticks: 0,
             };
@@ -64,8 +70,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// The statements of other nodes that `node` was removed.
     fn witnesses_against(&self, node: NodeId) -> impl Iterator<Item = &Statement> {
-        // A node is no witness against itself: a leader announces its own removal, and has to be
-        // heard until it has transferred its leadership.
+        // A leader that has removed itself must be heard until it has transferred its leadership.
         let counts = move |by: NodeId| by != node && !self.knows_as_removed(by);
         let statements = self.statements.iter();
         let against = statements.filter(move |(by, said)| said.removes(node) && counts(**by));
@@ -111,7 +116,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     }
 
     /// Forgets statements whose membership is no newer than the one in the log. Also forgets old
-    /// ones, because their membership may have been truncated.
+    /// ones, because a removed node may have been added again.
     pub(super) fn expire_statements(&mut self, elapsed_ticks: u32) {
         if self.statements.is_empty() {
             return;
