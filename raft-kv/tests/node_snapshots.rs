@@ -2,7 +2,9 @@
 //! node that was away or has a new disk.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -189,10 +191,14 @@ async fn a_leader_replaces_a_damaged_snapshot() {
 /// Flips a bit in the middle of each snapshot. An older one may not have been deleted yet.
 fn spoil(dir: &Path) {
     for name in files(dir).iter().filter(|name| name.ends_with(".snap")) {
-        let mut bytes = std::fs::read(dir.join(name)).unwrap();
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        std::fs::write(dir.join(name), bytes).unwrap();
+        let file = match File::options().read(true).write(true).open(dir.join(name)) {
+            // A running node has deleted the older one just now.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            file => file.unwrap(),
+        };
+        let (middle, mut byte) = (file.metadata().unwrap().len() / 2, [0]);
+        file.read_exact_at(&mut byte, middle).unwrap();
+        file.write_all_at(&[byte[0] ^ 1], middle).unwrap();
     }
 }
 
