@@ -1,5 +1,5 @@
 ------------------------------------------ MODULE Healing ------------------------------------------
-(* How a node takes part after damage to its disk. README.md says which rules raft-core implements.
+(* How a node takes part after damage to its disk.
 
    A damaged node keeps the start of its log, as far as it can read it. So it acknowledges and
    applies nothing that it has lost, and a leader refills it like a slow follower. But it may have
@@ -12,8 +12,7 @@ VARIABLE claim   \* claim[n] is on the disk of node n, apart from the log.
 
 NoClaim ==
     [last  |-> LastId(<<>>),  \* The last entry before the damage, or a bound for it.
-     exact |-> TRUE,          \* Whether the node knows that it misses only the end of this log.
-     log   |-> <<>>]          \* The log before the damage. The node knows only parts of it.
+     log   |-> <<>>]          \* The log before the damage. Parts of it are left in the damaged files.
 
 Reaches(log, c) == AtLeast(LastId(log), c.last)
 
@@ -22,16 +21,14 @@ IsDamaged(n) == ~Reaches(node[n].log, claim[n])
 ---------------------------------------------------------------------------------------------------
 (* Damage *)
 
-(* The claim is exact only if the entries that are left belong to the claimed log. *)
-LastEntry(d, left) == [last |-> LastId(d.log), exact |-> Holds(d.log, LastId(left)), log |-> d.log]
+LastEntry(d) == [last |-> LastId(d.log), log |-> d.log]
 
 (* If the end of the log is unreadable, it may have had any entry of the node's term. This bound is
    after all of them, and before each entry of the next term. *)
-Bound(d, term) == [last |-> [index |-> 0, term |-> term], exact |-> FALSE, log |-> d.log]
+Bound(d, term) == [last |-> [index |-> 0, term |-> term], log |-> d.log]
 
-(* Damage during a repair does not lower the claim, and does not make it exact again. *)
-Later(old, new) ==
-    IF AtLeast(old.last, new.last) THEN [old EXCEPT !.exact = @ /\ new.exact] ELSE new
+(* Damage during a repair does not lower the claim. *)
+Later(old, new) == IF AtLeast(old.last, new.last) THEN old ELSE new
 
 (* Node n restarts with what is left of its log, and the given term, vote and claim. *)
 RestartDamaged(n, log, term, vote, new) ==
@@ -47,7 +44,7 @@ RestartDamaged(n, log, term, vote, new) ==
    truncation, it is the start of an earlier log of this node. *)
 LoseEntries(n, log) ==
     /\ log # disk[n].log
-    /\ RestartDamaged(n, log, disk[n].term, disk[n].vote, LastEntry(disk[n], log))
+    /\ RestartDamaged(n, log, disk[n].term, disk[n].vote, LastEntry(disk[n]))
 
 (* A node that has lost its vote must stay out of each term in which it may have voted. It starts at
    its term limit, which it always keeps above its term. *)
@@ -55,7 +52,7 @@ MayStartIn(n, term) == term > disk[n].term
 
 LoseVote(n, log, term) ==
     /\ MayStartIn(n, term)
-    /\ RestartDamaged(n, log, term, None, LastEntry(disk[n], log))
+    /\ RestartDamaged(n, log, term, None, LastEntry(disk[n]))
 
 (* No entry of the old term reaches a bound. The new term forces an election, and the no-op of the
    next leader does. *)
@@ -75,17 +72,32 @@ EndClaim(n) ==
     /\ MayEndClaim(n)
     /\ claim' = [claim EXCEPT ![n] = NoClaim]
 
-(* A leader may have sent other entries since the damage. The lost ones do not fit after those. *)
-MayRestore(n) == Holds(claim[n].log, LastId(node[n].log))
+(* Without a leader, a damaged node takes entries from the files of any node, damaged or not. An
+   index and a term identify an entry, so this needs no vote. *)
+Copies == {node[o].log : o \in Nodes} \cup {claim[o].log : o \in Nodes}
 
-(* Without a leader, the node gets a lost entry back from its old files or from any other node. An
-   index and a term identify the entry, so this needs no vote. *)
-Restore(n) ==
-    LET next == Len(node[n].log) + 1 IN
+Fits(n, prev) == Holds(node[n].log, prev)
+
+(* If it replaces entries that a leader has sent, it ends that leader's term. *)
+RepairEntry(n) ==
+    LET s == node[n] IN
     /\ IsDamaged(n)
-    /\ next <= Len(claim[n].log)
-    /\ MayRestore(n)
-    /\ node' = [node EXCEPT ![n].log = Append(@, claim[n].log[next])]
+    /\ \E copy \in Copies : \E i \in s.commit + 1..Min(Len(copy), Len(s.log) + 1) :
+        /\ copy[i].term <= s.term
+        /\ Fits(n, IdAt(copy, i - 1))
+        /\ ~Holds(s.log, IdAt(copy, i))
+        /\ LET t == IF i <= Len(s.log) THEN InTerm(s, s.term + 1) ELSE s
+           IN  node' = [node EXCEPT ![n] = [t EXCEPT !.log = Append(Prefix(@, i - 1), copy[i])]]
+
+RepairSnapshot(n) ==
+    /\ IsDamaged(n)
+    /\ \E o \in Nodes :
+        LET end == node[o].snapshot
+            log == Prefix(node[o].log, end)
+        IN  /\ end > node[n].commit /\ log[end].term <= node[n].term
+            /\ ~Holds(node[n].log, LastId(log))
+            /\ node' = [node EXCEPT ![n].log = log, ![n].snapshot = end, ![n].commit = end,
+                                    ![n].verified = end]
 
 ---------------------------------------------------------------------------------------------------
 (* Elections. Each rule adds a condition to a step of `Raft`. *)
@@ -93,42 +105,12 @@ Restore(n) ==
 (* A voter judges candidates by the log that it had. *)
 RespectsClaim(m, n) == AtLeast(m.last, claim[n].last)
 
-(* A claim that is not exact may refuse votes, but not win them. *)
-MayCampaign(n) == IsDamaged(n) => claim[n].exact
-
-(* A damaged candidate campaigns with its claim, and names the first entry that it misses. It knows
-   the term of that entry, or only the terms before and after it. *)
-DamagedRequests(n) ==
-    LET next  == Len(node[n].log) + 1
-        range == LastId(node[n].log).term..claim[n].last.term
-        known == IF next <= Len(claim[n].log) THEN {claim[n].log[next].term} ELSE range
-    IN  {[type |-> "VoteRequest", from |-> n, term |-> node[n].term, last |-> claim[n].last,
-          missing |-> [index : {next}, term : terms]] : terms \in {range, known}}
-
-(* A voter that cannot tell, for example after compaction, must assume that it had the entry. *)
-Had(n, id) ==
-    IF id.index <= Len(node[n].log)
-    THEN Holds(node[n].log, id)
-    ELSE IsDamaged(n) /\ Holds(claim[n].log, id)
-
-(* So a vote for a damaged candidate also says: "I never had what you miss." *)
-NeverHadMissing(m, n) == "missing" \in DOMAIN m => \A id \in m.missing : ~Had(n, id)
-
-(* The other voters, with the candidate itself, must be too few to have committed the missing entry.
-   One half is enough for that, because the entry may be the one that ends a joint membership. *)
-MissesNothingCommitted(n) ==
-    \A half \in Halves(Members(node[n].log)) : ~IsMajority(half \ (VotesFor(n) \ {n}), half)
+(* Its own vote would count for a log that lacks what it may have helped to commit. *)
+MayCampaign(n) == ~IsDamaged(n)
 
 HealingCampaign(n) == MayCampaign(n) /\ Campaign(n)
 
-HealingVote(n, m) == Vote(n, m) /\ RespectsClaim(m, n) /\ NeverHadMissing(m, n)
-
-HealingBecomeLeader(n) == BecomeLeader(n) /\ (IsDamaged(n) => MissesNothingCommitted(n))
-
-HealingMaySend(n, m) ==
-    IF m.type = "VoteRequest" /\ IsDamaged(n)
-    THEN node[n].role = "candidate" /\ HasDurableVote(n) /\ m \in DamagedRequests(n)
-    ELSE MaySend(n, m)
+HealingVote(n, m) == Vote(n, m) /\ RespectsClaim(m, n)
 
 ---------------------------------------------------------------------------------------------------
 (* The properties of `Raft` still hold. These two come in addition. *)

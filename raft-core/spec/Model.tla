@@ -50,10 +50,7 @@ Drafts(n) ==
                 \cup {From([type |-> "Heartbeat", commit |-> c]) : c \in {commit} \ {0}}
                 \cup {From([type |-> "Snapshot", log |-> Prefix(s.log, i)])
                           : i \in {s.snapshot} \ {0}}
-          [] s.role = "candidate" ->
-                IF IsDamaged(n)
-                THEN DamagedRequests(n)
-                ELSE {From([type |-> "VoteRequest", last |-> LastId(s.log)])}
+          [] s.role = "candidate" -> {From([type |-> "VoteRequest", last |-> LastId(s.log)])}
           [] s.role = "follower" ->
                 {From([type |-> "Vote", candidate |-> c]) : c \in {s.vote} \ {None}}
                 \cup {From([type |-> "Ack", index |-> i]) : i \in 2..s.verified}
@@ -66,7 +63,7 @@ Matters(m) ==
       [] m.type = "Ack" -> \E n \in Nodes : Is(n, "leader", m.term) /\ m.index > node[n].commit
       [] OTHER -> \E n \in Nodes \ {m.from} : node[n].term <= m.term
 
-Outbox(n) == {m \in Drafts(n) : HealingMaySend(n, m)}
+Outbox(n) == {m \in Drafts(n) : MaySend(n, m)}
 
 SendAll(n) == messages' = {m \in messages \cup Outbox(n)' : Matters(m)'}
 
@@ -92,14 +89,14 @@ ModelStep(n) ==
     LET s == node[n] IN
     \/ s.term < MaxTerm /\ HealingCampaign(n)
     \/ \E t \in s.term + 1..MaxTerm : (\E o \in Nodes : node[o].term >= t) /\ EnterTerm(n, t)
-    \/ HealingBecomeLeader(n)
+    \/ BecomeLeader(n)
     \/ /\ s.role = "leader"
        /\ \/ \E index \in DOMAIN s.log : Commit(n, index)
           \/ /\ Len(s.log) < MaxIndex
              /\ \/ \E command \in Commands : Propose(n, command)
                 \/ \E members \in NextMemberships(Members(s.log)) : ChangeMembership(n, members)
     \/ With("snapshots") /\ TakeSnapshot(n, s.commit)
-    \/ With("restore") /\ Restore(n)
+    \/ With("repairs") /\ (RepairEntry(n) \/ RepairSnapshot(n)) /\ node'[n].term <= MaxTerm
     \/ \E m \in messages :
         /\ m.term = s.term /\ m.from # n
         /\ CASE m.type = "VoteRequest" -> HealingVote(n, m)

@@ -17,13 +17,16 @@ WithoutJoint(old) == {Settled(voters) : voters \in LaterVoters \ {old.voters}}
 
 Newest(old, new) == new
 
-AlwaysExact(d, left) == [last |-> LastId(d.log), exact |-> TRUE, log |-> d.log]
-
 ReachedInMemory(n) == Reaches(node[n].log, claim[n])
 
 ReachedOrHeardLaterLeader(n) ==
     \/ Reaches(disk[n].log, claim[n])
     \/ node[n].term > claim[n].last.term /\ node[n].verified > node[n].commit
+
+Had(n, id) ==
+    IF id.index <= Len(node[n].log)
+    THEN Holds(node[n].log, id)
+    ELSE IsDamaged(n) /\ Holds(claim[n].log, id)
 
 ReachedOrDeniedByQuorum(n) ==
     LET missing == IdAt(claim[n].log, Min(Len(node[n].log) + 1, Len(claim[n].log))) IN
@@ -36,15 +39,9 @@ TermOfAPeer(n, term) == \E peer \in Nodes \ {n} : term = node[peer].term
 
 SameTerm(n, term) == term = disk[n].term
 
-BoundOfTerm(d, term) == [last |-> [index |-> 0, term |-> term + 1], exact |-> FALSE, log |-> d.log]
+BoundOfTerm(d, term) == [last |-> [index |-> 0, term |-> term + 1], log |-> d.log]
 
 BoundOfFirstEntry(d, term) == BoundOfTerm(d, d.log[1].term)
-
-(* Damaged candidates *)
-
-CanRead(n, id) == Holds(node[n].log, id)
-
-OthersAreNoQuorum(n) == ~IsQuorum(Nodes \ (VotesFor(n) \ {n}), Members(node[n].log))
 
 ----------------------------------------------------------------------------------------------------
 (* Some counterexamples are long. These conditions leave out states that do not lead to them. *)

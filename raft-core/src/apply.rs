@@ -115,7 +115,13 @@ impl Raft {
         }
     }
 
+    /// Hands out these entries, or only those up to a snapshot point.
     fn hand_out(&mut self, entries: Entries, bytes: usize) {
+        let point = self.snapshot_point(&entries, bytes);
+        let (entries, bytes) = match point {
+            Some((count, bytes)) => (entries.take(count), bytes),
+            None => (entries, bytes),
+        };
         let Some(last) = entries.last() else { return };
         self.apply.note_handed_out(last.id.index, bytes);
         // The next snapshot depends on how much was applied since the last one.
@@ -123,6 +129,9 @@ impl Raft {
             self.snapshots.note_applying(last.id.index, bytes, policy);
         }
         self.outbox.push(Effect::Apply(ApplyJob { entries }));
+        if point.is_some() {
+            self.take_snapshot();
+        }
     }
 
     /// Asks the driver to read entries from the log.

@@ -8,9 +8,15 @@
 //! The claim ends when the log is at least as up-to-date (paper §5.4.1). Then the log contains the
 //! claimed entry, or an entry of a later term. The leader of that term had all entries that were
 //! committed before it, and so does every log with one of its entries.
+//!
+//! If too many nodes have claims, no leader can be elected. But index and term identify an entry
+//! (Log Matching, paper §5.3). So a node can take its lost entries from any copy, without a vote.
 
 use crate::effect::{Effect, Event};
+use crate::entries::Entries;
 use crate::raft::Raft;
+use crate::snapshot::Snapshot;
+use crate::step::are_contiguous;
 use crate::types::{HardState, Index, LogId, Term};
 
 /// A fallback lasts for this many terms, so that elections rarely have to store a new one.
@@ -37,6 +43,9 @@ impl HardState {
     /// Store it apart from the log, before this state. It changes only once in 1000 terms. Its term
     /// is one that the node has never entered, so it cannot vote twice. Its claim is above all
     /// entries of earlier terms. The new term causes an election, whose no-op ends the claim.
+    ///
+    /// If only the hard state is lost, take this term, the claim of the newest readable hard state,
+    /// and then [`after_damage`](Self::after_damage).
     #[must_use]
     pub fn fallback(self) -> Self {
         let term = Term((self.term.0 / FALLBACK_TERMS + 1).saturating_mul(FALLBACK_TERMS));
@@ -57,6 +66,64 @@ impl Raft {
     #[must_use]
     pub fn claim(&self) -> Option<LogId> {
         self.claim
+    }
+
+    /// Appends lost entries, on a node that has a claim and no leader. Returns whether it did.
+    ///
+    /// The entries may come from any node, also from damaged files. They need not be those that
+    /// this node had: every log that is as up-to-date ends the claim. But the caller must know that
+    /// they followed `prev` in some node's log.
+    ///
+    /// Nothing changes if this log lacks `prev`, if the entries contradict committed ones or have a
+    /// later term than this node, or if the disk is full.
+    pub fn repair_entries(&mut self, prev: LogId, entries: Entries) -> bool {
+        self.step(|raft| {
+            let is_possible = |id: LogId| id.term > Term::ZERO && id.term <= raft.term;
+            if !raft.may_repair()
+                || raft.full
+                || !raft.log.contains(prev)
+                || !are_contiguous(prev, &entries, is_possible)
+                || raft.check_append(prev, &entries).is_err()
+            {
+                return false;
+            }
+            let new = raft.skip_known(prev, entries);
+            // A leader of this term may have sent the entries that are replaced, and would go on
+            // counting their acknowledgements.
+            if (new.first()).is_some_and(|first| first.id.index <= raft.log.last().index) {
+                raft.become_follower(raft.term.next(), None);
+            }
+            raft.append_new(new);
+            true
+        })
+    }
+
+    /// Replaces the log with a snapshot of any node, on a node that has a claim and no leader.
+    /// Returns whether it did.
+    ///
+    /// The file must be complete and durable, as for a
+    /// [`SnapshotRequest`](crate::Message::SnapshotRequest). Nothing changes if the log contains
+    /// the snapshot's last entry, or has committed later ones.
+    pub fn repair_snapshot(&mut self, snapshot: Snapshot) -> bool {
+        self.step(|raft| {
+            let last = snapshot.last;
+            let is_wanted = raft.may_repair()
+                && last.index > raft.commit
+                && !raft.log.contains(last)
+                && last.term <= raft.term
+                && snapshot.is_valid()
+                && raft.check_snapshot(&snapshot).is_ok();
+            if is_wanted {
+                raft.replace_log(snapshot);
+                raft.end_claim_if_reached();
+            }
+            is_wanted
+        })
+    }
+
+    /// Whether this node lacks entries, and knows no leader that sends them.
+    fn may_repair(&self) -> bool {
+        self.claim.is_some() && self.leader.is_none()
     }
 
     /// Ends the claim if the log has reached it.

@@ -69,12 +69,16 @@ pub enum StateMachineKind {
 }
 
 /// When to take a snapshot, and how much of the log to keep.
+///
+/// Nodes with the same policy take their snapshots at the same entries. A node that is still busy
+/// with the last snapshot leaves one out. So the interval may reach twice the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SnapshotPolicy {
-    /// Take a snapshot after this many entries. With a low value, the state machine is written
-    /// often. With a high one, the log gets long, and so do restarts.
+    /// Take a snapshot at each index that is a multiple of this. With a low value, the state
+    /// machine is written often. With a high one, the log gets long, and so do restarts.
     pub entries_max: u64,
-    /// Take a snapshot after this many bytes of entries, if that comes first.
+    /// Take a snapshot after about this many bytes of entries, if that comes first. With entries of
+    /// equal sizes, the interval is within a third of it.
     pub bytes_max: usize,
     /// Keep at most this many entries before the newest snapshot, for followers that are slightly
     /// behind. Sending entries is cheaper than sending a snapshot.

@@ -79,27 +79,11 @@ impl Raft {
         // With `prev`, all entries up to the last new one match the leader's log (Log Matching,
         // paper §5.3).
         let verified = entries.last().map_or(prev.index, |last| last.id.index);
-        // Entries that this log already has are skipped. An old or repeated append therefore
-        // truncates nothing.
-        let new = if prev.index >= self.log.last().index {
-            entries
-        } else {
-            let known = entries.iter().take_while(|entry| self.is_known(entry));
-            let count = known.count();
-            entries.skip(count)
-        };
+        let new = self.skip_known(prev, entries);
         let (new, rejected_from) = self.reject_commands_if_full(id, new);
         // Rejected entries do not count as part of this log.
         let verified = rejected_from.map_or(verified, Index::previous);
-        if let Some(first) = new.first().map(|first| first.id.index) {
-            // The first new entry conflicts with an existing one: the leader's log wins (paper
-            // §5.3).
-            if first <= self.log.last().index {
-                self.truncate(first);
-            }
-            self.append_all(new);
-            self.end_claim_if_reached();
-        }
+        self.append_new(new);
         // A late append may prove less than an earlier one.
         self.verified = self.verified.max(verified);
         // Entries after `verified` may differ from the leader's, even if they have been committed
@@ -118,6 +102,32 @@ impl Raft {
             Message::AppendResponse { id, result },
             Some(match_index),
         );
+    }
+
+    /// Skips the entries that this log already has. An old or repeated append therefore truncates
+    /// nothing.
+    #[inline]
+    pub(crate) fn skip_known(&self, prev: LogId, entries: Entries) -> Entries {
+        if prev.index >= self.log.last().index {
+            return entries;
+        }
+        let known = entries.iter().take_while(|entry| self.is_known(entry));
+        let count = known.count();
+        entries.skip(count)
+    }
+
+    /// Appends entries of which this log lacks the first.
+    #[inline]
+    pub(crate) fn append_new(&mut self, new: Entries) {
+        if let Some(first) = new.first().map(|first| first.id.index) {
+            // The first new entry conflicts with an existing one: the leader's log wins (paper
+            // §5.3).
+            if first <= self.log.last().index {
+                self.truncate(first);
+            }
+            self.append_all(new);
+            self.end_claim_if_reached();
+        }
     }
 
     /// Whether the log still contains a membership if it continues with `first`. A node could not

@@ -9,6 +9,7 @@ use alloc::collections::VecDeque;
 
 use crate::config::SnapshotPolicy;
 use crate::effect::{Effect, Event};
+use crate::entry::Entry;
 use crate::error::{CompletionError, Rejected};
 use crate::log::Log;
 use crate::log_sizes::LogSizes;
@@ -61,6 +62,8 @@ pub(crate) struct Snapshots {
     taking: Option<(Snapshot, usize)>,
     /// The number of failed attempts in a row.
     failed: u32,
+    /// Whether the last attempt has failed.
+    has_failed: bool,
     /// When the next attempt is allowed.
     pub(crate) retry_at: u64,
     /// Whether the newest snapshot file is damaged and must be replaced.
@@ -135,23 +138,64 @@ impl Snapshots {
 impl Raft {
     // ---- taking ----
 
-    /// Whether the driver should take a snapshot now.
+    /// The limits of the policy on entries and bytes, if a snapshot could begin now.
+    #[inline]
+    fn snapshot_interval(&self) -> Option<(u64, usize)> {
+        let (policy, snapshots) = (self.config.snapshots.as_ref()?, &self.snapshots);
+        let factor = snapshots.interval_factor.max(1);
+        let may_begin = snapshots.taking.is_none()
+            && !snapshots.replaces_state()
+            && self.now >= snapshots.retry_at;
+        may_begin.then(|| {
+            (
+                policy.entries_max.saturating_mul(factor.into()),
+                policy.bytes_max.saturating_mul(factor as usize),
+            )
+        })
+    }
+
+    /// Finds the first *snapshot point* among the next entries to apply, which have this size.
+    /// Returns the number of entries up to it, and their size.
+    ///
+    /// Snapshots at the same entry are equal files, which can repair each other. So all nodes
+    /// prefer the same round indexes, wherever their last snapshots were.
+    pub(crate) fn snapshot_point(&self, entries: &[Entry], bytes: usize) -> Option<(usize, usize)> {
+        let (entries_max, bytes_max) = self.snapshot_interval()?;
+        let (before, last) = (self.snapshots.bytes_since, entries.last()?.id.index.0);
+        // Fast path: most batches are far from a point.
+        if last % entries_max >= entries.len() as u64 && before + bytes < bytes_max / 2 {
+            return None;
+        }
+        let mut since = before;
+        let is_point = |entry: &Entry| {
+            since += entry.len_bytes();
+            let index = entry.id.index.0;
+            let count = index.saturating_sub(self.snapshots.newest.0).max(1);
+            // The size of the entries between two indexes that are as round as this one.
+            let period = (since as u64 / count).saturating_mul(1 << index.trailing_zeros());
+            index.is_multiple_of(entries_max)
+                || since >= bytes_max / 2 && period >= bytes_max as u64 / 3 * 2
+                || since / 2 >= bytes_max
+        };
+        let count = entries.iter().position(is_point)? + 1;
+        Some((count, since - before))
+    }
+
+    /// Whether the driver should take a snapshot now, without waiting for a snapshot point.
     #[inline]
     pub(crate) fn is_snapshot_due(&self) -> bool {
-        let Some(policy) = &self.config.snapshots else {
+        let Some((entries_max, bytes_max)) = self.snapshot_interval() else {
             return false;
         };
-        let entries = (self.apply.handed.0).saturating_sub(self.snapshots.newest.0);
-        let factor = self.snapshots.interval_factor.max(1);
-        let due = entries >= policy.entries_max.saturating_mul(u64::from(factor))
-            || self.snapshots.bytes_since >= policy.bytes_max.saturating_mul(factor as usize)
-            || (self.snapshots.newest.next()..=self.apply.handed)
-                .contains(&self.snapshots.log_damaged_to);
+        let snapshots = &self.snapshots;
+        let entries = (self.apply.handed.0).saturating_sub(snapshots.newest.0);
+        // Snapshot points have passed while the last snapshot was being taken, or it has failed.
+        let due = entries / 2 >= entries_max
+            || snapshots.bytes_since / 2 >= bytes_max
+            || snapshots.has_failed
+            || (snapshots.newest.next()..=self.apply.handed).contains(&snapshots.log_damaged_to);
         // A damaged file is replaced even if nothing was applied since.
-        ((due && entries > 0) || self.snapshots.damaged)
-            && self.snapshots.taking.is_none()
-            && !self.snapshots.replaces_state()
-            && self.now >= self.snapshots.retry_at
+        (due && entries > 0) || snapshots.damaged
     }
 
     /// Describes a snapshot of the state after the entry `index`. Returns none if that entry is not
@@ -203,12 +247,13 @@ impl Raft {
         let delay = u64::from(self.config.election_timeout_ticks) << self.snapshots.failed;
         self.snapshots.failed = (self.snapshots.failed + 1).min(RETRY_DOUBLINGS_MAX);
         self.snapshots.retry_at = self.now + delay;
+        self.snapshots.has_failed = true;
         Ok(())
     }
 
     pub(crate) fn on_snapshot_taken(&mut self, last: LogId) -> Result<(), CompletionError> {
         let (snapshot, bytes) = self.end_taking(last)?;
-        self.snapshots.failed = 0;
+        (self.snapshots.failed, self.snapshots.has_failed) = (0, false);
         // A newer snapshot has arrived from the leader in the meantime. This one replaces nothing.
         if last.index < self.snapshots.newest {
             return Ok(());
@@ -293,7 +338,7 @@ impl Raft {
 
     /// Replaces the whole log with a snapshot (paper fig. 13, step 7). All entries after the commit
     /// index conflict with the leader's log, or follow one that does. Term and vote stay.
-    fn replace_log(&mut self, snapshot: Snapshot) {
+    pub(crate) fn replace_log(&mut self, snapshot: Snapshot) {
         assert!(
             self.leadership().is_none(),
             "a leader never replaces its own log"

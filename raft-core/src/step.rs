@@ -429,7 +429,11 @@ fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
 }
 
 /// Whether `entries` follow `prev` without gaps, with terms that never decrease.
-fn are_contiguous(prev: LogId, entries: &[Entry], valid_id: impl Fn(LogId) -> bool) -> bool {
+pub(crate) fn are_contiguous(
+    prev: LogId,
+    entries: &[Entry],
+    valid_id: impl Fn(LogId) -> bool,
+) -> bool {
     let mut before = prev;
     entries.iter().all(|entry| {
         let follows = entry.id.index.0 == before.index.0 + 1 && entry.id.term >= before.term;

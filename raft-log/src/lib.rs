@@ -10,7 +10,8 @@
 //! - [`Snapshots`] writes, receives and reads snapshot files. [`Batch::snapshot`] marks a snapshot
 //!   of this log, and [`Batch::install_snapshot`] one that replaces it.
 //! - [`inspect::Inspection`] verifies and reads a log without changing it.
-//! - [`Salvage`] reads what is left of a damaged log, and repairs it.
+//! - [`Salvage`] reads what is left of a damaged log, and repairs it. [`Remains`] reads the parts
+//!   between the damage too, so that damaged logs can complete each other.
 //! - [`Files`] is the interface to the file system. The package `raft-log-sim` implements it with a
 //!   simulated disk, for tests.
 //!
@@ -62,7 +63,7 @@ pub use position::{Position, RecordId};
 pub use prepare::Space;
 pub use reader::Reader;
 pub use recovery::TrimmedTail;
-pub use salvage::{End, Salvage};
+pub use salvage::{End, Remains, Run, Salvage};
 pub use snapshot::{
     FinishedSnapshot, SnapshotDamage, SnapshotEncoder, SnapshotId, SnapshotReadError,
     SnapshotReader, SnapshotReceiveError, SnapshotReceiver, SnapshotWriteError, SnapshotWriter,

@@ -488,9 +488,12 @@ impl<F: Files> Log<F> {
         // can therefore detect that records are missing there.
         let written = write_checkpoint(&segment, &body, end, chain);
         let (end, chain) = self.poison_on_error(written)?;
-        let written = self.superblock.write(|facts| facts.segment_last = number);
-        self.poison_on_error(written)?;
-        self.shared.counters.syncs.fetch_add(2, Ordering::Relaxed);
+        // Into both copies, so that either one tells a repair where the log ends.
+        for _ in 0..2 {
+            let written = self.superblock.write(|facts| facts.segment_last = number);
+            self.poison_on_error(written)?;
+        }
+        self.shared.counters.syncs.fetch_add(3, Ordering::Relaxed);
         self.shared
             .counters
             .rotations

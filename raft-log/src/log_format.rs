@@ -196,11 +196,11 @@
 //!   and zeros after it; `fsync`; sync the directory. A crash in between leaves an unused file,
 //!   with the old header, the new one, or one that does not verify.
 //! - **Next segment** N+1: its header and name are already durable, and so are the zeros of a new
-//!   file. Write the checkpoint; `fdatasync`. Write the superblock with last segment = N+1;
-//!   `fdatasync`. Only then write a batch to N+1. If the batch is larger than a segment, the file
-//!   that was prepared as N+1 is renamed to N+2, to be recycled under that number. A new file N+1
-//!   is created, large enough for the batch alone. If there is no room for it, the prepared file
-//!   gets its old name back.
+//!   file. Write the checkpoint; `fdatasync`. Write the superblock with last segment = N+1
+//!   twice, each time with `fdatasync`. Only then write a batch to N+1. If the batch is larger than
+//!   a segment, the file that was prepared as N+1 is renamed to N+2, to be recycled under that
+//!   number. A new file N+1 is created, large enough for the batch alone. If there is no room for
+//!   it, the prepared file gets its old name back.
 //! - **Idle**: after the `fdatasync` of the last batch, write the superblock with watermark = the
 //!   end of the log; `fdatasync`.
 //! - **Compact**: commit a compaction record. Write the superblock with first segment = the segment
@@ -298,9 +298,10 @@
 //! # Repair
 //!
 //! A repair reads every record that verifies, in order, from the first segment in use on. It skips
-//! segments whose header or length is wrong, and those after the last one in use that have only a
-//! checkpoint. A record that does not chain follows a *gap*. After a gap, the last entry and the
-//! metadata are unknown until a record states them again.
+//! segments whose length is wrong, and those after the last one in use that have only a checkpoint.
+//! If a header is damaged, it tries the last 1024 epochs until a record verifies. A record that
+//! does not chain follows a *gap*. After a gap, the last entry and the metadata are unknown until a
+//! record states them again.
 //!
 //! It keeps the newest snapshot file that verifies, and the newest run of entries that continues
 //! it. Runs are joined across a gap if the entries on both sides of it have the same term, or if a
@@ -308,11 +309,13 @@
 //!
 //! The end of the log is *known* if all of this holds:
 //!
-//! - The last entry and the metadata are stated after the last gap.
-//! - The last record ends a batch, and no sign of a write follows it (step 6 above).
+//! - The last entry is stated after the last gap.
+//! - Some metadata is readable, or the log was never repaired.
+//! - The last record ends a batch, and no sign of a write follows it (step 6 above, as in a
+//!   recycled segment).
 //! - The superblock names no later segment or watermark.
-//! - Both copies of the superblock verify and are not outdated. Or else the highest file is the
-//!   next segment, with a header and nothing after it.
+//! - The superblock is not lost or outdated. Or else the highest file is the next segment, with a
+//!   header and nothing after it.
 //!
 //! The new log begins with a segment M above all old ones, and a boot number that is 2 above all
 //! readable ones. The order of writes:

@@ -156,6 +156,7 @@ mod tests {
             identity: b"test".as_slice().into(),
             epoch,
             payload_max: 100,
+            newest_epoch: None,
         }
     }
 

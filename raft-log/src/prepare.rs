@@ -318,6 +318,7 @@ mod tests {
             identity: b"test".as_slice().into(),
             epoch: 1,
             payload_max: 100,
+            newest_epoch: None,
         };
         // A directory in the place of the file lets its creation fail.
         let obstacle = home.path().join(segment_name(1));

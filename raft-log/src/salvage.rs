@@ -2,6 +2,7 @@
 //!
 //! `log_format.rs` has the rules, under "Repair".
 
+mod remains;
 mod repair;
 mod scan;
 
@@ -20,6 +21,7 @@ use crate::segment::{SegmentDir, segment_name};
 use crate::shared::{Shared, View};
 use crate::snapshot::{self, SnapshotReader};
 use crate::superblock::{SUPERBLOCK, Superblock, read_full};
+pub use remains::{Remains, Run};
 pub(crate) use repair::{interrupted_repair, remove_damaged_files};
 use scan::Scan;
 
@@ -32,6 +34,12 @@ pub enum End {
         last: RecordId,
         /// The newest metadata.
         metadata: Option<Vec<u8>>,
+    },
+    /// The last record is known, but the newest metadata may be lost. [`Salvage::recovery`] has
+    /// earlier metadata. If it has none, the log was never repaired before.
+    MetadataLost {
+        /// The last record before the damage.
+        last: RecordId,
     },
     /// Any number of records and changes of the metadata may be lost. Only
     /// [`Salvage::fallback`] is certain.
@@ -131,7 +139,8 @@ impl<F: Files> Salvage<F> {
             Some(superblock) => superblock.facts.identity.clone(),
             None => identity_in_segments(&read_only, dir, &numbers)?,
         };
-        let segment_dir = SegmentDir::for_reading(read_only.clone(), dir, &identity);
+        let boot = superblock.as_ref().map(|found| found.facts.boot);
+        let segment_dir = SegmentDir::for_salvage(read_only.clone(), dir, &identity, boot);
         let snapshots = if uses_snapshot { &snapshots[..] } else { &[] };
         let id = snapshot::newest_valid(&read_only, dir, snapshots)?;
         let mut scan = Scan::new(id, superblock);

@@ -58,6 +58,8 @@ pub(crate) struct SegmentDir<F: Files> {
     pub(crate) identity: Arc<[u8]>,
     pub(crate) epoch: u64,
     pub(crate) payload_max: u32,
+    /// If set, damaged headers are rebuilt. It is the newest boot that may have created a segment.
+    pub(crate) newest_epoch: Option<u64>,
 }
 
 impl<F: Files> SegmentDir<F> {
@@ -69,6 +71,17 @@ impl<F: Files> SegmentDir<F> {
             identity: identity.into(),
             epoch: 0,
             payload_max: 0,
+            newest_epoch: None,
+        }
+    }
+
+    /// Like [`for_reading`](Self::for_reading), but also opens segments with a damaged header, if
+    /// the boot number in the superblock is known.
+    pub(crate) fn for_salvage(files: F, dir: &Path, identity: &[u8], boot: Option<u64>) -> Self {
+        SegmentDir {
+            // The superblock may be one write behind.
+            newest_epoch: boot.map(|boot| boot + 1),
+            ..Self::for_reading(files, dir, identity)
         }
     }
 
@@ -247,9 +260,8 @@ impl<F: Files> SegmentDir<F> {
         // A file that is too short for a header counts as damaged.
         let header = match SegmentHeader::decode(block.get(..filled).unwrap_or_default()) {
             Ok(header) => header,
-            Err(BadBlock::Damaged) => {
-                return Err(OpenError::corrupt(&path, 0, None, Damage::SegmentHeader));
-            }
+            Err(BadBlock::Damaged) => (self.rebuild_header(&file, number).map_err(failed)?)
+                .ok_or_else(|| OpenError::corrupt(&path, 0, None, Damage::SegmentHeader))?,
             Err(BadBlock::Version(found)) => {
                 return Err(OpenError::UnknownVersion {
                     file: path,
@@ -274,6 +286,40 @@ impl<F: Files> SegmentDir<F> {
             salt: header.salt(),
             header,
         })
+    }
+
+    /// Finds a header with which a record of the file verifies. Only its epoch has to be guessed.
+    fn rebuild_header(&self, file: &F::Handle, number: u64) -> io::Result<Option<SegmentHeader>> {
+        /// Limit on the epochs to try, and on the places at which to try them.
+        const GUESSES_MAX: usize = 1024;
+        let (Some(newest), Ok(size)) = (self.newest_epoch, u32::try_from(file.len()?)) else {
+            return Ok(None);
+        };
+        let guess = |epoch| SegmentHeader {
+            epoch,
+            payload_max: size,
+            ..self.header(number, size, true)
+        };
+        let guesses = (0..=newest).rev().take(GUESSES_MAX).map(guess);
+        let guesses: Vec<_> = guesses.map(|header| (header.salt(), header)).collect();
+        let (mut bytes, mut tried) = (vec![0; WINDOW_BYTES + RECORD_HEADER_BYTES], 0);
+        for start in (HEADER_BYTES..size).step_by(WINDOW_BYTES) {
+            let filled = read_full(file, &mut bytes, start.into())?;
+            let places = (bytes.get(..filled).unwrap_or_default()).windows(RECORD_HEADER_BYTES);
+            for (at, place) in (start..size).zip(places).step_by(8) {
+                // The watermark of a record names its segment. Few other bytes look like that.
+                if place.get(24..32) != Some(&number.to_le_bytes()) {
+                    continue;
+                }
+                let fits = |salt| RecordHeader::decode(place, record_seed(salt, at)).is_some();
+                let found = guesses.iter().find(|(salt, _)| fits(*salt));
+                tried += 1;
+                if found.is_some() || tried == GUESSES_MAX {
+                    return Ok(found.map(|(_, header)| header.clone()));
+                }
+            }
+        }
+        Ok(None)
     }
 }
 

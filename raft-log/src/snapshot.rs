@@ -177,7 +177,7 @@ fn is_valid_id(index: u64, term: u64) -> bool {
     (1..NUMBER_MAX).contains(&index) && term > 0
 }
 
-fn snapshot_name(index: u64, term: u64) -> String {
+pub(crate) fn snapshot_name(index: u64, term: u64) -> String {
     format!("{index:020}-{term:020}{SUFFIX}")
 }
 
@@ -190,7 +190,7 @@ fn temporary_name(index: u64, term: u64, nth: u64) -> String {
 }
 
 /// Index and term in the name of a finished snapshot.
-fn parse_name(name: &str) -> Option<(u64, u64)> {
+pub(crate) fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (index, term) = name.strip_suffix(SUFFIX)?.split_once('-')?;
     let number = |digits: &str| {
         // Otherwise a snapshot could have several names, with and without leading zeros.

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
-use raft_log::{Batch, Damage, End, Log, OpenError, Record, RecordId, Salvage};
+use raft_log::{Batch, Damage, End, Log, OpenError, Record, RecordId, Remains, Salvage};
 use raft_log_sim::SimDisk;
 
 use crate::common::{append, content, open, recover, rotate, segment, try_open, used};
@@ -100,6 +100,22 @@ impl Written {
         RecordId {
             index: self.terms.len() as u64,
             term: self.terms.last().copied().unwrap_or(0),
+        }
+    }
+
+    /// Checks that all entries in the remains once existed, and after the terms that they name.
+    fn check_remains(&self, disk: &SimDisk) {
+        let Ok(remains) = Remains::scan(disk.clone(), &dir()) else {
+            return;
+        };
+        for run in remains.runs() {
+            let term = run.term;
+            let before = self.term_before[&(run.first, term)];
+            assert!(run.term_before.is_none_or(|found| found == before));
+            for index in run.first..=run.last {
+                let records = remains.read(RecordId { index, term }, 0);
+                assert_eq!(records[0].payload, payload(index, term));
+            }
         }
     }
 
@@ -206,6 +222,7 @@ fn random_damage_is_described_truthfully_and_repaired() {
                 .is_none_or(|found| *found == written.fallback())
         );
         let kept = salvage.kept;
+        written.check_remains(disk);
         match &salvage.end {
             End::Known { last, metadata } => {
                 assert_eq!(
@@ -217,6 +234,10 @@ fn random_damage_is_described_truthfully_and_repaired() {
                 } else {
                     &mut shorter
                 }) += 1;
+            }
+            End::MetadataLost { last } => {
+                assert_eq!(*last, written.last());
+                shorter += 1;
             }
             // Without it, the caller could not continue.
             End::Unknown if salvage.fallback.is_none() => continue,
@@ -241,7 +262,7 @@ fn random_damage_is_described_truthfully_and_repaired() {
     }
     let least = cases / 10;
     assert!(
-        whole.min(shorter).min(unknown) > least,
+        whole.min(shorter).min(2 * unknown) > least,
         "{whole}, {shorter}, {unknown}"
     );
 }
@@ -445,4 +466,77 @@ fn opening_restores_a_shortened_superblock_durably() {
     assert!(restored.len() > 4096);
     disk.restart(raft_log_sim::Keep::Nothing);
     assert_eq!(content(&disk, &file), restored);
+}
+
+#[test]
+fn one_damaged_place_costs_only_the_records_there() {
+    // A header, a checkpoint, an entry in the middle, and the unused end of the last segment.
+    for (number, at, lost) in [
+        (2, 0, 0),
+        (3, 0, 0),
+        (2, 520, 0),
+        (2, 1000, 1),
+        (3, 8000, 0),
+    ] {
+        let disk = SimDisk::new();
+        let last = three_segments(&disk);
+        flip(&disk, &segment(number), at, 8);
+        // The end does not depend on both copies of the superblock.
+        flip(&disk, &dir().join("superblock"), 4096, 1);
+        let found = salvage(&disk).unwrap();
+        assert!(matches!(found.end, End::Known { last: end, .. } if end.index == last));
+        repair(found).unwrap();
+        let runs = Remains::scan(disk.clone(), &dir()).unwrap().runs();
+        let readable: u64 = runs.iter().map(|run| run.last + 1 - run.first).sum();
+        assert_eq!(readable, last - lost, "segment {number}, byte {at}");
+    }
+}
+
+#[test]
+fn without_any_metadata_the_end_is_known_only_before_the_first_repair() {
+    let disk = SimDisk::new();
+    let mut log = open(&disk);
+    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+        .unwrap();
+    drop(log);
+    for (number, is_known) in [(1, true), (3, false)] {
+        let mut log = open(&disk);
+        append(&mut log, 1500).unwrap();
+        append(&mut log, 100).unwrap();
+        drop(log);
+        flip(&disk, &segment(number), 0, 1024);
+        let found = salvage(&disk).unwrap();
+        assert_eq!(matches!(found.end, End::MetadataLost { .. }), is_known);
+        assert_eq!(found.end == End::Unknown, !is_known);
+        repair(found).unwrap();
+    }
+}
+
+#[test]
+fn two_damaged_copies_of_a_snapshot_complete_each_other() {
+    let copies = [100, 6000].map(|at| {
+        let disk = SimDisk::new();
+        let mut log = open(&disk);
+        let mut file = log.snapshots().create(7, 1).unwrap();
+        file.write_all(&[1; 10_000]).unwrap();
+        log.commit(Batch::new().install_snapshot(&file.finish().unwrap()))
+            .unwrap();
+        drop(log);
+        let is_snapshot = |file: &PathBuf| file.extension() == Some("snap".as_ref());
+        let file = disk.files().into_iter().find(is_snapshot).unwrap();
+        flip(&disk, &file, at, 1);
+        repair(salvage(&disk).unwrap()).unwrap();
+        Remains::scan(disk, &dir()).unwrap()
+    });
+    let (log, id) = (open(&SimDisk::new()), copies[0].snapshots()[0]);
+    let mut receiver = log.snapshots().receive(id).unwrap();
+    let mut valid = Vec::new();
+    for remains in copies.iter().cycle().take(3) {
+        let last = RecordId { index: 7, term: 1 };
+        let bytes = remains.read_snapshot(last, receiver.received(), 1 << 20);
+        valid.push(receiver.valid_bytes(&bytes));
+        receiver.write(&bytes[..valid[valid.len() - 1]]).unwrap();
+    }
+    assert_eq!(valid[..2], [0, 512 + 4096]);
+    assert_eq!(receiver.finish().unwrap().id(), id);
 }

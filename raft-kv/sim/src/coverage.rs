@@ -71,6 +71,14 @@ marks! {
     EntriesSentAgain,
     /// A node received everything that it had lost to damage.
     ClaimEnded,
+    /// All voters had lost entries, and repaired each other without a leader.
+    RepairedWithoutLeader,
+    /// A node without a leader completed a snapshot from the files of any nodes.
+    SnapshotRepaired,
+    /// Damage left no copy of something, and the nodes said so.
+    StoppedByDamage,
+    /// A running node fetched damaged values from another one.
+    ValuesRepaired,
     /// A running node replaced its damaged files.
     ReplacedWhileRunning,
     /// A node received items of a checkpoint.

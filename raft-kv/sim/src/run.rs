@@ -161,7 +161,7 @@ impl<A: App> World<A> {
         })
     }
 
-    /// Checks liveness (L1 to L8). The faults end, and a majority of the nodes continues. The
+    /// Checks liveness (L1 to L9). The faults end, and a majority of the nodes continues. The
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up.
     fn recover(&mut self) -> Checked {
@@ -231,7 +231,8 @@ impl<A: App> World<A> {
             world.is_version_raised(&good)
         })?;
         self.check_slow_nodes()?;
-        self.wait_for_history(&good)
+        self.wait_for_history(&good)?;
+        self.damage_everywhere(&good)
     }
 
     /// Lets the clients finish their operations, and begin no new ones.
@@ -290,7 +291,7 @@ impl<A: App> World<A> {
     }
 
     /// Runs until the condition holds, or reports a violation after `patience`.
-    fn wait_for(
+    pub(crate) fn wait_for(
         &mut self,
         patience: Duration,
         invariant: &'static str,
@@ -319,8 +320,25 @@ impl<A: App> World<A> {
         core.iter().find(leads).copied()
     }
 
+    /// The machines of all members, if these include them. Otherwise none.
+    pub(crate) fn members_among(&self, hosts: &[usize]) -> Vec<usize> {
+        let leader = self
+            .leader(hosts)
+            .and_then(|leader| self.hosts[leader].process.as_ref());
+        let raft = leader.and_then(|process| process.replica.raft());
+        let members = raft.iter().flat_map(|raft| raft.membership().members());
+        let host_of = |member| {
+            hosts
+                .iter()
+                .copied()
+                .find(|&it| self.hosts[it].is_intact(member))
+        };
+        let found: Option<Vec<usize>> = members.map(|(member, _)| host_of(member)).collect();
+        found.unwrap_or_default()
+    }
+
     /// Returns whether all members have applied the whole log.
-    fn have_caught_up(&self, hosts: &[usize]) -> bool {
+    pub(crate) fn have_caught_up(&self, hosts: &[usize]) -> bool {
         let committed = self.checks.committed();
         let members = self
             .leader(hosts)

@@ -16,7 +16,7 @@ use raft_kv::api::{
 use raft_kv::internals::snapshot::{self, SnapshotResult, Task, Worker, Written};
 use raft_kv::node::StateMachine;
 use raft_kv::node::data::{DataConfig, DataFiles, MissingItems};
-use raft_kv::node::replica::SnapshotJob;
+use raft_kv::node::replica::{Chunk, SnapshotJob};
 use raft_kv::store::large_value::{LARGE_VALUE_BYTES, without_evicted};
 use raft_kv::store::{Item, Settings, Store};
 use raft_kv::wire::{self, SnapshotFile, SnapshotHead};
@@ -232,11 +232,15 @@ impl Node {
         let (cluster, bytes) = (head(1).cluster, bytes.unwrap());
         let (mut job, mut received) = (
             SnapshotJob::Write {
-                cluster,
-                file,
                 run,
-                offset,
-                bytes,
+                chunk: Chunk {
+                    cluster,
+                    file,
+                    offset,
+                    bytes,
+                    may_be_damaged: false,
+                    store: Some(Box::new(self.store.clone())),
+                },
             },
             0,
         );
@@ -595,14 +599,51 @@ fn a_checkpoint_replaces_a_damaged_file_from_memory() {
 }
 
 #[test]
+fn a_damaged_table_costs_no_item() {
+    let mut node = Node::new();
+    node.apply((0..6).map(|key| put(key, [10, 1000][key % 2])));
+    node.checkpoint().unwrap();
+    let expected = copy_of(&node.store);
+    node.disk.rot(&node.data_files()[0], |bytes| {
+        bytes.truncate(bytes.len() - 20)
+    });
+    let node = node.restart(Keep::All).unwrap();
+    assert!(node.data.catalog.damage().is_some());
+    node.assert_equals(&expected);
+}
+
+#[test]
+fn a_follower_fetches_only_damaged_items_and_none_that_it_has_applied() {
+    let [mut leader, mut follower] = [Node::new(), Node::new()];
+    for node in [&mut leader, &mut follower] {
+        node.apply((0..20).map(|key| put(key, 1000)));
+        node.checkpoint().unwrap();
+        node.apply((20..40).map(|key| put(key, 1000)));
+    }
+    follower
+        .disk
+        .rot(&follower.data_files()[0], |bytes| bytes[500] ^= 1);
+    follower.data.verify(|_| true);
+    leader.apply([put(40, 1000)]);
+    let file = leader.checkpoint().unwrap();
+    let (bytes, is_installed) = follower.fetch(&mut leader, file, usize::MAX, |_, _| {});
+    assert!(is_installed && (2000..2100).contains(&bytes), "{bytes}");
+    follower.assert_equals(&leader.store);
+}
+
+#[test]
 fn the_start_after_a_lost_value_finds_the_damage() {
     let mut node = Node::new();
     node.apply((0..3).map(|key| put(key, 1000)));
     node.checkpoint().unwrap();
-    node.disk.rot(&node.data_files()[0], |bytes| bytes[50] ^= 1);
+    node.disk
+        .rot(&node.data_files()[0], |bytes| bytes[500] ^= 1);
     let mut node = node.restart(Keep::All).unwrap();
-    node.data.verify(|_| true);
-    assert!(node.checkpoint().is_none());
+    let items = node.store.items().cloned().collect();
+    let loaded = node.run(SnapshotJob::LoadValues { items });
+    assert!(
+        matches!(loaded, Some(SnapshotResult::ValuesLoaded(Err(lost))) if lost.items.len() == 1)
+    );
     let error = node.restart(Keep::All).err().unwrap();
     assert!(
         error.to_string().contains("lack 1 of the snapshot's keys"),

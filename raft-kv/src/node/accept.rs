@@ -285,6 +285,10 @@ pub fn decode_frame(
             from: convert::member_from_net(named),
             message: wire::decode_history(frame.body)?,
         }),
+        kind::REPAIR => Ok(PeerEvent::Repair {
+            from: convert::member_from_net(named),
+            message: wire::decode_repair(frame.body)?,
+        }),
         kind => Err(DecodeError::UnknownKind {
             what: "frame between nodes",
             kind,

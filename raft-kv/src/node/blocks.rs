@@ -43,6 +43,11 @@ impl Block {
         let bytes = (length as u64).saturating_add(CHECKSUM_BYTES);
         Self { offset, bytes }
     }
+
+    /// The offset of the next block.
+    pub(super) fn end(self) -> u64 {
+        self.offset.saturating_add(self.bytes)
+    }
 }
 
 /// Without this, serde would encode one byte at a time.

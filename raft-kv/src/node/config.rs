@@ -63,12 +63,12 @@ pub struct NodeConfig {
     /// Addresses to use instead of those in the membership. Tests use this to put a proxy between
     /// nodes.
     pub dial_override: BTreeMap<u64, String>,
-    /// Take a snapshot and compact the log after at most this number of entries. At least 1.
-    /// Default 500,000, which a restart replays in about a second.
-    /// [`snapshot_bytes`](Self::snapshot_bytes) may cause one earlier. Nodes take their snapshots
-    /// slightly earlier, depending on their ids, so that they do not all do it at the same time.
+    /// Take a snapshot and compact the log after this number of entries. At least 1. Default
+    /// 500,000, which a restart replays in about a second. [`snapshot_bytes`](Self::snapshot_bytes)
+    /// may cause one earlier. With equal settings, all nodes take equal snapshots, which can repair
+    /// each other.
     pub snapshot_every: u64,
-    /// Take a snapshot after at most this many bytes of entries. At least 1. Default 64 MiB. This
+    /// Take a snapshot after about this many bytes of entries. At least 1. Default 64 MiB. This
     /// limit and [`snapshot_every`](Self::snapshot_every) grow in proportion if the last snapshot
     /// was more than twice as large, or if the store has more than half a million keys.
     pub snapshot_bytes: usize,
@@ -252,9 +252,6 @@ impl NodeConfig {
     pub fn core(&self, seed: u64) -> Result<Config, NodeConfigError> {
         let election_timeout_ticks = ticks("election_timeout", self.election_timeout)?;
         let heartbeat_ticks = ticks("heartbeat", self.heartbeat)?;
-        // All nodes apply the same entries. With different limits, a majority is not busy with a
-        // snapshot while one node writes its own.
-        let sooner = self.id % 4;
         let config = Config::new(seed);
         let config = Config {
             election_timeout_ticks,
@@ -265,8 +262,8 @@ impl NodeConfig {
             batch_bytes_max: BATCH_BYTES_MAX,
             log_cache_bytes_max: LOG_CACHE_BYTES_MAX,
             snapshots: Some(SnapshotPolicy {
-                entries_max: self.snapshot_every - self.snapshot_every / 16 * sooner,
-                bytes_max: self.snapshot_bytes - self.snapshot_bytes / 16 * sooner as usize,
+                entries_max: self.snapshot_every,
+                bytes_max: self.snapshot_bytes,
                 // A follower that was away for a short time continues from the log, and needs no
                 // snapshot.
                 retained_entries: self.snapshot_tail,

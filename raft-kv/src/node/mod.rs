@@ -41,6 +41,8 @@ mod monitoring;
 pub(crate) mod network;
 mod node_loop;
 mod peers;
+#[doc(hidden)]
+pub mod repair;
 pub mod replica;
 mod security;
 pub(crate) mod server;

@@ -13,7 +13,7 @@ use tracing::{debug, trace};
 use super::bootstrap::{BootstrapMessage, NodeAddresses};
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use crate::convert;
-use crate::wire::{self, HistoryMessage, MEMBERS_MAX, Transfer, kind};
+use crate::wire::{self, HistoryMessage, MEMBERS_MAX, RepairMessage, Transfer, kind};
 
 /// How a node connects to others.
 #[derive(Clone)]
@@ -277,6 +277,16 @@ impl Peers {
         };
         if let Err(error) = peer.try_send(kind::HISTORY, 0, wire::encode_history(message)) {
             trace!(%to, %error, "a history message was not sent");
+        }
+    }
+
+    /// Sends a message about a repair. A lost request is sent again.
+    pub(crate) fn send_repair(&self, to: NodeId, message: &RepairMessage) {
+        let Some(peer) = self.peers.get(&to) else {
+            return;
+        };
+        if let Err(error) = peer.try_send(kind::REPAIR, 0, wire::encode_repair(message)) {
+            trace!(%to, %error, "a repair message was not sent");
         }
     }
 

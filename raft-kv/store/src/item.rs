@@ -365,6 +365,23 @@ impl Item {
         Ok(())
     }
 
+    /// Takes a large value that cannot be read from another node's copy of this item. It stays in
+    /// memory until it gets a new address. Returns false if the copy has another value.
+    pub fn repair_value(&self, copy: &Self) -> bool {
+        let (Some(large), Ok(ValueRef::Large(value))) = (self.large_value(), copy.read_value())
+        else {
+            return false;
+        };
+        let is_equal = self.value_digest() == copy.value_digest();
+        if is_equal {
+            let (memory, disk) = (Some(value), None);
+            let before = std::mem::replace(&mut *large.copies(), Copies { memory, disk });
+            // This may close a file, so it happens without the lock.
+            drop(before);
+        }
+        is_equal
+    }
+
     /// Removes a large value from memory, if it is in a file.
     pub fn evict_value(&self) {
         let evicted = self.large_value().and_then(|large| {

@@ -70,6 +70,7 @@
 //! | 2 | bootstrap message | future members, one way |
 //! | 3 | transfer message | members, one way |
 //! | 4 | history message | members, one way |
+//! | 5 | repair message | members, one way |
 //! | 16 | request | client to node |
 //! | 17 | response | node to client, with the request's id |
 //!
@@ -387,6 +388,21 @@
 //! | 2 | the sender has no file with the revision | revision |
 //!
 //! `raft-kv/src/node/history/file.rs` specifies the files.
+//!
+//! # Repair message
+//!
+//! A damaged member fetches what it has lost from the others, in frames of kind 5. A message is the
+//! version, 1, and in packed form either 0 and a request, or 1, that request and its content:
+//!
+//! | request | | fields | content |
+//! |---|---|---|---|
+//! | 0 | inventory | | 0, a list of runs, a list of snapshots |
+//! | 1 | entries | index, term | 1, a list of consecutive entries: kind and payload |
+//! | 2 | chunk of a snapshot file | index, term, offset | 2, bytes |
+//! | 3 | items | bytes: their ids | 2, bytes: the first items, as in a transfer |
+//!
+//! A run has a term, its first and its last index, and optionally the term before it. A snapshot
+//! has an index, a term, a length and a checksum. Empty content means that the sender has no copy.
 //!
 //! # Node information
 //!

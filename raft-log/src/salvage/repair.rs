@@ -22,7 +22,7 @@ use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts};
 /// segment follows.
 const DRAFT_PREFIX: &str = "superblock.repair-";
 /// Ends the name of a snapshot file that the new log does not use.
-const DAMAGED_SUFFIX: &str = ".damaged";
+pub(super) const DAMAGED_SUFFIX: &str = ".damaged";
 /// The most bytes of payload that are copied with one commit.
 const COPY_BYTES_MAX: u64 = 4 << 20;
 

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use super::End;
 use crate::error::{Damage, Failure, OpenError};
 use crate::files::Files;
-use crate::format::{Checkpoint, Content, HEADER_BYTES, MARK_REPLACES, RecordHeader, RecordType};
+use crate::format::{
+    Checkpoint, Content, HEADER_BYTES, MARK_REPLACES, RecordHeader, RecordType, SegmentHeader,
+};
 use crate::index::{Index, Staged};
 use crate::open_files::SegmentInfo;
 use crate::position::{Position, RecordId};
@@ -267,8 +269,7 @@ impl<F: Files> Scan<F> {
             index: self.entries.last,
             term: self.entries.term(self.entries.last).unwrap_or(0),
         };
-        let is_stated =
-            self.knows_last && self.knows_metadata && (last.term > 0 || last.index == 0);
+        let is_stated = self.knows_last && (last.term > 0 || last.index == 0);
         let was_further = self
             .facts
             .as_ref()
@@ -281,9 +282,9 @@ impl<F: Files> Scan<F> {
         {
             return Ok(End::Unknown);
         }
-        // Without both copies of the superblock, only the prepared next segment proves that no
-        // later one was in use.
-        if self.one_copy || self.current_facts().is_none() {
+        // Without the superblock, only the prepared next segment proves that no later one was in
+        // use.
+        if self.current_facts().is_none() {
             let next = end.segment + 1;
             let prepared = match numbers.last() == Some(&next) {
                 true => open(segment_dir, next)?,
@@ -293,8 +294,13 @@ impl<F: Files> Scan<F> {
                 return Ok(End::Unknown);
             }
         }
-        let metadata = self.metadata.clone();
-        Ok(End::Known { last, metadata })
+        let was_never_repaired = |facts: &SuperblockFacts| facts.damaged_below == 0;
+        Ok(match self.metadata.clone() {
+            metadata if self.knows_metadata => End::Known { last, metadata },
+            // Only the metadata records what an earlier repair has lost.
+            None if !self.current_facts().is_some_and(was_never_repaired) => End::Unknown,
+            _ => End::MetadataLost { last },
+        })
     }
 
     /// The snapshot and the newest entries that continue it, as a log.
@@ -330,8 +336,8 @@ impl<F: Files> Scan<F> {
     }
 }
 
-/// Opens a segment. `None` if its header or its length is wrong.
-fn open<F: Files>(
+/// Opens a segment. `None` if its length is wrong, or its header cannot be rebuilt.
+pub(super) fn open<F: Files>(
     segment_dir: &SegmentDir<F>,
     number: u64,
 ) -> Result<Option<Segment<F>>, OpenError> {
@@ -351,7 +357,7 @@ fn open<F: Files>(
 }
 
 /// The first valid record from `offset` on, with its offset.
-fn next_record<F: Files>(
+pub(super) fn next_record<F: Files>(
     window: &mut Window<'_, F>,
     mut offset: u32,
 ) -> io::Result<Option<(u32, RecordHeader)>> {
@@ -377,7 +383,13 @@ fn has_batches<F: Files>(segment: &Segment<F>) -> io::Result<bool> {
 
 /// Whether there is no sign of a write from `offset` on.
 fn ends_at<F: Files>(segment: &Segment<F>, offset: u32) -> Result<bool, Failure> {
-    let tail = read_tail(&mut segment.window(), offset, offset, &segment.header);
+    // A write would begin in the zeros after the last one. Other bytes after these zeros are only
+    // damage, so they count as little as the old bytes of a recycled file.
+    let header = SegmentHeader {
+        recycled: true,
+        ..segment.header
+    };
+    let tail = read_tail(&mut segment.window(), offset, offset, &header);
     let tail = tail.map_err(|source| Failure::new("read the segment", &segment.path, source))?;
     Ok(tail.written_end == offset)
 }

@@ -15,7 +15,7 @@ use crate::format::BadBlock;
 use crate::superblock::read_full;
 
 /// How much of a file is verified.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Verifier {
     path: PathBuf,
     id: SnapshotId,

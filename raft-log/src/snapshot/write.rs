@@ -157,6 +157,22 @@ impl<F: Files> SnapshotReceiver<F> {
         self.verifier.offset() + self.unit.len() as u64
     }
 
+    /// How many of these bytes continue the file with whole, valid blocks. Write only those if the
+    /// source may be damaged, and get the next block from another one. Returns 0 if an earlier
+    /// write has ended within a block.
+    #[must_use]
+    pub fn valid_bytes(&self, bytes: &[u8]) -> usize {
+        let (mut verifier, mut rest) = (self.verifier.clone(), bytes);
+        while let Some((unit, after)) = rest.split_at_checked(verifier.unit_bytes())
+            && self.unit.is_empty()
+            && !unit.is_empty()
+            && verifier.take(unit).is_ok()
+        {
+            rest = after;
+        }
+        bytes.len() - rest.len()
+    }
+
     /// Adds the next bytes of the file.
     ///
     /// # Errors

@@ -59,6 +59,7 @@ impl<A: App> World<A> {
                 self.hit(Mark::Joined);
                 self.rejoined(host);
             }
+            Notice::ValuesRepaired { .. } => self.hit(Mark::ValuesRepaired),
             Notice::VersionRaised { .. } => self.hit(Mark::VersionRaised),
             Notice::Wiped { .. } => self.hit(Mark::WipedKeptOut),
             _ => {}

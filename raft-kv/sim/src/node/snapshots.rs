@@ -19,8 +19,9 @@ use crate::world::{Checked, Event, World};
 use raft_kv::internals::inbox::DiskEvent;
 use raft_kv::internals::snapshot::Written;
 use raft_kv::internals::snapshot::{Lane, SnapshotResult, Task, Worker};
-use raft_kv::node::data::DataFiles;
+use raft_kv::node::data::{DataFiles, LostValues};
 use raft_kv::node::history::{HistoryAction, HistoryResult};
+use raft_kv::node::repair::RepairResult;
 use raft_kv::node::replica::{SnapshotAction, SnapshotJob};
 use raft_kv::node::{Exit, StateMachine};
 use raft_kv::wire;
@@ -69,6 +70,10 @@ impl<A: App> World<A> {
                 };
                 let body = wire::encode_transfer(&message);
                 self.send_body(host, channel, (wire::kind::TRANSFER, body));
+            }
+            SnapshotAction::SendRepair { to, message } => {
+                let body = wire::encode_repair(&message);
+                self.send_body(host, Channel::messages(to), (wire::kind::REPAIR, body));
             }
             SnapshotAction::TransferEnded { to } => self.close_bulk(host, to),
         }
@@ -187,6 +192,11 @@ impl<A: App> World<A> {
             DiskEvent::Snapshot(SnapshotResult::History(HistoryResult::Received(Ok(Some(_))))) => {
                 self.hit(Mark::HistoryFetched);
             }
+            DiskEvent::Snapshot(SnapshotResult::Repair(RepairResult::Written(Written::Whole(
+                ..,
+            )))) => {
+                self.hit(Mark::SnapshotRepaired);
+            }
             DiskEvent::Snapshot(SnapshotResult::Restored { last, machine }) => {
                 return Some((*last, machine.state_hash()));
             }
@@ -218,8 +228,13 @@ fn failure<S>(answer: &SnapshotResult<S>) -> Option<String> {
         | SnapshotResult::ItemsRead {
             bytes: Err(why), ..
         }
-        | SnapshotResult::ValueLost { why, .. }
-        | SnapshotResult::ValuesLoaded(Err(why))
+        | SnapshotResult::LacksValues {
+            lost: LostValues { why, .. },
+            ..
+        }
+        | SnapshotResult::ValuesLoaded(Err(LostValues { why, .. }))
+        | SnapshotResult::ItemsLost(why)
+        | SnapshotResult::Repair(RepairResult::Written(Written::Failed(why)))
         | SnapshotResult::Written {
             written: Written::Failed(why),
             ..

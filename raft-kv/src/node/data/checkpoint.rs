@@ -12,7 +12,7 @@ use raft_log::Files;
 use super::file::{DataFile, item_bytes};
 use super::{DataFiles, find_all, take};
 use crate::api::Revision;
-use crate::node::blocks::is_full;
+use crate::node::blocks::{is_damage, is_full};
 use crate::store::large_value::ValueLocation;
 use crate::store::{Item, ItemId, Store};
 use crate::wire::ItemIds;
@@ -93,6 +93,9 @@ impl<F: Files> DataFiles<F> {
 
     /// Makes all items of the checkpoint at this entry durable, and then lets `finish` make the
     /// checkpoint itself durable.
+    ///
+    /// # Errors
+    /// [`LostValues`](super::LostValues), or those of the file system.
     pub(crate) fn carry_out<T>(
         &self,
         plan: Plan,
@@ -102,6 +105,10 @@ impl<F: Files> DataFiles<F> {
     ) -> io::Result<T> {
         let finished = self
             .write(&plan.written, is_cancelled)
+            .map_err(|error| match is_damage(&error) {
+                true => io::Error::other(self.lost_values(&plan.written, &error)),
+                false => error,
+            })
             .and_then(|()| finish());
         // Values that are in no file stay in memory.
         plan.evicted.iter().for_each(Item::evict_value);

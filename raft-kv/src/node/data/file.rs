@@ -7,10 +7,11 @@
 //!
 //! | blocks | content |
 //! |---|---|
-//! | any number, mixed | one large value, or [`Record`]s |
+//! | any number of groups | the length of the next block's content (8 bytes, little-endian); [`Record`]s; each of their large values |
 //! | two | the [`Table`] and its offset |
 //!
-//! So a node can load its keys without reading their large values.
+//! So a node can load its keys without reading their large values. If the table is damaged, it
+//! still finds the groups before the first damaged one.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::node::blocks::{Block, BlockFile, BlockWriter, as_bytes};
-use crate::store::large_value::{ValueAddress, ValueDigest, ValueFile, ValueRef};
+use crate::store::large_value::{ValueAddress, ValueDigest, ValueFile};
 use crate::store::{Item, ItemId, Metadata};
 use crate::wire::ItemIds;
 
@@ -42,6 +43,8 @@ pub(super) enum Value<'a> {
     Here(#[serde(serialize_with = "as_bytes")] &'a [u8]),
     /// It is the content of the block at this offset. See [`ValueDigest`] for the others.
     InBlock {
+        /// Follows from the lengths of the values before it.
+        #[serde(skip)]
         offset: u64,
         length: usize,
         hash: u64,
@@ -125,18 +128,37 @@ impl ValueFile for DataFile {
 }
 
 impl DataFile {
-    /// Reads the table. If that fails, the file is damaged and has no items.
+    /// Reads the table. If that fails, the file is damaged, and may lack items.
     pub(super) fn open(blocks: BlockFile) -> Self {
         let table = blocks.read_table().and_then(|table: Table| {
             let ids = ItemIds::decode(table.ids).map_err(|error| blocks.damaged(error))?;
             Ok((table.blocks, ids.iter().collect()))
         });
-        let (record_blocks, mut ids): (_, Vec<_>) = table.unwrap_or_default();
-        ids.shrink_to_fit();
-        Self {
+        let mut file = Self {
             blocks,
-            record_blocks,
-            ids,
+            record_blocks: Vec::new(),
+            ids: Vec::new(),
+        };
+        match table {
+            Ok(table) => (file.record_blocks, file.ids) = table,
+            Err(_) => file.find_groups(),
+        }
+        file.ids.shrink_to_fit();
+        file
+    }
+
+    /// Follows the groups from the start of the file, until one cannot be read.
+    fn find_groups(&mut self) {
+        let mut next = Block::with_content(0, size_of::<u64>());
+        while let Ok(length) = self.blocks.read(next) {
+            let length = u64::from_le_bytes(length.try_into().unwrap_or_default());
+            let (block, mut ids) = (Block::with_content(next.end(), length as usize), Vec::new());
+            let Ok(end) = self.read_records(block, |record| ids.push(record.id())) else {
+                return;
+            };
+            self.record_blocks.push((block, self.ids.len()));
+            self.ids.extend(ids);
+            next = Block::with_content(end, size_of::<u64>());
         }
     }
 
@@ -153,31 +175,55 @@ impl DataFile {
         Some(self.record_blocks.get(begun.checked_sub(1)?)?.0)
     }
 
-    /// Passes the records of a block to a function.
+    /// Passes the records of a block to a function. Returns where their group ends.
     pub(super) fn read_records(
         &self,
         block: Block,
-        each: impl FnMut(Record<'_>),
-    ) -> io::Result<()> {
-        let content = self.blocks.read(block)?;
-        self.blocks.decode(&content)?.into_iter().for_each(each);
-        Ok(())
+        mut each: impl FnMut(Record<'_>),
+    ) -> io::Result<u64> {
+        let (content, mut end) = (self.blocks.read(block)?, block.end());
+        for mut record in self.blocks.decode::<Record<'_>>(&content)? {
+            if let Value::InBlock { offset, length, .. } = &mut record.value {
+                *offset = end;
+                end = Block::with_content(end, *length).end();
+            }
+            each(record);
+        }
+        Ok(end)
+    }
+
+    /// Reads the whole file, and returns the ids of the items that are not damaged.
+    pub(super) fn readable_ids(self: &Arc<Self>) -> Vec<ItemId> {
+        let mut ids = Vec::new();
+        for &(block, _) in &self.record_blocks {
+            // Other blocks may be readable.
+            let _ = self.read_records(block, |record| {
+                ids.extend(record.item(self).read_value().ok().map(|_| record.id()));
+            });
+        }
+        ids
     }
 
     /// Reads and checks the whole file. `pace` gets the number of bytes after each read, and
     /// returns whether to go on. Returns whether it has reached the end.
     pub(super) fn verify(self: &Arc<Self>, pace: &mut dyn FnMut(u64) -> bool) -> io::Result<bool> {
         self.blocks.read_table::<Table>()?;
+        let mut start = 0;
         for &(block, _) in &self.record_blocks {
-            let content = self.blocks.read(block)?;
-            for record in self.blocks.decode::<Record<'_>>(&content)? {
-                if let Value::InBlock { .. } = record.value
-                    && !pace(record.item(self).read_evicted()?.len() as u64)
-                {
+            self.blocks
+                .read(Block::with_content(start, size_of::<u64>()))?;
+            let mut large = Vec::new();
+            start = self.read_records(block, |record| {
+                if let Value::InBlock { .. } = record.value {
+                    large.push(record.item(self));
+                }
+            })?;
+            for item in large {
+                if !pace(item.read_evicted()?.len() as u64) {
                     return Ok(false);
                 }
             }
-            if !pace(content.len() as u64) {
+            if !pace(block.end() - block.offset) {
                 return Ok(false);
             }
         }
@@ -185,33 +231,40 @@ impl DataFile {
     }
 }
 
-/// Writes items, whose ids must ascend. Returns the length of the file, and the offsets of the
-/// large values.
+/// Writes items, whose ids must ascend. A block of records has about `block_bytes` at most. Returns
+/// the length of the file, and the offsets of the large values.
 pub(super) fn write<'a>(
     mut out: BlockWriter<'_>,
     items: &'a [Item],
     block_bytes: usize,
 ) -> io::Result<(u64, Vec<(&'a Item, u64)>)> {
+    /// A damaged block of records costs its whole group, so a file has at least this many.
+    const GROUPS_MIN: u64 = 64;
+    let group_bytes_max = (items.iter().map(item_bytes).sum::<u64>() / GROUPS_MIN).max(1024);
     let (mut blocks, mut offsets) = (Vec::new(), Vec::new());
-    let (mut records, mut before) = (Vec::new(), 0);
+    let (mut records, mut large, mut group_bytes, mut before) = (Vec::new(), Vec::new(), 0, 0);
     for (count, item) in (1..).zip(items) {
-        let bytes = item.read_value()?;
-        let value = match (&bytes, item.value_digest()) {
-            (ValueRef::Large(bytes), Some(ValueDigest { length, hash })) => {
-                let offset = out.block(bytes)?.offset;
-                offsets.push((item, offset));
-                Value::InBlock {
-                    offset,
-                    length,
-                    hash,
-                }
+        let small;
+        let value = if let Some(ValueDigest { length, hash }) = item.value_digest() {
+            large.push(item);
+            Value::InBlock {
+                offset: 0,
+                length,
+                hash,
             }
-            _ => Value::Here(&bytes),
+        } else {
+            small = item.read_value()?;
+            Value::Here(&small)
         };
         postcard::to_io(&Record::of(item, value), &mut records).map_err(io::Error::other)?;
-        if records.len() >= block_bytes || count == items.len() {
+        group_bytes += item_bytes(item);
+        if records.len() >= block_bytes || group_bytes >= group_bytes_max || count == items.len() {
+            out.block(&(records.len() as u64).to_le_bytes())?;
             blocks.push((out.block(&records)?, before));
-            before = count;
+            for item in large.drain(..) {
+                offsets.push((item, out.block(&item.read_value()?)?.offset));
+            }
+            (before, group_bytes) = (count, 0);
             records.clear();
         }
     }

@@ -26,7 +26,34 @@ impl MissingItems {
     }
 }
 
+/// Evicted values that cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("{why}")]
+pub struct LostValues {
+    /// Their items, in the order of their ids. There may be more.
+    pub items: Vec<Item>,
+    /// The first damage.
+    pub why: String,
+}
+
 impl<F: Files> DataFiles<F> {
+    /// Finds the values that cannot be read, after this error for one of them.
+    pub(crate) fn lost_values(&self, items: &[Item], error: &io::Error) -> LostValues {
+        // Their copies stay in memory until a checkpoint has written them.
+        let mut left = 2 * self.config.file_bytes;
+        let lost = items.iter().filter(|item| item.read_value().is_err());
+        let lost = lost.take_while(|item| {
+            let had_room = left > 0;
+            left = left.saturating_sub(item_bytes(item));
+            had_room
+        });
+        let mut items: Vec<Item> = lost.cloned().collect();
+        items.sort_unstable_by_key(Item::id);
+        items.dedup_by_key(|item| item.id());
+        let why = error.to_string();
+        LostValues { items, why }
+    }
+
     /// Reads these items. Of the large values, only the newest are loaded.
     ///
     /// # Errors

@@ -30,9 +30,9 @@ use super::blocks::{BlockFile, BlockWriter};
 use crate::store::large_value::ValueAddress;
 use crate::store::{Item, ItemId};
 use file::DataFile;
-pub use load::MissingItems;
 pub(crate) use load::salvage;
-pub(crate) use transfer::{ItemReceiver, ItemSender};
+pub use load::{LostValues, MissingItems};
+pub(crate) use transfer::{ItemReceiver, ItemSender, WANTED_MAX, read_from_store, take_item};
 
 /// The default memory for large values.
 pub(crate) const VALUE_MEMORY_BYTES: u64 = 256 << 20;

@@ -377,6 +377,12 @@ pub fn restore<F: Files, S: StateMachine>(
         restored_state::remove(files, dir);
     }
     let Some((file, _)) = &disk.snapshot else {
+        // The node will receive a snapshot, and must know which of its items it can still read.
+        if disk.hard_state.claim.is_some() {
+            directory.data.verify(|_| true);
+            (directory.data.mark_damaged())
+                .map_err(|source| data_failure("mark a damaged data file", dir, source))?;
+        }
         return Ok(None);
     };
     // Nothing can cancel this, because the node has not started yet.

@@ -1,5 +1,5 @@
 //! Repairs a damaged data directory, so that the node can start with what is left. The core's
-//! claim keeps the cluster safe until the leader has sent the rest.
+//! claim keeps the cluster safe until other nodes have sent the rest.
 
 use std::path::Path;
 
@@ -142,7 +142,7 @@ pub(super) fn repair<F: Files>(
     repaired.map_err(|source| failed(source, bytes))?;
     let outcome = match hard_state.claim {
         None => "no entry is lost",
-        Some(_) => "the leader will send the entries that are lost",
+        Some(_) => "other nodes will send the entries that are lost",
     };
     warn!(dir = %dir.display(), %kept, "repaired the data directory; {outcome}. Check the disk. The damage: {damage}");
     Ok(())
@@ -194,6 +194,12 @@ fn fallback<F: Files>(salvage: &Salvage<F>) -> Result<Option<Fallback>, DiskErro
     (decoded.transpose()).map_err(|source| DiskError::Decode { what, source })
 }
 
+fn decode(metadata: &[u8]) -> Result<Metadata, DiskError> {
+    let what = "the metadata";
+    let decoded = wire::decode_metadata(metadata.to_vec().into());
+    decoded.map_err(|source| DiskError::Decode { what, source })
+}
+
 /// The metadata with which a node breaks no promise of its damaged log. None if there is none.
 pub(crate) fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>, DiskError> {
     let mut metadata = match &salvage.end {
@@ -201,14 +207,28 @@ pub(crate) fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Met
             last,
             metadata: Some(newest),
         } => {
-            let what = "the metadata";
-            let newest = wire::decode_metadata(newest.clone().into());
-            let newest = newest.map_err(|source| DiskError::Decode { what, source })?;
+            let newest = decode(newest)?;
             let last = LogId::new(last.index, last.term);
             Metadata {
                 hard_state: newest.hard_state.after_damage(last),
                 ..newest
             }
+        }
+        End::MetadataLost { last } => {
+            let Some(Fallback { mut metadata, .. }) = fallback(salvage)? else {
+                return Ok(None);
+            };
+            // Only a repair sets a claim, so earlier metadata has every claim that may still hold.
+            let earlier = salvage
+                .recovery
+                .metadata
+                .as_deref()
+                .map(decode)
+                .transpose()?;
+            metadata.hard_state.claim = earlier.and_then(|it| it.hard_state.claim);
+            let last = LogId::new(last.index, last.term);
+            metadata.hard_state = metadata.hard_state.after_damage(last);
+            metadata
         }
         End::Known { .. } | End::Unknown => match fallback(salvage)? {
             Some(fallback) => fallback.metadata,

@@ -111,6 +111,9 @@ impl NodeLoop {
                 self.parts.snapshots.submit(task);
             }
             SnapshotAction::Send { to, message } => self.parts.peers.send_transfer(to, &message),
+            SnapshotAction::SendRepair { to, message } => {
+                self.parts.peers.send_repair(to, &message)
+            }
             SnapshotAction::TransferEnded { to } => self.parts.peers.end_transfer(to),
         }
     }

@@ -18,6 +18,13 @@ pub(super) fn notice(notice: &Notice) {
                 "a file is damaged, so this node replaces it with a new snapshot. Check the disk. The damage: {what}"
             );
         }
+        Notice::ValuesRepaired { count } => {
+            info!(count, "received damaged values from other nodes")
+        }
+        Notice::ValueNotFound { key } => warn!(
+            key = %key.escape_ascii(),
+            "the value of this key is damaged, and no node that answers has a copy; this node takes no snapshots until one does. If all nodes run, stop them and run `raft-kv recover`"
+        ),
         Notice::VersionRaised { version } => info!(version, "cluster version changed"),
         Notice::Wiped { member, now } => lost(*member, *now),
         Notice::SnapshotNotSent { to, why } => {

@@ -8,6 +8,7 @@ use raft_core::{Delays, Index, MemberId, NodeId, Raft};
 use tracing::{info, warn};
 
 use crate::api::{DISK_IS_FULL, NodeStatus, state_percent};
+use crate::node::repair::NotFound;
 
 /// After this time, a node without a cluster logs what it waits for. Most clusters are formed at
 /// once.
@@ -17,7 +18,8 @@ const WARN_TICKS: u64 = 3_000;
 
 /// After this time without a leader, a node that has lost entries logs what to do.
 const NO_SENDER_TICKS: u64 = 500;
-const NO_SENDER_ADVICE: &str = "start all nodes. If they still elect no leader, stop them and give all their data directories to `raft-kv recover`";
+const NO_SENDER_ADVICE: &str =
+    "If they elect no leader, stop them and give all their data directories to `raft-kv recover`";
 
 /// A sync that takes this long makes writes slow. Usual disks need up to 20 ms.
 const SLOW_SYNC: Duration = Duration::from_millis(200);
@@ -143,8 +145,14 @@ impl Problems {
         }
     }
 
-    /// Records whether this node lacks entries that it has lost to damage.
-    pub(super) fn lost_entries(&mut self, raft: Option<&Raft>, now_ticks: u64) {
+    /// Records whether this node lacks entries that it has lost to damage. `not_found` is what the
+    /// other nodes could not supply.
+    pub(super) fn lost_entries(
+        &mut self,
+        raft: Option<&Raft>,
+        not_found: Option<&NotFound>,
+        now_ticks: u64,
+    ) {
         let Some((raft, claim)) = raft.and_then(|raft| Some((raft, raft.claim()?))) else {
             (self.lost_entries, self.no_sender) = (None, None);
             return;
@@ -160,7 +168,21 @@ impl Problems {
             self.no_sender = None;
             return;
         }
-        let problem = format!("{lost}, and there is no leader to send them; {NO_SENDER_ADVICE}");
+        let Some(not_found) = not_found else {
+            self.lost_entries = Some(format!("{lost}; it is asking the other nodes for them"));
+            return;
+        };
+        let advice = match &not_found.silent[..] {
+            [] => format!("all nodes have answered. {NO_SENDER_ADVICE}"),
+            silent => {
+                let nodes: Vec<_> = silent.iter().map(|node| format!("node {node}")).collect();
+                format!("waiting for {}", nodes.join(" and "))
+            }
+        };
+        let problem = format!(
+            "{lost}, there is no leader, and {}; {advice}",
+            not_found.what
+        );
         let (since, is_logged) = self.no_sender.get_or_insert((now_ticks, false));
         if now_ticks - *since >= NO_SENDER_TICKS && !std::mem::replace(is_logged, true) {
             warn!("{problem}");

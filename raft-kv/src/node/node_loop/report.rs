@@ -38,7 +38,9 @@ impl NodeLoop {
         self.problems.waits_for(what_for, in_vain, ticks);
         let unheard = self.unheard();
         self.problems.unheard(unheard);
-        self.problems.lost_entries(self.parts.replica.raft(), ticks);
+        let replica = &self.parts.replica;
+        self.problems
+            .lost_entries(replica.raft(), replica.not_found(), ticks);
         self.sample();
         let wake_up_micros = self.parts.wake_up_timer.delay_micros();
         self.parts.replica.set_wake_up_delay(wake_up_micros);
@@ -94,7 +96,7 @@ impl NodeLoop {
     pub(super) fn inspection(&self) -> Inspection<'_, NodeMachine, ClientWrite, ClientRead> {
         let problems = self.problems.problems().chain(self.peer_problems());
         let damage = self.parts.replica.catalog().damage().map(|what| {
-            format!("a data file is damaged ({what}); if this lasts and the node is the only voter, stop it and run `raft-kv recover`")
+            format!("a data file is damaged ({what}); if this lasts, the log of this node says which value no other node has supplied")
         });
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         Inspection {

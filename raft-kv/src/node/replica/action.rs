@@ -11,9 +11,10 @@ use raft_core::{
 use crate::api::MemberAddresses;
 use crate::node::bootstrap::{BootstrapError, BootstrapMessage, NodeAddresses};
 use crate::node::history::HistoryAction;
+use crate::node::repair::RepairJob;
 use crate::node::{ApplyError, StateSnapshot};
-use crate::store::Item;
-use crate::wire::{ItemIds, SnapshotFile, SnapshotHead, Transfer};
+use crate::store::{Item, Store};
+use crate::wire::{ItemIds, RepairMessage, SnapshotFile, SnapshotHead, Transfer};
 
 /// An action for the node loop. `O` is the output of the state machine; `W` and `R` are the waiters
 /// of writes and reads.
@@ -111,6 +112,13 @@ pub enum SnapshotAction {
         /// The message.
         message: Transfer,
     },
+    /// Send this message about a repair. It may be lost.
+    SendRepair {
+        /// The receiver.
+        to: NodeId,
+        /// The message.
+        message: RepairMessage,
+    },
     /// The transfer to a node has ended. Its connection can be closed.
     TransferEnded {
         /// The receiver.
@@ -193,22 +201,35 @@ pub enum SnapshotJob {
     /// file. Then call [`Replica::snapshot_written`](super::Replica::snapshot_written); after the
     /// last chunk or a failure, [`Replica::snapshot_received`](super::Replica::snapshot_received).
     Write {
-        /// The cluster that the snapshot must belong to.
-        cluster: ClusterId,
-        /// The file.
-        file: SnapshotFile,
         /// The number of this transfer, to pass back with the answer.
         run: u64,
-        /// The start of the chunk.
-        offset: u64,
         /// The chunk.
-        bytes: Bytes,
+        chunk: Chunk,
     },
+    /// Work for the repair of this node or of another one.
+    Repair(RepairJob),
     /// Remove what was received of a file.
     Discard {
         /// The file.
         file: SnapshotFile,
     },
+}
+
+/// A received chunk of a snapshot file.
+#[derive(Debug)]
+pub struct Chunk {
+    /// The cluster that the snapshot must belong to.
+    pub cluster: ClusterId,
+    /// The file.
+    pub file: SnapshotFile,
+    /// The start of the chunk.
+    pub offset: u64,
+    /// The content.
+    pub bytes: Bytes,
+    /// Whether to write only the part before the first damage. Otherwise, damage is an error.
+    pub may_be_damaged: bool,
+    /// With the last chunk: a copy of this node's store, whose items need not be fetched.
+    pub store: Option<Box<Store>>,
 }
 
 /// Why a request was certainly not carried out.
@@ -314,6 +335,16 @@ pub enum Notice {
         /// The place and the kind.
         what: String,
     },
+    /// Another node has supplied values that are damaged here.
+    ValuesRepaired {
+        /// Their number.
+        count: usize,
+    },
+    /// No other node has supplied a value that is damaged here. The node tries again.
+    ValueNotFound {
+        /// Its key.
+        key: Bytes,
+    },
     /// The cluster version has risen.
     VersionRaised {
         /// The new version.
@@ -394,7 +425,8 @@ pub enum Exit {
     /// An entry is damaged that the node has not applied. The next start repairs the log.
     #[error("the log is damaged, so this node stopped; start it again, which repairs the log: {0}")]
     Damaged(String),
-    /// The only copy of a value is in a damaged data file. The next start repairs the directory.
+    /// The node cannot continue without values that are damaged here, and that no other node has
+    /// supplied. The next start repairs the directory.
     #[error(
         "a data file is damaged, so this node stopped; start it again, and it fetches the lost keys from the leader: {0}"
     )]

@@ -267,7 +267,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let Phase::Formed(member) = &self.phase else {
             return;
         };
-        let mut all = addresses(member.core.membership());
+        let mut all: NodeAddresses = self.listed_for_repair().collect();
+        all.extend(addresses(member.core.membership()));
         // A node that has joined, but has no membership yet, keeps the last announced addresses.
         if all.is_empty() && self.learned_addresses.addresses.is_empty() {
             return;

@@ -44,10 +44,15 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         // Any other node writes nothing for a client. It names the leader, and should do so at
         // once.
         self.role() != RoleName::Leader
-            || (self.backlog.bytes < self.config.backlog_bytes_max
+            || (!self.is_log_busy()
                 && self.unapplied.is_empty()
                 && !self.history.is_behind())
             // They are refused, which needs no disk either.
             || self.is_shutting_down()
+    }
+
+    /// Whether the log has too much to write.
+    pub(super) fn is_log_busy(&self) -> bool {
+        self.backlog.bytes >= self.config.backlog_bytes_max
     }
 }

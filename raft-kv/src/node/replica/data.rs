@@ -1,13 +1,13 @@
 //! Connects the [data files](crate::node::data) of the key-value store to the replica: applying
 //! waits for evicted values and for slow checkpoints, and damaged files are replaced.
 
-use raft_core::{Entry, Index, LogId, Payload, Raft};
+use raft_core::{Entry, Index, Payload, Raft};
 
 use super::action::Exit;
 use super::events::FoundDamage;
 use super::{Replica, SnapshotJob};
 use crate::node::StateMachine;
-use crate::node::data::{Catalog, take};
+use crate::node::data::{Catalog, LostValues, take};
 use crate::store::Item;
 
 /// About the most bytes of values that are loaded at a time.
@@ -15,6 +15,8 @@ const LOADED_BYTES_MAX: u64 = 4 << 20;
 /// While a checkpoint is taken, a node applies at most the size of this many files. Otherwise, new
 /// values could fill the memory faster than checkpoints evict them.
 const UNSAVED_FILES_MAX: u64 = 2;
+/// A node stops after it has asked the others this often for a value that a command reads.
+const FAILED_LOADS_MAX: u32 = 3;
 /// The interval between two looks at the catalog, in ticks.
 const POLL_TICKS: u64 = 10;
 
@@ -25,6 +27,10 @@ pub(super) struct Data {
     /// Whether the state has ever exceeded the memory for values.
     may_have_evicted: bool,
     is_loading: bool,
+    /// Whether the next entry waits for values that other nodes have to supply.
+    waits_for_peers: bool,
+    /// How often they have not supplied them.
+    failed_loads: u32,
     /// The items whose values were loaded for the next entry.
     loaded: Vec<Item>,
     /// While a snapshot is taken: the size of the entries that were applied since.
@@ -52,6 +58,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     pub fn apply_waits_for_disk(&self) -> bool {
         let unsaved_max = UNSAVED_FILES_MAX * self.config.data.file_bytes;
         self.data.is_loading
+            || self.data.waits_for_peers
             || self.data.may_have_evicted && self.data.unsaved_bytes > Some(unsaved_max)
     }
 
@@ -92,23 +99,26 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             .for_each(|item| item.evict_value());
     }
 
-    pub(super) fn on_values_loaded(&mut self, loaded: Result<(), String>) -> Result<(), Exit> {
-        self.data.is_loading = false;
-        loaded.map_err(Exit::ValueLost)
+    pub(super) fn on_values_loaded(&mut self, loaded: Result<(), LostValues>) -> Result<(), Exit> {
+        let Err(lost) = loaded else {
+            (self.data.is_loading, self.data.failed_loads) = (false, 0);
+            return Ok(());
+        };
+        // The other nodes may have overwritten these keys long ago. After a restart, this node gets
+        // a snapshot instead.
+        if self.data.failed_loads >= FAILED_LOADS_MAX || self.repair_peers().is_empty() {
+            return Err(Exit::ValueLost(lost.why));
+        }
+        (self.data.is_loading, self.data.waits_for_peers) = (false, true);
+        self.fetch_values(lost.items);
+        Ok(())
     }
 
-    /// The snapshot at `last` has failed, because an evicted value cannot be read.
-    pub(super) fn on_value_lost(&mut self, last: LogId, why: String) -> Result<(), Exit> {
-        let me = self.identity.member;
-        // Nobody could repair the only voter. While it runs, its other keys can still be read.
-        if !self
-            .raft()
-            .is_some_and(|raft| raft.membership().is_only_voter(me))
-        {
-            return Err(Exit::ValueLost(why));
+    /// The search for lost values has ended. A command that has waited for it tries again.
+    pub(super) fn on_values_fetched(&mut self, has_all: bool) {
+        if std::mem::take(&mut self.data.waits_for_peers) && !has_all {
+            self.data.failed_loads += 1;
         }
-        self.snapshot_taken(last, None);
-        Ok(())
     }
 
     /// Removes the files that are no longer needed, and requests a checkpoint while one is damaged.

@@ -47,6 +47,10 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 if let Event::PeerReplaced { now, .. } = event {
                     self.on_wiped(now);
                 }
+                // From now on, only the membership says where the other nodes are.
+                if let Event::ClaimEnded { .. } = event {
+                    self.refresh_addresses();
+                }
                 self.actions.push_back(Action::Notice(Notice::Core(event)));
             }
         }

@@ -15,10 +15,13 @@ use super::{Action, Fatal, Notice, Phase, Replica};
 use crate::convert;
 use crate::node::StateMachine;
 use crate::node::bootstrap::BootstrapMessage;
+use crate::node::data::LostValues;
 use crate::node::history::HistoryResult;
+use crate::node::repair::RepairResult;
 use crate::release::Release;
 use crate::wire::{
-    self, Fallback, HistoryMessage, ItemIds, Metadata, SnapshotFile, SnapshotHead, Transfer,
+    self, Fallback, HistoryMessage, ItemIds, Metadata, RepairMessage, SnapshotFile, SnapshotHead,
+    Transfer,
 };
 
 /// A message of another node.
@@ -35,6 +38,10 @@ pub enum PeerEvent {
     History {
         from: MemberId,
         message: HistoryMessage,
+    },
+    Repair {
+        from: MemberId,
+        message: RepairMessage,
     },
     /// The release and the address of a node that has connected.
     NodeInfo {
@@ -106,14 +113,15 @@ pub enum SnapshotResult<S> {
         missing: u64,
         bytes: Result<Bytes, String>,
     },
-    /// The snapshot was not taken, because an evicted value cannot be read.
-    ValueLost {
+    /// The snapshot was not taken, because evicted values cannot be read.
+    LacksValues {
         last: LogId,
-        why: String,
+        lost: LostValues,
     },
-    /// The values for a command are in memory. Or the node must stop, because it cannot read
-    /// values that it needs for a command or a received snapshot.
-    ValuesLoaded(Result<(), String>),
+    /// The values for a command are in memory, or cannot be read.
+    ValuesLoaded(Result<(), LostValues>),
+    /// The data files lack items of a received snapshot. The next start repairs that.
+    ItemsLost(String),
     Verified {
         file: SnapshotFile,
         sound: Result<(), String>,
@@ -130,6 +138,7 @@ pub enum SnapshotResult<S> {
     /// The snapshot that the log refers to cannot be restored.
     NotRestored(String),
     History(HistoryResult),
+    Repair(RepairResult),
 }
 
 /// The result of writing a received chunk.
@@ -173,7 +182,7 @@ impl<S: StateMachine> DiskEvent<S> {
 impl<S> SnapshotResult<S> {
     /// Whether the node may stop because of it.
     pub(crate) fn may_stop_node(&self) -> bool {
-        matches!(self, Self::ValueLost { .. } | Self::ValuesLoaded(Err(_)))
+        matches!(self, Self::ItemsLost(_) | Self::ValuesLoaded(Err(_)))
     }
 }
 
@@ -208,7 +217,11 @@ impl<S: StateMachine> SnapshotResult<S> {
                 missing,
                 bytes,
             } => replica.snapshot_items_read(to, file, missing, bytes.ok()),
-            Self::ValueLost { last, why } => replica.on_value_lost(last, why)?,
+            Self::LacksValues { last, lost } => {
+                replica.snapshot_taken(last, None);
+                replica.fetch_values(lost.items);
+            }
+            Self::ItemsLost(why) => return Err(Exit::ValueLost(why)),
             Self::ValuesLoaded(loaded) => replica.on_values_loaded(loaded)?,
             Self::Verified { file, sound } => replica.snapshot_verified(file, sound.is_ok()),
             Self::Written { file, run, written } => match written {
@@ -225,6 +238,7 @@ impl<S: StateMachine> SnapshotResult<S> {
                 return Ok(Some(replica.snapshot_restored(last, machine)));
             }
             Self::History(result) => replica.history.on_result(result),
+            Self::Repair(result) => replica.on_repair_result(result),
             Self::NotRestored(why) => return Err(Exit::Snapshot(why)),
         }
         Ok(None)
@@ -239,6 +253,7 @@ impl PeerEvent {
             Self::Bootstrap { from, message } => replica.receive_bootstrap(from, message),
             Self::Transfer { from, message } => replica.receive_transfer(from, message),
             Self::History { from, message } => replica.receive_history(from, message),
+            Self::Repair { from, message } => replica.receive_repair(from, message),
             Self::NodeInfo {
                 from,
                 boot,

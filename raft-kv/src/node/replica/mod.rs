@@ -23,6 +23,7 @@ pub(crate) mod events;
 mod history;
 mod membership;
 mod reads;
+mod repair;
 mod requests;
 mod shutdown;
 mod snapshot_transfer;
@@ -43,7 +44,8 @@ use raft_core::{
 };
 
 pub use action::{
-    Action, Fatal, NotDone, Notice, ReadFailure, SnapshotAction, SnapshotJob, View, WriteFailure,
+    Action, Chunk, Fatal, NotDone, Notice, ReadFailure, SnapshotAction, SnapshotJob, View,
+    WriteFailure,
 };
 pub(crate) use address_discovery::addresses;
 pub(crate) use apply::panic_message;
@@ -60,6 +62,7 @@ use apply::Unapplied;
 use backlog::Backlog;
 use data::Data;
 use reads::Reads;
+use repair::Repair;
 use shutdown::Shutdown;
 use snapshots::Snapshots;
 use strangers::CatchingUp;
@@ -117,6 +120,7 @@ where
     snapshots: Snapshots,
     history: Keeper,
     data: Data,
+    repair: Repair,
     upgrade: Upgrade,
     /// Membership changes that are not decided yet.
     changes: BTreeSet<ProposalId>,

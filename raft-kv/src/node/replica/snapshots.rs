@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{Index, LogId, NodeId, Snapshot};
+use raft_core::{Index, LogId, Membership, NodeId, Snapshot};
 use raft_log::writer::SnapshotMark;
 
 use super::snapshot_transfer::{Receiving, Sending};
@@ -193,15 +193,17 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let Some((file, head)) = received.filter(|(_, head)| head.snapshot == *snapshot) else {
             return false;
         };
-        let file = *file;
-        // A node that was added may not have the first membership yet.
+        self.adopt_snapshot(*file, head.initial_membership.clone());
+        true
+    }
+
+    /// Prepares for a received snapshot that the log is about to refer to.
+    pub(super) fn adopt_snapshot(&mut self, file: SnapshotFile, initial_membership: Membership) {
+        // A node that was added or damaged may not have the first membership.
         if let Phase::Formed(member) = &mut self.phase {
-            member
-                .initial_membership
-                .get_or_insert_with(|| head.initial_membership.clone());
+            member.initial_membership.get_or_insert(initial_membership);
         }
         self.snapshots.remember(file);
-        true
     }
 
     /// Begins to replace the state by that of a snapshot. The core lets nothing be applied before

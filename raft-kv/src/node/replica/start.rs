@@ -8,8 +8,8 @@ use raft_core::{
 };
 
 use super::{
-    Action, Backlog, Data, LearnedAddresses, Member, Phase, Reads, RecentTimes, Replica, Snapshots,
-    Unapplied, Upgrade, Writes, address_discovery,
+    Action, Backlog, Data, LearnedAddresses, Member, Phase, Reads, RecentTimes, Repair, Replica,
+    Snapshots, Unapplied, Upgrade, Writes, address_discovery,
 };
 use crate::node::StateMachine;
 use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
@@ -78,7 +78,8 @@ pub struct Start {
     pub member: MemberId,
     /// The number of this start.
     pub boot: Boot,
-    /// How the node gets into a cluster. Used only while its data directory belongs to none.
+    /// How the node gets into a cluster. Later, only a repair uses its addresses, if damage has
+    /// destroyed the membership.
     pub origin: Origin,
     /// The content of the data directory. None if the node has not joined a cluster yet.
     pub disk: Option<FormedDisk>,
@@ -178,6 +179,10 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let mut restored_up_to = Index::ZERO;
         let found = disk.as_ref().and_then(|disk| disk.snapshot.clone());
         let every = config.core.heartbeat_ticks;
+        let listed = match &origin {
+            Origin::Bootstrap(listed) => listed.clone(),
+            Origin::Restore { .. } | Origin::Join => NodeAddresses::new(),
+        };
         let phase = match (disk, origin) {
             // The cluster in the log counts, whatever the settings say.
             (Some(disk), _) => {
@@ -206,6 +211,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         let file = found.as_ref().map(|(file, _)| *file);
         let mut replica = Self::new(config, identity, phase, machine, file);
+        replica.repair.listed = listed;
         replica.keep_history();
         // The state machine already holds the restored state.
         replica.applied = replica.applied.max(restored_up_to);
@@ -235,6 +241,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         Self {
             history: Keeper::new(config.history),
             data: Data::default(),
+            repair: Repair::default(),
             config,
             identity,
             phase,

@@ -68,6 +68,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.forget_former_members();
         self.upgrade.tick(elapsed_ticks);
         self.tick_transfers(elapsed_ticks);
+        self.tick_repair();
         self.tick_state_machine(elapsed_ticks);
         // These reads have waited too long for an index that this node has not applied.
         for waiter in self.reads.tick(elapsed_ticks) {

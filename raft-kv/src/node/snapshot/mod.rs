@@ -17,7 +17,7 @@ use raft_log::{Files, FinishedSnapshot, SnapshotReader, SnapshotReceiver, Snapsh
 use crate::convert::snapshot_id;
 use crate::node::data::{Catalog, DataFiles, ItemReceiver, ItemSender};
 use crate::node::replica::events::Written;
-use crate::node::replica::panic_message;
+use crate::node::replica::{Chunk, panic_message};
 use crate::node::{StateMachine, StateSnapshot};
 use crate::wire::{self, ItemIds, SnapshotFile, SnapshotHead};
 
@@ -182,14 +182,8 @@ impl<F: Files> Receiver<F> {
     }
 
     /// Writes the next chunk. The first chunk of a file replaces an incomplete other file.
-    pub(crate) fn write(
-        &mut self,
-        cluster: ClusterId,
-        file: SnapshotFile,
-        offset: u64,
-        bytes: &[u8],
-    ) -> Written {
-        let written = self.try_write(cluster, file, offset, bytes);
+    pub(crate) fn write(&mut self, chunk: &Chunk, is_cancelled: &dyn Fn() -> bool) -> Written {
+        let written = self.try_write(chunk, is_cancelled);
         written.unwrap_or_else(|why| self.fail(&*why))
     }
 
@@ -213,11 +207,10 @@ impl<F: Files> Receiver<F> {
 
     fn try_write(
         &mut self,
-        cluster: ClusterId,
-        file: SnapshotFile,
-        offset: u64,
-        bytes: &[u8],
+        chunk: &Chunk,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Written, Box<dyn Error>> {
+        let (file, offset, bytes) = (chunk.file, chunk.offset, &chunk.bytes[..]);
         if offset == 0 {
             // Dropping the old draft removes its temporary file, which must happen before the next
             // one is created.
@@ -231,18 +224,21 @@ impl<F: Files> Receiver<F> {
         let Some(draft) = draft.filter(|draft| draft.received() == offset) else {
             return Err("it does not continue where the previous part ended".into());
         };
-        draft.write(bytes)?;
+        let length = match chunk.may_be_damaged {
+            true => draft.valid_bytes(bytes),
+            false => bytes.len(),
+        };
+        draft.write(bytes.split_at(length).0)?;
         let received = draft.received();
         if received < file.bytes {
             return Ok(Written::Part(received));
         }
         let (head, ids) = wire::read_head_and_ids(&mut draft.open()?)?;
         // The checksums are right, but the file may belong to another cluster.
-        let head = check_cluster(check_head(head, file)?, cluster)?;
-        self.finish(
-            head,
-            ids.map(|ids| ItemReceiver::new(&ids, &self.data.catalog)),
-        )
+        let head = check_cluster(check_head(head, file)?, chunk.cluster)?;
+        let store = chunk.store.as_deref();
+        let items = ids.map(|ids| ItemReceiver::new(&ids, &self.data, store, is_cancelled));
+        self.finish(head, items.transpose()?)
     }
 
     /// Makes the file durable, unless items are missing. The next start may use a snapshot as soon

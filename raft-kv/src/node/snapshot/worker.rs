@@ -14,10 +14,10 @@ use tracing::{info, warn};
 
 use super::{Receiver, Sender};
 use crate::convert;
-use crate::node::blocks::is_damage;
-use crate::node::data::{DataFiles, MissingItems};
+use crate::node::data::{DataFiles, LostValues, MissingItems};
 use crate::node::history::{HistoryTask, HistoryWorker};
 use crate::node::inbox::LocalEvent;
+use crate::node::repair::{RepairJob, RepairWorker};
 use crate::node::replica::SnapshotJob;
 use crate::node::replica::events::{DiskEvent, SnapshotResult, Written};
 use crate::node::{NodeMachine, StateMachine, StateSnapshot, snapshot};
@@ -57,13 +57,15 @@ impl<S> Task<S> {
             Self::Job(
                 SnapshotJob::Read { .. }
                 | SnapshotJob::ReadItems { .. }
-                | SnapshotJob::Close { .. },
+                | SnapshotJob::Close { .. }
+                | SnapshotJob::Repair(RepairJob::Respond { .. }),
             ) => Lane::Send,
             Self::Job(SnapshotJob::LoadValues { .. }) => Lane::Load,
             Self::Job(
                 SnapshotJob::Write { .. }
                 | SnapshotJob::WriteItems { .. }
-                | SnapshotJob::Discard { .. },
+                | SnapshotJob::Discard { .. }
+                | SnapshotJob::Repair(_),
             )
             | Self::Restore { .. }
             | Self::Forget(_)
@@ -81,12 +83,14 @@ pub struct Worker<F: Files> {
     sender: Sender<F>,
     receiver: Receiver<F>,
     history: HistoryWorker<F>,
+    repair: RepairWorker<F>,
 }
 
 impl<F: Files> Worker<F> {
     /// `dir` is the data directory on `disk`.
     pub fn new(files: Snapshots<F>, data: DataFiles<F>, disk: F, dir: &Path) -> Self {
         Self {
+            repair: RepairWorker::new(files.clone(), data.clone(), disk.clone(), dir),
             history: HistoryWorker::new(disk, dir),
             sender: Sender::new(files.clone(), data.catalog.clone()),
             receiver: Receiver::new(files.clone(), data.clone()),
@@ -115,7 +119,7 @@ impl<F: Files> Worker<F> {
                     },
                     // Unlike other failures, this one is repaired by the next start.
                     Err(error) if MissingItems::in_error(&error).is_some() => {
-                        SnapshotResult::ValuesLoaded(Err(error.to_string()))
+                        SnapshotResult::ItemsLost(error.to_string())
                     }
                     Err(error) => SnapshotResult::NotRestored(error.to_string()),
                 })
@@ -143,15 +147,17 @@ impl<F: Files> Worker<F> {
         is_cancelled: &dyn Fn() -> bool,
     ) -> SnapshotResult<S> {
         let last = head.snapshot.last;
-        match snapshot::take(&self.files, &self.data, head, image, is_cancelled) {
-            Err(error) if is_damage(&error) => {
-                let why = error.to_string();
-                SnapshotResult::ValueLost { last, why }
-            }
-            finished => {
-                let finished = finished.map_err(|error| error.to_string());
-                SnapshotResult::Taken { last, finished }
-            }
+        let taken = snapshot::take(&self.files, &self.data, head, image, is_cancelled);
+        match taken.map_err(io::Error::downcast::<LostValues>) {
+            Ok(finished) => SnapshotResult::Taken {
+                last,
+                finished: Ok(finished),
+            },
+            Err(Ok(lost)) => SnapshotResult::LacksValues { last, lost },
+            Err(Err(error)) => SnapshotResult::Taken {
+                last,
+                finished: Err(error.to_string()),
+            },
         }
     }
 
@@ -169,7 +175,9 @@ impl<F: Files> Worker<F> {
             }
             SnapshotJob::LoadValues { items } => {
                 let loaded = items.iter().try_for_each(Item::load_value);
-                SnapshotResult::ValuesLoaded(loaded.map_err(text))
+                SnapshotResult::ValuesLoaded(
+                    loaded.map_err(|error| self.data.lost_values(&items, &error)),
+                )
             }
             SnapshotJob::Read {
                 to,
@@ -210,16 +218,11 @@ impl<F: Files> Worker<F> {
                 self.sender.close(file);
                 return None;
             }
-            SnapshotJob::Write {
-                cluster,
-                file,
-                run,
-                offset,
-                bytes,
-            } => {
-                let written = self.receiver.write(cluster, file, offset, &bytes);
+            SnapshotJob::Write { run, chunk } => {
+                let (file, written) = (chunk.file, self.receiver.write(&chunk, is_cancelled));
                 SnapshotResult::Written { file, run, written }
             }
+            SnapshotJob::Repair(job) => SnapshotResult::Repair(self.repair.run(job, is_cancelled)?),
             SnapshotJob::WriteItems { file, run, bytes } => {
                 let written = self.receiver.write_items(&bytes, is_cancelled);
                 SnapshotResult::Written { file, run, written }
@@ -366,8 +369,8 @@ fn log_result(answer: &SnapshotResult<NodeMachine>, begun: Instant) {
                 warn!(%last, %error, "cannot take a snapshot; the log grows until this works again");
             }
         },
-        SnapshotResult::ValueLost { last, why } => {
-            warn!(%last, "cannot take a snapshot, because a value cannot be read: {why}; if this node is the only voter, stop it and run `raft-kv recover`");
+        SnapshotResult::LacksValues { last, lost } => {
+            warn!(%last, values = lost.items.len(), "a snapshot needs damaged values; asking the other nodes for them: {lost}");
         }
         // Each chunk would be a line, so only failures are logged.
         SnapshotResult::Read {

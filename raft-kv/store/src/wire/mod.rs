@@ -17,6 +17,7 @@ mod item_ids;
 mod membership;
 mod metadata;
 pub(crate) mod packed;
+mod repair;
 mod requests;
 mod snapshot_heads;
 mod transfer;
@@ -40,6 +41,10 @@ pub use membership::{cluster_id, decode_payload, encode_payload};
 pub use metadata::{
     decode_fallback, decode_identity, decode_metadata, decode_node_info, encode_fallback,
     encode_identity, encode_metadata, encode_node_info,
+};
+pub use repair::{
+    EntryRun, Inventory, RepairContent, RepairMessage, RepairRequest, StoredPayload, decode_repair,
+    encode_repair,
 };
 pub use requests::{
     CommandHeader, Sender, command_header, command_in, decode_command, decode_custom,
@@ -74,6 +79,8 @@ pub mod kind {
     pub const TRANSFER: u8 = 3;
     /// A [`HistoryMessage`](super::HistoryMessage) between members.
     pub const HISTORY: u8 = 4;
+    /// A [`RepairMessage`](super::RepairMessage) between members.
+    pub const REPAIR: u8 = 5;
     /// A client's [`Request`](crate::api::Request).
     pub const REQUEST: u8 = 16;
     /// The [`Response`](crate::api::Response) to it.

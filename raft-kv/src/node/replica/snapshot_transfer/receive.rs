@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft_core::{NodeId, Term};
 
 use crate::node::StateMachine;
-use crate::node::replica::{Replica, SnapshotAction, SnapshotJob};
+use crate::node::replica::{Chunk, Replica, SnapshotAction, SnapshotJob};
 use crate::wire::{ItemIds, SnapshotFile, SnapshotHead, Transfer};
 
 /// A file that is being received.
@@ -133,15 +133,29 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if receiving.file != file {
             return;
         }
-        let (run, cluster) = (receiving.run, self.identity.cluster);
+        let run = receiving.run;
         if receiving.on_chunk(from, offset, bytes.len(), window) {
-            self.do_snapshot_job(SnapshotJob::Write {
-                cluster,
-                file,
-                run,
-                offset,
-                bytes,
-            });
+            let chunk = self.chunk(file, offset, bytes);
+            self.do_snapshot_job(SnapshotJob::Write { run, chunk });
+        }
+    }
+
+    /// Prepares received bytes for the thread that writes them.
+    pub(in super::super) fn chunk(
+        &mut self,
+        file: SnapshotFile,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Chunk {
+        let is_last = offset + bytes.len() as u64 >= file.bytes;
+        let store = self.machine.as_store().filter(|_| is_last);
+        Chunk {
+            cluster: self.identity.cluster,
+            file,
+            offset,
+            bytes,
+            may_be_damaged: false,
+            store: store.map(|store| Box::new(store.clone())),
         }
     }
 

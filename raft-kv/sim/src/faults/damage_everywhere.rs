@@ -1,0 +1,155 @@
+//! Damages the files of all nodes at once, at the end of a run.
+
+use std::path::Path;
+use std::time::Duration;
+
+use fastrand::Rng;
+use raft_log::{End, SUPERBLOCK, Salvage};
+use raft_log_sim::SimDisk;
+
+use super::Fault;
+use super::damage::Data;
+use crate::app::App;
+use crate::coverage::Mark;
+use crate::invariants::hold;
+use crate::node::host::dir;
+use crate::world::{Checked, World};
+
+const HEALS: &str = "L9 damaged nodes repair each other";
+
+impl<A: App> World<A> {
+    /// Checks L9. If a copy of everything is left, the cluster must recover. Otherwise, it may also
+    /// stay stopped, but each damaged node must say what it lacks.
+    pub(crate) fn damage_everywhere(&mut self, hosts: &[usize]) -> Checked {
+        let mut rng = Rng::with_seed(self.rngs.disk.u64(..));
+        let hosts = &self.members_among(hosts);
+        // The only voter refuses to start, and nodes that have joined may know no other one.
+        let applies = self.setup.faults.has(Fault::Rot) && hosts.len() >= 3;
+        if !applies || hosts.iter().any(|&host| self.hosts[host].joins) {
+            return Ok(());
+        }
+        let is_repairable = rng.bool();
+        // Otherwise, the nodes stop in the middle of their work, with different logs.
+        if !is_repairable {
+            self.app.set_resting(false);
+            self.run_until(self.now() + Duration::from_millis(rng.u64(0..2000)))?;
+            self.app.set_resting(true);
+        }
+        let keepers = self.keepers(hosts, &mut rng).filter(|_| is_repairable);
+        self.damage_all(hosts, keepers, &mut rng)?;
+        let all_have_lost = hosts
+            .iter()
+            .all(|&host| self.hosts[host].data != Data::Whole);
+        let timeout = self.setup.tuning.election_timeout;
+        // A crash during the repair must not end it.
+        self.run_until(self.now() + timeout * 2 + timeout.mul_f64(rng.f64() / 4.0))?;
+        if let Some(host) = rng.choice(hosts).copied().filter(|_| rng.bool()) {
+            self.kill_process(host, "killed");
+            self.power_cycle(host);
+            self.start(host)?;
+        }
+        let has_healed = self.wait_for(timeout * 100, HEALS, |world| world.have_caught_up(hosts));
+        match has_healed {
+            Ok(()) if all_have_lost => self.hit(Mark::RepairedWithoutLeader),
+            Ok(()) => {}
+            Err(violation) if violation.invariant == HEALS && keepers.is_none() => {
+                return self.check_stopped(hosts);
+            }
+            Err(violation) => return Err(violation),
+        }
+        let acknowledged = self.app.acknowledged();
+        self.app.set_resting(false);
+        self.wait_for(timeout * 60, "L2 requests succeed", |world| {
+            world.app.acknowledged() >= acknowledged + 30
+        })?;
+        self.stop_clients()
+    }
+
+    /// Chooses a node whose log stays intact, and another whose snapshot does. The log continues the
+    /// snapshot, so together they have everything.
+    fn keepers(&self, hosts: &[usize], rng: &mut Rng) -> Option<(usize, usize)> {
+        let first_and_snapshot = |host: usize| {
+            let reader = &self.hosts[host].process.as_ref()?.reader;
+            let snapshot = reader.snapshot().map_or(0, |id| id.index);
+            Some((reader.first_index(), snapshot))
+        };
+        let pairs = hosts
+            .iter()
+            .flat_map(|a| hosts.iter().map(move |b| (*a, *b)));
+        let fits = |&(log, snapshot): &(usize, usize)| {
+            let both = first_and_snapshot(log).zip(first_and_snapshot(snapshot));
+            log != snapshot && both.is_some_and(|((first, _), (_, last))| first <= last + 1)
+        };
+        rng.choice(pairs.filter(fits).collect::<Vec<_>>())
+    }
+
+    /// Stops the nodes, damages a tenth of each file, and starts them again.
+    fn damage_all(
+        &mut self,
+        hosts: &[usize],
+        keepers: Option<(usize, usize)>,
+        rng: &mut Rng,
+    ) -> Checked {
+        self.record_fault(format!("all nodes are damaged; spared: {keepers:?}"));
+        for &host in hosts {
+            // Otherwise, damage to the last batch may look like an incomplete write.
+            if let Some(process) = &mut self.hosts[host].process {
+                let _ = process.log.update_watermark();
+            }
+            self.kill_process(host, "killed");
+            let disk = self.hosts[host].disk.clone();
+            for file in disk.files().iter().filter(|file| file.starts_with(dir())) {
+                let is_of_log = has_extension(file, "seg") || file.ends_with(SUPERBLOCK);
+                let keeper = keepers.map(|(log, snapshot)| if is_of_log { log } else { snapshot });
+                if keeper == Some(host) {
+                    continue;
+                }
+                let before = disk.content(file).unwrap_or_default();
+                damage_tenth(&disk, file, rng);
+                // Without the ends of their logs, the nodes cannot know that they have everything.
+                if keepers.is_some() && is_of_log && !knows_its_end(&disk) {
+                    disk.rot(file, |bytes| *bytes = before);
+                }
+            }
+            self.hosts[host].data = Data::Damaged { may_refuse: false };
+            self.hosts[host].damaged = true;
+        }
+        hosts.iter().try_for_each(|&host| self.start(host))
+    }
+
+    /// Checks that each node which lacks entries says what it could not find.
+    fn check_stopped(&mut self, hosts: &[usize]) -> Checked {
+        self.hit(Mark::StoppedByDamage);
+        for &host in hosts {
+            let Some(replica) = self.hosts[host].process.as_ref().map(|it| &it.replica) else {
+                continue;
+            };
+            let Some(raft) = replica.raft().filter(|raft| raft.leader().is_none()) else {
+                continue;
+            };
+            let is_explained = replica.not_found().is_some_and(|it| it.silent.is_empty());
+            hold(raft.claim().is_none() || is_explained, HEALS, || {
+                let (node, next) = (host + 1, raft.last().index.next());
+                format!("node {node} lacks entry {next}: {:?}", replica.not_found())
+            })?;
+        }
+        self.stop_clients()
+    }
+}
+
+fn has_extension(file: &Path, extension: &str) -> bool {
+    file.extension().is_some_and(|found| found == extension)
+}
+
+fn damage_tenth(disk: &SimDisk, file: &Path, rng: &mut Rng) {
+    let tenth = rng.usize(0..10);
+    disk.rot(file, |bytes| {
+        let range = bytes.len() * tenth / 10..bytes.len() * (tenth + 1) / 10;
+        bytes[range].iter_mut().for_each(|byte| *byte ^= 0x55);
+    });
+}
+
+fn knows_its_end(disk: &SimDisk) -> bool {
+    let salvage = Salvage::open_with(disk.fork(), dir());
+    salvage.is_ok_and(|salvage| salvage.end != End::Unknown)
+}

@@ -1,0 +1,194 @@
+//! Asks other nodes for what damage has destroyed, and answers their requests. See
+//! [`repair`](crate::node::repair).
+
+mod log;
+mod values;
+
+use std::collections::{BTreeSet, VecDeque};
+
+use raft_core::{MemberId, NodeId};
+
+use super::{Replica, SnapshotAction, SnapshotJob};
+use crate::node::StateMachine;
+use crate::node::bootstrap::NodeAddresses;
+use crate::node::repair::{RepairJob, RepairResult};
+use crate::wire::{RepairContent, RepairMessage, RepairRequest};
+use log::LogRepair;
+use values::ValueRepair;
+
+/// How long a node waits for a response, in election timeouts. The other node may have to read its
+/// whole log first.
+const PATIENCE_TIMEOUTS: u64 = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Repair {
+    /// The nodes in the settings of this one.
+    pub(super) listed: NodeAddresses,
+    /// The nodes for which a response is being read. Each gets one at a time.
+    responding: BTreeSet<NodeId>,
+    log: LogRepair,
+    values: ValueRepair,
+}
+
+/// Sends a request to one node after another, until one of them has a copy.
+#[derive(Debug)]
+struct Search {
+    request: RepairRequest,
+    /// The first node is the one that was asked last.
+    nodes: VecDeque<NodeId>,
+    /// How many of them have had no copy.
+    without_copy: usize,
+    /// When that node counts as silent, in ticks since the start.
+    until: u64,
+}
+
+impl Search {
+    fn new(request: RepairRequest, nodes: VecDeque<NodeId>) -> Self {
+        Self {
+            request,
+            nodes,
+            without_copy: 0,
+            until: 0,
+        }
+    }
+
+    /// Continues with the same node, because it probably has the next part too.
+    fn then(self, request: RepairRequest) -> Self {
+        Self::new(request, self.nodes)
+    }
+
+    fn awaits(&self, from: NodeId, request: &RepairRequest) -> bool {
+        self.nodes.front() == Some(&from) && self.request == *request
+    }
+
+    /// The node has no copy.
+    fn next_node(mut self) -> Self {
+        self.nodes.rotate_left(1);
+        self.without_copy += 1;
+        self
+    }
+
+    /// The node has not answered, and is not asked again.
+    fn drop_node(&mut self) -> Option<NodeId> {
+        self.nodes.pop_front()
+    }
+}
+
+impl<S: StateMachine, W, R> Replica<S, W, R> {
+    /// The nodes in the settings, while this node may have lost the membership that names them.
+    pub(super) fn listed_for_repair(&self) -> impl Iterator<Item = (NodeId, String)> {
+        let raft = self.raft().filter(|raft| raft.claim().is_some());
+        let counts = move |node| raft.is_some_and(|it| !it.membership().removed().contains(&node));
+        let listed = self.repair.listed.iter();
+        listed
+            .filter(move |(node, _)| counts(**node))
+            .map(|(node, address)| (*node, address.clone()))
+    }
+
+    /// The other nodes that may read this node's data and supply any. A removed node may not.
+    pub(super) fn repair_peers(&self) -> BTreeSet<NodeId> {
+        let Some(raft) = self.raft() else {
+            return BTreeSet::new();
+        };
+        let members = raft.membership().members().map(|(member, _)| member.node);
+        let listed = self.listed_for_repair().map(|(node, _)| node);
+        let others = members.chain(listed);
+        others
+            .filter(|node| *node != self.identity.member.node && self.listens_to(*node))
+            .collect()
+    }
+
+    /// Passes a message about a repair. `from` is the node that the handshake of the connection
+    /// named.
+    pub(super) fn receive_repair(&mut self, from: MemberId, message: RepairMessage) {
+        // It has the id of a member, but another data directory.
+        let known = self
+            .raft()
+            .and_then(|raft| raft.membership().member(from.node));
+        let is_replaced = known.is_some_and(|known| known.incarnation != from.incarnation);
+        if self.stopped || is_replaced || !self.repair_peers().contains(&from.node) {
+            return;
+        }
+        match message {
+            RepairMessage::Request(request) => self.respond(from.node, request),
+            RepairMessage::Response(request, content) => {
+                self.on_response(from.node, &request, content);
+            }
+        }
+    }
+
+    fn respond(&mut self, to: NodeId, request: RepairRequest) {
+        let Some(raft) = self.raft() else { return };
+        let last = (raft.last(), raft.status().durable);
+        let is_for_items = matches!(request, RepairRequest::Items(_));
+        // The leader sends entries and snapshots, which disturbs the clients less.
+        if raft.leader().is_some() && !is_for_items || !self.repair.responding.insert(to) {
+            return;
+        }
+        let store = self.machine.as_store().filter(|_| is_for_items);
+        let store = store.map(|store| Box::new(store.clone()));
+        self.do_repair_job(RepairJob::Respond {
+            to,
+            request,
+            last,
+            store,
+        });
+    }
+
+    pub(super) fn on_repair_result(&mut self, result: RepairResult) {
+        match result {
+            _ if self.stopped => {}
+            RepairResult::Response {
+                to,
+                request,
+                content,
+            } => {
+                self.repair.responding.remove(&to);
+                if to == self.identity.member.node {
+                    return self.on_response(to, &request, content);
+                }
+                let message = RepairMessage::Response(request, content);
+                self.order(SnapshotAction::SendRepair { to, message });
+            }
+            RepairResult::Written(written) => self.on_repair_written(written),
+        }
+    }
+
+    fn on_response(&mut self, from: NodeId, request: &RepairRequest, content: RepairContent) {
+        match self.repair.values.awaits(from, request) {
+            true => self.on_values(&content),
+            false => self.on_log_response(from, request, content),
+        }
+    }
+
+    pub(super) fn tick_repair(&mut self) {
+        self.tick_log_repair();
+        self.tick_value_repair();
+    }
+
+    /// Sends the request to the next node. Returns none if no node is left.
+    fn ask(&mut self, mut search: Search) -> Option<Search> {
+        let to = *(search.nodes.front()).filter(|_| search.without_copy < search.nodes.len())?;
+        search.until = self.in_timeouts(PATIENCE_TIMEOUTS);
+        self.send_request(to, search.request.clone());
+        Some(search)
+    }
+
+    fn send_request(&mut self, to: NodeId, request: RepairRequest) {
+        // Its own damaged files are a source like any other.
+        if to == self.identity.member.node {
+            return self.respond(to, request);
+        }
+        let message = RepairMessage::Request(request);
+        self.order(SnapshotAction::SendRepair { to, message });
+    }
+
+    fn do_repair_job(&mut self, job: RepairJob) {
+        self.do_snapshot_job(SnapshotJob::Repair(job));
+    }
+
+    /// The time after this number of election timeouts, in ticks since the start.
+    fn in_timeouts(&self, timeouts: u64) -> u64 {
+        self.ticks + timeouts * u64::from(self.config.core.election_timeout_ticks)
+    }
+}

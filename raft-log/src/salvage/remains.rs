@@ -1,0 +1,273 @@
+//! Finds every readable entry and snapshot file in a directory, so that damaged logs can complete
+//! each other.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+
+use super::repair::DAMAGED_SUFFIX;
+use super::scan::{next_record, open};
+use crate::batch::OwnedRecord;
+use crate::error::{Failure, OpenError};
+use crate::files::{FileHandle, Files, OsFiles};
+use crate::format::{Checkpoint, HEADER_BYTES, MARK_REPLACES, RecordHeader, RecordType};
+use crate::inspect::ReadOnly;
+use crate::open::Names;
+use crate::position::RecordId;
+use crate::segment::{Segment, SegmentDir};
+use crate::snapshot::format::{FOOTER_BYTES, Footer, decode_mark};
+use crate::snapshot::{self, SnapshotId};
+use crate::superblock::{Superblock, read_full};
+
+/// A read skips at most about this many bytes to find its first entry.
+const PIECE_BYTES: u32 = 1 << 20;
+
+/// Consecutive entries of one term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Run {
+    /// The term of all entries.
+    pub term: u64,
+    /// The index of the first entry.
+    pub first: u64,
+    /// The index of the last entry.
+    pub last: u64,
+    /// The term of the entry before the first. `None` if damage hides it.
+    pub term_before: Option<u64>,
+}
+
+/// A run, or a part of one, with its place.
+struct Piece {
+    run: Run,
+    segment: u64,
+    bytes: Range<u32>,
+}
+
+/// Everything readable in the directory of a log: also entries that were truncated or compacted,
+/// and the files that a [repair](crate::Salvage::repair) has kept.
+///
+/// It takes no lock and changes nothing, so the log may be open. What the log removes later can no
+/// longer be read.
+///
+/// An entry here may never have been committed. Use it only where its index and term say that it
+/// belongs (Raft's Log Matching).
+pub struct Remains<F: Files = OsFiles> {
+    segment_dir: SegmentDir<ReadOnly<F>>,
+    pieces: Vec<Piece>,
+    /// The snapshots that records name, by index and term.
+    marks: BTreeMap<(u64, u64), SnapshotId>,
+}
+
+impl<F: Files> std::fmt::Debug for Remains<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Remains").finish_non_exhaustive()
+    }
+}
+
+impl<F: Files> Remains<F> {
+    /// Reads all segments in the directory of a log that opens, or was repaired.
+    ///
+    /// # Errors
+    /// [`OpenError`] if the superblock cannot be read. Segments that cannot be read are skipped.
+    pub fn scan(files: F, dir: &Path) -> Result<Self, OpenError> {
+        let files = ReadOnly::new(files);
+        let facts = Superblock::open(&files, dir)?.facts;
+        let names = files.list(dir);
+        let names = names.map_err(|source| Failure::new("list the directory", dir, source))?;
+        let mut remains = Remains {
+            segment_dir: SegmentDir::for_salvage(files, dir, &facts.identity, Some(facts.boot)),
+            pieces: Vec::new(),
+            marks: BTreeMap::new(),
+        };
+        for number in Names::of(&names).numbers {
+            if let Ok(Some(segment)) = open(&remains.segment_dir, number) {
+                // The records before the error still count.
+                let _ = remains.scan_segment(&segment);
+            }
+        }
+        Ok(remains)
+    }
+
+    fn scan_segment(&mut self, segment: &Segment<ReadOnly<F>>) -> io::Result<()> {
+        let (mut window, mut offset) = (segment.window(), HEADER_BYTES);
+        let (mut terms, mut chain) = (Terms::default(), None);
+        while let Some((at, header)) = next_record(&mut window, offset)? {
+            offset = at + header.span() as u32;
+            // Records are lost here, and one of them may have been a truncation.
+            if chain.replace(header.crc) != Some(header.chain) {
+                terms = Terms::default();
+            }
+            let RecordHeader { index, term, .. } = header;
+            let mut body = Vec::new();
+            match header.record_type {
+                RecordType::Entry => self.add(Piece {
+                    run: Run {
+                        term,
+                        first: index,
+                        last: index,
+                        term_before: terms.end_with(RecordId { index, term }),
+                    },
+                    segment: segment.header.number,
+                    bytes: at..offset,
+                }),
+                RecordType::Snapshot if window.read_body(at, &header, &mut body)? => {
+                    if header.kind == MARK_REPLACES {
+                        terms = Terms(vec![RecordId { index, term }]);
+                    }
+                    self.note_mark(decode_mark(index, term, &body));
+                }
+                RecordType::Checkpoint if window.read_body(at, &header, &mut body)? => {
+                    if let Some(checkpoint) = Checkpoint::decode(&body) {
+                        terms = Terms(vec![checkpoint.last]);
+                        self.note_mark(checkpoint.snapshot);
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn note_mark(&mut self, id: Option<SnapshotId>) {
+        self.marks.extend(id.map(|id| ((id.index, id.term), id)));
+    }
+
+    fn add(&mut self, entry: Piece) {
+        match self.pieces.last_mut() {
+            Some(piece)
+                if (piece.segment, piece.run.term) == (entry.segment, entry.run.term)
+                    && piece.run.last + 1 == entry.run.first
+                    && entry.bytes.start - piece.bytes.start < PIECE_BYTES =>
+            {
+                (piece.run.last, piece.bytes.end) = (entry.run.last, entry.bytes.end);
+            }
+            _ => self.pieces.push(entry),
+        }
+    }
+
+    /// The readable entries, in the order of their terms and indexes.
+    #[must_use]
+    pub fn runs(&self) -> Vec<Run> {
+        let mut runs: Vec<Run> = self.pieces.iter().map(|piece| piece.run).collect();
+        runs.sort_by_key(|run| (run.term, run.first, run.term_before.is_none()));
+        runs.dedup_by(|next, run| {
+            let touches = next.term == run.term && next.first <= run.last + 1;
+            if touches {
+                run.last = run.last.max(next.last);
+            }
+            touches
+        });
+        runs
+    }
+
+    /// Reads consecutive entries of one term, from `first` on, until their payloads have
+    /// `bytes_max` bytes. It may end earlier, and returns none if `first` cannot be read.
+    #[must_use]
+    pub fn read(&self, first: RecordId, bytes_max: usize) -> Vec<OwnedRecord> {
+        let has_first = |piece: &&Piece| {
+            piece.run.term == first.term
+                && (piece.run.first..=piece.run.last).contains(&first.index)
+        };
+        let mut records = Vec::new();
+        for piece in self.pieces.iter().filter(has_first) {
+            if let Ok(Some(segment)) = open(&self.segment_dir, piece.segment) {
+                // The records before the error still count.
+                let _ = read_piece(&segment, piece, first.index, bytes_max, &mut records);
+            }
+            if !records.is_empty() {
+                break;
+            }
+        }
+        records
+    }
+
+    /// The snapshots that have a file here, which may be damaged.
+    #[must_use]
+    pub fn snapshots(&self) -> Vec<SnapshotId> {
+        let SegmentDir { files, dir, .. } = &self.segment_dir;
+        let identify = |name: &String| {
+            let last = snapshot::parse_name(name.strip_suffix(DAMAGED_SUFFIX).unwrap_or(name))?;
+            // A mark has a checksum of its own, and a footer has none.
+            let mark = self.marks.get(&last).copied();
+            mark.or_else(|| id_in_footer(&files.open_read(&dir.join(name)).ok()?, last))
+        };
+        let names = files.list(dir).unwrap_or_default();
+        names.iter().filter_map(identify).collect()
+    }
+
+    /// Reads bytes of the file of the snapshot that ends at `last`, without verifying them. Returns
+    /// none if there is no such file. See [`valid_bytes`](crate::SnapshotReceiver::valid_bytes).
+    #[must_use]
+    pub fn read_snapshot(&self, last: RecordId, offset: u64, bytes_max: usize) -> Vec<u8> {
+        let SegmentDir { files, dir, .. } = &self.segment_dir;
+        let name = snapshot::snapshot_name(last.index, last.term);
+        let file = files.open_read(&dir.join(&name));
+        let file = file.or_else(|_| files.open_read(&dir.join(name + DAMAGED_SUFFIX)));
+        let mut bytes = vec![0; bytes_max];
+        let filled = file.and_then(|file| read_full(&file, &mut bytes, offset));
+        bytes.truncate(filled.unwrap_or(0));
+        bytes
+    }
+}
+
+/// The first known entry of each term in a log.
+#[derive(Default)]
+struct Terms(Vec<RecordId>);
+
+impl Terms {
+    /// Makes `entry` the last one. Returns the term before it, if that is known.
+    fn end_with(&mut self, entry: RecordId) -> Option<u64> {
+        while self.0.pop_if(|start| start.index >= entry.index).is_some() {}
+        let before = self.0.last().map(|start| start.term);
+        if before != Some(entry.term) {
+            self.0.push(entry);
+        }
+        before.or((entry.index == 1).then_some(0))
+    }
+}
+
+fn read_piece<F: Files>(
+    segment: &Segment<F>,
+    piece: &Piece,
+    mut next: u64,
+    mut bytes_left: usize,
+    records: &mut Vec<OwnedRecord>,
+) -> io::Result<()> {
+    let (mut window, mut offset) = (segment.window(), piece.bytes.start);
+    while offset < piece.bytes.end
+        && let Some((at, header)) = next_record(&mut window, offset)?
+    {
+        offset = at + header.span() as u32;
+        let mut payload = Vec::new();
+        if (header.record_type, header.index, header.term)
+            == (RecordType::Entry, next, piece.run.term)
+            && window.read_body(at, &header, &mut payload)?
+        {
+            bytes_left = bytes_left.saturating_sub(payload.len());
+            records.push(OwnedRecord {
+                index: next,
+                term: header.term,
+                kind: header.kind,
+                payload: payload.into(),
+            });
+            next += 1;
+            if bytes_left == 0 {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn id_in_footer(file: &impl FileHandle, (index, term): (u64, u64)) -> Option<SnapshotId> {
+    let (bytes, mut footer) = (file.len().ok()?, [0; FOOTER_BYTES]);
+    read_full(file, &mut footer, bytes.checked_sub(FOOTER_BYTES as u64)?).ok()?;
+    let checksum = Footer::decode(&footer)?.checksum;
+    let id = SnapshotId {
+        index,
+        term,
+        bytes,
+        checksum,
+    };
+    id.is_possible().then_some(id)
+}
