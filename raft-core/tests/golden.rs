@@ -43,6 +43,7 @@ impl goldenscript::Runner for Script {
             | "unusable" | "usable" | "has-space" | "damaged" | "log-damaged"
             | "snapshot-interval" => self.disk(command)?,
             "lose" => self.lose(command)?,
+            "repair" => self.repair(command)?,
             "delays" => self.delays(command)?,
             "join" | "wipe" => self.arrive(command)?,
             "change" | "transfer" => self.rule(command)?,
@@ -447,6 +448,19 @@ impl Script {
         args.reject_next()?;
         self.cluster().damage(id, kept, knows_end);
         Ok(String::new())
+    }
+
+    fn repair(&mut self, command: &Command) -> Res<String> {
+        let mut args = command.consume_args();
+        let id = node_arg(&mut args)?;
+        let from = parse(args.take_key("from").ok_or("from which node?")?)?;
+        let index = parse(args.take_key("index").ok_or("which entry?")?)?;
+        args.reject_next()?;
+        let disk = self.cluster().node(from).disk.clone();
+        Ok(match self.cluster().repair(id, &disk, index) {
+            true => String::new(),
+            false => format!("n{id} does not take it\n"),
+        })
     }
 
     fn links(&mut self, command: &Command) -> Res<String> {

@@ -159,6 +159,7 @@ fn one_step(
             cluster.start(id);
         }
     }
+    repair(cluster, rng, id);
     if rng.chance(faults.cut) {
         let other = ids[rng.below(ids.len() as u64) as usize];
         if rng.chance(40) {
@@ -457,5 +458,20 @@ fn safety_at_every_step_and_progress_in_calm() {
             taken > 10 * count && installed > count / 2,
             "the runs reach too little: {taken} snapshots taken, {installed} installed"
         );
+    }
+}
+
+/// Offers a damaged node entries of any disk, also of one as it was before damage.
+fn repair(cluster: &mut Cluster, rng: &mut Rng, id: u64) {
+    if cluster.is_up(id) && cluster.raft(id).claim().is_some() && rng.chance(30) {
+        let now = cluster.nodes.values().map(|node| &node.disk);
+        let before = cluster.checker.damaged.iter().map(|(_, disk)| disk);
+        let disks: Vec<_> = now.chain(before).collect();
+        let disk = disks[rng.below(disks.len() as u64) as usize].clone();
+        let next = cluster.raft(id).last().index.0 + 1;
+        let mut index = next - rng.below(next.min(3));
+        while index <= disk.last() && cluster.repair(id, &disk, index) && rng.chance(80) {
+            index += 1;
+        }
     }
 }

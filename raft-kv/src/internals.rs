@@ -44,8 +44,7 @@ pub mod launch {
 }
 /// Snapshot files.
 pub mod snapshot {
-    pub use crate::node::replica::events::SnapshotResult;
-    pub use crate::node::replica::events::Written;
+    pub use crate::node::replica::events::{RepairResult, SnapshotResult, Written};
     pub use crate::node::snapshot::restore;
     pub use crate::node::snapshot::worker::{Lane, Task, Worker};
 }

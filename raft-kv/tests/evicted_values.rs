@@ -142,37 +142,43 @@ async fn reads_commands_and_watches_get_evicted_values() {
 }
 
 #[tokio::test]
-async fn a_node_with_a_damaged_value_stops_and_fetches_it_after_its_start() {
+async fn running_nodes_fetch_their_damaged_values_from_each_other() {
     let (mut nodes, client) = filled(3).await;
-    let id = nodes.leader(&client).await % 3 + 1;
-    nodes.stop(id).await;
-    let config = evicting(nodes.config(id));
-    let file = damage(&config.data_dir, 0);
+    nodes.stop_all().await;
+    // Key 0 is left only on node 3.
+    let damages = [(1, 0), (2, 0), (3, 1)];
+    let files = damages.map(|(id, number)| damage(&nodes.config(id).data_dir, number));
+    nodes.start_all(evicting).await;
+    // This command cannot be applied without the value.
+    let unchanged = client.put(key(0), value(0)).if_value(value(0));
+    unchanged.await.unwrap();
+    // A read finds the other damage, and the checkpoint that replaces the file needs the value.
+    for id in 1..=3 {
+        has_all_keys(&nodes.cluster[&id]).await;
+    }
+    until(async || {
+        evict(&client).await;
+        files.iter().all(|file| !file.exists())
+    })
+    .await;
+    nodes.stop_all().await;
+}
 
-    let node = Server::start(config.clone()).await.unwrap();
-    let reader = client_of(&nodes.cluster[&id]);
-    let (exit, read) = tokio::join!(soon(node.ended()), async {
-        // Another node may answer in the end, but none with a wrong value.
-        let found = tokio::time::timeout(
-            std::time::Duration::from_secs(1),
-            reader.get(key(0)).stale().send(),
-        )
-        .await;
-        found.ok().and_then(Result::ok)
-    });
-    assert!(read.is_none_or(|found| found.kv.unwrap().value == value(0)));
+#[tokio::test]
+async fn the_only_voter_stops_before_a_command_that_reads_a_damaged_value() {
+    let (mut nodes, client) = filled(1).await;
+    nodes.stop_all().await;
+    let config = evicting(nodes.config(1));
+    damage(&config.data_dir, 0);
+    let node = Server::start(config).await.unwrap();
+    let exit = tokio::select! {
+        exit = soon(node.ended()) => exit,
+        result = client.put(key(0), "").if_value(value(0)).send() => panic!("{result:?}"),
+    };
     assert!(
         matches!(&exit, Exit::ValueLost(why) if why.contains("data-")),
         "{exit}"
     );
-
-    has_all_keys(&nodes.run(config).await).await;
-    until(async || {
-        evict(&client).await;
-        !file.exists()
-    })
-    .await;
-    nodes.stop_all().await;
 }
 
 #[tokio::test]

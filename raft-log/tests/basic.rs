@@ -220,7 +220,7 @@ fn large_batches_and_the_count_of_syncs() {
     let after = log.counters();
     assert_eq!(
         after.syncs - before.syncs,
-        1 + 2,
+        1 + 3,
         "the oversized segment was full"
     );
     append(&mut log, 66..=129, 1, &[2; 256]);

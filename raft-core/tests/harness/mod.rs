@@ -272,6 +272,31 @@ impl Cluster {
         self.checker.damaged.push((member, before));
     }
 
+    /// Offers a node the entry at `index` of a disk, or the snapshot that covers it. Returns whether
+    /// the node took it.
+    pub fn repair(&mut self, id: u64, from: &Disk, index: u64) -> bool {
+        let is_taken = match (from.entry(index), &from.snapshot, from.content()) {
+            (Some(entry), ..) => {
+                let prev = from.entry(index - 1).map_or(from.base, |prev| prev.id);
+                self.raft(id)
+                    .repair_entries(prev, vec![entry.clone()].into())
+            }
+            (None, Some(snapshot), Some(content)) => {
+                let is_taken = self.raft(id).repair_snapshot(snapshot.clone());
+                if is_taken {
+                    self.node(id)
+                        .disk
+                        .files
+                        .insert(snapshot.last, content.clone());
+                }
+                is_taken
+            }
+            _ => false,
+        };
+        self.drain(id);
+        is_taken
+    }
+
     pub fn tick(&mut self, id: u64, ticks: u32) {
         self.raft(id).tick(ticks);
         self.drain(id);

@@ -131,7 +131,7 @@ impl<A: App> World<A> {
     fn run_to_end(&mut self) -> Checked<HistoryResult> {
         let horizon = self.setup.horizon;
         self.run_until(horizon)?;
-        self.recover()?;
+        let good = self.recover()?;
         let hosts = self.hosts.iter().filter(|host| !host.damaged);
         let stores = hosts.filter_map(|host| {
             let replica = &host.process.as_ref()?.replica;
@@ -139,7 +139,12 @@ impl<A: App> World<A> {
             Some((store, replica.history().archive().clone()))
         });
         let stores: Vec<_> = stores.collect();
-        Ok(self.app.check_history(&stores, &mut self.marks))
+        let result = self.app.check_history(&stores, &mut self.marks);
+        // Last, because it may stop the cluster for good. I4 to I6 still show a lost entry.
+        if let HistoryResult::Good = result {
+            self.damage_everywhere(&good)?;
+        }
+        Ok(result)
     }
 
     /// Checks that the nodes get the whole history since the last compaction.
@@ -161,10 +166,10 @@ impl<A: App> World<A> {
         })
     }
 
-    /// Checks liveness (L1 to L9). The faults end, and a majority of the nodes continues. The
+    /// Checks liveness (L1 to L8). The faults end, and a majority of the nodes continues. The
     /// others join later or stay down. There has to be one leader that stays, requests have to
-    /// succeed, and all nodes have to catch up.
-    fn recover(&mut self) -> Checked {
+    /// succeed, and all nodes have to catch up. Returns the nodes that still have their data.
+    fn recover(&mut self) -> Checked<Vec<usize>> {
         let (good, core) = self.end_faults()?;
         let timeout = self.setup.tuning.election_timeout;
         self.wait_for(
@@ -232,7 +237,7 @@ impl<A: App> World<A> {
         })?;
         self.check_slow_nodes()?;
         self.wait_for_history(&good)?;
-        self.damage_everywhere(&good)
+        Ok(good)
     }
 
     /// Lets the clients finish their operations, and begin no new ones.

@@ -18,6 +18,7 @@ mod linearizability_histories;
 mod linearizability_revisions;
 mod linearizability_store;
 mod linearizability_transactions;
+mod repair_routes;
 mod replica_bootstrap;
 mod replica_crash;
 mod replica_membership;

@@ -578,6 +578,7 @@ fn no_damaged_byte_causes_a_wrong_value() {
                     .map_or(true, |value| *value == *expected.read_value().unwrap())
             );
         }
+        node.data.verify(|_| true);
         assert!(node.data.catalog.damage().is_some(), "byte {at}");
     }
 }
@@ -605,7 +606,7 @@ fn a_damaged_table_costs_no_item() {
     node.checkpoint().unwrap();
     let expected = copy_of(&node.store);
     node.disk.rot(&node.data_files()[0], |bytes| {
-        bytes.truncate(bytes.len() - 20)
+        bytes.truncate(bytes.len() - 20);
     });
     let node = node.restart(Keep::All).unwrap();
     assert!(node.data.catalog.damage().is_some());
@@ -691,15 +692,14 @@ fn a_data_file_has_these_bytes() {
     node.checkpoint().unwrap();
     let file = dir().join("data-0000000000000001-0000000001");
     let bytes = node.disk.content(&file).unwrap();
-    let (value, rest) = bytes.split_at(LARGE_VALUE_BYTES);
-    assert_eq!(value, [2; LARGE_VALUE_BYTES]);
-    let hex: String = rest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let blocks = [
-        // The checksum of the value.
-        "03cca15f",
-        "020201000000056b3030303100020101 030301000000056b3030303201008004b3d5f3d7b7ea9ba434 0acf6307",
-        "01 0184042d00 020402 7480b668",
-        "3102000000000000 d4412a48",
+        "2800000000000000 0f053f4c",
+        "020201000000056b3030303100020101 030301000000056b30303032018004b3d5f3d7b7ea9ba434 f1830830",
+        &"02".repeat(LARGE_VALUE_BYTES),
+        "954fdef1",
+        "01 010c2c00 020402 94590a94",
+        "3c02000000000000 9fa03227",
     ];
     assert_eq!(hex, blocks.concat().replace(' ', ""));
 }

@@ -7,7 +7,7 @@ use raft_core::*;
 use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, Formed, Hello};
 use raft_kv::node::replica::Action;
-use raft_kv::wire::{SnapshotFile, Transfer};
+use raft_kv::wire::{RepairMessage, RepairRequest, SnapshotFile, Transfer};
 
 const LONG: u32 = 20 * ELECTION_TICKS;
 
@@ -474,5 +474,21 @@ fn witnesses_of_a_removal_count_only_when_it_is_committed() {
             world.replica_mut(3).receive_bootstrap(from, message);
         }
         assert_eq!(world.replica(3).listens_to(NodeId(2)), !committed);
+    }
+}
+
+#[test]
+fn only_members_get_copies_for_a_repair() {
+    let mut world = without_node_4(false);
+    let member = world.replica(2).identity().member;
+    let wiped = MemberId {
+        incarnation: Incarnation(7),
+        ..member
+    };
+    for from in [stranger(4), stranger(9), wiped, member] {
+        let message = RepairMessage::Request(RepairRequest::Items(vec![4].into()));
+        PeerEvent::Repair { from, message }.pass_to(world.replica_mut(1));
+        let action = world.replica_mut(1).next_action();
+        assert_eq!(matches!(action, Some(Action::Snapshot(_))), from == member);
     }
 }

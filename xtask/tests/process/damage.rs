@@ -91,6 +91,43 @@ fn a_minority_heals_by_itself() {
 }
 
 #[test]
+fn all_nodes_heal_each_other_after_damage_to_every_file() {
+    let flags = [
+        FLAGS[1],
+        ("--snapshot-every", "200"),
+        ("--value-memory", "1MiB"),
+    ];
+    let mut cluster = started_with(3, T, &flags);
+    let (mut shell, value, keys) = (cluster.patient_shell(), "v".repeat(10 << 10), 350);
+    for key in 0..keys {
+        put(&mut shell, &format!("key/{key}"), &format!("{key}{value}"));
+    }
+    eventually("all nodes to have the snapshot", || {
+        ensure!((1..=3).all(|id| files(&cluster, id, ".snap").len() == 1));
+        Ok(())
+    });
+    cluster.assert_equal();
+    cluster.ids().into_iter().for_each(|id| cluster.stop(id));
+    for (id, tenth) in [(1, 0), (2, 4), (3, 9)] {
+        for path in files(&cluster, id, "") {
+            let mut bytes = fs::read(&path).unwrap();
+            let range = bytes.len() * tenth / 10..bytes.len() * (tenth + 1) / 10;
+            bytes[range].iter_mut().for_each(|byte| *byte ^= 0x55);
+            fs::write(path, bytes).unwrap();
+        }
+    }
+    cluster.start_all().unwrap();
+    cluster.assert_works("after the repair");
+    cluster.assert_equal();
+    for id in 1..=3 {
+        cluster.wait_for_log(id, "this node has received what it had lost");
+    }
+    for key in (0..keys).step_by(keys / 10) {
+        assert_eq!(cluster.get(&format!("key/{key}")), format!("{key}{value}"));
+    }
+}
+
+#[test]
 fn a_cluster_that_cannot_heal_says_so_and_keeps_its_files() {
     let mut cluster = started_with(3, T, &FLAGS);
     fill(&cluster);
@@ -108,7 +145,10 @@ fn a_cluster_that_cannot_heal_says_so_and_keeps_its_files() {
                 .with_timeout(T)
                 .run(&["-o", "json", "status"])?;
             ensure!(
-                status.stdout.contains("there is no leader to send them"),
+                status
+                    .stdout
+                    .contains("no node has sent a readable copy of entry")
+                    && status.stdout.contains("all nodes have answered"),
                 "{status:?}"
             );
             Ok(())

@@ -112,7 +112,7 @@ impl NodeLoop {
             }
             SnapshotAction::Send { to, message } => self.parts.peers.send_transfer(to, &message),
             SnapshotAction::SendRepair { to, message } => {
-                self.parts.peers.send_repair(to, &message)
+                self.parts.peers.send_repair(to, &message);
             }
             SnapshotAction::TransferEnded { to } => self.parts.peers.end_transfer(to),
         }

@@ -19,7 +19,7 @@ pub(super) fn notice(notice: &Notice) {
             );
         }
         Notice::ValuesRepaired { count } => {
-            info!(count, "received damaged values from other nodes")
+            info!(count, "received damaged values from other nodes");
         }
         Notice::ValueNotFound { key } => warn!(
             key = %key.escape_ascii(),

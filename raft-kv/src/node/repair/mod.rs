@@ -16,7 +16,7 @@ use raft_log::{Files, RecordId, Remains, Snapshots};
 
 use super::data::{self, DataFiles, ItemSender};
 use super::replica::Chunk;
-use super::replica::events::Written;
+use super::replica::events::RepairResult;
 use super::snapshot::Receiver;
 use crate::store::Store;
 use crate::wire::{
@@ -48,16 +48,6 @@ pub enum RepairJob {
     WriteItems(Bytes),
     /// Remove what was received of the file.
     Discard(SnapshotFile),
-}
-
-/// The result of a [`RepairJob`].
-pub enum RepairResult {
-    Response {
-        to: NodeId,
-        request: RepairRequest,
-        content: RepairContent,
-    },
-    Written(Written),
 }
 
 /// What a node still lacks after it has asked all others.

@@ -17,11 +17,10 @@ use crate::node::StateMachine;
 use crate::node::bootstrap::BootstrapMessage;
 use crate::node::data::LostValues;
 use crate::node::history::HistoryResult;
-use crate::node::repair::RepairResult;
 use crate::release::Release;
 use crate::wire::{
-    self, Fallback, HistoryMessage, ItemIds, Metadata, RepairMessage, SnapshotFile, SnapshotHead,
-    Transfer,
+    self, Fallback, HistoryMessage, ItemIds, Metadata, RepairContent, RepairMessage, RepairRequest,
+    SnapshotFile, SnapshotHead, Transfer,
 };
 
 /// A message of another node.
@@ -139,6 +138,16 @@ pub enum SnapshotResult<S> {
     NotRestored(String),
     History(HistoryResult),
     Repair(RepairResult),
+}
+
+/// The result of a [`RepairJob`](crate::node::repair::RepairJob).
+pub enum RepairResult {
+    Response {
+        to: NodeId,
+        request: RepairRequest,
+        content: RepairContent,
+    },
+    Written(Written),
 }
 
 /// The result of writing a received chunk.

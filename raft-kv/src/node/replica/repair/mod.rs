@@ -8,10 +8,11 @@ use std::collections::{BTreeSet, VecDeque};
 
 use raft_core::{MemberId, NodeId};
 
+use super::events::RepairResult;
 use super::{Replica, SnapshotAction, SnapshotJob};
 use crate::node::StateMachine;
 use crate::node::bootstrap::NodeAddresses;
-use crate::node::repair::{RepairJob, RepairResult};
+use crate::node::repair::RepairJob;
 use crate::wire::{RepairContent, RepairMessage, RepairRequest};
 use log::LogRepair;
 use values::ValueRepair;
