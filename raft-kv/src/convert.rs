@@ -9,7 +9,7 @@ use raft_log::writer::{OwnedBatch, SnapshotMark};
 use raft_log::{OwnedRecord, SnapshotId};
 
 use crate::release::Release;
-use crate::wire::{self, DecodeError, Metadata, SnapshotFile};
+use crate::wire::{self, DecodeError, MemberContext, Metadata, SnapshotFile};
 
 /// The release and the address of the node at the other end of a connection. The address may be
 /// empty.
@@ -18,9 +18,14 @@ pub fn node_info(hello: &raft_net_tcp::Hello) -> (Release, String) {
     info.unwrap_or_else(|_| (Release::unknown(), String::new()))
 }
 
-/// The address of a member, which this crate stores as its context in the membership.
+/// The address of a member, which this crate stores in its context in the membership.
 pub fn address(context: &Bytes) -> Option<String> {
-    String::from_utf8(context.to_vec()).ok()
+    Some(MemberContext::decode(context).ok()?.address)
+}
+
+/// The context of a member. It is empty if it cannot be decoded.
+pub fn context(context: &Bytes) -> MemberContext {
+    MemberContext::decode(context).unwrap_or_default()
 }
 
 /// Converts a write job of the core into a batch for the log. `mark` identifies the file of the

@@ -495,6 +495,7 @@ impl FakeState {
             address: address.to_string(),
             voter: true,
             promotable: false,
+            standby: false,
             match_index: if leads { applied } else { 0 },
             // For a silent member, longer than the election timeout below.
             silent_ms: leads.then_some(match self.is_cut_off(id) {

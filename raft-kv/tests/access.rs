@@ -364,6 +364,7 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
             id,
             address,
             voter,
+            standby: false,
             force: false,
         };
         worker.send(number, &Request::Admin(add)).await;

@@ -156,6 +156,7 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
         id: 2,
         address: configs[1].listen.clone(),
         voter: false,
+        standby: false,
         force: false,
     };
     first.admin(learner).await.unwrap();

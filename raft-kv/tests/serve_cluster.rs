@@ -33,6 +33,7 @@ fn add(id: u64, address: &str, voter: bool, force: bool) -> Admin {
         id,
         address,
         voter,
+        standby: false,
         force,
     }
 }

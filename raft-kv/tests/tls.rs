@@ -234,6 +234,7 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
         id,
         address: server.local_addr().to_string(),
         voter: true,
+        standby: false,
         force: false,
     };
     // The leader refuses operators until it has caught up after its start.

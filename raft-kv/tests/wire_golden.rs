@@ -94,6 +94,32 @@ fn truncated_and_extended_encodings_are_refused() {
 }
 
 #[test]
+fn the_context_of_a_member_begins_with_its_address() {
+    let countdown = wire::Countdown {
+        set_after: 9,
+        pause_ms: 300,
+        wait_ms: 4,
+    };
+    for (standby, countdown, golden) in [
+        (false, wire::Countdown::default(), "623a32"),
+        (true, wire::Countdown::default(), "623a32000101000000"),
+        (false, countdown, "623a3200010009ac0204"),
+    ] {
+        let context = wire::MemberContext {
+            address: "b:2".into(),
+            standby,
+            countdown,
+        };
+        let bytes = context.encode();
+        assert_eq!(hex(&bytes), golden);
+        assert_eq!(wire::MemberContext::decode(&bytes), Ok(context));
+        for length in 4..bytes.len() {
+            assert!(wire::MemberContext::decode(&bytes.slice(..length)).is_err());
+        }
+    }
+}
+
+#[test]
 fn payloads_are_stored_with_their_record_kind() {
     let command = Payload::Command("command".into());
     assert_eq!(wire::encode_payload(&command), (0, "command".into()));

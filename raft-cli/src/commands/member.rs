@@ -1,5 +1,7 @@
 //! `member`.
 
+use std::time::Duration;
+
 use clap::Subcommand;
 use raft_kv_client::Overview;
 use raft_kv_client::api::{Admin, AdminReply, MemberStatus};
@@ -10,7 +12,8 @@ use super::leader::{unexpected_answer, wait_for_leader};
 use super::status::overview;
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{add, table};
+use crate::output::{add, printable, table};
+use crate::values::duration;
 
 /// Add, update, remove or list members
 ///
@@ -38,6 +41,9 @@ pub(crate) enum MemberCommand {
         /// Make it a voter as soon as it has caught up
         #[arg(long)]
         voter: bool,
+        /// Make it a standby, which replaces a dead voter automatically
+        #[arg(long, conflicts_with = "voter")]
+        standby: bool,
         /// Replace a member that still answers, or reuse a removed id while a voter is down
         #[arg(long)]
         force: bool,
@@ -47,6 +53,22 @@ pub(crate) enum MemberCommand {
         /// Node id
         id: u64,
     },
+    /// Make a learner a standby, which replaces a dead voter automatically
+    Standby {
+        /// Node id
+        id: u64,
+        /// Make it an ordinary learner again
+        #[arg(long)]
+        off: bool,
+    },
+    /// Let no standby replace a voter for a time, such as during maintenance
+    Pause {
+        /// Length of the pause from now on, at most 24h
+        #[arg(value_parser = duration)]
+        time: Duration,
+    },
+    /// End a pause, so that standbys replace dead voters again
+    Resume,
     /// Change the address of a member
     Update {
         /// Node id
@@ -70,22 +92,19 @@ pub(crate) enum MemberCommand {
 
 pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Outcome {
     match command {
-        MemberCommand::List => {
-            // Only the leader is sure to know the newest membership.
-            let overview = wait_for_leader(context).await?;
-            let members = overview.leader().map_or(&[][..], |leader| &leader.members);
-            print(context, None, members)
-        }
+        MemberCommand::List => list(context, None).await,
         MemberCommand::Add {
             id,
             address,
             voter,
+            standby,
             force,
         } => {
             let admin = Admin::AddMember {
                 id,
                 address,
                 voter,
+                standby,
                 force,
             };
             let (changed, members) = change(context, admin).await?;
@@ -100,6 +119,13 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             let (changed, members) = change(context, Admin::PromoteMember { id }).await?;
             wait_for_promotion(context, id, changed, members).await
         }
+        MemberCommand::Standby { id, off } => {
+            let standby = !off;
+            let (changed, members) = change(context, Admin::SetStandby { id, standby }).await?;
+            print(context, Some(changed), &members)
+        }
+        MemberCommand::Pause { time } => pause(context, time).await,
+        MemberCommand::Resume => pause(context, Duration::ZERO).await,
         MemberCommand::Update { id, address, force } => {
             let admin = Admin::UpdateMember { id, address, force };
             let (changed, members) = change(context, admin).await?;
@@ -110,6 +136,25 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             print(context, Some(changed), &members)
         }
     }
+}
+
+/// Prints the members, and what keeps standbys from replacing voters.
+async fn list(context: &mut Context, changed: Option<bool>) -> Outcome {
+    // Only the leader is sure to know the newest membership.
+    let overview = wait_for_leader(context).await?;
+    let members = overview.leader().map_or(&[][..], |leader| &leader.members);
+    print(context, changed, members)?;
+    let notes: Vec<String> = overview.replacements().map(printable).collect();
+    if !notes.is_empty() && !context.output.is_json() {
+        context.output.text(format!("\n{}\n", notes.join("\n")))?;
+    }
+    Ok(())
+}
+
+async fn pause(context: &mut Context, time: Duration) -> Outcome {
+    let pause_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let (changed, _) = change(context, Admin::PauseReplacements { pause_ms }).await?;
+    list(context, Some(changed)).await
 }
 
 /// Changes the membership. Returns whether it was different before, and the new members.
@@ -169,6 +214,7 @@ fn role(member: &MemberStatus) -> &'static str {
     match (member.voter, member.promotable) {
         (true, _) => "voter",
         (false, true) => "learner, becomes a voter when it has caught up",
+        (false, false) if member.standby => "standby",
         (false, false) => "learner",
     }
 }
@@ -182,6 +228,7 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberStatus])
                 "address": member.address,
                 "voter": member.voter,
                 "promotable": member.promotable,
+                "standby": member.standby,
                 // As text, because many programs read numbers of this size inexactly.
                 "incarnation": format!("{:016x}", member.incarnation),
             })

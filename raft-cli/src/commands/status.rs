@@ -95,6 +95,7 @@ fn overview_json(overview: &Overview) -> Value {
         "leader": overview.leader().map(|status| status.id),
         "cluster_version": overview.leader().map(|status| status.cluster_version),
         "cluster_version_held_back": overview.held_back().map(|(_, why)| why),
+        "replacements": overview.replacements().collect::<Vec<_>>(),
     })
 }
 

@@ -310,10 +310,18 @@ impl Overview {
         let access = access.map(str::to_owned);
         let differences = self.different_data();
         lines
+            .chain(self.replacements().map(str::to_owned))
             .chain(differences)
             .chain(held_back)
             .chain(access)
             .collect()
+    }
+
+    /// Says whether replacements by standbys are paused, and why silent voters are not replaced
+    /// yet, a line each.
+    pub fn replacements(&self) -> impl Iterator<Item = &str> {
+        let leader = self.leader().into_iter();
+        leader.flat_map(|leader| leader.replacements.lines())
     }
 
     /// The newest cluster version that the members could use, and why it is not in force.

@@ -58,6 +58,7 @@ pub struct MemberRow<'a> {
     incarnation: Option<String>,
     member: Option<bool>,
     voter: Option<bool>,
+    standby: Option<bool>,
     match_index: Option<u64>,
     silent_ms: Option<u64>,
     answers_leader: Option<bool>,
@@ -70,10 +71,14 @@ pub struct MemberRow<'a> {
 }
 
 impl Member {
-    /// The member's role, or `unreachable`.
+    /// The member's role as it says itself, `standby`, or `unreachable`.
     pub fn role(&self) -> &str {
-        let answer = self.status.as_ref();
-        answer.map_or("unreachable", |status| &status.role)
+        let is_standby = self.seen.as_ref().is_some_and(|seen| seen.standby);
+        match &self.status {
+            Ok(status) if is_standby && status.role == "learner" => "standby",
+            Ok(status) => &status.role,
+            Err(_) => "unreachable",
+        }
     }
 }
 
@@ -109,6 +114,7 @@ impl Overview {
             incarnation: incarnation.map(|i| format!("{i:016x}")),
             member: self.is_member(member),
             voter: seen.map(|seen| seen.voter),
+            standby: seen.map(|seen| seen.standby),
             match_index: seen.map(|seen| seen.match_index),
             silent_ms: seen.and_then(|seen| seen.silent_ms),
             answers_leader: self.leader().and_then(|leader| Some(leader.hears(seen?))),

@@ -105,6 +105,8 @@ marks! {
     Transfer,
     /// A wiped node rejoined as a new member.
     Replaced,
+    /// A leader began to replace a dead voter by a standby.
+    VoterReplaced,
     /// A node took a snapshot.
     SnapshotTaken,
     /// A snapshot became valid in the log.

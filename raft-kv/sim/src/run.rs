@@ -161,7 +161,7 @@ impl<A: App> World<A> {
         })
     }
 
-    /// Checks liveness (L1 to L8). The faults end, and a majority of the nodes continues. The
+    /// Checks liveness (L1 to L9). The faults end, and a majority of the nodes continues. The
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up.
     fn recover(&mut self) -> Checked {
@@ -201,7 +201,7 @@ impl<A: App> World<A> {
             world.have_caught_up(&core)
         })?;
         // The last membership change may complete only now, and change the leader.
-        let elections = if self.setup.faults.has(Fault::Membership) {
+        let elections = if self.setup.changes_members() {
             self.checks.elections()
         } else {
             elections
@@ -230,6 +230,7 @@ impl<A: App> World<A> {
         self.wait_for(timeout * 20, "L6 the cluster version rises", |world| {
             world.is_version_raised(&good)
         })?;
+        self.check_dead_voters(&good)?;
         self.check_slow_nodes()?;
         self.wait_for_history(&good)
     }
@@ -247,7 +248,7 @@ impl<A: App> World<A> {
     fn end_faults(&mut self) -> Checked<(Vec<usize>, Vec<usize>)> {
         self.heal_all();
         self.upgrade_all();
-        let changes = self.setup.faults.has(Fault::Membership);
+        let changes = self.setup.changes_members();
         // Without membership changes, the spare nodes never join.
         let belong = if changes {
             self.hosts.len()
@@ -290,7 +291,7 @@ impl<A: App> World<A> {
     }
 
     /// Runs until the condition holds, or reports a violation after `patience`.
-    fn wait_for(
+    pub(crate) fn wait_for(
         &mut self,
         patience: Duration,
         invariant: &'static str,
@@ -310,7 +311,7 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    fn leader(&self, core: &[usize]) -> Option<usize> {
+    pub(crate) fn leader(&self, core: &[usize]) -> Option<usize> {
         let leads = |host: &&usize| {
             let process = self.hosts[**host].process.as_ref();
             // A hanging disk can delay the end of a node that was told to stop.
@@ -320,7 +321,7 @@ impl<A: App> World<A> {
     }
 
     /// Returns whether all members have applied the whole log.
-    fn have_caught_up(&self, hosts: &[usize]) -> bool {
+    pub(crate) fn have_caught_up(&self, hosts: &[usize]) -> bool {
         let committed = self.checks.committed();
         let members = self
             .leader(hosts)

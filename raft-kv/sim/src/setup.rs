@@ -121,10 +121,15 @@ pub struct Tuning {
 impl Setup {
     /// Returns whether a limit or a fault may destroy all copies of a part of the history.
     pub(crate) fn may_lose_history(&self) -> bool {
-        use Fault::{DiskError, FullDisk, Membership, Rot, Wipe};
-        let faults = [DiskError, FullDisk, Membership, Rot, Wipe];
+        use Fault::{DiskError, FullDisk, Membership, Rot, Standby, Wipe};
+        let faults = [DiskError, FullDisk, Membership, Rot, Standby, Wipe];
         self.tuning.history.bytes_max < u64::MAX
             || faults.into_iter().any(|fault| self.faults.has(fault))
+    }
+
+    /// Returns whether the voters may change.
+    pub(crate) fn changes_members(&self) -> bool {
+        self.faults.has(Fault::Membership) || self.faults.has(Fault::Standby)
     }
 
     /// Returns the setup of a seed: 1, 3 or 5 nodes, with clients, faults and settings.
@@ -167,7 +172,7 @@ impl Setup {
     /// Returns the number of machines.
     #[must_use]
     pub fn hosts(&self) -> usize {
-        self.nodes + self.spares
+        self.nodes + self.spares.max(self.faults.has(Fault::Standby).into())
     }
 
     /// Returns the command that repeats this run. It has only the options that differ from the

@@ -8,6 +8,7 @@ use raft_core::{FetchJob, HardState};
 use crate::app::{App, Effect, LocalRequest, Sim};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::{EventQueue, Time};
+use crate::faults::standby::Replacements;
 use crate::faults::upgrade::first_releases;
 use crate::faults::{Fault, Occurrence};
 use crate::invariants::{Checks, Violation};
@@ -117,6 +118,7 @@ pub(crate) struct World<A: App> {
     pub(crate) net: Net,
     pub(crate) app: A,
     pub(crate) checks: Checks,
+    pub(crate) replacements: Replacements,
     pub(crate) trace: Trace,
     pub(crate) marks: Marks,
     pub(crate) rngs: Rngs,
@@ -170,6 +172,7 @@ impl<A: App> World<A> {
             net: Net::default(),
             app,
             checks: Checks::new(setup.hosts()),
+            replacements: Replacements::default(),
             trace: Trace::new(whole_trace),
             marks: Marks::default(),
             rngs,

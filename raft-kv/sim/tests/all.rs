@@ -21,6 +21,7 @@ mod linearizability_transactions;
 mod replica_bootstrap;
 mod replica_crash;
 mod replica_membership;
+mod replica_standby;
 mod replica_strangers;
 mod replica_tickets;
 mod replica_upgrade;

@@ -46,6 +46,7 @@ pub(super) async fn add(
         id: 0,
         address: address.clone(),
         voter: !request.is_learner,
+        standby: false,
         force: false,
     };
     let members = change(&call, add).await?;

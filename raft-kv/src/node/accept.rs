@@ -285,6 +285,10 @@ pub fn decode_frame(
             from: convert::member_from_net(named),
             message: wire::decode_history(frame.body)?,
         }),
+        kind::PING => Ok(PeerEvent::Ping {
+            from: convert::member_from_net(named),
+            message: wire::decode_ping(frame.body)?,
+        }),
         kind => Err(DecodeError::UnknownKind {
             what: "frame between nodes",
             kind,

@@ -24,13 +24,21 @@ const LOG_CACHE_BYTES_MAX: usize = 8 << 20;
 /// The length of one tick of the core.
 pub const TICK: Duration = Duration::from_millis(10);
 
+/// How long a voter has to be silent by default, before a standby replaces it.
+pub(crate) const REPLACE_AFTER: Duration = Duration::from_secs(15 * 60);
+
 /// How often an idle watcher receives its progress by default, in milliseconds.
 pub(crate) const PROGRESS_EVERY_MS: u64 = 5_000;
 
 /// The duration of a number of ticks.
 pub fn tick_times(ticks: u64) -> Duration {
+    Duration::from_millis(millis(ticks))
+}
+
+/// The same in milliseconds.
+pub(crate) fn millis(ticks: u64) -> u64 {
     let tick_ms = u64::try_from(TICK.as_millis()).unwrap_or(u64::MAX);
-    Duration::from_millis(tick_ms.saturating_mul(ticks))
+    ticks.saturating_mul(tick_ms)
 }
 
 /// The settings of a node.
@@ -60,6 +68,10 @@ pub struct NodeConfig {
     /// The interval of a leader's heartbeats. At most a third of the election timeout. Default 100
     /// ms.
     pub heartbeat: Duration,
+    /// How long a voter has to be silent before a standby replaces it, while this node leads. The
+    /// next replacement waits four times as long. From 1 s to a day, but it counts as at least six
+    /// election timeouts. Default 15 minutes, which is longer than a reboot.
+    pub replace_after: Duration,
     /// Addresses to use instead of those in the membership. Tests use this to put a proxy between
     /// nodes.
     pub dial_override: BTreeMap<u64, String>,
@@ -157,6 +169,9 @@ pub enum NodeConfigError {
     /// The interval of progress messages is out of range.
     #[error("`watch_progress_notify_interval` is {0:?}; it must be at least 10ms and at most 10s")]
     ProgressInterval(Duration),
+    /// The time before a replacement is out of range.
+    #[error("`replace_after` is {0:?}; it must be at least 1s and at most 24h")]
+    ReplaceAfter(Duration),
     /// The size of the log files is invalid.
     #[error("`segment_bytes`: {0}")]
     Segments(#[from] raft_log::OptionsError),
@@ -224,6 +239,7 @@ impl NodeConfig {
             join: false,
             election_timeout: Duration::from_secs(1),
             heartbeat: Duration::from_millis(100),
+            replace_after: REPLACE_AFTER,
             dial_override: BTreeMap::new(),
             snapshot_every: 500_000,
             snapshot_bytes: 64 << 20,
@@ -322,6 +338,9 @@ impl NodeConfig {
         let interval = self.watch_progress_notify_interval;
         if !(TICK..=Duration::from_secs(10)).contains(&interval) {
             return Err(NodeConfigError::ProgressInterval(interval));
+        }
+        if !(1..=24 * 60 * 60).contains(&self.replace_after.as_secs()) {
+            return Err(NodeConfigError::ReplaceAfter(self.replace_after));
         }
         // As when the log is opened, but before anything is created on the disk.
         raft_log::Options {

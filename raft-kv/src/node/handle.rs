@@ -514,6 +514,7 @@ impl<M: StateMachine> NodeHandle<M> {
             id,
             address,
             voter,
+            standby: false,
             force: false,
         };
         self.change_members(add).await

@@ -145,6 +145,10 @@ fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig
     ReplicaConfig {
         history: HistoryConfig::new(config.history_max),
         data: DataConfig::new(config.value_memory),
+        replace_after_ticks: config
+            .replace_after
+            .div_duration_f64(super::config::TICK)
+            .round() as u64,
         ..ReplicaConfig::new(core)
     }
 }

@@ -69,6 +69,10 @@ pub(crate) struct NodeMetrics {
     pub(crate) leader_changes: u64,
     pub(crate) proposals_failed: u64,
     pub(crate) proposals_pending: usize,
+    /// Replacements of dead voters that this node has begun.
+    pub(crate) replacements: u64,
+    /// None unless this node leads.
+    pub(crate) ready_standbys: Option<usize>,
     pub(crate) log: Counters,
     pub(crate) peers: Vec<PeerMetrics>,
     /// On a leader: the members that are much slower than a majority.

@@ -13,7 +13,7 @@ use tracing::{debug, trace};
 use super::bootstrap::{BootstrapMessage, NodeAddresses};
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use crate::convert;
-use crate::wire::{self, HistoryMessage, MEMBERS_MAX, Transfer, kind};
+use crate::wire::{self, HistoryMessage, MEMBERS_MAX, PingMessage, Transfer, kind};
 
 /// How a node connects to others.
 #[derive(Clone)]
@@ -288,6 +288,16 @@ impl Peers {
         let body = wire::encode_bootstrap(message);
         if let Err(error) = peer.try_send(kind::BOOTSTRAP, 0, body) {
             debug!(%to, %error, "a bootstrap message was not sent");
+        }
+    }
+
+    /// Sends a ping or its answer. The next ping replaces a lost one.
+    pub(crate) fn send_ping(&self, to: NodeId, message: &PingMessage) {
+        let Some(peer) = self.peers.get(&to) else {
+            return;
+        };
+        if let Err(error) = peer.try_send(kind::PING, 0, wire::encode_ping(message)) {
+            trace!(%to, %error, "a ping message was not sent");
         }
     }
 

@@ -3,8 +3,8 @@
 use raft_core::{PeerStatus, RoleName, Status};
 use raft_log::Counters;
 
-use super::config::TICK;
-use super::replica::{Replica, View};
+use super::config::millis;
+use super::replica::{Replica, View, standbys};
 use super::{Sessions, StateMachine};
 use crate::access::Rules;
 use crate::api::{Activity, Header, LeaderHint, MemberStatus, NodeStatus};
@@ -96,6 +96,7 @@ pub(crate) fn of_node<S: StateMachine, W, R>(inspection: &Inspection<'_, S, W, R
             node.first = status.first.0;
             node.last = status.last.index.0;
             node.members = members(&status);
+            node.replacements = replica.replacement_notes(&status).join("\n");
             node.error = problems.join("\n");
         }
         None => {
@@ -128,11 +129,6 @@ pub fn of_machine<S: StateMachine, W, R, M: StateMachine<Output = Encoded> + ?Si
     };
     add_machine(&mut node, sessions, store, state_max);
     (header, node)
-}
-
-fn millis(ticks: u64) -> u64 {
-    let tick_ms = u64::try_from(TICK.as_millis()).unwrap_or(u64::MAX);
-    ticks.saturating_mul(tick_ms)
 }
 
 /// Adds the state machine's part to the status.
@@ -177,6 +173,7 @@ fn role(role: RoleName) -> &'static str {
 
 pub(crate) fn members(status: &Status) -> Vec<MemberStatus> {
     let me = status.identity.member;
+    let standbys: Vec<_> = standbys(&status.membership).collect();
     status
         .membership
         .members()
@@ -200,6 +197,7 @@ pub(crate) fn members(status: &Status) -> Vec<MemberStatus> {
                     .membership
                     .member(member.node)
                     .is_some_and(|member| member.promote),
+                standby: standbys.contains(&member),
                 match_index,
                 silent_ms,
             }

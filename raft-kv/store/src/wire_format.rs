@@ -70,6 +70,7 @@
 //! | 2 | bootstrap message | future members, one way |
 //! | 3 | transfer message | members, one way |
 //! | 4 | history message | members, one way |
+//! | 6 | ping message | members, one way |
 //! | 16 | request | client to node |
 //! | 17 | response | node to client, with the request's id |
 //!
@@ -125,12 +126,24 @@
 //!
 //! | list | elements |
 //! |---|---|
-//! | members | node `u64`, incarnation `u64`, address: at most 1024 bytes, priority `u8`, pending promotion `bool` |
+//! | members | node `u64`, incarnation `u64`, context: at most 1024 bytes, priority `u8`, pending promotion `bool` |
 //! | voters | node `u64` |
 //! | outgoing voters, only in a joint membership | node `u64` |
 //! | outgoing voters that become learners | node `u64` |
 //! | outgoing voters whose number now belongs to another incarnation | node `u64`, incarnation `u64` |
 //! | nodes that were removed and not added again, in the order of their removal | node `u64` |
+//!
+//! The **context** of a member is its address. More follows only for a standby, and while the
+//! leader must not replace a voter: a zero byte, version 1, and these fields in packed form:
+//!
+//! | field | type |
+//! |---|---|
+//! | standby; only counts for a learner without a pending promotion | `bool` |
+//! | the log index of the membership before the one that set the two times, or 0 | `u64` |
+//! | milliseconds left of an operator's pause | `u64` |
+//! | milliseconds left of the wait after a replacement | `u64` |
+//!
+//! The last three are the same for all members that have them.
 //!
 //! The **identity of a cluster** is the first 16 bytes of a SHA-256 hash. The hash covers the ASCII
 //! text `raft-kv cluster identity 1`, a newline (`0x0A`), and the first membership in this form,
@@ -215,7 +228,7 @@
 //! | 0 | never sent: a command has the form above | |
 //! | 1 | read | query; stale `bool`; least applied index `u64` |
 //! | 2 | status | |
-//! | 3 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states |
+//! | 3 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause |
 //! | 4 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64` |
 //! | 5 | a query of leases | 0 a lease: lease `u64`, after: bytes; 1 leases: after `u64`, limit `u64`; 2 keep alive: lease `u64` |
 //! | 6 | watch | keys; from revision `u64`, where 0 means the next change; want previous `bool` |
@@ -387,6 +400,16 @@
 //! | 2 | the sender has no file with the revision | revision |
 //!
 //! `raft-kv/src/node/history/file.rs` specifies the files.
+//!
+//! # Ping message
+//!
+//! While a cluster has a standby, each voter pings the other voters and the standbys, in frames of
+//! kind 6. A message is the version, 1, and one of these in packed form. All numbers are `u64`:
+//!
+//! | variant | | fields |
+//! |---|---|---|
+//! | 0 | ping | the sender's boot number, milliseconds since that boot |
+//! | 1 | answer | both numbers of the ping; list of at most 64 members that the sender pings: node, incarnation, milliseconds since its last answer |
 //!
 //! # Node information
 //!

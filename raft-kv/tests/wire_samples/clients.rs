@@ -58,6 +58,7 @@ fn status() -> NodeStatus {
         cluster_version: 1,
         cluster_version_max: 2,
         held_back: "node 3 runs release 0.1.0, which follows up to version 1".into(),
+        replacements: "r".into(),
         error: "e".into(),
         election_timeout_ms: 1000,
         activity: Activity {
@@ -76,6 +77,7 @@ fn status() -> NodeStatus {
             address: "b:2".into(),
             voter: true,
             promotable: false,
+            standby: false,
             match_index: 8,
             silent_ms: Some(20),
         }],
@@ -194,9 +196,10 @@ pub(super) fn admin() -> Vec<Sample> {
                 id: 300,
                 address: address.clone(),
                 voter: true,
+                standby: false,
                 force: false,
             },
-            "01010300ac0203623a320100",
+            "01010300ac0203623a32010000",
         ),
         ask(
             "admin promote",
@@ -223,13 +226,26 @@ pub(super) fn admin() -> Vec<Sample> {
             "0101030403",
         ),
         ask("admin hash state", Admin::HashState, "01010305"),
+        ask(
+            "admin standby",
+            Admin::SetStandby {
+                id: 2,
+                standby: true,
+            },
+            "010103060201",
+        ),
+        ask(
+            "admin pause",
+            Admin::PauseReplacements { pause_ms: 300 },
+            "01010307ac02",
+        ),
         (
             "members",
             respond(Ok(Reply::Admin(AdminReply::Members {
                 changed: true,
                 members: status().members,
             }))),
-            "01636c75737465722d6964656e74697479010203040003000101022203623a320100080114",
+            "01636c75737465722d6964656e74697479010203040003000101022203623a32010000080114",
         ),
         (
             "moving",

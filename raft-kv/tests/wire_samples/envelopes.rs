@@ -254,3 +254,21 @@ pub(super) fn fullness_and_reads() -> Vec<Sample> {
         ),
     ]
 }
+
+pub(super) fn pings() -> Vec<Sample> {
+    let (boot, sent_ms) = (3, 300);
+    let ping = wire::PingMessage::Ping { boot, sent_ms };
+    let pong = wire::PingMessage::Pong {
+        boot,
+        sent_ms,
+        silences: vec![(2, 0x22, 301)],
+    };
+    vec![
+        ("ping", Value::Ping(ping), "010003ac02"),
+        (
+            "answer to a ping",
+            Value::Ping(pong),
+            "010103ac02010222ad02",
+        ),
+    ]
+}

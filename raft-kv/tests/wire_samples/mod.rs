@@ -30,6 +30,7 @@ pub(crate) enum Value {
     Metadata(Metadata),
     Identity(DirectoryIdentity),
     Transfer(Transfer),
+    Ping(wire::PingMessage),
     SnapshotHead(SnapshotHead),
     RestoredStateHead(RestoredStateHead),
 }
@@ -46,6 +47,7 @@ impl Value {
             Self::Metadata(metadata) => vec![wire::encode_metadata(metadata)],
             Self::Identity(identity) => vec![wire::encode_identity(identity)],
             Self::Transfer(transfer) => wire::encode_transfer(transfer),
+            Self::Ping(message) => vec![wire::encode_ping(message)],
             Self::SnapshotHead(head) => vec![wire::encode_snapshot_head(head)],
             Self::RestoredStateHead(head) => vec![wire::encode_restored_state_head(head)],
         }
@@ -63,6 +65,7 @@ impl Value {
             Self::Metadata(_) => Self::Metadata(wire::decode_metadata(bytes)?),
             Self::Identity(_) => Self::Identity(wire::decode_identity(bytes)?),
             Self::Transfer(_) => Self::Transfer(wire::decode_transfer(bytes)?),
+            Self::Ping(_) => Self::Ping(wire::decode_ping(bytes)?),
             Self::SnapshotHead(_) => {
                 Self::SnapshotHead(read_head(&bytes, &|from| wire::read_snapshot_head(from))?)
             }
@@ -167,6 +170,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         envelopes::conflicts(),
         envelopes::heartbeats(),
         envelopes::fullness_and_reads(),
+        envelopes::pings(),
         clients::commands(),
         clients::requests(),
         clients::admin(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use xtask::local::NodeState;
 use xtask::writers::Writers;
 
-use crate::harness::{PATIENCE, TestCluster, eventually, started, started_with};
+use crate::harness::{PATIENCE, TestCluster, eventually, started, started_with, wait_for_text};
 
 /// The voters, according to the leader.
 fn voters(cluster: &TestCluster) -> anyhow::Result<Vec<u8>> {
@@ -210,4 +210,49 @@ fn adding_a_member_again_changes_nothing() {
         let added = cluster.client().json(&add).unwrap();
         assert_eq!(added["changed"], false, "{added}");
     }
+}
+
+/// A voter loses its disk during a pause. After the pause, the standby replaces it, and it joins
+/// again as the standby.
+#[test]
+fn a_standby_replaces_a_dead_voter_after_a_pause() {
+    let timeout = Duration::from_millis(300);
+    let mut cluster = started_with(3, timeout, &[("--replace-after", "2s")]);
+    let dead = cluster.follower();
+    let standby = cluster.add().unwrap();
+    let client = cluster.client().with_timeout(PATIENCE);
+    let run = |arguments: &[&str]| client.run(arguments)?.success();
+    let add = [
+        "member",
+        "add",
+        "4",
+        &cluster.endpoint(standby),
+        "--standby",
+    ];
+    assert!(run(&add).unwrap().contains("standby"));
+    cluster.wait_for_row(standby, "its role", |row| row["role"] == "standby");
+
+    let refused = run(&["member", "pause", "25h"]).unwrap_err();
+    assert!(
+        format!("{refused:#}").contains("at most 24h"),
+        "{refused:#}"
+    );
+    let paused = run(&["member", "pause", "1h"]).unwrap();
+    assert!(paused.contains("for 60 min, no dead voter"), "{paused}");
+    cluster.kill(dead);
+    std::fs::remove_dir_all(cluster.data_dir(dead)).unwrap();
+    cluster.start_to_join(dead).unwrap();
+    let why = format!("node {dead} is not replaced yet: replacements are paused");
+    wait_for_text(&why, || Ok(cluster.journals(1000)));
+    wait_for_text(&why, || run(&["status"]));
+
+    run(&["member", "resume"]).unwrap();
+    cluster.wait_for_row(dead, "it to rejoin", |row| row["role"] == "standby");
+    let mut expected = cluster.ids();
+    expected.retain(|id| *id != dead);
+    assert_eq!(voters(&cluster).unwrap(), expected);
+    let logged = format!("voter {dead} is dead, so standby 4 replaces it");
+    assert!(cluster.journals(1000).contains(&logged));
+    let plain = run(&["member", "standby", &dead.to_string(), "--off"]).unwrap();
+    assert!(plain.contains("learner"), "{plain}");
 }

@@ -5,6 +5,7 @@ mod forgery;
 mod nemesis;
 mod operator;
 mod slow_nodes;
+pub(crate) mod standby;
 pub(crate) mod upgrade;
 
 use std::fmt;
@@ -67,11 +68,14 @@ pub enum Fault {
     Stop,
     /// Processes get little processor time, so that each round begins late.
     SlowProcess,
+    /// The cluster has a standby. Nodes die, or lose their link to the leader, for about as long as
+    /// the leader waits before it replaces a voter.
+    Standby,
 }
 
 impl Fault {
     /// All classes.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::Loss,
         Self::Duplicate,
         Self::Reorder,
@@ -95,6 +99,7 @@ impl Fault {
         Self::Upgrade,
         Self::Stop,
         Self::SlowProcess,
+        Self::Standby,
     ];
 
     /// Returns the name for the command line.
@@ -124,6 +129,7 @@ impl Fault {
             Self::Upgrade => "upgrade",
             Self::Stop => "stop",
             Self::SlowProcess => "slow-process",
+            Self::Standby => "standby",
         }
     }
 }
@@ -200,6 +206,7 @@ impl Faults {
     }
 
     /// Draws the set for a seed. Each class is in about half of the sets. One in sixteen is empty.
+    /// Only sets with [`Fault::Membership`] have standbys, so that half of all keep their voters.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut rng = stream(seed, Purpose::Faults, 63);
@@ -207,7 +214,10 @@ impl Faults {
             return Self::NONE;
         }
         let drawn = Fault::ALL.into_iter().filter(|_| rng.bool());
-        drawn.fold(Self::NONE, Self::with)
+        match drawn.fold(Self::NONE, Self::with) {
+            set if set.has(Fault::Membership) => set,
+            set => set.without(Fault::Standby),
+        }
     }
 }
 
@@ -293,7 +303,11 @@ mod tests {
             let with = (0..1000)
                 .filter(|&seed| Faults::draw(seed).has(fault))
                 .count();
-            assert!((400..550).contains(&with), "{fault:?}: {with}");
+            let expected = match fault {
+                Fault::Standby => 200..275,
+                _ => 400..550,
+            };
+            assert!(expected.contains(&with), "{fault:?}: {with}");
         }
     }
 }

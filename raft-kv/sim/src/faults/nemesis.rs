@@ -43,6 +43,7 @@ fn mean(fault: Fault) -> Option<Duration> {
         Fault::Membership => ms(3000),
         Fault::Upgrade => ms(7000),
         Fault::Stop => ms(6000),
+        Fault::Standby => ms(7000),
     })
 }
 
@@ -132,6 +133,7 @@ impl<A: App> World<A> {
             Fault::Membership => self.operate(amount, &mut rng),
             Fault::Upgrade if running => self.upgrade(host, amount, time),
             Fault::Stop if running => self.tell_to_stop(host),
+            Fault::Standby => self.provoke_replacement(host, amount),
             _ => {}
         }
         Ok(())
@@ -402,7 +404,7 @@ impl<A: App> World<A> {
         self.hosts[host].disk = raft_log_sim::SimDisk::new();
         // If there is an operator, the node starts as a new member. Otherwise it starts with its
         // old options and must be kept out.
-        self.hosts[host].joins |= self.setup.faults.has(Fault::Membership);
+        self.hosts[host].joins |= self.setup.changes_members();
         self.checks.on_wipe(host);
         self.start_in(host, time / 2);
     }

@@ -34,26 +34,35 @@ impl<A: App> World<A> {
                 self.hit(Mark::Transfer);
             }
         } else if let Some((what, change)) = self.draw_change(&status.membership, amount, rng) {
-            let heard = self.newcomers(&change);
-            let Some(process) = &mut self.hosts[leader].process else {
-                return;
-            };
-            // The leader knows the release of a new node from their connection.
-            for (member, boot, release) in heard {
-                process.replica.hear_release(member, boot, release);
-            }
-            let taken = process
-                .replica
-                .change_membership(change, status.membership_at);
-            let outcome = match taken {
-                Ok(_) => "taken".to_owned(),
-                Err(why) => format!("{why:?}"),
-            };
-            self.record_fault(format!(
-                "the operator asks node {} to {what}: {outcome}",
-                leader + 1
-            ));
+            return self.ask_for_change(leader, &what, change);
         }
+        self.schedule_round(leader);
+    }
+
+    /// Requests a membership change from the leader.
+    pub(super) fn ask_for_change(&mut self, leader: usize, what: &str, change: MembershipChange) {
+        let heard = self.newcomers(&change);
+        let Some(process) = &mut self.hosts[leader].process else {
+            return;
+        };
+        let Some(status) = process.replica.status() else {
+            return;
+        };
+        // The leader knows the release of a new node from their connection.
+        for (member, boot, release) in heard {
+            process.replica.hear_release(member, boot, release);
+        }
+        let taken = process
+            .replica
+            .change_membership(change, status.membership_at);
+        let outcome = match taken {
+            Ok(_) => "taken".to_owned(),
+            Err(why) => format!("{why:?}"),
+        };
+        self.record_fault(format!(
+            "the operator asks node {} to {what}: {outcome}",
+            leader + 1
+        ));
         self.schedule_round(leader);
     }
 
@@ -132,7 +141,7 @@ impl<A: App> World<A> {
 
     /// Returns whether the old log of a node says that all voters were removed. They were added
     /// again since, but no other member can confirm that. So the node needs an empty directory.
-    fn takes_all_for_removed(&self, host: usize, now: &Membership) -> bool {
+    pub(super) fn takes_all_for_removed(&self, host: usize, now: &Membership) -> bool {
         let process = self.hosts[host].process.as_ref();
         let raft = process.and_then(|process| process.replica.raft());
         raft.is_some_and(|raft| {

@@ -85,7 +85,7 @@ impl<A: App> World<A> {
         })
     }
 
-    fn leading_raft(&self, hosts: &[usize]) -> Option<&Raft> {
+    pub(super) fn leading_raft(&self, hosts: &[usize]) -> Option<&Raft> {
         let mut processes = hosts
             .iter()
             .filter_map(|&host| self.hosts[host].process.as_ref());

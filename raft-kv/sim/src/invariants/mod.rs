@@ -29,9 +29,11 @@
 //! | I23 | The history in a node's files has the true keys and changes of each revision |
 //! | I24 | A node keeps its history until it is compacted, except after a snapshot, damage or a limit |
 //! | I25 | The data files have all items of the snapshot, unless a fault has damaged them |
+//! | I26 | A standby replaces only a voter that was silent for a majority. The number of voters stays the same, and the next replacement waits |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
 //! | L7 | Leadership moves once if the leader is slow. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |
+//! | L9 | A standby replaces each dead voter |
 //!
 //! Some violations have a name instead of a number. Examples are a panic, a node that does not
 //! survive a crash, a reused boot number, a wiped node that rejoins by itself, and a node that does
@@ -149,6 +151,12 @@ impl Checks {
     /// Returns the number of committed entries.
     pub(crate) fn committed(&self) -> u64 {
         self.committed.len() as u64
+    }
+
+    /// Returns whether some node has considered this entry committed.
+    pub(crate) fn is_committed(&self, id: LogId) -> bool {
+        let known = self.committed.get((id.index.0 - 1) as usize);
+        known.is_some_and(|known| known.digest.term == id.term)
     }
 
     /// Returns the last index on the disk of a node.

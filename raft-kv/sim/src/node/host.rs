@@ -13,11 +13,12 @@ use crate::clock::Clock;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::faults::damage::Data;
+use crate::faults::standby::REPLACE_AFTER_TIMEOUTS;
 use crate::invariants::StoredLog;
 use crate::network::Endpoint;
 use crate::node::disk::lost_power;
 use crate::node::observed::Observed;
-use crate::node::process::Process;
+use crate::node::process::{Process, ticks};
 use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
@@ -293,6 +294,7 @@ impl<A: App> World<A> {
             backlog_bytes_max: tuning.backlog_bytes_max,
             snapshot_chunk_bytes: tuning.chunks.0,
             snapshot_window_bytes: tuning.chunks.0 as u64 * tuning.chunks.1,
+            replace_after_ticks: ticks(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS),
             history: tuning.history,
             data: tuning.data,
             ..ReplicaConfig::new(self.core_config(seed))

@@ -59,6 +59,7 @@ impl<A: App> World<A> {
                 self.hit(Mark::Joined);
                 self.rejoined(host);
             }
+            Notice::Replacing { voter, .. } => return self.check_replacement(host, *voter),
             Notice::VersionRaised { .. } => self.hit(Mark::VersionRaised),
             Notice::Wiped { .. } => self.hit(Mark::WipedKeptOut),
             _ => {}

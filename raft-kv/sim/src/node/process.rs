@@ -29,7 +29,7 @@ use raft_kv::internals::handshake::SharedHandshakePolicy;
 use raft_kv::internals::inbox::{Context, DiskEvent, Inspection, PeerEvent};
 use raft_kv::node::data::DataFiles;
 use raft_kv::node::replica::{Action, NotDone, ReadRequest, Replica, WriteFailure};
-use raft_kv::wire::{self, Transfer};
+use raft_kv::wire::{self, PingMessage, Transfer};
 
 /// The replica of an application's state machine.
 type AppReplica<A> = Replica<Machine<A>, <A as App>::Write, <A as App>::Read>;
@@ -252,6 +252,14 @@ impl<A: App> World<A> {
                 self.marks.hit(Mark::TransferResumed);
                 None
             }
+            PeerEvent::Ping {
+                from,
+                message: PingMessage::Pong { .. },
+            } => {
+                let answer = (self.events.now(), host, *from);
+                self.replacements.answers.push(answer);
+                None
+            }
             _ => None,
         };
         message.pass_to(&mut process.replica);
@@ -434,6 +442,10 @@ impl<A: App> World<A> {
                     Channel::messages(to),
                     (wire::kind::BOOTSTRAP, vec![body]),
                 );
+            }
+            Action::SendPing { to, message } => {
+                let frame = (wire::kind::PING, vec![wire::encode_ping(&message)]);
+                self.send_body(host, Channel::messages(to), frame);
             }
             Action::Persist(job) => return self.persist(host, job),
             Action::Fetch(job) => {

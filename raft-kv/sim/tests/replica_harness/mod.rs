@@ -12,7 +12,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{Boot, Config, Incarnation, Index, LogId, MemberId, NodeId, RoleName, Term};
+use raft_core::{
+    Boot, Config, Incarnation, Index, LogId, MemberId, Message, NodeId, RoleName, Term,
+};
 use raft_kv::convert;
 use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, NodeAddresses};
@@ -27,6 +29,8 @@ use raft_log::{Batch, Log, Options, Reader, peek_identity_with};
 use raft_log_sim::{Fault, Keep, SimDisk};
 
 pub const ELECTION_TICKS: u32 = 10;
+/// How long a voter has to be silent before a standby replaces it.
+pub const REPLACE_AFTER_TICKS: u32 = 12 * ELECTION_TICKS;
 /// The limit on open writes of a node.
 pub const WRITES_MAX: usize = 20;
 const TICK: Duration = Duration::from_millis(10);
@@ -113,6 +117,7 @@ pub enum Answer {
 
 enum Packet {
     Envelope(Bytes),
+    Ping(MemberId, Bytes),
     Bootstrap {
         from: MemberId,
         message: Box<BootstrapMessage>,
@@ -145,6 +150,10 @@ pub struct World {
     net: VecDeque<(u64, u64, Packet)>,
     /// Links that lose all messages, as pairs of sender and receiver.
     pub cut: BTreeSet<(u64, u64)>,
+    /// Nodes that receive all messages except appends.
+    pub without_appends: BTreeSet<u64>,
+    /// The claims with which nodes start, as if they had lost entries to damage.
+    pub claims: BTreeMap<u64, LogId>,
     /// The number of messages that each node has sent.
     pub sent: BTreeMap<u64, u64>,
     next_ticket: u64,
@@ -198,6 +207,8 @@ impl World {
             hosts: (1..=nodes).map(|node| (node, host(node))).collect(),
             net: VecDeque::new(),
             cut: BTreeSet::new(),
+            without_appends: BTreeSet::new(),
+            claims: BTreeMap::new(),
             sent: BTreeMap::new(),
             next_ticket: 0,
             asked: BTreeMap::new(),
@@ -305,10 +316,13 @@ impl World {
         };
         let (log, recovery) = Log::open_with(host.disk.clone(), dir(), options).map_err(disk)?;
         let reader = log.reader();
-        let disk = raft_kv::node::recovered(&recovery, &reader, |_| {
+        let mut disk = raft_kv::node::recovered(&recovery, &reader, |_| {
             Err(std::io::Error::other("no snapshots here"))
         })
         .map_err(|error| format!("disk: {error}"))?;
+        if let (Some(disk), Some(claim)) = (&mut disk, self.claims.get(&node)) {
+            disk.hard_state.claim = Some(*claim);
+        }
         let member = MemberId {
             node: identity.node,
             incarnation: identity.incarnation,
@@ -447,7 +461,15 @@ impl World {
         }
         match packet {
             Packet::Envelope(bytes) => {
-                live.replica.receive(wire::decode_envelope(bytes).unwrap());
+                let envelope = wire::decode_envelope(bytes).unwrap();
+                let is_append = matches!(envelope.message, Message::AppendRequest { .. });
+                if !(is_append && self.without_appends.contains(&to)) {
+                    live.replica.receive(envelope);
+                }
+            }
+            Packet::Ping(from, bytes) => {
+                let message = wire::decode_ping(bytes).unwrap();
+                live.replica.receive_ping(from, message);
             }
             Packet::Bootstrap { from, message } => {
                 // Encoded and decoded, as on a real connection.
@@ -484,6 +506,9 @@ impl World {
                 Action::SendBootstrap { to, message } => {
                     let message = Box::new(message);
                     self.post(node, to, Packet::Bootstrap { from: me, message });
+                }
+                Action::SendPing { to, message } => {
+                    self.post(node, to, Packet::Ping(me, wire::encode_ping(&message)));
                 }
                 Action::Persist(job) => {
                     let id = job.id;
@@ -697,6 +722,7 @@ fn config() -> ReplicaConfig {
     };
     ReplicaConfig {
         writes_max: WRITES_MAX,
+        replace_after_ticks: REPLACE_AFTER_TICKS.into(),
         ..ReplicaConfig::new(core)
     }
 }

@@ -212,6 +212,9 @@ pub(crate) struct Flags {
     /// Interval between heartbeats, at most a third of --election-timeout
     #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = Time(defaults().heartbeat))]
     pub(crate) heartbeat: Time,
+    /// How long a voter has to be silent before a standby replaces it. Less than 5m is for tests
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = Time(defaults().replace_after))]
+    pub(crate) replace_after: Time,
     /// Take a snapshot after this number of log entries
     #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = defaults().snapshot_every)]
     pub(crate) snapshot_every: u64,
@@ -358,7 +361,7 @@ impl std::fmt::Display for Size {
     }
 }
 
-/// A duration: `250ms` or `2s`.
+/// A duration: `250ms`, `2s`, `15m` or `1h`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Time(pub(crate) Duration);
 
@@ -366,23 +369,29 @@ impl FromStr for Time {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a duration; use 250ms or 2s");
+        let wrong = || format!("{text:?} is not a duration; use 250ms, 2s, 15m or 1h");
         let digits = text
             .find(|c: char| !c.is_ascii_digit())
             .unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
         let number: u64 = number.parse().map_err(|_| wrong())?;
-        let millis = match unit.trim() {
-            "ms" => number,
-            "s" => number.checked_mul(1000).ok_or_else(wrong)?,
+        let unit_ms = match unit.trim() {
+            "ms" => 1,
+            "s" => 1000,
+            "m" => 60_000,
+            "h" => 3_600_000,
             _ => return Err(wrong()),
         };
+        let millis = number.checked_mul(unit_ms).ok_or_else(wrong)?;
         Ok(Self(Duration::from_millis(millis)))
     }
 }
 
 impl std::fmt::Display for Time {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}ms", self.0.as_millis())
+        match self.0.as_millis() {
+            millis @ 1.. if millis.is_multiple_of(60_000) => write!(f, "{}m", millis / 60_000),
+            millis => write!(f, "{millis}ms"),
+        }
     }
 }

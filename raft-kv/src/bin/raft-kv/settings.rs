@@ -128,6 +128,7 @@ fn node(flags: Flags) -> Result<NodeConfig, Failure> {
         advertise: flags.advertise,
         election_timeout: flags.election_timeout.0,
         heartbeat: flags.heartbeat.0,
+        replace_after: flags.replace_after.0,
         snapshot_every: flags.snapshot_every,
         snapshot_bytes: usize::try_from(flags.snapshot_bytes.0).unwrap_or(usize::MAX),
         state_max: flags.state_max.0,

@@ -405,6 +405,16 @@ const METRICS: &[Metric] = &[
         "On the leader: 1 while something holds the next cluster version back",
         |all| one(u64::from(!all.node.node.held_back.is_empty())),
     ),
+    gauge(
+        &["raft_kv_standbys_ready"],
+        "On the leader: standbys that could replace a dead voter now",
+        |all| some(all.node.ready_standbys.map(|count| count as f64)),
+    ),
+    counter(
+        &["raft_kv_replacements_total"],
+        "Replacements of dead voters by standbys that this node has begun",
+        |all| one(all.node.replacements),
+    ),
     gauge(&["raft_kv_info"], "Always 1", |all| {
         let NodeMetrics { node, cluster, .. } = &all.node;
         let (version, id) = (escaped(&node.version), node.id);
@@ -634,6 +644,8 @@ mod tests {
                 leader_changes: 1 << 50,
                 proposals_failed: 1 << 50,
                 proposals_pending: 1 << 50,
+                replacements: 1 << 50,
+                ready_standbys: Some(64),
                 log: Counters::default(),
                 peers: (2..2 + peers).map(peer).collect(),
                 connections: [("client", 1), ("peer", 2), ("bulk", 3)],

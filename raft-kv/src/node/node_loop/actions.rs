@@ -25,6 +25,7 @@ impl NodeLoop {
                 self.parts.peers.send(&envelope);
             }
             Action::SendBootstrap { to, message } => self.parts.peers.send_bootstrap(to, &message),
+            Action::SendPing { to, message } => self.parts.peers.send_ping(to, &message),
             Action::Persist(job) => self.persist(job)?,
             Action::Fetch(job) => {
                 let gone = |_| Exit::Log("the thread that reads the log has stopped".into());

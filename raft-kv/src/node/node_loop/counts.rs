@@ -18,6 +18,8 @@ pub(super) struct Counts {
     last_leader: Option<(Term, NodeId)>,
     /// Commands that ended as not applied or unknown.
     pub(super) failed: u64,
+    /// Replacements of dead voters that this node has begun.
+    pub(super) replacements: u64,
     round_trips: BTreeMap<NodeId, RoundTrips>,
 }
 
@@ -31,6 +33,7 @@ struct RoundTrips {
 
 impl Counts {
     pub(super) fn notice(&mut self, notice: &Notice) {
+        self.replacements += u64::from(matches!(notice, Notice::Replacing { .. }));
         if let Notice::Core(Event::RoleChanged {
             term,
             leader: Some(leader),

@@ -19,6 +19,20 @@ pub(super) fn notice(notice: &Notice) {
             );
         }
         Notice::VersionRaised { version } => info!(version, "cluster version changed"),
+        Notice::Replacing { voter, standby } => {
+            let (node, standby) = (voter.node.0, standby.node.0);
+            warn!("voter {node} is dead, so standby {standby} replaces it");
+            info!(target: AUDIT, action = "replace voter", node, standby);
+        }
+        Notice::NotReplaced { voter, why } => {
+            warn!("node {} is not replaced yet: {why}", voter.node);
+        }
+        Notice::StandbyRejoins { standby } => {
+            let node = standby.node.0;
+            warn!("standby {node} has a new data directory; adding it again");
+            info!(target: AUDIT, action = "add standby again", node);
+        }
+        Notice::PauseEnded => info!("the pause has ended; standbys replace dead voters again"),
         Notice::Wiped { member, now } => lost(*member, *now),
         Notice::SnapshotNotSent { to, why } => {
             warn!(%to, "cannot send a snapshot: {why}; trying again");

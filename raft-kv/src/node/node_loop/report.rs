@@ -173,6 +173,8 @@ impl NodeLoop {
             cluster: replica.identity().cluster,
             leader_changes: self.counts.leaders,
             proposals_failed: self.counts.failed,
+            replacements: self.counts.replacements,
+            ready_standbys: replica.ready_standbys(),
             proposals_pending: status.as_ref().map_or(0, |status| status.open_proposals),
             log: self.parts.reader.counters(),
             peers: peers.collect(),

@@ -13,7 +13,7 @@ use crate::node::bootstrap::{BootstrapError, BootstrapMessage, NodeAddresses};
 use crate::node::history::HistoryAction;
 use crate::node::{ApplyError, StateSnapshot};
 use crate::store::Item;
-use crate::wire::{ItemIds, SnapshotFile, SnapshotHead, Transfer};
+use crate::wire::{ItemIds, PingMessage, SnapshotFile, SnapshotHead, Transfer};
 
 /// An action for the node loop. `O` is the output of the state machine; `W` and `R` are the waiters
 /// of writes and reads.
@@ -28,6 +28,13 @@ pub enum Action<O, W, R> {
         to: NodeId,
         /// The message.
         message: BootstrapMessage,
+    },
+    /// Send a ping or its answer. It may be lost.
+    SendPing {
+        /// The receiver.
+        to: NodeId,
+        /// The message.
+        message: PingMessage,
     },
     /// Write this to the log, atomically. Then call
     /// [`Replica::persisted`](super::Replica::persisted).
@@ -319,6 +326,28 @@ pub enum Notice {
         /// The new version.
         version: u16,
     },
+    /// This leader has begun to swap the roles of a dead voter and a standby.
+    Replacing {
+        /// The voter, which becomes a standby.
+        voter: MemberId,
+        /// The standby, which becomes a voter.
+        standby: MemberId,
+    },
+    /// A voter has been silent for long enough, but is not replaced. Reported when the reason
+    /// changes.
+    NotReplaced {
+        /// The voter.
+        voter: MemberId,
+        /// The reason.
+        why: String,
+    },
+    /// This leader adds a standby again that has a new data directory.
+    StandbyRejoins {
+        /// The standby as it is now.
+        standby: MemberId,
+    },
+    /// The time of an operator's pause of replacements is over.
+    PauseEnded,
     /// The cluster is formed, and this disk holds its first membership.
     Formed {
         /// The cluster.

@@ -92,7 +92,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     ///
     /// Its `cluster` may not list the other members. And if only learners are left, there is no
     /// leader or candidate that would tell it.
-    pub(crate) fn on_node_without_cluster(&mut self, node: MemberId) {
+    pub fn on_node_without_cluster(&mut self, node: MemberId) {
         if self.wiped_member(node).is_some()
             && let Some(status) = self.status()
         {

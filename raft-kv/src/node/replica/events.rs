@@ -18,7 +18,8 @@ use crate::node::bootstrap::BootstrapMessage;
 use crate::node::history::HistoryResult;
 use crate::release::Release;
 use crate::wire::{
-    self, Fallback, HistoryMessage, ItemIds, Metadata, SnapshotFile, SnapshotHead, Transfer,
+    self, Fallback, HistoryMessage, ItemIds, Metadata, PingMessage, SnapshotFile, SnapshotHead,
+    Transfer,
 };
 
 /// A message of another node.
@@ -42,6 +43,10 @@ pub enum PeerEvent {
         boot: Boot,
         release: Release,
         address: Option<String>,
+    },
+    Ping {
+        from: MemberId,
+        message: PingMessage,
     },
     /// The connection from the node has ended.
     Disconnected {
@@ -250,6 +255,7 @@ impl PeerEvent {
                 replica.hear_release(from, boot, release);
                 replica.connect_for_a_while(from.node);
             }
+            Self::Ping { from, message } => replica.receive_ping(from, message),
             Self::Disconnected { from } => replica.peer_left(from),
         }
     }

@@ -22,11 +22,13 @@ mod effects;
 pub(crate) mod events;
 mod history;
 mod membership;
+mod pings;
 mod reads;
 mod requests;
 mod shutdown;
 mod snapshot_transfer;
 mod snapshots;
+mod standby;
 mod start;
 mod strangers;
 mod time;
@@ -49,6 +51,7 @@ pub(crate) use address_discovery::addresses;
 pub(crate) use apply::panic_message;
 pub(crate) use delays::RecentTimes;
 pub use reads::{Freshness, ReadRequest};
+pub use standby::{pause_replacements, standbys};
 pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};
 
 use crate::node::StateMachine;
@@ -59,9 +62,11 @@ use address_discovery::{FormerMember, LearnedAddresses};
 use apply::Unapplied;
 use backlog::Backlog;
 use data::Data;
+use pings::Pings;
 use reads::Reads;
 use shutdown::Shutdown;
 use snapshots::Snapshots;
+use standby::Observations;
 use strangers::CatchingUp;
 use upgrade::Upgrade;
 use witnesses::Statement;
@@ -118,6 +123,8 @@ where
     history: Keeper,
     data: Data,
     upgrade: Upgrade,
+    pings: Pings,
+    observations: Observations,
     /// Membership changes that are not decided yet.
     changes: BTreeSet<ProposalId>,
     actions: VecDeque<Action<S::Output, W, R>>,

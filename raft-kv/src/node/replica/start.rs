@@ -8,12 +8,12 @@ use raft_core::{
 };
 
 use super::{
-    Action, Backlog, Data, LearnedAddresses, Member, Phase, Reads, RecentTimes, Replica, Snapshots,
-    Unapplied, Upgrade, Writes, address_discovery,
+    Action, Backlog, Data, LearnedAddresses, Member, Observations, Phase, Pings, Reads,
+    RecentTimes, Replica, Snapshots, Unapplied, Upgrade, Writes, address_discovery,
 };
 use crate::node::StateMachine;
 use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
-use crate::node::config::TICK;
+use crate::node::config::{REPLACE_AFTER, TICK};
 use crate::node::data::{DataConfig, VALUE_MEMORY_BYTES};
 use crate::node::history::{HISTORY_BYTES_MAX, HistoryConfig, Keeper};
 use crate::wire::{RestoredState, SnapshotFile};
@@ -32,6 +32,9 @@ pub struct ReplicaConfig {
     pub backlog_bytes_max: usize,
     /// How long a read waits for the index that it needs, in ticks.
     pub read_wait_ticks: u32,
+    /// How long a voter has to be silent before a standby replaces it, in ticks. Less than six
+    /// election timeouts count as six.
+    pub replace_after_ticks: u64,
     /// The size of the chunks in which a snapshot is sent, in bytes.
     pub snapshot_chunk_bytes: usize,
     /// How many bytes of a snapshot may be sent without an acknowledgement.
@@ -62,6 +65,7 @@ impl ReplicaConfig {
             reads_max: 1 << 16,
             backlog_bytes_max: 16 << 20,
             read_wait_ticks,
+            replace_after_ticks: (REPLACE_AFTER.as_millis() / TICK.as_millis()) as u64,
             snapshot_chunk_bytes: 256 << 10,
             snapshot_window_bytes: 2 << 20,
             snapshot_bytes_per_tick: (32 << 20) * TICK.as_millis() as u64 / 1000,
@@ -239,6 +243,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             identity,
             phase,
             upgrade: Upgrade::new(machine.release()),
+            pings: Pings::default(),
+            observations: Observations::default(),
             machine,
             // The state machine already has the state of the snapshot.
             applied: last.index,

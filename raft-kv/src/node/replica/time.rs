@@ -67,6 +67,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.expire_statements(elapsed_ticks);
         self.forget_former_members();
         self.upgrade.tick(elapsed_ticks);
+        self.tick_standbys(elapsed_ticks);
         self.tick_transfers(elapsed_ticks);
         self.tick_state_machine(elapsed_ticks);
         // These reads have waited too long for an index that this node has not applied.

@@ -93,6 +93,12 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         }
     }
 
+    /// Whether a member is known to run another release than this node.
+    pub(super) fn runs_other_release(&self, member: MemberId) -> bool {
+        let heard = self.upgrade.heard.get(&member);
+        heard.is_some_and(|(_, release)| *release != self.upgrade.own)
+    }
+
     /// Whether the log may contain an entry that raises the version and is not applied yet. Only
     /// for a leader.
     #[must_use]
@@ -246,7 +252,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 }
 
 /// Whether the membership is committed and not joint.
-fn is_settled(status: &Status) -> bool {
+pub(super) fn is_settled(status: &Status) -> bool {
     status.membership_committed && !status.membership.is_joint()
 }
 

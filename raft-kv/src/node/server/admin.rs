@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use super::membership_change::{FoundNode, MemberCommand};
+use super::membership_change::{FoundNode, MemberCommand, NewRole};
 use super::requests::{ChangeOutcome, Request, RequestQueue};
 use super::response::not_done;
 use super::{ClientRead, ClientWrite, Service};
@@ -62,6 +62,10 @@ fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
         (Admin::PromoteMember { id }, _) => ("promote member", *id, None),
         (Admin::UpdateMember { id, address, .. }, _) => ("update member", *id, Some(address)),
         (Admin::RemoveMember { id, .. }, _) => ("remove member", *id, None),
+        (Admin::SetStandby { id, standby: true }, _) => ("make standby", *id, None),
+        (Admin::SetStandby { id, .. }, _) => ("make learner", *id, None),
+        (Admin::PauseReplacements { pause_ms: 0 }, _) => ("resume replacements", 0, None),
+        (Admin::PauseReplacements { .. }, _) => ("pause replacements", 0, None),
         (_, AdminReply::Transferring { to }) => ("move leadership", *to, None),
         _ => return,
     };
@@ -81,8 +85,15 @@ async fn carry_out(
             id,
             address,
             voter,
+            standby,
             force,
         } => {
+            let role = match (voter, standby) {
+                (false, false) => NewRole::Learner,
+                (false, true) => NewRole::Standby,
+                (true, false) => NewRole::Voter,
+                (true, true) => return Err(RequestError::Invalid("a standby is no voter".into())),
+            };
             let shown = if id == 0 { "N".into() } else { id.to_string() };
             let start = match service.machine {
                 MachineKind::Store => format!(
@@ -97,7 +108,7 @@ async fn carry_out(
             MemberCommand::Add {
                 node: node.map_err(not_done)?,
                 address,
-                voter,
+                role,
                 force,
             }
         }
@@ -113,6 +124,8 @@ async fn carry_out(
             MemberCommand::Update { id, address, node }
         }
         Admin::RemoveMember { id, force } => MemberCommand::Remove { id, force },
+        Admin::SetStandby { id, standby } => MemberCommand::SetStandby { id, standby },
+        Admin::PauseReplacements { pause_ms } => MemberCommand::Pause { pause_ms },
         Admin::TransferLeadership { to } => return transfer_leadership(inbox, to).await,
         Admin::HashState => return hash_state(inbox, caller).await,
     };

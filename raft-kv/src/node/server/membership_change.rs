@@ -4,9 +4,11 @@ use raft_core::{
     Boot, ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
 };
 
+use crate::api::PAUSE_MS_MAX;
 use crate::convert;
-use crate::node::replica::NotDone;
+use crate::node::replica::{NotDone, pause_replacements};
 use crate::release::Release;
+use crate::wire::MemberContext;
 
 /// A change that an operator asks for.
 #[derive(Clone, Debug)]
@@ -15,7 +17,7 @@ pub(crate) enum MemberCommand {
         /// The node that answers at the address.
         node: FoundNode,
         address: String,
-        voter: bool,
+        role: NewRole,
         /// Whether to replace a member that still answers.
         force: bool,
     },
@@ -33,6 +35,22 @@ pub(crate) enum MemberCommand {
         /// Whether the remaining voters may be without a majority that answers.
         force: bool,
     },
+    SetStandby {
+        id: u64,
+        standby: bool,
+    },
+    Pause {
+        pause_ms: u64,
+    },
+}
+
+/// The role that an operator asks for when adding a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NewRole {
+    Voter,
+    Standby,
+    /// A node that is or was a member keeps its role.
+    Learner,
 }
 
 /// A node that was contacted.
@@ -56,14 +74,14 @@ impl MemberCommand {
             Self::Add {
                 node,
                 address,
-                voter,
+                role,
                 force,
             } => {
                 if !force {
                     check_return(now, node.member.node, answers)?;
                 }
                 let keeps = |node| !force && answers(node);
-                add(now, node.member, address, *voter, keeps)
+                add(now, node.member, address, *role, keeps)
             }
             Self::Promote { id } => promote(now, *id),
             Self::Update { id, address, node } => {
@@ -75,6 +93,14 @@ impl MemberCommand {
                 Ok(change)
             }
             Self::Remove { id, force } => remove(now, *id, *force, answers),
+            Self::SetStandby { id, standby } => set_standby(now, *id, *standby),
+            Self::Pause { pause_ms } if *pause_ms > PAUSE_MS_MAX => {
+                refuse("a pause lasts at most 24h; pause again before it ends".into())
+            }
+            Self::Pause { pause_ms } => {
+                let steps = pause_replacements(status, *pause_ms);
+                Ok((!steps.is_empty()).then_some(MembershipChange { steps }))
+            }
         }
     }
 }
@@ -104,7 +130,7 @@ fn add(
     now: &Membership,
     member: MemberId,
     address: &str,
-    voter: bool,
+    new_role: NewRole,
     keeps: impl Fn(NodeId) -> bool,
 ) -> Planned {
     check_address_unused(now, member.node, address)?;
@@ -112,11 +138,16 @@ fn add(
         true => MemberRole::Promotable,
         false => MemberRole::Learner,
     };
-    let context = address.to_owned().into();
+    let (voter, standby) = (new_role == NewRole::Voter, new_role == NewRole::Standby);
+    let mut context = MemberContext {
+        address: address.to_owned(),
+        standby,
+        ..MemberContext::default()
+    };
     let Some(there) = now.member(member.node) else {
         return Ok(Some(MembershipChange::of(ChangeStep::add(
             member,
-            context,
+            context.encode(),
             role(voter),
         ))));
     };
@@ -130,7 +161,13 @@ fn add(
                 member.node
             ));
         }
-        return Ok(promotion(now, member, there).filter(|_| voter));
+        return match standby {
+            true => set_standby(now, member.node.0, true),
+            false => Ok(promotion(now, member, there).filter(|_| voter)),
+        };
+    }
+    if standby {
+        check_not_voter(now, there_id)?;
     }
     if keeps(member.node) {
         // Refuse it only for now: if the member has just stopped, it was heard a moment ago.
@@ -142,10 +179,11 @@ fn add(
     }
     // The node lost its data directory, so it is a new member. It gets the same role as before, or
     // the one that it was waiting for.
-    let votes = voter || there.promote || now.is_voter(there_id);
+    let votes = voter || (there.promote && !standby) || now.is_voter(there_id);
+    context.standby |= convert::context(&there.context).standby;
     let again = ChangeStep::Add {
         member,
-        context,
+        context: context.encode(),
         role: role(votes),
         priority: there.priority,
     };
@@ -186,7 +224,34 @@ fn update(now: &Membership, id: u64, address: &str) -> Planned {
     let (member, there) = find_member(now, id)?;
     check_address_unused(now, member.node, address)?;
     let moves = address_of(there) != address;
-    Ok(moves.then(|| MembershipChange::of(ChangeStep::Context(member, address.to_owned().into()))))
+    let mut context = convert::context(&there.context);
+    address.clone_into(&mut context.address);
+    Ok(moves.then(|| MembershipChange::of(ChangeStep::Context(member, context.encode()))))
+}
+
+/// Makes a learner a standby, which cancels its promotion, or an ordinary learner again.
+fn set_standby(now: &Membership, id: u64, standby: bool) -> Planned {
+    let (member, there) = find_member(now, id)?;
+    check_not_voter(now, member)?;
+    let mut context = convert::context(&there.context);
+    let mut steps = Vec::new();
+    if std::mem::replace(&mut context.standby, standby) != standby {
+        steps.push(ChangeStep::Context(member, context.encode()));
+    }
+    if standby && there.promote {
+        steps.push(ChangeStep::Role(member, MemberRole::Learner));
+    }
+    Ok((!steps.is_empty()).then_some(MembershipChange { steps }))
+}
+
+/// Refuses to make a voter a standby, because the cluster would have fewer voters.
+fn check_not_voter(now: &Membership, member: MemberId) -> Result<(), NotDone> {
+    match (now.is_voter(member), member.node) {
+        (true, id) => refuse(format!(
+            "node {id} is a voter; only a learner can be a standby"
+        )),
+        (false, _) => Ok(()),
+    }
 }
 
 /// `answers` tells whether a voter was heard from recently.
@@ -255,6 +320,7 @@ fn check_address_unused(now: &Membership, node: NodeId, address: &str) -> Result
 mod tests {
     use raft_core::{Incarnation, MembershipParts};
 
+    use super::NewRole::{Learner, Standby, Voter};
     use super::*;
 
     const HERE: &str = "127.0.0.1:7103";
@@ -287,13 +353,13 @@ mod tests {
 
     #[test]
     fn a_wiped_member_gets_its_former_role_back() {
-        for (was, voter, becomes) in [
-            (MemberRole::Voter, false, MemberRole::Promotable),
-            (MemberRole::Promotable, false, MemberRole::Promotable),
-            (MemberRole::Learner, false, MemberRole::Learner),
-            (MemberRole::Learner, true, MemberRole::Promotable),
+        for (was, role, becomes) in [
+            (MemberRole::Voter, Learner, MemberRole::Promotable),
+            (MemberRole::Promotable, Learner, MemberRole::Promotable),
+            (MemberRole::Learner, Learner, MemberRole::Learner),
+            (MemberRole::Learner, Voter, MemberRole::Promotable),
         ] {
-            let planned = add(&membership(was, 7), id(3, 0x3e3), HERE, voter, |_| false);
+            let planned = add(&membership(was, 7), id(3, 0x3e3), HERE, role, |_| false);
             let again = ChangeStep::Add {
                 member: id(3, 0x3e3),
                 context: HERE.into(),
@@ -304,7 +370,7 @@ mod tests {
             assert_eq!(
                 planned,
                 Ok(Some(MembershipChange { steps })),
-                "{was:?}, {voter}"
+                "{was:?}, {role:?}"
             );
         }
     }
@@ -312,19 +378,60 @@ mod tests {
     #[test]
     fn a_change_without_effect_is_not_proposed() {
         let now = membership(MemberRole::Voter, 0);
-        assert_eq!(add(&now, id(3, 3), HERE, true, |_| false), Ok(None));
+        assert_eq!(add(&now, id(3, 3), HERE, Voter, |_| false), Ok(None));
         assert_eq!(promote(&now, 3), Ok(None));
         assert_eq!(update(&now, 3, HERE), Ok(None));
         let waiting = membership(MemberRole::Promotable, 0);
-        assert_eq!(add(&waiting, id(3, 3), HERE, true, |_| false), Ok(None));
+        assert_eq!(add(&waiting, id(3, 3), HERE, Voter, |_| false), Ok(None));
         assert_eq!(promote(&waiting, 3), Ok(None));
         let learner = membership(MemberRole::Learner, 0);
-        assert_eq!(add(&learner, id(3, 3), HERE, false, |_| false), Ok(None));
+        assert_eq!(add(&learner, id(3, 3), HERE, Learner, |_| false), Ok(None));
         let rises = MembershipChange::of(ChangeStep::Role(id(3, 3), MemberRole::Promotable));
         assert_eq!(
-            add(&learner, id(3, 3), HERE, true, |_| false),
+            add(&learner, id(3, 3), HERE, Voter, |_| false),
             Ok(Some(rises))
         );
+    }
+
+    #[test]
+    fn a_standby_stays_one_at_a_new_address_and_with_a_new_disk() {
+        let context = |address: &str| {
+            let (address, standby) = (address.to_owned(), true);
+            let context = MemberContext {
+                address,
+                standby,
+                ..MemberContext::default()
+            };
+            context.encode()
+        };
+        let steps = |planned: Planned| planned.unwrap().unwrap().steps;
+        let learner = membership(MemberRole::Learner, 0);
+        let marked = [ChangeStep::Context(id(3, 3), context(HERE))];
+        assert_eq!(steps(set_standby(&learner, 3, true)), marked);
+        assert_eq!(
+            steps(add(&learner, id(3, 3), HERE, Standby, |_| false)),
+            marked
+        );
+        assert_eq!(set_standby(&learner, 3, false), Ok(None));
+
+        let now = Membership::from_parts(MembershipParts {
+            members: vec![
+                (NodeId(1), Member::new(Incarnation(1), "h:1".into())),
+                (NodeId(3), Member::new(Incarnation(3), context(HERE))),
+            ],
+            voters: vec![NodeId(1)],
+            ..MembershipParts::default()
+        })
+        .unwrap();
+        let moved = [ChangeStep::Context(id(3, 3), context("h:3"))];
+        assert_eq!(steps(update(&now, 3, "h:3")), moved);
+        let again = ChangeStep::add(id(3, 9), context(HERE), MemberRole::Learner);
+        assert_eq!(
+            steps(add(&now, id(3, 9), HERE, Learner, |_| false))[1],
+            again
+        );
+        let plain = [ChangeStep::Context(id(3, 3), HERE.into())];
+        assert_eq!(steps(set_standby(&now, 3, false)), plain);
     }
 
     #[test]
@@ -337,14 +444,16 @@ mod tests {
             assert!(said.contains(why), "{said}");
         };
         refused(
-            add(&now, id(4, 4), HERE, true, |_| false),
+            add(&now, id(4, 4), HERE, Voter, |_| false),
             "is the address of node 3",
         );
         refused(update(&now, 1, HERE), "is the address of node 3");
         refused(
-            add(&now, id(3, 3), "h:1", true, |_| false),
+            add(&now, id(3, 3), "h:1", Voter, |_| false),
             "is already a member",
         );
+        refused(set_standby(&now, 3, true), "is a voter");
+        refused(add(&now, id(3, 9), HERE, Standby, |_| false), "is a voter");
         refused(promote(&now, 4), "the members are 1, 2, 3");
     }
 
@@ -352,12 +461,12 @@ mod tests {
     fn a_member_that_answers_is_not_replaced() {
         let now = membership(MemberRole::Voter, 0);
         let answers = |node: NodeId| node.0 == 3;
-        let refused = add(&now, id(3, 9), "h:1", true, answers);
+        let refused = add(&now, id(3, 9), "h:1", Voter, answers);
         assert!(matches!(refused, Err(NotDone::NotNow(why)) if why.contains("--force")));
         // Its role may still change, and other nodes can be added.
-        assert_eq!(add(&now, id(3, 3), HERE, true, answers), Ok(None));
+        assert_eq!(add(&now, id(3, 3), HERE, Voter, answers), Ok(None));
         assert!(matches!(
-            add(&now, id(4, 4), "h:1", true, answers),
+            add(&now, id(4, 4), "h:1", Voter, answers),
             Ok(Some(_))
         ));
     }

@@ -323,6 +323,9 @@ pub enum Request {
     },
 }
 
+/// The longest pause of replacements: a day.
+pub const PAUSE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+
 /// An operator's request to the leader. Only one change runs at a time. A request that is already
 /// fulfilled changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -338,6 +341,8 @@ pub enum Admin {
         address: String,
         /// Whether it becomes a voter.
         voter: bool,
+        /// Whether it becomes a standby. Not together with `voter`.
+        standby: bool,
         /// Whether to replace a member that answers.
         force: bool,
     },
@@ -370,6 +375,19 @@ pub enum Admin {
     },
     /// Let every member hash its whole state after the same log entry, to compare them.
     HashState,
+    /// Make a learner a standby, or an ordinary learner again. The leader replaces a dead voter by
+    /// a standby.
+    SetStandby {
+        /// The id of the learner.
+        id: u64,
+        /// Whether it is a standby afterwards.
+        standby: bool,
+    },
+    /// Replace no dead voter for a time. It takes the place of an earlier pause.
+    PauseReplacements {
+        /// The time from now on, at most [`PAUSE_MS_MAX`]; 0 to end a pause.
+        pause_ms: u64,
+    },
 }
 
 /// The result of an operator's request.

@@ -64,6 +64,9 @@ pub struct NodeStatus {
     /// On the leader: why the cluster version is lower than the newest that it supports. Empty if
     /// it is not.
     pub held_back: String,
+    /// On the leader: whether replacements by standbys are paused, and why silent voters are not
+    /// replaced yet, one on each line.
+    pub replacements: String,
     /// The problems of the node, one on each line. Empty if there are none.
     pub error: String,
     /// The shortest election timeout, in milliseconds.
@@ -212,6 +215,8 @@ pub struct MemberStatus {
     pub voter: bool,
     /// Whether it is a learner that becomes a voter when it has caught up.
     pub promotable: bool,
+    /// Whether it is a learner that may replace a dead voter.
+    pub standby: bool,
     /// On the leader: the last index that is known to be replicated to the member. 0 elsewhere.
     pub match_index: u64,
     /// On the leader: milliseconds since the last answer of the member. None elsewhere, and before

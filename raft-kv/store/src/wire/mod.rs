@@ -19,6 +19,7 @@ mod metadata;
 pub(crate) mod packed;
 mod requests;
 mod snapshot_heads;
+mod standby;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -51,6 +52,7 @@ pub use snapshot_heads::{
     encode_checkpoint_head, encode_restored_state_head, encode_snapshot_head, read_head_and_ids,
     read_restored_state_head, read_snapshot_head,
 };
+pub use standby::{Countdown, MemberContext, PingMessage, decode_ping, encode_ping};
 pub use transfer::{decode_transfer, encode_transfer};
 
 /// The first byte of every encoding.
@@ -74,6 +76,8 @@ pub mod kind {
     pub const TRANSFER: u8 = 3;
     /// A [`HistoryMessage`](super::HistoryMessage) between members.
     pub const HISTORY: u8 = 4;
+    /// A [`PingMessage`](super::PingMessage) between members.
+    pub const PING: u8 = 6;
     /// A client's [`Request`](crate::api::Request).
     pub const REQUEST: u8 = 16;
     /// The [`Response`](crate::api::Response) to it.

@@ -97,7 +97,8 @@ fn members(line: &mut Line, membership: &Membership) {
         .map(|(id, context)| {
             let mut value = member(id);
             if let Some(fields) = value.as_object_mut() {
-                fields.insert("address".into(), text(context));
+                let context = wire::MemberContext::decode(context).unwrap_or_default();
+                fields.insert("address".into(), json!(context.address));
                 fields.insert("voter".into(), json!(membership.is_voter(id)));
             }
             value

@@ -156,6 +156,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         }
         let file = receiving.file;
         receiving.on_written(received);
+        self.pings.note_progress();
         let to = receiving.from;
         let message = Transfer::Have { file, received };
         self.order(SnapshotAction::Send { to, message });
@@ -167,6 +168,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             return;
         };
         (receiving.wanted, receiving.idle_ticks) = (Some((missing, ids.clone())), 0);
+        self.pings.note_progress();
         let (to, file) = (receiving.from, receiving.file);
         let message = Transfer::Want { file, missing, ids };
         self.order(SnapshotAction::Send { to, message });

@@ -56,6 +56,7 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
                 id: 4,
                 address: address(),
                 voter: true,
+                standby: false,
                 force: false,
             },
         ),
@@ -69,6 +70,14 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
             },
         ),
         admin("member remove", Admin::RemoveMember { id: 4, force: true }),
+        admin(
+            "member standby",
+            Admin::SetStandby {
+                id: 4,
+                standby: true,
+            },
+        ),
+        admin("member pause", Admin::PauseReplacements { pause_ms: 1 }),
         admin("leader move", Admin::TransferLeadership { to: 0 }),
         admin("check", Admin::HashState),
     ]

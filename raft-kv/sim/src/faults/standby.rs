@@ -1,0 +1,182 @@
+//! Standbys, long outages of voters, and the checks of replacements (I26, L9).
+
+use std::time::Duration;
+
+use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange};
+use raft_kv::convert;
+use raft_kv::node::replica::standbys;
+
+use crate::app::App;
+use crate::coverage::Mark;
+use crate::event_queue::Time;
+use crate::faults::Fault;
+use crate::invariants::hold;
+use crate::network::Endpoint;
+use crate::node::host::address;
+use crate::world::{Checked, Event, Heal, World};
+
+/// A standby replaces a voter that has been silent for this number of election timeouts.
+pub(crate) const REPLACE_AFTER_TIMEOUTS: u32 = 6;
+
+/// What the check of replacements has to remember.
+#[derive(Debug, Default)]
+pub(crate) struct Replacements {
+    /// Each answer to a ping: when it arrived, on which machine, and its sender.
+    pub(crate) answers: Vec<(Time, usize, MemberId)>,
+    /// When each replacement began, and its entry. The entry may have been truncated since.
+    begun: Vec<(Time, LogId)>,
+}
+
+fn host_of(member: MemberId) -> usize {
+    (member.node.0 - 1) as usize
+}
+
+impl<A: App> World<A> {
+    fn replace_after(&self) -> Duration {
+        self.setup.tuning.election_timeout * REPLACE_AFTER_TIMEOUTS
+    }
+
+    /// Adds a standby if there is none. Otherwise, kills a node or disconnects it from the leader,
+    /// for about as long as the leader waits for it.
+    pub(super) fn provoke_replacement(&mut self, host: usize, amount: u64) {
+        let all: Vec<usize> = (0..self.hosts.len()).collect();
+        let Some(leader) = self.leader(&all).filter(|it| !self.hosts[*it].paused) else {
+            return;
+        };
+        if !self.ensure_standby(leader) {
+            return;
+        }
+        let time = self.replace_after() * (500 + 2 * amount as u32) / 1000;
+        if amount.is_multiple_of(3) {
+            self.disconnect(leader, host);
+            self.events.schedule_in(time, Event::Heal(Heal::Links));
+        } else if self.hosts[host].process.is_some() {
+            self.kill_process(host, "killed for a long time");
+            self.start_in(host, time);
+        }
+    }
+
+    fn disconnect(&mut self, one: usize, other: usize) {
+        self.record_fault(format!(
+            "nodes {} and {} are disconnected",
+            one + 1,
+            other + 1
+        ));
+        let (one, other) = (Endpoint::Host(one), Endpoint::Host(other));
+        self.net.cut.extend([(one, other), (other, one)]);
+    }
+
+    /// Returns whether there is a standby. If not, asks the leader to make a node one.
+    fn ensure_standby(&mut self, leader: usize) -> bool {
+        let replica = |host: usize| Some(&self.hosts[host].process.as_ref()?.replica);
+        let Some(status) = replica(leader).and_then(|it| it.status()) else {
+            return false;
+        };
+        let now = &status.membership;
+        if standbys(now).next().is_some() {
+            return true;
+        }
+        let running = (0..self.hosts.len()).filter_map(|it| Some(replica(it)?.identity().member));
+        let mut candidates = running.filter(|it| !self.takes_all_for_removed(host_of(*it), now));
+        let Some(member) = candidates.find(|it| !now.is_voter(*it)) else {
+            return false;
+        };
+        let known = now.member(member.node);
+        let mut context = known.map_or_else(Default::default, |it| convert::context(&it.context));
+        (context.address, context.standby) = (address(host_of(member)), true);
+        let steps = vec![
+            ChangeStep::add(member, context.encode(), MemberRole::Learner),
+            ChangeStep::Context(member, context.encode()),
+        ];
+        let change = MembershipChange { steps };
+        self.ask_for_change(leader, &format!("make {member} a standby"), change);
+        false
+    }
+
+    /// Checks I26 when a leader has appended the first entry of a replacement.
+    pub(crate) fn check_replacement(&mut self, leader: usize, voter: MemberId) -> Checked {
+        let process = self.hosts[leader].process.as_ref();
+        let Some(status) = process.and_then(|process| process.replica.status()) else {
+            return Ok(());
+        };
+        self.hit(Mark::VoterReplaced);
+        let (old, new) = (status.membership.outgoing(), status.membership.voters());
+        hold(
+            old.len() == new.len(),
+            "I26 a replacement keeps the number of voters",
+            || format!("node {} changes the voters {old:?} to {new:?}", leader + 1),
+        )?;
+        // The nodes measure the times below with their own clocks.
+        if self.setup.faults.has(Fault::Clock) {
+            return Ok(());
+        }
+        let (now, after) = (self.now(), self.replace_after());
+        // What the other voters have told the leader may be a third of that time old.
+        let window = now.saturating_sub(after * 5 / 6)..now.saturating_sub(after / 2);
+        let has_heard = |host: usize| {
+            let mut answers = self.replacements.answers.iter();
+            answers.any(|(at, to, from)| window.contains(at) && (*to, *from) == (host, voter))
+        };
+        let others = old.iter().filter(|node| **node != voter.node);
+        let witnesses = others.filter(|it| !has_heard((it.0 - 1) as usize)).count();
+        hold(
+            witnesses > old.len() / 2,
+            "I26 only a voter that is silent for a majority is replaced",
+            || format!("{voter} was silent for {witnesses} of {} voters", old.len()),
+        )?;
+        let mut begun = self.replacements.begun.iter();
+        let recent = begun.find(|(at, id)| now - *at < after * 4 && self.checks.is_committed(*id));
+        hold(
+            recent.is_none(),
+            "I26 replacements have a wait between them",
+            || format!("{voter} is replaced too soon after {recent:?}"),
+        )?;
+        self.replacements.begun.push((now, status.membership_at));
+        Ok(())
+    }
+
+    /// Checks L9 in a cluster that has recovered from all other faults. The leader loses its link
+    /// to a voter. Then two voters die, one after the other.
+    pub(crate) fn check_dead_voters(&mut self, good: &[usize]) -> Checked {
+        const NAME: &str = "L9 a standby replaces a dead voter";
+        let is_wanted = self.setup.faults.has(Fault::Standby);
+        let Some(leader) = self.leader(good).filter(|_| is_wanted) else {
+            return Ok(());
+        };
+        let after = self.replace_after();
+        self.ensure_standby(leader);
+        self.run_until(self.now() + after)?;
+        if self.replaceable_voters(good).is_none() {
+            return Ok(());
+        }
+        self.disconnect(leader, good[(leader + 1) % good.len()]);
+        self.run_until(self.now() + after * 3 / 2)?;
+        self.heal(Heal::Links)?;
+        for _ in 0..2 {
+            self.wait_for(after * 10, NAME, |world| world.have_caught_up(good))?;
+            let Some(voters) = self.replaceable_voters(good) else {
+                break;
+            };
+            let dead = voters[self.rngs.nodes.usize(..voters.len())];
+            self.kill_process(host_of(dead), "killed until it is replaced");
+            self.hosts[host_of(dead)].abandoned = true;
+            // A new leader may have to repeat a part of the wait after the last replacement.
+            self.wait_for(after * 10, NAME, |world| {
+                let now = world.leading_raft(good).map(raft_core::Raft::membership);
+                now.is_some_and(|now| standbys(now).any(|standby| standby == dead))
+            })?;
+            self.hosts[host_of(dead)].abandoned = false;
+            self.start(host_of(dead))?;
+        }
+        self.wait_for(after * 10, NAME, |world| world.have_caught_up(good))
+    }
+
+    /// Returns the voters if each of them could be replaced: there are enough, and all members run.
+    fn replaceable_voters(&self, good: &[usize]) -> Option<Vec<MemberId>> {
+        let now = self.leading_raft(good)?.membership();
+        let members = now.members().map(|(member, _)| member);
+        let voters: Vec<MemberId> = members.filter(|it| now.is_voter(*it)).collect();
+        let has_standby = standbys(now).next().is_some();
+        (voters.len() >= 3 && has_standby && !self.is_member_missing(good)).then_some(voters)
+    }
+}

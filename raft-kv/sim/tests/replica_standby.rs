@@ -1,0 +1,357 @@
+//! Standbys replace dead voters, with whole nodes. Each test breaks one condition, checks that
+//! nothing is replaced, and then lets the replacement happen.
+
+use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS as T, World};
+use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange, Status};
+use raft_kv::node::replica::{Notice, pause_replacements, standbys};
+use raft_kv::wire::MemberContext;
+
+/// Enough for an election, or for a change and the next pings.
+const SOON: u32 = 3 * ELECTION_TICKS;
+
+/// Starts a cluster in which node 1 leads. The standbys have the next ids after the voters.
+fn cluster(voters: u64, standbys: u64) -> World {
+    let mut world = World::new(voters);
+    world.start_all();
+    world.elect();
+    world.run(SOON);
+    move_leadership(&mut world, 1);
+    world.write(1, 5);
+    for node in voters + 1..=voters + standbys {
+        let context = MemberContext {
+            address: format!("host{node}:1"),
+            standby: true,
+            ..MemberContext::default()
+        };
+        let add = ChangeStep::add(world.join(node), context.encode(), MemberRole::Learner);
+        change(&mut world, vec![add]);
+    }
+    world.run(T / 2);
+    assert_eq!(world.replica(1).ready_standbys(), Some(standbys as usize));
+    world
+}
+
+fn move_leadership(world: &mut World, to: u64) {
+    let leader = world.leader().unwrap();
+    if leader != to {
+        let to = Some(raft_core::NodeId(to));
+        world.replica_mut(leader).transfer_leadership(to).unwrap();
+        world.run(2);
+    }
+    assert_eq!(world.leader(), Some(to));
+}
+
+fn status(world: &World) -> Status {
+    world.replica(world.leader().unwrap()).status().unwrap()
+}
+
+fn change(world: &mut World, steps: Vec<ChangeStep>) {
+    let at = status(world).membership_at;
+    let leader = world.replica_mut(world.leader().unwrap());
+    let change = MembershipChange { steps };
+    leader.change_membership(change, at).unwrap();
+    world.settle();
+}
+
+fn pause(world: &mut World, ticks: u32) {
+    let steps = pause_replacements(&status(world), u64::from(ticks) * 10);
+    change(world, steps);
+}
+
+fn voters(world: &World) -> Vec<u64> {
+    let membership = status(world).membership;
+    membership.voters().iter().map(|node| node.0).collect()
+}
+
+fn standby_members(world: &World) -> Vec<MemberId> {
+    standbys(&status(world).membership).collect()
+}
+
+fn notes(world: &World) -> String {
+    let leader = world.replica(world.leader().unwrap());
+    leader.replacement_notes(&status(world)).join("\n")
+}
+
+/// Checks that the voters stay the same for a time, and that the leader then gives this reason.
+#[track_caller]
+fn stays(world: &mut World, ticks: u32, reason: &str) {
+    let count = |world: &World| {
+        let notices = world.notices.iter();
+        let begun = notices.filter(|(_, notice)| matches!(notice, Notice::Replacing { .. }));
+        begun.count()
+    };
+    let before = count(world);
+    world.run(ticks);
+    assert_eq!(count(world), before, "a voter was replaced");
+    assert!(notes(world).contains(reason), "{}", notes(world));
+}
+
+#[track_caller]
+fn becomes(world: &mut World, ticks: u32, expected: &[u64]) {
+    world.run(ticks);
+    assert_eq!(voters(world), expected, "{}", notes(world));
+    world.check();
+}
+
+fn disconnect(world: &mut World, one: u64, other: u64) {
+    world.cut.extend([(one, other), (other, one)]);
+}
+
+fn restart(world: &mut World, nodes: &[u64]) {
+    for &node in nodes {
+        world.crash(node);
+        world.start(node);
+    }
+}
+
+#[test]
+fn a_dead_voter_and_a_standby_swap_roles_in_one_change() {
+    let mut world = cluster(3, 1);
+    let (dead, before) = (world.replica(3).identity().member, status(&world).last);
+    world.crash(3);
+    stays(
+        &mut world,
+        T - ELECTION_TICKS,
+        "node 3 is not replaced yet: it may return",
+    );
+    becomes(&mut world, SOON, &[1, 2, 4]);
+    assert_eq!(status(&world).last.index, before.index.plus(2));
+    assert_eq!(standby_members(&world), [dead]);
+    assert_eq!(world.replica(1).ready_standbys(), Some(0));
+    world.start(3);
+    world.run(T);
+    assert_eq!(world.replica(1).ready_standbys(), Some(1));
+    assert_eq!(notes(&world), "");
+}
+
+#[test]
+fn a_voter_that_returns_in_between_is_not_replaced() {
+    let mut world = cluster(3, 1);
+    for _ in 0..2 {
+        world.crash(3);
+        stays(&mut world, T - SOON, "it may return");
+        world.start(3);
+        world.run(ELECTION_TICKS);
+    }
+}
+
+#[test]
+fn a_dead_leader_is_replaced_without_further_delay() {
+    let mut world = cluster(3, 1);
+    world.crash(1);
+    stays(&mut world, T - ELECTION_TICKS, "node 1 is not replaced yet");
+    becomes(&mut world, SOON, &[2, 3, 4]);
+}
+
+#[test]
+fn a_voter_that_only_sends_is_replaced() {
+    let mut world = cluster(3, 1);
+    world.cut.extend([(1, 3), (2, 3)]);
+    becomes(&mut world, T + SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn an_ordinary_learner_replaces_no_voter() {
+    let mut world = cluster(3, 1);
+    let standby = standby_members(&world)[0];
+    change(
+        &mut world,
+        vec![ChangeStep::Context(standby, "host4:1".into())],
+    );
+    world.crash(3);
+    becomes(&mut world, 2 * T, &[1, 2, 3]);
+}
+
+/// Known fault F-O18.
+#[test]
+fn a_voter_that_another_one_reaches_is_not_replaced() {
+    let mut world = cluster(3, 1);
+    disconnect(&mut world, 1, 3);
+    stays(&mut world, 2 * T, "no majority of the voters confirms");
+    // It has to be silent for the whole time, for the other voter too.
+    world.crash(3);
+    stays(&mut world, T - ELECTION_TICKS, "no majority");
+    becomes(&mut world, SOON, &[1, 2, 4]);
+    let logged = |(_, notice): &&(u64, Notice)| matches!(notice, Notice::NotReplaced { .. });
+    assert_eq!(world.notices.iter().filter(logged).count(), 1);
+}
+
+#[test]
+fn the_time_in_which_voters_were_suspended_does_not_count() {
+    let mut world = cluster(3, 1);
+    world.crash(3);
+    for node in [1, 2, 4] {
+        world.suspend(node, std::time::Duration::from_secs(3600));
+    }
+    stays(&mut world, T - SOON, "it may return");
+    becomes(&mut world, 2 * SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn a_restarted_voter_confirms_only_what_it_has_seen() {
+    let mut world = cluster(3, 1);
+    world.crash(3);
+    world.run(T / 2);
+    restart(&mut world, &[2]);
+    stays(&mut world, T - ELECTION_TICKS, "no majority");
+    becomes(&mut world, SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn of_five_or_more_voters_only_one_more_may_be_silent() {
+    let mut world = cluster(7, 1);
+    for node in [5, 6, 7] {
+        world.crash(node);
+    }
+    stays(&mut world, 2 * T, "voter 7 must first answer");
+    world.start(5);
+    stays(&mut world, T / 3, "must first answer");
+    becomes(&mut world, SOON, &[1, 2, 3, 4, 5, 7, 8]);
+}
+
+#[test]
+fn all_other_voters_must_keep_up() {
+    let mut world = cluster(3, 1);
+    world.replica_mut(2).storage_full(true);
+    world.crash(3);
+    stays(&mut world, 2 * T, "voter 2 must first answer and keep up");
+    world.replica_mut(2).storage_full(false);
+    becomes(&mut world, T / 3 + SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn a_majority_must_have_reached_the_standby_for_some_time() {
+    let mut world = cluster(3, 1);
+    disconnect(&mut world, 2, 4);
+    world.crash(3);
+    stays(&mut world, 2 * T, "a standby must first answer a majority");
+    world.heal();
+    stays(&mut world, T / 3, "a standby must first");
+    becomes(&mut world, SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn a_standby_that_lags_is_passed_over() {
+    let mut world = cluster(3, 2);
+    world.without_appends.insert(4);
+    world.write(1, 5);
+    world.crash(3);
+    becomes(&mut world, T + SOON, &[1, 2, 5]);
+}
+
+/// Known fault F-O19.
+#[test]
+fn the_wait_after_a_replacement_survives_new_leaders_and_restarts() {
+    let mut world = cluster(3, 2);
+    world.crash(3);
+    becomes(&mut world, T + SOON, &[1, 2, 4]);
+    world.crash(1);
+    stays(&mut world, 3 * T / 2, "another voter was replaced recently");
+    restart(&mut world, &[2, 4, 5]);
+    stays(
+        &mut world,
+        5 * T / 2 - SOON,
+        "another voter was replaced recently",
+    );
+    // The wait does not begin again.
+    becomes(&mut world, T + 2 * SOON, &[2, 4, 5]);
+}
+
+#[test]
+fn a_pause_survives_new_leaders_and_restarts_and_then_ends() {
+    let mut world = cluster(3, 1);
+    pause(&mut world, 4 * T);
+    world.crash(3);
+    stays(&mut world, T + SOON, "replacements are paused");
+    move_leadership(&mut world, 2);
+    stays(&mut world, T + SOON, "replacements are paused");
+    restart(&mut world, &[1, 2, 4]);
+    stays(&mut world, 2 * T - 2 * SOON, "raft-cli member resume");
+    becomes(&mut world, 4 * SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn a_pause_can_be_renewed_and_ended() {
+    let mut world = cluster(3, 1);
+    world.crash(3);
+    for _ in 0..4 {
+        pause(&mut world, T / 2);
+        stays(&mut world, T / 2 - 1, "replacements are paused");
+    }
+    pause(&mut world, 100 * T);
+    stays(&mut world, T, "for 2 min, no dead voter is replaced");
+    pause(&mut world, 0);
+    becomes(&mut world, ELECTION_TICKS, &[1, 2, 4]);
+    assert_eq!(pause_replacements(&status(&world), 0), []);
+}
+
+#[test]
+fn nothing_is_replaced_while_a_promotion_is_pending() {
+    let mut world = cluster(3, 1);
+    let new = world.join(5);
+    world.crash(5);
+    let add = ChangeStep::add(new, "host5:1".into(), MemberRole::Promotable);
+    change(&mut world, vec![add]);
+    world.crash(3);
+    stays(&mut world, 2 * T, "a promotion is in progress");
+    change(&mut world, vec![ChangeStep::Remove(new)]);
+    becomes(&mut world, SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn nothing_is_replaced_during_an_upgrade() {
+    let mut world = cluster(3, 1);
+    world.version_max = (1..=4).map(|node| (node, 2)).collect();
+    restart(&mut world, &[4]);
+    world.crash(3);
+    stays(&mut world, 2 * T, "an upgrade is in progress");
+    // The dead voter keeps the cluster version low, but the upgrade is over.
+    restart(&mut world, &[1, 2]);
+    becomes(&mut world, T + SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn a_damaged_voter_counts_as_silent_when_its_repair_makes_no_progress() {
+    let mut world = cluster(3, 1);
+    let last = status(&world).last;
+    world.claims.insert(3, LogId::new(1000, last.term.0));
+    restart(&mut world, &[3]);
+    for _ in 0..2 * T / ELECTION_TICKS {
+        world.write(1, 1);
+        stays(&mut world, ELECTION_TICKS, "");
+    }
+    assert!(world.replica(3).status().unwrap().claim.is_some());
+    becomes(&mut world, T + 2 * SOON, &[1, 2, 4]);
+}
+
+#[test]
+fn a_wiped_voter_rejoins_only_when_it_is_a_standby() {
+    let mut world = cluster(3, 1);
+    world.wipe(3);
+    world.hosts.get_mut(&3).unwrap().joins = true;
+    world.start(3);
+    let new = world.replica(3).identity().member;
+    world.replica_mut(1).on_node_without_cluster(new);
+    stays(&mut world, T - ELECTION_TICKS, "it may return");
+    assert!(!status(&world).membership.contains(new));
+    becomes(&mut world, 2 * SOON, &[1, 2, 4]);
+    assert_eq!(standby_members(&world), [new]);
+    assert_eq!(world.replica(3).machine(), world.replica(1).machine());
+}
+
+#[test]
+fn a_second_node_with_its_id_does_not_displace_a_standby() {
+    let mut world = cluster(3, 1);
+    let standby = standby_members(&world)[0];
+    let second = MemberId {
+        incarnation: raft_core::Incarnation(7),
+        ..standby
+    };
+    // The standby is away for a short time.
+    world.crash(4);
+    world.replica_mut(1).on_node_without_cluster(second);
+    world.run(T / 2);
+    world.start(4);
+    world.run(2 * T);
+    assert_eq!(standby_members(&world), [standby]);
+}

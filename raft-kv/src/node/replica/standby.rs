@@ -1,0 +1,382 @@
+//! Replaces a dead voter by a standby, which is a learner with a flag.
+//!
+//! The leader swaps their roles in one joint change. So the number of voters never falls, and the
+//! old voter is a standby when it returns. A minority replaces nobody, because it cannot commit.
+//! With *T* for [`ReplicaConfig::replace_after_ticks`](super::ReplicaConfig), all of this must
+//! hold:
+//!
+//! | condition | reason |
+//! | --- | --- |
+//! | The voter has been silent for *T*, for the leader and for a majority ([`pings`](super::pings)) | The leader's own link may be broken |
+//! | The other voters have answered and kept up for *T*/3. Of five or more, one need not | Many silent nodes mean a network problem |
+//! | The standby has kept up for *T*/3, and a majority has reached it | A bad standby would make things worse |
+//! | The last replacement was 4 *T* ago | No chain of replacements |
+//! | There is no other change, no upgrade, and no pause | Maintenance is not a failure |
+//!
+//! The pause and the wait after a replacement are a [`Countdown`] in the membership. The leader
+//! records what is left of them after each *T*. So a new leader or a restart never shortens them,
+//! and extends them by about *T* at most.
+
+use std::collections::BTreeMap;
+use std::mem::{Discriminant, discriminant};
+
+use raft_core::{
+    ChangeStep, Index, MemberId, MemberRole, Membership, MembershipChange, NodeId, RoleName,
+    Status, Term,
+};
+
+use super::upgrade::is_settled;
+use super::{Action, Notice, Replica};
+use crate::convert;
+use crate::node::StateMachine;
+use crate::node::config::millis;
+use crate::wire::{Countdown, MemberContext};
+
+/// The wait after a replacement, as a multiple of the time that a voter has to be silent.
+const WAIT_FACTOR: u64 = 4;
+
+/// What a leader has observed in its term. All times are those of [`Pings`](super::Pings).
+#[derive(Debug, Default)]
+pub(super) struct Observations {
+    term: Term,
+    members: BTreeMap<MemberId, Fitness>,
+    /// The committed countdown, and since when this leader counts it.
+    countdown: (Countdown, u64),
+    /// The last reason that was logged for each dead voter.
+    logged: BTreeMap<MemberId, Discriminant<Obstacle>>,
+}
+
+/// Whether a voter or a standby answers and keeps up.
+#[derive(Debug, Default)]
+struct Fitness {
+    /// The index that it has to reach next: the commit index when it reached the last one.
+    goal: Index,
+    reached_goal_at_ms: u64,
+    fit_since_ms: Option<u64>,
+}
+
+/// Why a silent voter is not replaced now.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error("replacements are paused")]
+    Paused,
+    #[error("another voter was replaced recently; the wait ends in {}", time_text(*.0))]
+    RecentReplacement(u64),
+    #[error("it may return; the wait ends in {}", time_text(*.0))]
+    TooEarly(u64),
+    #[error("no majority of the voters confirms that it is dead; check the network")]
+    NotConfirmed,
+    #[error("voter {0} must first answer and keep up for {time}", time = time_text(*.1))]
+    UnfitVoter(NodeId, u64),
+    #[error("a standby must first answer a majority and keep up for {}", time_text(*.0))]
+    NoFitStandby(u64),
+    #[error("a membership change or a promotion is in progress")]
+    Change,
+    #[error("an upgrade is in progress; run the same release on all nodes")]
+    Upgrade,
+}
+
+impl<S: StateMachine, W, R> Replica<S, W, R> {
+    /// Sends the pings that are due. A leader then makes the change that is due, if there is one.
+    pub(super) fn tick_standbys(&mut self, elapsed_ticks: u32) {
+        if !self.tick_pings(elapsed_ticks) {
+            return;
+        }
+        let Some(status) = self.status() else { return };
+        let (me, membership) = (self.identity.member, &status.membership);
+        let mut pinged: Vec<MemberId> = standbys(membership).collect();
+        match !pinged.is_empty() && membership.is_voter(me) {
+            true => pinged.extend(voters(membership).filter(|voter| *voter != me)),
+            false => pinged.clear(),
+        }
+        self.send_pings(&pinged, status.last.index);
+        if status.role != RoleName::Leader {
+            return;
+        }
+        self.observe(&status, &pinged);
+        let _is_changed = self.replace_dead_voter(&status)
+            || self.add_wiped_standby(&status)
+            || self.record_countdown(&status);
+    }
+
+    /// How long a voter has to be silent. A third of it must be enough to notice silence.
+    fn replace_after_ms(&self) -> u64 {
+        millis(self.config.replace_after_ticks).max(3 * self.silent_after_ms())
+    }
+
+    fn observe(&mut self, status: &Status, pinged: &[MemberId]) {
+        let (now_ms, membership) = (self.pings.awake_ms, &status.membership);
+        let mut seen = std::mem::take(&mut self.observations);
+        if seen.term != status.term {
+            seen = Observations::default();
+            seen.term = status.term;
+        }
+        // The wait begins when the replacement is complete.
+        if is_settled(status) && seen.countdown.0 != countdown(membership) {
+            seen.countdown = (countdown(membership), now_ms);
+        }
+        seen.members.retain(|member, _| pinged.contains(member));
+        seen.logged.retain(|voter, _| self.is_dead(*voter));
+        let limit_ms = self.silent_after_ms();
+        for peer in (status.peers.iter()).filter(|peer| pinged.contains(&peer.member)) {
+            let fitness = seen.members.entry(peer.member).or_insert(Fitness {
+                goal: status.commit,
+                ..Fitness::default()
+            });
+            // Under load, a member never has the newest entries.
+            if peer.match_index >= fitness.goal {
+                (fitness.goal, fitness.reached_goal_at_ms) = (status.commit, now_ms);
+            }
+            let silences = self.silences_of(peer.member, membership);
+            let reached_by = silences.filter(|silent_ms| *silent_ms < limit_ms).count();
+            let is_fit = self.answers_pings(peer.member)
+                && now_ms - fitness.reached_goal_at_ms < limit_ms
+                && !peer.full
+                && (membership.is_voter(peer.member) || reached_by >= majority(membership));
+            fitness.fit_since_ms = is_fit.then(|| fitness.fit_since_ms.unwrap_or(now_ms));
+        }
+        self.observations = seen;
+    }
+
+    /// Whether a member has answered and kept up for long enough.
+    fn is_fit(&self, member: MemberId) -> bool {
+        let seen = &self.observations;
+        let since_ms = seen.members.get(&member).and_then(|it| it.fit_since_ms);
+        let is_long = |since_ms| self.pings.awake_ms - since_ms >= self.replace_after_ms() / 3;
+        seen.term == self.term() && since_ms.is_some_and(is_long)
+    }
+
+    fn is_silent(&self, member: MemberId) -> bool {
+        self.pings.silent_ms(member) >= Some(self.silent_after_ms())
+    }
+
+    fn is_dead(&self, member: MemberId) -> bool {
+        self.pings.silent_ms(member) >= Some(self.replace_after_ms())
+    }
+
+    /// What is left of the countdown, and for how long this leader has counted it.
+    fn time_left(&self, status: &Status) -> (Countdown, u64) {
+        let (recorded, seen) = (countdown(&status.membership), &self.observations);
+        let counted_ms = match (seen.term, seen.countdown.0) == (status.term, recorded) {
+            true => self.pings.awake_ms - seen.countdown.1,
+            false => 0,
+        };
+        let left = Countdown {
+            pause_ms: recorded.pause_ms.saturating_sub(counted_ms),
+            wait_ms: recorded.wait_ms.saturating_sub(counted_ms),
+            ..recorded
+        };
+        (left, counted_ms)
+    }
+
+    /// The standby that may replace a silent voter now.
+    fn successor(&self, status: &Status, silent: MemberId) -> Result<MemberId, Obstacle> {
+        let (membership, after_ms) = (&status.membership, self.replace_after_ms());
+        let (left, _) = self.time_left(status);
+        if left.pause_ms > 0 {
+            return Err(Obstacle::Paused);
+        }
+        let early_ms = after_ms.saturating_sub(self.pings.silent_ms(silent).unwrap_or(0));
+        if left.wait_ms > early_ms {
+            return Err(Obstacle::RecentReplacement(left.wait_ms));
+        }
+        if early_ms > 0 {
+            return Err(Obstacle::TooEarly(early_ms));
+        }
+        let others = voters(membership).filter(|it| ![silent, self.identity.member].contains(it));
+        let tolerated = usize::from(membership.voters().len() >= 5);
+        if let Some(unfit) = others.filter(|it| !self.is_fit(*it)).nth(tolerated) {
+            return Err(Obstacle::UnfitVoter(unfit.node, after_ms / 3));
+        }
+        let silences = self.silences_of(silent, membership);
+        let confirmations = silences.filter(|silent_ms| *silent_ms >= after_ms).count();
+        if confirmations < majority(membership) {
+            return Err(Obstacle::NotConfirmed);
+        }
+        let is_promoted = |node| membership.member(node).is_some_and(|it| it.promote);
+        if !is_settled(status) || membership.learners().any(is_promoted) {
+            return Err(Obstacle::Change);
+        }
+        // The cluster version cannot tell: it stays low for as long as a dead member is missing.
+        let mut answering = (membership.members()).filter(|(it, _)| self.answers_pings(*it));
+        if self.is_raising() || answering.any(|(member, _)| self.runs_other_release(member)) {
+            return Err(Obstacle::Upgrade);
+        }
+        let standby = standbys(membership).find(|standby| self.is_fit(*standby));
+        standby.ok_or(Obstacle::NoFitStandby(after_ms / 3))
+    }
+
+    fn replace_dead_voter(&mut self, status: &Status) -> bool {
+        let dead = voters(&status.membership).filter(|voter| self.is_dead(*voter));
+        for voter in dead.collect::<Vec<_>>() {
+            match self.successor(status, voter) {
+                Ok(standby) => return self.swap(status, voter, standby),
+                Err(obstacle) => {
+                    let kind = discriminant(&obstacle);
+                    if self.observations.logged.insert(voter, kind) != Some(kind) {
+                        let why = obstacle.to_string();
+                        let notice = Notice::NotReplaced { voter, why };
+                        self.actions.push_back(Action::Notice(notice));
+                    }
+                }
+            }
+        }
+        false
+    }
+
+    fn swap(&mut self, status: &Status, voter: MemberId, standby: MemberId) -> bool {
+        let wait_ms = WAIT_FACTOR * self.replace_after_ms();
+        let mut steps = vec![
+            ChangeStep::Role(voter, MemberRole::Learner),
+            ChangeStep::Role(standby, MemberRole::Voter),
+        ];
+        for (member, mut context) in with_countdown(status, 0, wait_ms) {
+            context.standby = member == voter || (context.standby && member != standby);
+            steps.push(ChangeStep::Context(member, context.encode()));
+        }
+        self.try_change(status, steps, Some(Notice::Replacing { voter, standby }))
+    }
+
+    /// Lets a standby that has lost its disk join again. Unlike a voter, it has promised nothing
+    /// that it could forget. The old member must be dead, or two nodes with one id would take
+    /// turns.
+    fn add_wiped_standby(&mut self, status: &Status) -> bool {
+        let membership = &status.membership;
+        let found = self.wiped().find_map(|now| {
+            let old =
+                standbys(membership).find(|old| old.node == now.node && self.is_dead(*old))?;
+            Some((old, now, membership.member(now.node)?))
+        });
+        let (Some((old, now, member)), 0) = (found, self.time_left(status).0.pause_ms) else {
+            return false;
+        };
+        let add = ChangeStep::Add {
+            member: now,
+            context: member.context.clone(),
+            role: MemberRole::Learner,
+            priority: member.priority,
+        };
+        let notice = Notice::StandbyRejoins { standby: now };
+        self.try_change(status, vec![ChangeStep::Remove(old), add], Some(notice))
+    }
+
+    /// Records what is left of the countdown, regularly and when one of its times ends.
+    fn record_countdown(&mut self, status: &Status) -> bool {
+        let (recorded, (left, counted_ms)) =
+            (countdown(&status.membership), self.time_left(status));
+        let times_ms = [recorded.pause_ms, recorded.wait_ms].into_iter();
+        let shortest_ms = times_ms.filter(|time_ms| *time_ms > 0).min();
+        if shortest_ms.is_none_or(|time_ms| counted_ms < time_ms.min(self.replace_after_ms())) {
+            return false;
+        }
+        let steps = set_countdown(status, left.pause_ms, left.wait_ms);
+        let has_ended = recorded.pause_ms > 0 && left.pause_ms == 0;
+        self.try_change(status, steps, has_ended.then_some(Notice::PauseEnded))
+    }
+
+    /// Begins a change, and returns whether the core took it. If not, the leader tries again after
+    /// the next pings.
+    fn try_change(&mut self, status: &Status, steps: Vec<ChangeStep>, log: Option<Notice>) -> bool {
+        let change = MembershipChange { steps };
+        let is_taken = self.change_membership(change, status.membership_at).is_ok();
+        self.actions
+            .extend(log.filter(|_| is_taken).map(Action::Notice));
+        is_taken
+    }
+
+    /// On the leader: a line for a pause, and one for each silent voter that says why it is not
+    /// replaced yet. Without standbys, silent voters are not named.
+    #[must_use]
+    pub fn replacement_notes(&self, status: &Status) -> Vec<String> {
+        if status.role != RoleName::Leader {
+            return Vec::new();
+        }
+        let (left, _) = self.time_left(status);
+        let pause = (left.pause_ms > 0).then(|| {
+            let time = time_text(left.pause_ms);
+            format!("for {time}, no dead voter is replaced; to end this pause, run `raft-cli member resume`")
+        });
+        let silent = voters(&status.membership).filter(|voter| self.is_silent(*voter));
+        let notes = silent.map(|voter| match (voter.node, self.successor(status, voter)) {
+            (node, Ok(standby)) => format!("standby {} replaces node {node}", standby.node),
+            (node, Err(obstacle)) => format!("node {node} is not replaced yet: {obstacle}"),
+        });
+        pause.into_iter().chain(notes).collect()
+    }
+
+    /// On the leader: the number of standbys that could replace a voter now.
+    #[must_use]
+    pub fn ready_standbys(&self) -> Option<usize> {
+        let raft = self.raft().filter(|it| it.role() == RoleName::Leader)?;
+        let ready = standbys(raft.membership()).filter(|standby| self.is_fit(*standby));
+        Some(ready.count())
+    }
+}
+
+/// The standbys of a membership.
+pub fn standbys(membership: &Membership) -> impl Iterator<Item = MemberId> {
+    let standbys = membership.members().filter(|(id, context)| {
+        let is_learner = membership.member(id.node).is_some_and(|it| !it.promote);
+        is_learner && !membership.is_voter(*id) && convert::context(context).standby
+    });
+    standbys.map(|(id, _)| id)
+}
+
+/// The steps that pause replacements for a time. With 0, they end a pause.
+pub fn pause_replacements(status: &Status, pause_ms: u64) -> Vec<ChangeStep> {
+    match countdown(&status.membership) {
+        recorded if recorded.pause_ms == 0 && pause_ms == 0 => Vec::new(),
+        recorded => set_countdown(status, pause_ms, recorded.wait_ms),
+    }
+}
+
+fn countdown(membership: &Membership) -> Countdown {
+    let mut all = (membership.members()).map(|(_, context)| convert::context(context).countdown);
+    let found = all.find(|countdown| *countdown != Countdown::default());
+    found.unwrap_or_default()
+}
+
+fn set_countdown(status: &Status, pause_ms: u64, wait_ms: u64) -> Vec<ChangeStep> {
+    let contexts = with_countdown(status, pause_ms, wait_ms);
+    let steps = contexts.map(|(member, context)| ChangeStep::Context(member, context.encode()));
+    steps.collect()
+}
+
+/// The contexts of all members, with a new countdown. Each has it, because any may be removed.
+fn with_countdown(
+    status: &Status,
+    pause_ms: u64,
+    wait_ms: u64,
+) -> impl Iterator<Item = (MemberId, MemberContext)> {
+    let countdown = match (pause_ms, wait_ms) {
+        (0, 0) => Countdown::default(),
+        _ => Countdown {
+            set_after: status.membership_at.index.0,
+            pause_ms,
+            wait_ms,
+        },
+    };
+    status.membership.members().map(move |(member, context)| {
+        let mut context = convert::context(context);
+        context.countdown = countdown;
+        (member, context)
+    })
+}
+
+fn voters(membership: &Membership) -> impl Iterator<Item = MemberId> {
+    let members = membership.members().map(|(member, _)| member);
+    members.filter(|member| membership.is_voter(*member))
+}
+
+fn majority(membership: &Membership) -> usize {
+    membership.voters().len() / 2 + 1
+}
+
+/// A time for operators, rounded up.
+fn time_text(time_ms: u64) -> String {
+    match (time_ms.div_ceil(1000), time_ms.div_ceil(60_000)) {
+        (seconds @ ..120, _) => format!("{seconds} s"),
+        (_, minutes @ ..120) => format!("{minutes} min"),
+        (_, minutes) => format!("{} h {} min", minutes / 60, minutes % 60),
+    }
+}
