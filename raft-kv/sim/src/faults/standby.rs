@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange};
 use raft_kv::convert;
-use raft_kv::node::replica::standbys;
+use raft_kv::node::replica::{Replica, standbys};
 
 use crate::app::App;
 use crate::coverage::Mark;
@@ -69,7 +69,7 @@ impl<A: App> World<A> {
     /// Returns whether there is a standby. If not, asks the leader to make a node one.
     fn ensure_standby(&mut self, leader: usize) -> bool {
         let replica = |host: usize| Some(&self.hosts[host].process.as_ref()?.replica);
-        let Some(status) = replica(leader).and_then(|it| it.status()) else {
+        let Some(status) = replica(leader).and_then(Replica::status) else {
             return false;
         };
         let now = &status.membership;

@@ -132,6 +132,23 @@ pub struct Live {
     reader: Reader<SimDisk>,
 }
 
+impl Live {
+    fn write(&mut self, job: raft_core::PersistJob) -> Result<(), String> {
+        let unit = convert::batch(self.replica.identity().cluster, job, None);
+        let mut batch = Batch::new();
+        if let Some(metadata) = &unit.metadata {
+            batch.metadata(metadata);
+        }
+        if let Some(from) = unit.truncate_from {
+            batch.truncate_from(from);
+        }
+        for record in &unit.records {
+            batch.append(record.as_record());
+        }
+        self.log.commit(&batch).map_err(|error| error.to_string())
+    }
+}
+
 pub struct Host {
     pub disk: SimDisk,
     pub live: Option<Live>,
@@ -512,21 +529,10 @@ impl World {
                 }
                 Action::Persist(job) => {
                     let id = job.id;
-                    let unit = convert::batch(live.replica.identity().cluster, job, None);
-                    let mut batch = Batch::new();
-                    if let Some(metadata) = &unit.metadata {
-                        batch.metadata(metadata);
-                    }
-                    if let Some(from) = unit.truncate_from {
-                        batch.truncate_from(from);
-                    }
-                    for record in &unit.records {
-                        batch.append(record.as_record());
-                    }
-                    match live.log.commit(&batch) {
+                    match live.write(job) {
                         Ok(()) => live.replica.persisted(id),
                         Err(error) => {
-                            assert!(error.to_string().contains("closed permanently"), "{error}");
+                            assert!(error.contains("closed permanently"), "{error}");
                             self.crashes += 1;
                             self.crash(node);
                         }
