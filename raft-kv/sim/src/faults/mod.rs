@@ -206,7 +206,7 @@ impl Faults {
     }
 
     /// Draws the set for a seed. Each class is in about half of the sets. One in sixteen is empty.
-    /// Only sets with [`Fault::Membership`] have standbys, so that half of all keep their voters.
+    /// Only a quarter has standbys, because some checks need voters that stay the same.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut rng = stream(seed, Purpose::Faults, 63);
@@ -214,9 +214,10 @@ impl Faults {
             return Self::NONE;
         }
         let drawn = Fault::ALL.into_iter().filter(|_| rng.bool());
-        match drawn.fold(Self::NONE, Self::with) {
-            set if set.has(Fault::Membership) => set,
-            set => set.without(Fault::Standby),
+        let set = drawn.fold(Self::NONE, Self::with);
+        match rng.bool() {
+            true => set,
+            false => set.without(Fault::Standby),
         }
     }
 }
@@ -304,7 +305,7 @@ mod tests {
                 .filter(|&seed| Faults::draw(seed).has(fault))
                 .count();
             let expected = match fault {
-                Fault::Standby => 200..275,
+                Fault::Standby => 190..280,
                 _ => 400..550,
             };
             assert!(expected.contains(&with), "{fault:?}: {with}");

@@ -146,10 +146,11 @@ impl<A: App> World<A> {
         let after = self.replace_after();
         self.ensure_standby(leader);
         self.run_until(self.now() + after)?;
-        if self.replaceable_voters(good).is_none() {
+        let voters = self.replaceable_voters(good).unwrap_or_default();
+        let Some(follower) = voters.into_iter().map(host_of).find(|it| *it != leader) else {
             return Ok(());
-        }
-        self.disconnect(leader, good[(leader + 1) % good.len()]);
+        };
+        self.disconnect(leader, follower);
         self.run_until(self.now() + after * 3 / 2)?;
         self.heal(Heal::Links)?;
         for _ in 0..2 {

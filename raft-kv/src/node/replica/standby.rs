@@ -14,8 +14,8 @@
 //! | There is no other change, no upgrade, and no pause | Maintenance is not a failure |
 //!
 //! The pause and the wait after a replacement are a [`Countdown`] in the membership. The leader
-//! records what is left of them after each *T*. So a new leader or a restart never shortens them,
-//! and extends them by about *T* at most.
+//! records what is left of them after each *T*. So a new leader never shortens them, and extends
+//! them by at most *T*.
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
@@ -94,9 +94,10 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             return;
         }
         self.observe(&status, &pinged);
-        let _is_changed = self.replace_dead_voter(&status)
-            || self.add_wiped_standby(&status)
-            || self.record_countdown(&status);
+        // Only one change runs at a time.
+        if !self.replace_dead_voter(&status) && !self.add_wiped_standby(&status) {
+            self.record_countdown(&status);
+        }
     }
 
     /// How long a voter has to be silent. A third of it must be enough to notice silence.
@@ -261,17 +262,17 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     }
 
     /// Records what is left of the countdown, regularly and when one of its times ends.
-    fn record_countdown(&mut self, status: &Status) -> bool {
+    fn record_countdown(&mut self, status: &Status) {
         let (recorded, (left, counted_ms)) =
             (countdown(&status.membership), self.time_left(status));
         let times_ms = [recorded.pause_ms, recorded.wait_ms].into_iter();
         let shortest_ms = times_ms.filter(|time_ms| *time_ms > 0).min();
         if shortest_ms.is_none_or(|time_ms| counted_ms < time_ms.min(self.replace_after_ms())) {
-            return false;
+            return;
         }
         let steps = set_countdown(status, left.pause_ms, left.wait_ms);
         let has_ended = recorded.pause_ms > 0 && left.pause_ms == 0;
-        self.try_change(status, steps, has_ended.then_some(Notice::PauseEnded))
+        self.try_change(status, steps, has_ended.then_some(Notice::PauseEnded));
     }
 
     /// Begins a change, and returns whether the core took it. If not, the leader tries again after
