@@ -72,6 +72,11 @@ fn notes(world: &World) -> String {
     leader.replacement_notes(&status(world)).join("\n")
 }
 
+fn warnings(world: &World) -> usize {
+    let is_warning = |(_, notice): &&(u64, Notice)| matches!(notice, Notice::NotReplaced { .. });
+    world.notices.iter().filter(is_warning).count()
+}
+
 /// Checks that the voters stay the same for a time, and that the leader then gives this reason.
 #[track_caller]
 fn stays(world: &mut World, ticks: u32, reason: &str) {
@@ -117,6 +122,7 @@ fn a_dead_voter_and_a_standby_swap_roles_in_one_change() {
     becomes(&mut world, SOON, &[1, 2, 4]);
     assert_eq!(status(&world).last.index, before.index.plus(2));
     assert_eq!(standby_members(&world), [dead]);
+    assert_eq!(warnings(&world), 0);
     assert_eq!(world.replica(1).ready_standbys(), Some(0));
     world.start(3);
     world.run(T);
@@ -172,8 +178,7 @@ fn a_voter_that_another_one_reaches_is_not_replaced() {
     world.crash(3);
     stays(&mut world, T - ELECTION_TICKS, "no majority");
     becomes(&mut world, SOON, &[1, 2, 4]);
-    let logged = |(_, notice): &&(u64, Notice)| matches!(notice, Notice::NotReplaced { .. });
-    assert_eq!(world.notices.iter().filter(logged).count(), 1);
+    assert_eq!(warnings(&world), 1);
 }
 
 #[test]

@@ -106,11 +106,12 @@ impl<A: App> World<A> {
             "I26 a replacement keeps the number of voters",
             || format!("node {} changes the voters {old:?} to {new:?}", leader + 1),
         )?;
-        // The nodes measure the times below with their own clocks.
-        if self.setup.faults.has(Fault::Clock) {
+        let (now, after) = (self.now(), self.replace_after());
+        // The nodes measure the times below with their own clocks, which may be wrong until the
+        // faults end.
+        if self.setup.faults.has(Fault::Clock) && now < self.setup.horizon + after * 4 {
             return Ok(());
         }
-        let (now, after) = (self.now(), self.replace_after());
         // What the other voters have told the leader may be a third of that time old.
         let window = now.saturating_sub(after * 5 / 6)..now.saturating_sub(after / 2);
         let has_heard = |host: usize| {

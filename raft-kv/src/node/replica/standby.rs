@@ -177,7 +177,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if left.pause_ms > 0 {
             return Err(Obstacle::Paused);
         }
-        let early_ms = after_ms.saturating_sub(self.pings.silent_ms(silent).unwrap_or(0));
+        let silent_ms = self.pings.silent_ms(silent).unwrap_or(0);
+        let early_ms = after_ms.saturating_sub(silent_ms);
         if left.wait_ms > early_ms {
             return Err(Obstacle::RecentReplacement(left.wait_ms));
         }
@@ -192,7 +193,13 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let silences = self.silences_of(silent, membership);
         let confirmations = silences.filter(|silent_ms| *silent_ms >= after_ms).count();
         if confirmations < majority(membership) {
-            return Err(Obstacle::NotConfirmed);
+            // What the other voters say is always a little old. That is no reason for a warning.
+            return Err(
+                match (after_ms + self.silent_after_ms()).checked_sub(silent_ms) {
+                    Some(left_ms @ 1..) => Obstacle::TooEarly(left_ms),
+                    _ => Obstacle::NotConfirmed,
+                },
+            );
         }
         let is_promoted = |node| membership.member(node).is_some_and(|it| it.promote);
         if !is_settled(status) || membership.learners().any(is_promoted) {
@@ -212,6 +219,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         for voter in dead.collect::<Vec<_>>() {
             match self.successor(status, voter) {
                 Ok(standby) => return self.swap(status, voter, standby),
+                Err(Obstacle::TooEarly(_)) => {}
                 Err(obstacle) => {
                     let kind = discriminant(&obstacle);
                     if self.observations.logged.insert(voter, kind) != Some(kind) {
