@@ -161,7 +161,7 @@ impl<A: App> World<A> {
         })
     }
 
-    /// Checks liveness (L1 to L9). The faults end, and a majority of the nodes continues. The
+    /// Checks liveness (L1 to L10). The faults end, and a majority of the nodes continues. The
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up.
     fn recover(&mut self) -> Checked {

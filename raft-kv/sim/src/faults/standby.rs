@@ -1,4 +1,4 @@
-//! Standbys, long outages of voters, and the checks of replacements (I26, L9).
+//! Standbys, long outages of voters, and the checks of replacements (I26, L10).
 
 use std::time::Duration;
 
@@ -136,10 +136,10 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Checks L9 in a cluster that has recovered from all other faults. The leader loses its link
+    /// Checks L10 in a cluster that has recovered from all other faults. The leader loses its link
     /// to a voter. Then two voters die, one after the other.
     pub(crate) fn check_dead_voters(&mut self, good: &[usize]) -> Checked {
-        const NAME: &str = "L9 a standby replaces a dead voter";
+        const NAME: &str = "L10 a standby replaces a dead voter";
         let is_wanted = self.setup.faults.has(Fault::Standby);
         let Some(leader) = self.leader(good).filter(|_| is_wanted) else {
             return Ok(());

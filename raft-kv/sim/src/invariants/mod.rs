@@ -33,7 +33,7 @@
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
 //! | L7 | Leadership moves once if the leader is slow. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |
-//! | L9 | A standby replaces each dead voter |
+//! | L10 | A standby replaces each dead voter |
 //!
 //! Some violations have a name instead of a number. Examples are a panic, a node that does not
 //! survive a crash, a reused boot number, a wiped node that rejoins by itself, and a node that does
