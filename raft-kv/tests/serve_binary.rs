@@ -36,7 +36,8 @@ fn invalid_flags_cause_exit_status_2() {
         ),
         ("GOOD --heartbeat 5ms", "multiple of 10ms"),
         ("GOOD --heartbeat 0ms", "at least 10ms"),
-        ("GOOD --heartbeat soon", "250ms or 2s"),
+        ("GOOD --heartbeat soon", "250ms, 2s, 15m or 1h"),
+        ("GOOD --replace-after 25h", "at most 24h"),
         ("GOOD --listen nowhere", "HOST:PORT"),
         ("GOOD --join", "use either --cluster"),
         ("GOOD --audit-keys", "without --audit-log"),
@@ -105,7 +106,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
     assert_eq!(
         said,
         "id = 1 # file\nlisten = \"a:1\" # from --cluster\ndata_dir = \"/from/file\" # file\ncluster = \"1=a:1,2=b:2\" # \
-         file\njoin = false # default\nelection_timeout = \"2s\" # flag\nheartbeat = \"80ms\" # environment\nsnapshot_every = 500000 # \
+         file\njoin = false # default\nelection_timeout = \"2s\" # flag\nheartbeat = \"80ms\" # environment\nreplace_after = \"15m\" # default\nsnapshot_every = 500000 # \
          default\nsnapshot_bytes = \"64MiB\" # default\nstate_max = \"2GiB\" # default\nvalue_memory = \"256MiB\" # default\nhistory_max = \"2GiB\" # default\nwatch_progress_notify_interval = \"5000ms\" # default\nsegment_bytes = \"16MiB\" # default\nlog_format = \"text\" # \
          default\naudit_keys = false # default\ntls_migrate = false # default\ninsecure = false # default\nexit_with_stdin = false # default\n"
     );
@@ -269,7 +270,7 @@ fn an_error_about_a_variable_names_it() {
         ("RAFT_KV_CLUSTER", "nowhere", "ID=HOST:PORT"),
         ("RAFT_KV_DIAL_OVERRIDE", "2=nowhere", "HOST:PORT"),
         ("RAFT_KV_ADVERTISE", "b:2", "use the same address"),
-        ("RAFT_KV_HEARTBEAT", "soon", "250ms or 2s"),
+        ("RAFT_KV_HEARTBEAT", "soon", "250ms, 2s, 15m or 1h"),
         ("RAFT_KV_HEARTBEAT", "5ms", "multiple of 10ms"),
         ("RAFT_KV_ELECTION_TIMEOUT", "100ms", "raise the election"),
         ("RAFT_KV_SNAPSHOT_EVERY", "0", "at least 1"),

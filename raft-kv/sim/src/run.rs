@@ -166,7 +166,7 @@ impl<A: App> World<A> {
         })
     }
 
-    /// Checks liveness (L1 to L8). The faults end, and a majority of the nodes continues. The
+    /// Checks liveness (L1 to L10). The faults end, and a majority of the nodes continues. The
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up. Returns the nodes that still have their data.
     fn recover(&mut self) -> Checked<Vec<usize>> {
@@ -206,7 +206,7 @@ impl<A: App> World<A> {
             world.have_caught_up(&core)
         })?;
         // The last membership change may complete only now, and change the leader.
-        let elections = if self.setup.faults.has(Fault::Membership) {
+        let elections = if self.setup.changes_members() {
             self.checks.elections()
         } else {
             elections
@@ -235,6 +235,7 @@ impl<A: App> World<A> {
         self.wait_for(timeout * 20, "L6 the cluster version rises", |world| {
             world.is_version_raised(&good)
         })?;
+        self.check_dead_voters(&good)?;
         self.check_slow_nodes()?;
         self.wait_for_history(&good)?;
         Ok(good)
@@ -253,7 +254,7 @@ impl<A: App> World<A> {
     fn end_faults(&mut self) -> Checked<(Vec<usize>, Vec<usize>)> {
         self.heal_all();
         self.upgrade_all();
-        let changes = self.setup.faults.has(Fault::Membership);
+        let changes = self.setup.changes_members();
         // Without membership changes, the spare nodes never join.
         let belong = if changes {
             self.hosts.len()
@@ -316,7 +317,7 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    fn leader(&self, core: &[usize]) -> Option<usize> {
+    pub(crate) fn leader(&self, core: &[usize]) -> Option<usize> {
         let leads = |host: &&usize| {
             let process = self.hosts[**host].process.as_ref();
             // A hanging disk can delay the end of a node that was told to stop.

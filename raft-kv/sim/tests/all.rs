@@ -22,6 +22,7 @@ mod repair_routes;
 mod replica_bootstrap;
 mod replica_crash;
 mod replica_membership;
+mod replica_standby;
 mod replica_strangers;
 mod replica_tickets;
 mod replica_upgrade;

@@ -22,12 +22,14 @@ mod effects;
 pub(crate) mod events;
 mod history;
 mod membership;
+mod pings;
 mod reads;
 mod repair;
 mod requests;
 mod shutdown;
 mod snapshot_transfer;
 mod snapshots;
+mod standby;
 mod start;
 mod strangers;
 mod time;
@@ -51,6 +53,7 @@ pub(crate) use address_discovery::addresses;
 pub(crate) use apply::panic_message;
 pub(crate) use delays::RecentTimes;
 pub use reads::{Freshness, ReadRequest};
+pub use standby::{pause_replacements, standbys};
 pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};
 
 use crate::node::StateMachine;
@@ -61,10 +64,12 @@ use address_discovery::{FormerMember, LearnedAddresses};
 use apply::Unapplied;
 use backlog::Backlog;
 use data::Data;
+use pings::Pings;
 use reads::Reads;
 use repair::Repair;
 use shutdown::Shutdown;
 use snapshots::Snapshots;
+use standby::Observations;
 use strangers::CatchingUp;
 use upgrade::Upgrade;
 use witnesses::Statement;
@@ -122,6 +127,8 @@ where
     data: Data,
     repair: Repair,
     upgrade: Upgrade,
+    pings: Pings,
+    observations: Observations,
     /// Membership changes that are not decided yet.
     changes: BTreeSet<ProposalId>,
     actions: VecDeque<Action<S::Output, W, R>>,
