@@ -218,7 +218,7 @@ pub(crate) struct Flags {
     /// Take a snapshot after this number of log entries
     #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = defaults().snapshot_every)]
     pub(crate) snapshot_every: u64,
-    /// Take a snapshot after this size of log entries
+    /// Take a snapshot after about this size of log entries
     #[arg(long, value_name = "SIZE", env = "RAFT_KV_SNAPSHOT_BYTES", default_value_t = Size(defaults().snapshot_bytes as u64))]
     pub(crate) snapshot_bytes: Size,
     /// Limit for the size of all keys and values. Above it, puts are refused, and deletes are
