@@ -282,6 +282,19 @@ impl Failure {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
         )
     }
+
+    /// Whether the disk could not read a part of the file. [`Salvage`](crate::Salvage) reads the
+    /// rest. File systems with checksums, such as btrfs and ZFS, report all damage in this way.
+    #[must_use]
+    pub fn is_bad_sector(&self) -> bool {
+        self.operation.starts_with("read ") && is_bad_sector(&self.source)
+    }
+}
+
+pub(crate) fn is_bad_sector(error: &io::Error) -> bool {
+    /// Has this number on all Unix systems.
+    const EIO: i32 = 5;
+    error.raw_os_error() == Some(EIO)
 }
 
 /// Why a batch was not written.

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-pub use read_only::ReadOnly;
+pub use read_only::{ReadOnly, ReadOnlyFile};
 pub use verify::Verified;
 
 use crate::error::OpenError;

@@ -122,7 +122,7 @@ impl<F: Files> Salvage<F> {
 
     fn read(files: F, dir: &Path, uses_snapshot: bool) -> Result<Self, OpenError> {
         let lock = Arc::new(lock(&files, dir)?);
-        let read_only = ReadOnly::new(files.clone());
+        let read_only = ReadOnly::for_salvage(files.clone());
         let names =
             (files.list(dir)).map_err(|source| Failure::new("list the directory", dir, source))?;
         let superblock = read_superblock(&read_only, dir, &names)?;

@@ -162,10 +162,10 @@ fn flip(disk: &SimDisk, file: &Path, at: usize, length: usize) {
     });
 }
 
-/// Removes, shortens or zeroes one file, or changes bytes in several.
+/// Removes, shortens or zeroes one file, makes a sector unreadable, or changes bytes in several.
 fn damage(disk: &SimDisk, rng: &mut Rng) {
-    let how = rng.u8(..8);
-    for _ in 0..how.saturating_sub(3).max(1) {
+    let how = rng.u8(..9);
+    for _ in 0..how.saturating_sub(4).max(1) {
         let file = rng.choice(disk.files()).unwrap();
         let at = rng.usize(..=used(&content(disk, &file)));
         let length = [1, 8, 512, 4096][rng.usize(..4)];
@@ -179,6 +179,7 @@ fn damage(disk: &SimDisk, rng: &mut Rng) {
                     .take(length)
                     .for_each(|byte| *byte = 0);
             }),
+            3 => disk.break_sector(&file, at as u64),
             _ => flip(disk, &file, at, length),
         }
     }

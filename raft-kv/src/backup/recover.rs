@@ -292,12 +292,15 @@ fn check_places(dirs: &[PathBuf], out: &Path) -> Result<(), RecoverError> {
 fn verify(dir: &Path, inspection: Inspection) -> Result<VerifiedDirectory, RecoverError> {
     let verified = match inspection.verify() {
         Ok(verified) => verified,
-        Err(OpenError::Corrupt { .. }) => {
+        Err(source) => {
             // The salvage locks the directory again.
             drop(inspection);
-            return salvage(dir);
+            return match source {
+                OpenError::Corrupt { .. } => salvage(dir),
+                OpenError::Io(failure) if failure.is_bad_sector() => salvage(dir),
+                source => Err(damaged(dir, source)),
+            };
         }
-        Err(source) => return Err(damaged(dir, source)),
     };
     let (mut snapshot, mut ids) = (verified.snapshot, None);
     let disk = crate::node::recovered(&verified.recovery, &verified.reader, |_| {

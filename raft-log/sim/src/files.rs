@@ -207,6 +207,12 @@ impl FileHandle for SimFile {
         });
         let bytes = state.live(inode).get(offset as usize..).unwrap_or_default();
         let len = bytes.len().min(buf.len());
+        let pages =
+            (inode, offset / 4096 * 4096)..(inode, (offset + len as u64).next_multiple_of(4096));
+        if len > 0 && state.bad_bytes.range(pages).next().is_some() {
+            // EIO
+            return Err(io::Error::from_raw_os_error(5));
+        }
         if let (Some(to), Some(from)) = (buf.get_mut(..len), bytes.get(..len)) {
             to.copy_from_slice(from);
         }

@@ -305,6 +305,14 @@ impl SimDisk {
         self.state().rot(file, change);
     }
 
+    /// From now on, each read of the 4 KiB page with this byte fails with `EIO`. Does nothing if
+    /// there is no such file.
+    pub fn break_sector(&self, file: &Path, offset: u64) {
+        let state = &mut *self.state();
+        let inode = state.inode_of(file);
+        state.bad_bytes.extend(inode.map(|inode| (inode, offset)));
+    }
+
     /// Removes a file, durably and without an operation.
     pub fn lose(&self, file: &Path) {
         self.state().lose(file);

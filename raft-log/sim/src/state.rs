@@ -89,6 +89,8 @@ pub(super) struct State {
     /// Faults for the next operation of a kind on a file.
     pub(super) faults_on: Vec<(Operation, PathBuf, Fault)>,
     pub(super) read_faults: BTreeMap<u64, ReadFault>,
+    /// The inode and the offset of each byte that cannot be read.
+    pub(super) bad_bytes: BTreeSet<(u64, u64)>,
     pub(super) capacity: Option<u64>,
     /// From this operation on, syncs do nothing.
     pub(super) lying_from: Option<u64>,

@@ -3,17 +3,41 @@
 use std::io;
 use std::path::Path;
 
-use crate::files::Files;
+use crate::error::is_bad_sector;
+use crate::files::{FileHandle, Files};
+
+/// The smallest part of a file that the operating system reads from a disk.
+const PAGE_BYTES: u64 = 4096;
 
 /// Another file system, restricted to reading. All changes fail.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadOnly<F: Files> {
     files: F,
+    skips_bad_sectors: bool,
+}
+
+/// An open file of [`ReadOnly`].
+#[derive(Debug)]
+pub struct ReadOnlyFile<H> {
+    file: H,
+    skips_bad_sectors: bool,
 }
 
 impl<F: Files> ReadOnly<F> {
     pub(crate) fn new(files: F) -> Self {
-        ReadOnly { files }
+        ReadOnly {
+            files,
+            skips_bad_sectors: false,
+        }
+    }
+
+    /// Also returns wrong bytes for those that the disk cannot read. So a bad sector costs as little
+    /// as any other damage.
+    pub(crate) fn for_salvage(files: F) -> Self {
+        ReadOnly {
+            files,
+            skips_bad_sectors: true,
+        }
     }
 }
 
@@ -22,7 +46,7 @@ fn refuse<T>() -> io::Result<T> {
 }
 
 impl<F: Files> Files for ReadOnly<F> {
-    type Handle = F::Handle;
+    type Handle = ReadOnlyFile<F::Handle>;
     type Lock = F::Lock;
 
     fn create_dir(&self, _: &Path) -> io::Result<()> {
@@ -37,17 +61,20 @@ impl<F: Files> Files for ReadOnly<F> {
         self.files.list(dir)
     }
 
-    fn create(&self, _: &Path) -> io::Result<F::Handle> {
+    fn create(&self, _: &Path) -> io::Result<Self::Handle> {
         refuse()
     }
 
-    fn open(&self, file: &Path) -> io::Result<F::Handle> {
+    fn open(&self, file: &Path) -> io::Result<Self::Handle> {
         // Recovery opens files for writing as well, but only reads them.
-        self.files.open_read(file)
+        self.open_read(file)
     }
 
-    fn open_read(&self, file: &Path) -> io::Result<F::Handle> {
-        self.files.open_read(file)
+    fn open_read(&self, file: &Path) -> io::Result<Self::Handle> {
+        Ok(ReadOnlyFile {
+            file: self.files.open_read(file)?,
+            skips_bad_sectors: self.skips_bad_sectors,
+        })
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
@@ -59,6 +86,42 @@ impl<F: Files> Files for ReadOnly<F> {
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
+        refuse()
+    }
+}
+
+impl<H: FileHandle> FileHandle for ReadOnlyFile<H> {
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        match self.file.read_at(buf, offset) {
+            Err(error) if self.skips_bad_sectors && is_bad_sector(&error) => {}
+            result => return result,
+        }
+        // The error may concern a later page.
+        let rest = (PAGE_BYTES - offset % PAGE_BYTES).min(self.len()?.saturating_sub(offset));
+        let (page, _) = buf.split_at_mut(buf.len().min(rest as usize));
+        match self.file.read_at(page, offset) {
+            Err(error) if is_bad_sector(&error) => {
+                // Zeros would say that nothing was written here.
+                page.fill(0x55);
+                Ok(page.len())
+            }
+            result => result,
+        }
+    }
+
+    fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+        refuse()
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        refuse()
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
         refuse()
     }
 }

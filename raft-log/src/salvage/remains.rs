@@ -70,7 +70,7 @@ impl<F: Files> Remains<F> {
     /// # Errors
     /// [`OpenError`] if the superblock cannot be read. Segments that cannot be read are skipped.
     pub fn scan(files: F, dir: &Path) -> Result<Self, OpenError> {
-        let files = ReadOnly::new(files);
+        let files = ReadOnly::for_salvage(files);
         let facts = Superblock::open(&files, dir)?.facts;
         let names = files.list(dir);
         let names = names.map_err(|source| Failure::new("list the directory", dir, source))?;

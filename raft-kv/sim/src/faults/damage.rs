@@ -58,7 +58,7 @@ impl<A: App> World<A> {
         }
         for file in &files {
             // Lost bytes in several files at once can destroy every sign of the last writes.
-            let how = if hits_all { 0 } else { rng.u8(0..6) };
+            let how = if hits_all { 0 } else { rng.u8(0..7) };
             let what = damage(&disk, file, how, rng);
             self.record_fault(format!("node {}: {} {what}", host + 1, file.display()));
         }
@@ -238,6 +238,12 @@ fn damage(disk: &SimDisk, file: &Path, how: u8, rng: &mut Rng) -> &'static str {
         return "is deleted";
     }
     let (place, length) = (rng.u64(..), [1_usize, 8, 512, 4096][rng.usize(0..4)]);
+    // In a spare segment, it would matter only much later, when it cannot be foreseen.
+    if how == 6 && file.extension().is_none_or(|it| it != "seg") {
+        let bytes = disk.content(file).unwrap_or_default().len();
+        disk.break_sector(file, place % bytes.max(1) as u64);
+        return "has a bad sector";
+    }
     disk.rot(file, |bytes| {
         // Files end with preallocated zeros, so damage the part before them.
         let last = bytes.iter().rposition(|byte| *byte != 0);

@@ -108,7 +108,11 @@ impl<A: App> World<A> {
                 damage_tenth(&disk, file, rng);
                 // Without the ends of their logs, the nodes cannot know that they have everything.
                 if keepers.is_some() && is_of_log && !knows_its_end(&disk) {
-                    disk.rot(file, |bytes| *bytes = before);
+                    disk.rot(file, |bytes| *bytes = before.clone());
+                }
+                // A bad sector costs a whole page, and cannot be undone.
+                if !is_of_log && rng.u8(0..4) == 0 {
+                    disk.break_sector(file, rng.u64(0..=before.len() as u64));
                 }
             }
             self.hosts[host].data = Data::Damaged { may_refuse: false };

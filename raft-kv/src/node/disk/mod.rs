@@ -411,6 +411,7 @@ pub(crate) fn is_new(dir: &Path) -> Result<bool, DirectoryError> {
         Ok(identity) => Ok(identity.is_none()),
         // Opening the directory repairs it, or explains the damage.
         Err(OpenError::Corrupt { .. }) => Ok(false),
+        Err(OpenError::Io(failure)) if failure.is_bad_sector() => Ok(false),
         Err(source) => Err(DirectoryError::Open {
             dir: dir.to_path_buf(),
             source,

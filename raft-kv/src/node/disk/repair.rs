@@ -83,6 +83,14 @@ impl Found {
                 ),
                 is_in_data_files: false,
             }),
+            DirectoryError::Open {
+                source: OpenError::Io(failure),
+                ..
+            } if failure.is_bad_sector() => Some(Self {
+                what: format!("{}: {}", failure.file.display(), failure.source),
+                is_missing: false,
+                is_in_data_files: false,
+            }),
             DirectoryError::Snapshot { source, .. } => {
                 let missing = MissingItems::in_error(source)?;
                 Some(Self {
