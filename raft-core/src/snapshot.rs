@@ -402,6 +402,8 @@ impl Raft {
             return Err(CompletionError::UnknownSnapshot(last));
         }
         self.snapshots.installing = None;
+        // A snapshot that the driver has given up for this one need not be repeated.
+        self.snapshots.has_failed = false;
         self.apply.replaced(last.index);
         Ok(())
     }

@@ -326,12 +326,14 @@ impl<A: App> World<A> {
         core.iter().find(leads).copied()
     }
 
-    /// The machines of all members, if these include them. Otherwise none.
+    /// The machines of all members, if these include them and there are several voters. Otherwise
+    /// none.
     pub(crate) fn members_among(&self, hosts: &[usize]) -> Vec<usize> {
         let leader = self
             .leader(hosts)
             .and_then(|leader| self.hosts[leader].process.as_ref());
         let raft = leader.and_then(|process| process.replica.raft());
+        let raft = raft.filter(|raft| raft.membership().voters().len() > 1);
         let members = raft.iter().flat_map(|raft| raft.membership().members());
         let host_of = |member| {
             hosts

@@ -633,6 +633,20 @@ fn a_follower_fetches_only_damaged_items_and_none_that_it_has_applied() {
 }
 
 #[test]
+fn new_values_are_evicted_while_an_old_one_is_lost() {
+    let mut node = Node::new();
+    node.apply([put(0, 1000)]);
+    node.checkpoint().unwrap();
+    node.disk
+        .rot(&node.data_files()[0], |bytes| bytes[500] ^= 1);
+    node.data.verify(|_| true);
+    node.apply((1..20).map(|key| put(key, 1000)));
+    assert!(node.checkpoint().is_none());
+    let is_in_memory = |item: &Item| item.value_location().unwrap().is_in_memory;
+    assert!(!node.store.items().any(is_in_memory));
+}
+
+#[test]
 fn the_start_after_a_lost_value_finds_the_damage() {
     let mut node = Node::new();
     node.apply((0..3).map(|key| put(key, 1000)));

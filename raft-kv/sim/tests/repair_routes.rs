@@ -4,8 +4,8 @@ use raft_core::{
     Boot, ClusterId, Config, HardState, Identity, Incarnation, Index, LogId, MemberId, NodeId,
     Raft, Recovered,
 };
-use raft_kv::node::repair::route::{Copies, Route};
-use raft_kv::wire::{EntryRun, Inventory};
+use raft_kv::node::repair::route::{Inventories, Route};
+use raft_kv::wire::{EntryRun, Inventory, ListedSnapshot};
 
 /// The terms of the entries in all longest logs. Three leaders have replaced each other's entries.
 const BRANCHES: [[u64; 4]; 3] = [[1, 1, 1, 1], [1, 1, 2, 2], [1, 1, 2, 3]];
@@ -54,6 +54,20 @@ fn inventory(log: &[u64], readable: usize) -> Inventory {
     }
 }
 
+fn combined(nodes: &[&Inventory]) -> Inventories {
+    let numbered = (1..).map(NodeId).zip(nodes.iter().copied().cloned());
+    Inventories::of(&numbered.collect())
+}
+
+fn snapshot(index: u64, term: u64, checksum: u32) -> ListedSnapshot {
+    ListedSnapshot {
+        index,
+        term,
+        bytes: 600,
+        checksum,
+    }
+}
+
 /// The terms of the entries that a route fetches.
 fn terms_of(route: &Route) -> Vec<u64> {
     let mut terms = Vec::new();
@@ -95,7 +109,7 @@ fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
         for b in a..states.len() {
             for c in b..states.len() {
                 let nodes = [&states[a], &states[b], &states[c]];
-                let route = Copies::of(nodes.into_iter()).best_route(&raft);
+                let route = combined(&nodes).best_route(&raft);
                 let found = route.as_ref().map(terms_of).unwrap_or_default();
                 assert_eq!(found, best_log(&nodes), "{nodes:?}");
                 lengths[found.len()] += 1;
@@ -112,11 +126,11 @@ fn a_snapshot_is_used_only_where_the_entries_continue_it() {
         let node = Inventory {
             snapshots: snapshots
                 .iter()
-                .map(|&(index, term)| (index, term, 600, 0))
+                .map(|&(index, term)| snapshot(index, term, 0))
                 .collect(),
             ..inventory(&BRANCHES[1], readable)
         };
-        let route = Copies::of([&node].into_iter()).best_route(&raft).unwrap();
+        let route = combined(&[&node]).best_route(&raft).unwrap();
         (route.snapshot.map(|file| file.last), route.ends)
     };
     let (second, third, fourth) = (LogId::new(2, 1), LogId::new(3, 2), LogId::new(4, 2));
@@ -128,4 +142,22 @@ fn a_snapshot_is_used_only_where_the_entries_continue_it() {
     // Nobody knows which entry was before the third.
     assert_eq!(route(&[(2, 1)], 0b1100), (Some(second), vec![]));
     assert_eq!(route(&[(3, 2)], 0b1111), (None, vec![fourth, second]));
+}
+
+#[test]
+fn different_files_for_the_same_entry_are_never_mixed() {
+    let [first, second] = [1, 2].map(|checksum| Inventory {
+        runs: Vec::new(),
+        snapshots: vec![snapshot(3, 2, checksum)],
+    });
+    let mut all = combined(&[&first, &second, &Inventory::default()]);
+    for sources in [[false, true, true], [true, false, true]] {
+        let file = all.best_route(&empty_node()).unwrap().snapshot.unwrap();
+        assert_eq!(
+            [1, 2, 3].map(|node| !all.has_other_file(NodeId(node), file)),
+            sources
+        );
+        all.exclude(file);
+    }
+    assert_eq!(all.best_route(&empty_node()), None);
 }

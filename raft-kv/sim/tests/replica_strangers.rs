@@ -1,12 +1,12 @@
 //! Messages of nodes that are not members. Such a node has the certificate of a removed member, or
 //! one that no member has ever used. `strangers.rs` of the replica lists what it can cause.
 
-use crate::replica_harness::{ELECTION_TICKS, TestReplica, World};
+use crate::replica_harness::{ELECTION_TICKS, Tally, TestReplica, World, initial_members};
 use bytes::Bytes;
 use raft_core::*;
 use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, Formed, Hello};
-use raft_kv::node::replica::Action;
+use raft_kv::node::replica::{Action, FormedDisk, Origin, ReplicaConfig, Start};
 use raft_kv::wire::{RepairMessage, RepairRequest, SnapshotFile, Transfer};
 
 const LONG: u32 = 20 * ELECTION_TICKS;
@@ -478,17 +478,41 @@ fn witnesses_of_a_removal_count_only_when_it_is_committed() {
 }
 
 #[test]
-fn only_members_get_copies_for_a_repair() {
+fn only_members_get_copies_for_a_repair_even_from_a_node_without_a_log() {
     let mut world = without_node_4(false);
-    let member = world.replica(2).identity().member;
+    let (status, member) = (
+        world.replica(1).status().unwrap(),
+        world.replica(2).identity().member,
+    );
+    let start = Start {
+        member: status.identity.member,
+        boot: Boot(9),
+        origin: Origin::Bootstrap(initial_members(1..=4)),
+        disk: Some(FormedDisk {
+            cluster: status.identity.cluster,
+            initial_membership: None,
+            snapshot: None,
+            base: LogId::ZERO,
+            hard_state: HardState::default().fallback(),
+            term_starts: Vec::new(),
+            last: Index::ZERO,
+            memberships: Vec::new(),
+            recorded_members: Some((status.membership_at.index, status.membership)),
+        }),
+    };
+    let config = ReplicaConfig::new(Config::new(1));
+    let mut damaged = TestReplica::start(config, start, Tally::default()).unwrap();
     let wiped = MemberId {
         incarnation: Incarnation(7),
         ..member
     };
-    for from in [stranger(4), stranger(9), wiped, member] {
-        let message = RepairMessage::Request(RepairRequest::Items(vec![4].into()));
-        PeerEvent::Repair { from, message }.pass_to(world.replica_mut(1));
-        let action = world.replica_mut(1).next_action();
-        assert_eq!(matches!(action, Some(Action::Snapshot(_))), from == member);
+    for replica in [world.replica_mut(1), &mut damaged] {
+        while replica.next_action().is_some() {}
+        for from in [stranger(4), stranger(9), wiped, member] {
+            let message = RepairMessage::Request(RepairRequest::Items(vec![4].into()));
+            PeerEvent::Repair { from, message }.pass_to(replica);
+            let action = replica.next_action();
+            assert_eq!(matches!(action, Some(Action::Snapshot(_))), from == member);
+        }
     }
 }

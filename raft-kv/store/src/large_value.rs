@@ -63,6 +63,11 @@ pub struct ValueLocation {
 }
 
 impl ValueLocation {
+    /// Whether the value is in no file yet.
+    pub fn is_unsaved(&self) -> bool {
+        self.file == 0
+    }
+
     /// Whether the value would be read from this file.
     pub fn is_in(&self, file: &dyn ValueFile) -> bool {
         self.file == std::ptr::from_ref(file).addr()

@@ -105,7 +105,7 @@ impl<F: Files> Remains<F> {
                         term,
                         first: index,
                         last: index,
-                        term_before: terms.end_with(RecordId { index, term }),
+                        term_before: terms.append(RecordId { index, term }),
                     },
                     segment: segment.header.number,
                     bytes: at..offset,
@@ -215,8 +215,8 @@ impl<F: Files> Remains<F> {
 struct Terms(Vec<RecordId>);
 
 impl Terms {
-    /// Makes `entry` the last one. Returns the term before it, if that is known.
-    fn end_with(&mut self, entry: RecordId) -> Option<u64> {
+    /// Appends an entry, which replaces those from its index on. Returns the term before it, if that is known.
+    fn append(&mut self, entry: RecordId) -> Option<u64> {
         while self.0.pop_if(|start| start.index >= entry.index).is_some() {}
         let before = self.0.last().map(|start| start.term);
         if before != Some(entry.term) {

@@ -17,26 +17,39 @@ use crate::world::{Checked, World};
 
 const HEALS: &str = "L9 damaged nodes repair each other";
 
+/// Which parts of the files are damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pattern {
+    /// Any tenth of each file. No copy of something may be left.
+    Anywhere,
+    /// The same, except for the log of one node, and the snapshot and the data files of another.
+    /// The log continues that snapshot.
+    Sparing { log: usize, snapshot: usize },
+    /// The nodes take turns in losing entries and blocks of their common snapshot.
+    InTurns,
+}
+
 impl<A: App> World<A> {
     /// Checks L9. If a copy of everything is left, the cluster must recover. Otherwise, it may also
     /// stay stopped, but each damaged node must say what it lacks.
     pub(crate) fn damage_everywhere(&mut self, hosts: &[usize]) -> Checked {
         let mut rng = Rng::with_seed(self.rngs.disk.u64(..));
         let hosts = &self.members_among(hosts);
-        // The only voter refuses to start, and nodes that have joined may know no other one.
-        let applies = self.setup.faults.has(Fault::Rot) && hosts.len() >= 3;
-        if !applies || hosts.iter().any(|&host| self.hosts[host].joins) {
+        if !self.setup.faults.has(Fault::Rot) || hosts.len() < 3 {
             return Ok(());
         }
-        let is_repairable = rng.bool();
-        // Otherwise, the nodes stop in the middle of their work, with different logs.
-        if !is_repairable {
+        let pattern = match rng.u8(0..3) {
+            0 => Pattern::Anywhere,
+            1 if self.have_equal_snapshots(hosts) => Pattern::InTurns,
+            _ => self.sparing(hosts, &mut rng).unwrap_or(Pattern::Anywhere),
+        };
+        // The nodes stop in the middle of their work, with different logs.
+        if pattern == Pattern::Anywhere {
             self.app.set_resting(false);
             self.run_until(self.now() + Duration::from_millis(rng.u64(0..2000)))?;
             self.app.set_resting(true);
         }
-        let keepers = self.keepers(hosts, &mut rng).filter(|_| is_repairable);
-        self.damage_all(hosts, keepers, &mut rng)?;
+        self.damage_all(hosts, pattern, &mut rng)?;
         let all_have_lost = hosts
             .iter()
             .all(|&host| self.hosts[host].data != Data::Whole);
@@ -52,7 +65,7 @@ impl<A: App> World<A> {
         match has_healed {
             Ok(()) if all_have_lost => self.hit(Mark::RepairedWithoutLeader),
             Ok(()) => {}
-            Err(violation) if violation.invariant == HEALS && keepers.is_none() => {
+            Err(violation) if violation.invariant == HEALS && pattern == Pattern::Anywhere => {
                 return self.check_stopped(hosts);
             }
             Err(violation) => return Err(violation),
@@ -65,9 +78,14 @@ impl<A: App> World<A> {
         self.stop_clients()
     }
 
-    /// Chooses a node whose log stays intact, and another whose snapshot does. The log continues the
-    /// snapshot, so together they have everything.
-    fn keepers(&self, hosts: &[usize], rng: &mut Rng) -> Option<(usize, usize)> {
+    fn have_equal_snapshots(&self, hosts: &[usize]) -> bool {
+        let snapshot = |host: usize| self.hosts[host].process.as_ref()?.reader.snapshot();
+        hosts
+            .iter()
+            .all(|&host| snapshot(host) == snapshot(hosts[0]))
+    }
+
+    fn sparing(&self, hosts: &[usize], rng: &mut Rng) -> Option<Pattern> {
         let first_and_snapshot = |host: usize| {
             let reader = &self.hosts[host].process.as_ref()?.reader;
             let snapshot = reader.snapshot().map_or(0, |id| id.index);
@@ -80,18 +98,14 @@ impl<A: App> World<A> {
             let both = first_and_snapshot(log).zip(first_and_snapshot(snapshot));
             log != snapshot && both.is_some_and(|((first, _), (_, last))| first <= last + 1)
         };
-        rng.choice(pairs.filter(fits).collect::<Vec<_>>())
+        let (log, snapshot) = rng.choice(pairs.filter(fits).collect::<Vec<_>>())?;
+        Some(Pattern::Sparing { log, snapshot })
     }
 
-    /// Stops the nodes, damages a tenth of each file, and starts them again.
-    fn damage_all(
-        &mut self,
-        hosts: &[usize],
-        keepers: Option<(usize, usize)>,
-        rng: &mut Rng,
-    ) -> Checked {
-        self.record_fault(format!("all nodes are damaged; spared: {keepers:?}"));
-        for &host in hosts {
+    /// Stops the nodes, damages their files, and starts them again.
+    fn damage_all(&mut self, hosts: &[usize], pattern: Pattern, rng: &mut Rng) -> Checked {
+        self.record_fault(format!("all nodes are damaged: {pattern:?}"));
+        for (turn, &host) in hosts.iter().enumerate() {
             // Otherwise, damage to the last batch may look like an incomplete write.
             if let Some(process) = &mut self.hosts[host].process {
                 let _ = process.log.update_watermark();
@@ -100,19 +114,20 @@ impl<A: App> World<A> {
             let disk = self.hosts[host].disk.clone();
             for file in disk.files().iter().filter(|file| file.starts_with(dir())) {
                 let is_of_log = has_extension(file, "seg") || file.ends_with(SUPERBLOCK);
-                let keeper = keepers.map(|(log, snapshot)| if is_of_log { log } else { snapshot });
-                if keeper == Some(host) {
-                    continue;
-                }
                 let before = disk.content(file).unwrap_or_default();
-                damage_tenth(&disk, file, rng);
-                // Without the ends of their logs, the nodes cannot know that they have everything.
-                if keepers.is_some() && is_of_log && !knows_its_end(&disk) {
-                    disk.rot(file, |bytes| *bytes = before.clone());
+                match pattern {
+                    Pattern::Sparing { log, .. } if is_of_log && log == host => {}
+                    Pattern::Sparing { snapshot, .. } if !is_of_log && snapshot == host => {}
+                    Pattern::InTurns => damage_in_turn(&disk, file, turn, hosts.len()),
+                    // A bad sector costs a whole page, and cannot be undone.
+                    _ if !is_of_log && rng.u8(0..4) == 0 => {
+                        disk.break_sector(file, rng.u64(0..=before.len() as u64));
+                    }
+                    _ => damage_tenth(&disk, file, rng),
                 }
-                // A bad sector costs a whole page, and cannot be undone.
-                if !is_of_log && rng.u8(0..4) == 0 {
-                    disk.break_sector(file, rng.u64(0..=before.len() as u64));
+                // Without the ends of their logs, the nodes cannot know that they have everything.
+                if pattern != Pattern::Anywhere && is_of_log && !knows_its_end(&disk) {
+                    disk.rot(file, |bytes| *bytes = before);
                 }
             }
             self.hosts[host].data = Data::Damaged { may_refuse: false };
@@ -150,6 +165,29 @@ fn damage_tenth(disk: &SimDisk, file: &Path, rng: &mut Rng) {
     disk.rot(file, |bytes| {
         let range = bytes.len() * tenth / 10..bytes.len() * (tenth + 1) / 10;
         bytes[range].iter_mut().for_each(|byte| *byte ^= 0x55);
+    });
+}
+
+/// Damages every `turns`th entry or block, from the one with this number on.
+fn damage_in_turn(disk: &SimDisk, file: &Path, turn: usize, turns: usize) {
+    disk.rot(file, |bytes| {
+        if has_extension(file, "snap") {
+            // The header, each block, and the footer.
+            let starts = [0].into_iter().chain((512..bytes.len() - 20).step_by(4096));
+            for at in starts.chain([bytes.len() - 1]).skip(turn).step_by(turns) {
+                bytes[at] ^= 1;
+            }
+        }
+        // This finds the headers of entries by their type, and may hit some other records too.
+        let headers = (512..bytes.len().saturating_sub(48)).step_by(8);
+        for at in headers.filter(|_| has_extension(file, "seg")) {
+            let index = u64::from_le_bytes(bytes[at + 32..at + 40].try_into().unwrap_or_default());
+            let is_entry =
+                bytes[at + 16] == 1 && bytes[at + 26..at + 32] == [0; 6] && index < 1 << 20;
+            if is_entry && index > 0 && index as usize % turns == turn {
+                bytes[at] ^= 1;
+            }
+        }
     });
 }
 

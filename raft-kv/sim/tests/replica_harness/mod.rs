@@ -18,9 +18,10 @@ use raft_core::{
 use raft_kv::convert;
 use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, NodeAddresses};
+use raft_kv::node::repair::RepairJob;
 use raft_kv::node::replica::{
-    Action, Fatal, Freshness, Notice, Origin, ReadRequest, Replica, ReplicaConfig, Start,
-    WriteFailure,
+    Action, Fatal, Freshness, Notice, Origin, ReadRequest, Replica, ReplicaConfig, SnapshotAction,
+    SnapshotJob, Start, WriteFailure,
 };
 use raft_kv::node::{ApplyError, StateMachine, StateSnapshot};
 use raft_kv::release::Release;
@@ -546,7 +547,10 @@ impl World {
                     live.replica.fetched(job.id, entries);
                 }
                 Action::Peers(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
-                Action::Members(_) => {}
+                Action::Members(_)
+                | Action::Snapshot(SnapshotAction::Do(SnapshotJob::Repair(
+                    RepairJob::RecordMembers { .. },
+                ))) => {}
                 Action::Notice(notice) => self.notices.push((node, notice)),
                 Action::Written { waiter, at, .. } => self.answer(waiter, Answer::Written(at)),
                 Action::WriteFailed { waiter, why } => {

@@ -106,7 +106,7 @@ impl<F: Files> DataFiles<F> {
         let finished = self
             .write(&plan.written, is_cancelled)
             .map_err(|error| match is_damage(&error) {
-                true => io::Error::other(self.lost_values(&plan.written, &error)),
+                true => self.on_lost_value(&plan.written, &error, is_cancelled),
                 false => error,
             })
             .and_then(|()| finish());
@@ -121,6 +121,21 @@ impl<F: Files> DataFiles<F> {
             lists.retired.extend(retired.map(|file| (at, file)));
         }
         finished
+    }
+
+    /// Writes the new large values of a checkpoint that has failed because of an old one. Otherwise
+    /// they could fill the memory before another node supplies it.
+    fn on_lost_value(
+        &self,
+        items: &[Item],
+        error: &io::Error,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Error {
+        let is_unsaved = |item: &&Item| item.value_location().is_some_and(|it| it.is_unsaved());
+        let unsaved: Vec<Item> = items.iter().filter(is_unsaved).cloned().collect();
+        // The next checkpoint tries again, and reports this error if it lasts.
+        let _ = self.write(&unsaved, is_cancelled);
+        io::Error::other(self.lost_values(items, error))
     }
 }
 

@@ -63,7 +63,7 @@ impl ItemSender {
 }
 
 fn gone() -> io::Error {
-    io::Error::other("a newer snapshot has replaced a key that the follower wants")
+    io::Error::other("a newer snapshot has replaced a key that the other node wants")
 }
 
 /// Like [`ItemSender::read`], for items that may be only in memory. Visits all keys. Returns

@@ -4,6 +4,7 @@
 //! and syncs once. The log reader's thread reads entries.
 
 pub(crate) mod check;
+pub(crate) mod members;
 mod recovered;
 pub(crate) mod repair;
 pub(crate) mod restored_state;
@@ -299,6 +300,7 @@ pub(crate) fn open_as<F: Files>(
         ..options
     };
     let (log, recovery) = Log::open_with(files.clone(), dir, options).map_err(failed)?;
+    let recorded_members = members::read(&files, dir);
     let data = DataFiles::open(files, dir, identity.incarnation)
         .and_then(|data| data.recover().map(|()| data));
     let data = data.map_err(|source| data_failure("open the data files", dir, source))?;
@@ -314,6 +316,10 @@ pub(crate) fn open_as<F: Files>(
         };
         snapshot_damage(&log, dir).unwrap_or(content)
     })?;
+    let disk = disk.map(|disk| FormedDisk {
+        recorded_members,
+        ..disk
+    });
     info!(
         dir = %dir.display(), boot = recovery.boot, new = recovery.created, clean = recovery.clean,
         first = recovery.first_index, last = recovery.last_index, "data directory opened"

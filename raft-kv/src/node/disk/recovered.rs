@@ -113,6 +113,7 @@ pub fn recovered<F: raft_log::Files>(
             .collect(),
         last: Index(recovery.last_index),
         memberships,
+        recorded_members: None,
     }))
 }
 

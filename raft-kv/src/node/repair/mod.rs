@@ -11,17 +11,19 @@ pub mod route;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use raft_core::{Index, LogId, NodeId};
+use raft_core::{Index, LogId, Membership, NodeId};
 use raft_log::{Files, RecordId, Remains, Snapshots};
+use tracing::warn;
 
 use super::data::{self, DataFiles, ItemSender};
+use super::disk::members;
 use super::replica::Chunk;
 use super::replica::events::RepairResult;
 use super::snapshot::Receiver;
 use crate::store::Store;
 use crate::wire::{
-    EntryRun, Inventory, ItemIds, LIST_MAX, RepairContent, RepairRequest, SnapshotFile,
-    StoredPayload,
+    EntryRun, Inventory, ItemIds, LIST_MAX, ListedSnapshot, RepairContent, RepairRequest,
+    SnapshotFile, StoredPayload,
 };
 
 /// About the most bytes in a response. It shares a connection with heartbeats.
@@ -48,6 +50,8 @@ pub enum RepairJob {
     WriteItems(Bytes),
     /// Remove what was received of the file.
     Discard(SnapshotFile),
+    /// Write the file `members`.
+    RecordMembers { at: Index, membership: Membership },
 }
 
 /// What a node still lacks after it has asked all others.
@@ -111,6 +115,13 @@ impl<F: Files> RepairWorker<F> {
                 self.receiver.discard(file, is_cancelled);
                 return None;
             }
+            RepairJob::RecordMembers { at, membership } => {
+                // The node works without it, and tries again at its next start.
+                if let Err(error) = members::write(&self.disk, &self.dir, at, membership) {
+                    warn!(%error, "cannot write the file `members`, which only a repair needs");
+                }
+                return None;
+            }
         })
     }
 
@@ -132,7 +143,7 @@ impl<F: Files> RepairWorker<F> {
                 let records = remains.map(|remains| remains.read(first, RESPONSE_BYTES));
                 let records = records.unwrap_or_default();
                 // The files have changed since the scan, so the next inventory needs another one.
-                if records.is_empty() && remains.is_some_and(|remains| lists(remains, first)) {
+                if records.is_empty() && remains.is_some_and(|remains| has_entry(remains, first)) {
                     self.remains = None;
                 }
                 let records = records.into_iter().take(LIST_MAX);
@@ -163,7 +174,7 @@ impl<F: Files> RepairWorker<F> {
     }
 }
 
-fn lists<F: Files>(remains: &Remains<F>, entry: RecordId) -> bool {
+fn has_entry<F: Files>(remains: &Remains<F>, entry: RecordId) -> bool {
     let mut runs = remains.runs().into_iter();
     runs.any(|run| run.term == entry.term && (run.first..=run.last).contains(&entry.index))
 }
@@ -178,8 +189,14 @@ fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
         term_before: run.term_before,
     });
     let snapshots = remains.snapshots().into_iter().take(LISTED_MAX);
+    let snapshots = snapshots.map(|id| ListedSnapshot {
+        index: id.index,
+        term: id.term,
+        bytes: id.bytes,
+        checksum: id.checksum,
+    });
     Inventory {
         runs: runs.collect(),
-        snapshots: (snapshots.map(|id| (id.index, id.term, id.bytes, id.checksum))).collect(),
+        snapshots: snapshots.collect(),
     }
 }

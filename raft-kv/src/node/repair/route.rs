@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_core::{Index, LogId, Raft, Term};
+use raft_core::{Index, LogId, NodeId, Raft, Term};
 
 use crate::wire::{EntryRun, Inventory, SnapshotFile};
 
@@ -23,16 +23,18 @@ pub struct Route {
 
 /// The entries and snapshots of all nodes that have answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Copies {
+pub struct Inventories {
     /// Runs that neither overlap nor touch, by their first entries.
     runs: BTreeMap<LogId, EntryRun>,
-    snapshots: BTreeSet<SnapshotFile>,
+    /// Each snapshot, with the nodes that have a file of it.
+    snapshots: BTreeMap<SnapshotFile, BTreeSet<NodeId>>,
+    excluded: BTreeSet<SnapshotFile>,
 }
 
-impl Copies {
-    pub fn of<'a>(inventories: impl Iterator<Item = &'a Inventory> + Clone) -> Self {
+impl Inventories {
+    pub fn of(inventories: &BTreeMap<NodeId, Inventory>) -> Self {
         let mut runs: Vec<EntryRun> = inventories
-            .clone()
+            .values()
             .flat_map(|it| &it.runs)
             .copied()
             .collect();
@@ -46,26 +48,44 @@ impl Copies {
             touches
         });
         let by_first = |run: EntryRun| (LogId::new(run.first, run.term), run);
-        let file = |&(index, term, bytes, checksum): &_| SnapshotFile {
-            last: LogId::new(index, term),
-            bytes,
-            checksum,
-        };
+        let mut snapshots = BTreeMap::<_, BTreeSet<_>>::new();
+        for (node, inventory) in inventories {
+            for listed in &inventory.snapshots {
+                let file = SnapshotFile {
+                    last: LogId::new(listed.index, listed.term),
+                    bytes: listed.bytes,
+                    checksum: listed.checksum,
+                };
+                snapshots.entry(file).or_default().insert(*node);
+            }
+        }
         Self {
             runs: runs.into_iter().map(by_first).collect(),
-            snapshots: inventories.flat_map(|it| &it.snapshots).map(file).collect(),
+            snapshots,
+            excluded: BTreeSet::new(),
         }
+    }
+
+    /// Whether a node has another file for the same entry. That happens if nodes have different
+    /// settings. Its first blocks would be accepted, and no later ones would fit them.
+    pub fn has_other_file(&self, node: NodeId, file: SnapshotFile) -> bool {
+        let mut snapshots = self.snapshots.iter();
+        snapshots.any(|(it, nodes)| it.last == file.last && *it != file && nodes.contains(&node))
     }
 
     /// Leaves out a snapshot of which a part is damaged on all nodes.
     pub fn exclude(&mut self, file: SnapshotFile) {
-        self.snapshots.remove(&file);
+        self.excluded.insert(file);
+    }
+
+    fn usable_snapshots(&self) -> impl DoubleEndedIterator<Item = &SnapshotFile> {
+        (self.snapshots.keys()).filter(|file| !self.excluded.contains(file))
     }
 
     /// The route to the most up-to-date log. None if this node's log is that already.
     pub fn best_route(&self, raft: &Raft) -> Option<Route> {
         let run_ends = self.runs.values().map(|run| LogId::new(run.last, run.term));
-        let snapshot_ends = self.snapshots.iter().map(|file| file.last);
+        let snapshot_ends = self.usable_snapshots().map(|file| file.last);
         let ends: BTreeSet<LogId> = run_ends.chain(snapshot_ends).collect();
         let newest_first = ends.into_iter().rev().filter(|end| end.term <= raft.term());
         newest_first
@@ -89,10 +109,7 @@ impl Copies {
                     ends,
                 }
             };
-            // Committed entries stay, so only the log from there on counts.
-            let own = (first.max(raft.commit()).0..=end.index.min(raft.last().index).0).rev();
-            let mut own = own.map(|index| LogId::new(index, end.term.0));
-            if let Some(prev) = own.find(|id| raft.term_at(id.index) == Some(id.term)) {
+            if let Some(prev) = last_in_log(raft, first, end) {
                 return Some(route(None, prev));
             }
             // Entries usually cost less than a snapshot, so the search goes on.
@@ -101,7 +118,7 @@ impl Copies {
                 term == end.term && (first..=end.index).contains(&index) && index > raft.commit()
             };
             if from_snapshot.is_none() {
-                let newest = self.snapshots.iter().rev().find(is_here);
+                let newest = self.usable_snapshots().rev().find(is_here);
                 from_snapshot = newest.map(|file| route(Some(*file), file.last));
             }
             let Some(run) = run else {
@@ -116,4 +133,23 @@ impl Copies {
             };
         }
     }
+}
+
+/// The last entry of this node's log among those of one term, from `first` to `last`.
+fn last_in_log(raft: &Raft, first: Index, last: LogId) -> Option<LogId> {
+    // Committed entries stay, so only the log from there on counts.
+    let (mut low, mut high) = (
+        first.max(raft.commit()).0,
+        last.index.min(raft.last().index).0,
+    );
+    // Terms never decrease in a log.
+    while low < high {
+        let middle = (low + high).div_ceil(2);
+        match raft.term_at(Index(middle)) <= Some(last.term) {
+            true => low = middle,
+            false => high = middle - 1,
+        }
+    }
+    let is_there = low == high && raft.term_at(Index(low)) == Some(last.term);
+    is_there.then(|| LogId::new(low, last.term.0))
 }

@@ -457,7 +457,7 @@ pub enum Exit {
     /// The node cannot continue without values that are damaged here, and that no other node has
     /// supplied. The next start repairs the directory.
     #[error(
-        "a data file is damaged, so this node stopped; start it again, and it fetches the lost keys from the leader: {0}"
+        "a data file is damaged, so this node stopped; start it again, and it fetches a snapshot from the other nodes: {0}"
     )]
     ValueLost(String),
     /// The data directory was deleted or replaced while the node used it.

@@ -18,6 +18,7 @@ use super::{Action, Fatal, Member, Phase, Replica};
 use crate::api::MemberAddresses;
 use crate::node::StateMachine;
 use crate::node::bootstrap::{BootstrapMessage, Formed, NodeAddresses};
+use crate::node::repair::RepairJob;
 use crate::{convert, wire};
 
 /// The number of former members that this node still connects to.
@@ -252,7 +253,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.refresh_addresses();
     }
 
-    /// Sends the addresses of a committed membership to the clients; `at` is its log index.
+    /// Sends the addresses of a committed membership to the clients, and records it for
+    /// repairs. `at` is its log index.
     pub(super) fn announce_members(&mut self, at: Index, membership: &Membership) {
         let addresses = addresses(membership).into_values().collect();
         let members = MemberAddresses {
@@ -260,6 +262,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             addresses,
         };
         self.actions.push_back(Action::Members(members));
+        let membership = membership.clone();
+        self.do_repair_job(RepairJob::RecordMembers { at, membership });
     }
 
     /// Updates the addresses of the other nodes.
@@ -267,8 +271,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let Phase::Formed(member) = &self.phase else {
             return;
         };
-        let mut all: NodeAddresses = self.listed_for_repair().collect();
-        all.extend(addresses(member.core.membership()));
+        let mut all = addresses(member.core.membership());
+        all.extend(self.lost_membership().into_iter().flat_map(addresses));
         // A node that has joined, but has no membership yet, keeps the last announced addresses.
         if all.is_empty() && self.learned_addresses.addresses.is_empty() {
             return;

@@ -82,8 +82,7 @@ pub struct Start {
     pub member: MemberId,
     /// The number of this start.
     pub boot: Boot,
-    /// How the node gets into a cluster. Later, only a repair uses its addresses, if damage has
-    /// destroyed the membership.
+    /// How the node gets into a cluster. Used only while its data directory belongs to none.
     pub origin: Origin,
     /// The content of the data directory. None if the node has not joined a cluster yet.
     pub disk: Option<FormedDisk>,
@@ -125,6 +124,9 @@ pub struct FormedDisk {
     pub last: Index,
     /// All memberships in the log, in order.
     pub memberships: Vec<(LogId, Membership)>,
+    /// The newest membership that was known to be committed, with its index. After damage, the log
+    /// may lack it.
+    pub recorded_members: Option<(Index, Membership)>,
 }
 
 impl FormedDisk {
@@ -183,10 +185,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let mut restored_up_to = Index::ZERO;
         let found = disk.as_ref().and_then(|disk| disk.snapshot.clone());
         let every = config.core.heartbeat_ticks;
-        let listed = match &origin {
-            Origin::Bootstrap(listed) => listed.clone(),
-            Origin::Restore { .. } | Origin::Join => NodeAddresses::new(),
-        };
+        let recorded = disk.as_ref().and_then(|disk| disk.recorded_members.clone());
         let phase = match (disk, origin) {
             // The cluster in the log counts, whatever the settings say.
             (Some(disk), _) => {
@@ -215,7 +214,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         let file = found.as_ref().map(|(file, _)| *file);
         let mut replica = Self::new(config, identity, phase, machine, file);
-        replica.repair.listed = listed;
+        replica.repair.recorded_members = recorded;
         replica.keep_history();
         // The state machine already holds the restored state.
         replica.applied = replica.applied.max(restored_up_to);

@@ -44,8 +44,8 @@ pub use metadata::{
     encode_identity, encode_metadata, encode_node_info,
 };
 pub use repair::{
-    EntryRun, Inventory, RepairContent, RepairMessage, RepairRequest, StoredPayload, decode_repair,
-    encode_repair,
+    EntryRun, Inventory, ListedSnapshot, RepairContent, RepairMessage, RepairRequest,
+    StoredPayload, decode_repair, encode_repair,
 };
 pub use requests::{
     CommandHeader, Sender, command_header, command_in, decode_command, decode_custom,

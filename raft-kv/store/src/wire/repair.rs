@@ -61,9 +61,22 @@ pub struct Inventory {
     /// The readable entries.
     #[serde(deserialize_with = "packed::list")]
     pub runs: Vec<EntryRun>,
-    /// The index, term, length and checksum of each snapshot. Its file may be damaged.
+    /// The snapshots. Their files may be damaged.
     #[serde(deserialize_with = "packed::list")]
-    pub snapshots: Vec<(u64, u64, u64, u32)>,
+    pub snapshots: Vec<ListedSnapshot>,
+}
+
+/// A [`SnapshotFile`](super::SnapshotFile) in an inventory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListedSnapshot {
+    /// The index of its last entry.
+    pub index: u64,
+    /// The term of that entry.
+    pub term: u64,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The CRC-32C of the whole file.
+    pub checksum: u32,
 }
 
 /// Consecutive entries of one term.
@@ -115,7 +128,13 @@ mod tests {
             last: 9,
             term_before: Some(1),
         };
-        let (runs, snapshots) = (vec![run], vec![(4, 1, 100, 7)]);
+        let snapshot = ListedSnapshot {
+            index: 4,
+            term: 1,
+            bytes: 100,
+            checksum: 7,
+        };
+        let (runs, snapshots) = (vec![run], vec![snapshot]);
         let content = RepairContent::Inventory(Inventory { runs, snapshots });
         RepairMessage::Response(RepairRequest::Inventory, content)
     }

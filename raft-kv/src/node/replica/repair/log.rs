@@ -4,7 +4,7 @@
 //! [route](crate::node::repair::route). If that does not reach the claim, the node still takes what
 //! there is, so that `raft-kv recover` finds it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raft_core::{Entry, LogId, NodeId};
 use raft_log::FinishedSnapshot;
@@ -12,7 +12,7 @@ use raft_log::writer::SnapshotMark;
 
 use super::{PATIENCE_TIMEOUTS, Search};
 use crate::node::StateMachine;
-use crate::node::repair::route::{Copies, Route};
+use crate::node::repair::route::{Inventories, Route};
 use crate::node::repair::{NotFound, RepairJob};
 use crate::node::replica::events::Written;
 use crate::node::replica::{Chunk, Replica};
@@ -31,7 +31,7 @@ pub(super) struct LogRepair {
     /// The earliest time for the next attempt, in ticks since the start.
     not_before: u64,
     /// The inventories of the last attempt, and when it may be repeated.
-    tried: Option<(BTreeMap<NodeId, Inventory>, u64)>,
+    last_attempt: Option<(BTreeMap<NodeId, Inventory>, u64)>,
     not_found: Option<NotFound>,
 }
 
@@ -51,11 +51,11 @@ enum Stage {
 
 #[derive(Debug)]
 struct Attempt {
-    copies: Copies,
+    inventories: Inventories,
     /// The nodes that answer, including this one.
     nodes: BTreeSet<NodeId>,
-    /// Why the newest snapshot cannot be used.
-    snapshot_lacks: Option<String>,
+    /// The first reason why the attempt could not follow a route.
+    obstacle: Option<String>,
 }
 
 impl<S: StateMachine, W, R> Replica<S, W, R> {
@@ -106,41 +106,58 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 let silent = search.drop_node();
                 attempt.nodes.retain(|node| Some(*node) != silent);
                 // Perhaps only a message was lost, so the same attempt may succeed next time.
-                self.repair.log.tried = None;
+                self.repair.log.last_attempt = None;
                 self.ask_for_log(attempt, route, search);
             }
-            Stage::Appending(attempt, route, search) => self.fetch_entries(attempt, route, search),
+            Stage::Appending(attempt, route, search) => {
+                self.fetch_entries(attempt, route, search.nodes);
+            }
             stage => self.repair.log.stage = stage,
         }
     }
 
     fn begin(&mut self, inventories: BTreeMap<NodeId, Inventory>) {
-        let tried = self.repair.log.tried.as_ref();
-        if tried.is_some_and(|(tried, until)| *tried == inventories && self.ticks < *until) {
+        let last_attempt = self.repair.log.last_attempt.as_ref();
+        if last_attempt.is_some_and(|(last_attempt, until)| {
+            *last_attempt == inventories && self.ticks < *until
+        }) {
             self.repair.log.not_before = self.in_timeouts(PAUSE_TIMEOUTS.into());
             return;
         }
         let attempt = Attempt {
-            copies: Copies::of(inventories.values()),
+            inventories: Inventories::of(&inventories),
             nodes: inventories.keys().copied().collect(),
-            snapshot_lacks: None,
+            obstacle: None,
         };
-        self.repair.log.tried = Some((inventories, self.in_timeouts(REPEAT_TIMEOUTS)));
+        self.repair.log.last_attempt = Some((inventories, self.in_timeouts(REPEAT_TIMEOUTS)));
         self.follow_best_route(attempt);
     }
 
     fn follow_best_route(&mut self, attempt: Attempt) {
-        let Some(route) = self.raft().and_then(|raft| attempt.copies.best_route(raft)) else {
+        let Some(route) = self
+            .raft()
+            .and_then(|raft| attempt.inventories.best_route(raft))
+        else {
             return self.end_attempt(attempt);
         };
-        // This node comes first, because its own files need no network.
+        let Some(file) = route.snapshot else {
+            let nodes = self.own_node_first(&attempt);
+            return self.fetch_entries(attempt, route, nodes);
+        };
+        let mut nodes = self.own_node_first(&attempt);
+        nodes.retain(|node| !attempt.inventories.has_other_file(*node, file));
+        self.ask_for_log(
+            attempt,
+            route,
+            Search::new(chunk_request(file.last, 0), nodes),
+        );
+    }
+
+    /// The nodes to ask. This node's own files need no network.
+    fn own_node_first(&self, attempt: &Attempt) -> VecDeque<NodeId> {
         let mut nodes: Vec<NodeId> = attempt.nodes.iter().copied().collect();
         nodes.sort_by_key(|node| *node != self.identity.member.node);
-        let search = Search::new(chunk_request(route.prev, 0), nodes.into());
-        match route.snapshot {
-            Some(_) => self.ask_for_log(attempt, route, search),
-            None => self.fetch_entries(attempt, route, search),
-        }
+        nodes.into()
     }
 
     /// Records what is missing, unless the claim has ended.
@@ -148,9 +165,12 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.repair.log.not_before = self.in_timeouts(PAUSE_TIMEOUTS.into());
         let raft = self.raft().filter(|raft| raft.claim().is_some());
         self.repair.log.not_found = raft.map(|raft| NotFound {
-            what: attempt.snapshot_lacks.unwrap_or_else(|| {
+            what: attempt.obstacle.unwrap_or_else(|| {
                 let next = raft.last().index.next();
-                format!("no node has sent a readable copy of entry {next}")
+                match self.repair_peers().is_empty() {
+                    true => "it knows no other member that it could ask".into(),
+                    false => format!("no node has sent a readable copy of entry {next}"),
+                }
             }),
             silent: (&self.repair_peers() - &attempt.nodes)
                 .into_iter()
@@ -184,19 +204,19 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     fn give_up_snapshot(&mut self, mut attempt: Attempt, route: &Route, why: &str) {
         let Some(file) = route.snapshot else { return };
         self.do_repair_job(RepairJob::Discard(file));
-        attempt.copies.exclude(file);
+        attempt.inventories.exclude(file);
         let lacks = format!("the snapshot at {} cannot be completed: {why}", file.last);
-        attempt.snapshot_lacks.get_or_insert(lacks);
+        attempt.obstacle.get_or_insert(lacks);
         self.follow_best_route(attempt);
     }
 
-    fn fetch_entries(&mut self, attempt: Attempt, mut route: Route, search: Search) {
+    fn fetch_entries(&mut self, attempt: Attempt, mut route: Route, nodes: VecDeque<NodeId>) {
         route.ends.pop_if(|end| *end == route.prev);
         let Some(end) = route.ends.last().filter(|_| self.needs_repair()) else {
             return self.end_attempt(attempt);
         };
         let (index, term) = (route.prev.index.next().0, end.term.0);
-        let search = search.then(RepairRequest::Entries { index, term });
+        let search = Search::new(RepairRequest::Entries { index, term }, nodes);
         match self.is_log_busy() {
             true => self.repair.log.stage = Stage::Appending(attempt, route, search),
             false => self.ask_for_log(attempt, route, search),
@@ -280,24 +300,40 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             .core()
             .is_some_and(|core| core.repair_entries(prev, entries.into()))
         {
-            true => self.fetch_entries(attempt, route, search),
-            // A leader was heard, or the disk is full.
-            false => self.repair.log.tried = None,
+            true => self.fetch_entries(attempt, route, search.nodes),
+            // Or a leader was heard, and then nobody sees this reason.
+            false => {
+                let obstacle = Some("its disk is too full for them".into());
+                self.end_attempt(Attempt {
+                    obstacle,
+                    ..attempt
+                });
+            }
         }
     }
 
     pub(super) fn on_repair_written(&mut self, written: Written) {
-        let Stage::Writing(attempt, mut route, search) = std::mem::take(&mut self.repair.log.stage)
+        let Stage::Writing(attempt, mut route, mut search) =
+            std::mem::take(&mut self.repair.log.stage)
         else {
             return;
         };
         let request = match written {
             Written::Part(offset) => chunk_request(route.prev, offset),
-            Written::Lacks { ids, .. } => RepairRequest::Items(ids.encoded().clone()),
+            // Nodes with another snapshot file have the same items.
+            Written::Lacks { ids, .. } => {
+                if let RepairRequest::Snapshot { .. } = search.request {
+                    search.nodes = self.own_node_first(&attempt);
+                }
+                RepairRequest::Items(ids.encoded().clone())
+            }
             Written::Whole(head, finished) => {
                 route.snapshot = None;
                 return match self.install_repaired(*head, finished) {
-                    true => self.fetch_entries(attempt, route, search),
+                    true => {
+                        let nodes = self.own_node_first(&attempt);
+                        self.fetch_entries(attempt, route, nodes);
+                    }
                     false => self.end_attempt(attempt),
                 };
             }
@@ -306,7 +342,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         // If the request stays the same, the node's copy of the next block is damaged.
         let search = match request == search.request {
             true => search.next_node(),
-            false => search.then(request),
+            false => search.next_request(request),
         };
         self.ask_for_log(attempt, route, search);
     }

@@ -6,12 +6,11 @@ mod values;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use raft_core::{MemberId, NodeId};
+use raft_core::{Index, MemberId, Membership, NodeId, Raft};
 
 use super::events::RepairResult;
 use super::{Replica, SnapshotAction, SnapshotJob};
 use crate::node::StateMachine;
-use crate::node::bootstrap::NodeAddresses;
 use crate::node::repair::RepairJob;
 use crate::wire::{RepairContent, RepairMessage, RepairRequest};
 use log::LogRepair;
@@ -23,8 +22,8 @@ const PATIENCE_TIMEOUTS: u64 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Repair {
-    /// The nodes in the settings of this one.
-    pub(super) listed: NodeAddresses,
+    /// The content of the file `members` at the start.
+    pub(super) recorded_members: Option<(Index, Membership)>,
     /// The nodes for which a response is being read. Each gets one at a time.
     responding: BTreeSet<NodeId>,
     log: LogRepair,
@@ -54,7 +53,7 @@ impl Search {
     }
 
     /// Continues with the same node, because it probably has the next part too.
-    fn then(self, request: RepairRequest) -> Self {
+    fn next_request(self, request: RepairRequest) -> Self {
         Self::new(request, self.nodes)
     }
 
@@ -76,38 +75,32 @@ impl Search {
 }
 
 impl<S: StateMachine, W, R> Replica<S, W, R> {
-    /// The nodes in the settings, while this node may have lost the membership that names them.
-    pub(super) fn listed_for_repair(&self) -> impl Iterator<Item = (NodeId, String)> {
-        let raft = self.raft().filter(|raft| raft.claim().is_some());
-        let counts = move |node| raft.is_some_and(|it| !it.membership().removed().contains(&node));
-        let listed = self.repair.listed.iter();
-        listed
-            .filter(move |(node, _)| counts(**node))
-            .map(|(node, address)| (*node, address.clone()))
+    /// The newest committed membership, while damage has removed it from the log.
+    pub(super) fn lost_membership(&self) -> Option<&Membership> {
+        let (raft, (at, recorded)) = (self.raft()?, self.repair.recorded_members.as_ref()?);
+        let is_lost = raft.claim().is_some() && raft.status().membership_at.index < *at;
+        is_lost.then_some(recorded)
     }
 
-    /// The other nodes that may read this node's data and supply any. A removed node may not.
+    /// The other members. Only they may read this node's data, and supply any.
+    fn repair_members(&self) -> impl Iterator<Item = MemberId> {
+        let membership = self.lost_membership().or(self.raft().map(Raft::membership));
+        let members = membership.into_iter().flat_map(Membership::members);
+        members
+            .map(|(member, _)| member)
+            .filter(|member| *member != self.identity.member)
+            .filter(|member| !self.is_witnessed_as_removed(member.node))
+    }
+
+    /// The nodes to ask.
     pub(super) fn repair_peers(&self) -> BTreeSet<NodeId> {
-        let Some(raft) = self.raft() else {
-            return BTreeSet::new();
-        };
-        let members = raft.membership().members().map(|(member, _)| member.node);
-        let listed = self.listed_for_repair().map(|(node, _)| node);
-        let others = members.chain(listed);
-        others
-            .filter(|node| *node != self.identity.member.node && self.listens_to(*node))
-            .collect()
+        self.repair_members().map(|member| member.node).collect()
     }
 
     /// Passes a message about a repair. `from` is the node that the handshake of the connection
     /// named.
     pub(super) fn receive_repair(&mut self, from: MemberId, message: RepairMessage) {
-        // It has the id of a member, but another data directory.
-        let known = self
-            .raft()
-            .and_then(|raft| raft.membership().member(from.node));
-        let is_replaced = known.is_some_and(|known| known.incarnation != from.incarnation);
-        if self.stopped || is_replaced || !self.repair_peers().contains(&from.node) {
+        if self.stopped || self.repair_members().all(|member| member != from) {
             return;
         }
         match message {
@@ -184,7 +177,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.order(SnapshotAction::SendRepair { to, message });
     }
 
-    fn do_repair_job(&mut self, job: RepairJob) {
+    pub(super) fn do_repair_job(&mut self, job: RepairJob) {
         self.do_snapshot_job(SnapshotJob::Repair(job));
     }
 

@@ -77,7 +77,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             values.repaired += 1;
         }
         let search = match values.repaired > before {
-            true => search.then(values.request()),
+            true => search.next_request(values.request()),
             false => search.next_node(),
         };
         self.ask_for_values(search);

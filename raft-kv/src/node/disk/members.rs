@@ -1,0 +1,116 @@
+//! The file `members`: a copy of the newest committed membership. A node whose log and snapshot are
+//! damaged still knows from it whom to ask for a repair, and who was removed.
+//!
+//! # Format
+//!
+//! The file has two equal halves, each filled up with zeros to a multiple of 4 KiB. A half has the
+//! CRC-32C of the rest of it (4 bytes), the index of the membership's entry (8), the length of its
+//! payload (4), and the kind (1) and the payload as in the log. Numbers are little-endian.
+
+use std::io;
+use std::path::Path;
+
+use bytes::{Buf, BufMut, Bytes};
+use raft_core::{Index, Membership, Payload};
+use raft_log::{FileHandle, Files};
+
+use crate::wire;
+
+const NAME: &str = "members";
+const DRAFT_NAME: &str = "members.part";
+/// The halves do not share a page, because a disk loses whole pages.
+const PAGE_BYTES: usize = 4096;
+/// No membership needs a larger file.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The recorded membership, with its index. None if the file is missing, or both halves are
+/// damaged.
+pub(crate) fn read<F: Files>(files: &F, dir: &Path) -> Option<(Index, Membership)> {
+    let file = files.open_read(&dir.join(NAME)).ok()?;
+    let half_bytes = file.len().ok()?.min(FILE_BYTES_MAX) / 2;
+    [0, half_bytes].into_iter().find_map(|offset| {
+        let (mut half, mut filled) = (vec![0; half_bytes as usize], 0);
+        while let Some(rest) = half.get_mut(filled..).filter(|rest| !rest.is_empty()) {
+            let read = file.read_at(rest, offset + filled as u64);
+            filled += read.ok().filter(|read| *read > 0)?;
+        }
+        decode(half.into())
+    })
+}
+
+fn decode(mut half: Bytes) -> Option<(Index, Membership)> {
+    if half.try_get_u32_le().ok()? != crc32c::crc32c(&half) {
+        return None;
+    }
+    let (at, length) = (half.try_get_u64_le().ok()?, half.try_get_u32_le().ok()?);
+    let kind = half.try_get_u8().ok()?;
+    half.truncate(length as usize);
+    match wire::decode_payload(kind, half).ok()? {
+        Payload::Membership(membership) => Some((Index(at), membership)),
+        Payload::Noop | Payload::Command(_) => None,
+    }
+}
+
+/// Records a committed membership, unless the file has a later one. The same one is written again,
+/// because one half may be damaged.
+pub(crate) fn write<F: Files>(
+    files: &F,
+    dir: &Path,
+    at: Index,
+    membership: Membership,
+) -> io::Result<()> {
+    // After a start, the node applies earlier memberships again.
+    if read(files, dir).is_some_and(|(recorded, _)| recorded > at) {
+        return Ok(());
+    }
+    let (kind, payload) = wire::encode_payload(&Payload::Membership(membership));
+    let mut content = Vec::new();
+    content.put_u64_le(at.0);
+    content.put_u32_le(payload.len() as u32);
+    content.put_u8(kind);
+    content.put(payload);
+    content.resize((content.len() + 4).next_multiple_of(PAGE_BYTES) - 4, 0);
+    let half = [&crc32c::crc32c(&content).to_le_bytes()[..], &content].concat();
+    let draft = dir.join(DRAFT_NAME);
+    let file = files.create(&draft)?;
+    file.write_all_at(&half.repeat(2), 0)?;
+    file.sync_all()?;
+    files.rename(&draft, &dir.join(NAME))?;
+    files.sync_dir(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
+
+    use raft_core::{Incarnation, MemberId, NodeId};
+    use raft_log::OsFiles;
+
+    use super::*;
+
+    #[test]
+    fn one_half_is_enough_and_an_earlier_membership_replaces_no_later_one() {
+        let member = MemberId {
+            node: NodeId(1),
+            incarnation: Incarnation(2),
+        };
+        let membership = Membership::of_voters([(member, "a:1".into())]).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        for at in [7, 5] {
+            write(&OsFiles, dir.path(), Index(at), membership.clone()).unwrap();
+        }
+        let path = dir.path().join(NAME);
+        let bytes = std::fs::read(&path).unwrap();
+        let (_, payload) = wire::encode_payload(&Payload::Membership(membership.clone()));
+        let head = [7, 0, 0, 0, 0, 0, 0, 0, payload.len() as u8, 0, 0, 0, 2];
+        assert!(bytes[4..].starts_with(&[&head[..], &payload].concat()));
+        assert_eq!(bytes[..4096], bytes[4096..]);
+        for damaged in [&[9][..], &[5000], &[9, 5000]] {
+            let mut bytes = bytes.clone();
+            damaged.iter().for_each(|at| bytes[*at] ^= 1);
+            std::fs::write(&path, bytes).unwrap();
+            let expected = (damaged.len() == 1).then(|| (Index(7), membership.clone()));
+            assert_eq!(read(&OsFiles, dir.path()), expected);
+        }
+    }
+}
