@@ -272,8 +272,8 @@ impl Cluster {
         self.checker.damaged.push((member, before));
     }
 
-    /// Offers a node the entry at `index` of a disk, or the snapshot that covers it. Returns whether
-    /// the node took it.
+    /// Offers a node the entry at `index` of a disk, or the snapshot that covers it. Returns
+    /// whether the node took it.
     pub fn repair(&mut self, id: u64, from: &Disk, index: u64) -> bool {
         let is_taken = match (from.entry(index), &from.snapshot, from.content()) {
             (Some(entry), ..) => {

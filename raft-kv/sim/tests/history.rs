@@ -17,7 +17,9 @@ use raft_kv::internals::inbox::DiskEvent;
 use raft_kv::internals::snapshot::SnapshotResult;
 use raft_kv::internals::watchers::Watchers;
 use raft_kv::node::history::{HistoryAction, HistoryConfig};
-use raft_kv::node::replica::{Action, Origin, Replica, ReplicaConfig, Start};
+use raft_kv::node::replica::{
+    Action, Origin, Replica, ReplicaConfig, SnapshotAction, SnapshotJob, Start,
+};
 use raft_kv::wire::{self, HistoryMessage};
 use raft_log_sim::{Fault, SimDisk};
 
@@ -193,7 +195,7 @@ fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
             match action {
                 Action::Persist(job) => replica.persisted(job.id),
                 Action::History(HistoryAction::Do(task)) => tasks.push(task),
-                Action::Snapshot(_) => snapshots += 1,
+                Action::Snapshot(SnapshotAction::Do(SnapshotJob::Take { .. })) => snapshots += 1,
                 _ => {}
             }
         }

@@ -4,7 +4,7 @@ use raft_core::{
     Boot, ClusterId, Config, HardState, Identity, Incarnation, Index, LogId, MemberId, NodeId,
     Raft, Recovered,
 };
-use raft_kv::node::repair::route::{Inventories, Route};
+use raft_kv::node::replica::repair::route::{Inventories, Route};
 use raft_kv::wire::{EntryRun, Inventory, ListedSnapshot};
 
 /// The terms of the entries in all longest logs. Three leaders have replaced each other's entries.

@@ -3,7 +3,7 @@
 //! Its modules are layers. Each uses only those before it, and CI finds any circle.
 //!
 //! 1. The files of the store: `history` (old revisions) and `data` (the keys of a large store),
-//!    which consist of `blocks`. Settings: `config`, `network`.
+//!    which consist of `blocks`. The `members_file`. Settings: `config`, `network`.
 //! 2. Decisions, without a clock, a file or a socket: [`bootstrap`] (the first membership) and
 //!    [`replica`] (the core, the state machine, and the clients that wait).
 //! 3. Other nodes: `security` (certificates), `handshake` (which nodes may connect) and `peers`
@@ -37,12 +37,11 @@ pub mod history;
 mod http;
 pub(crate) mod inbox;
 mod launch;
+mod members_file;
 mod monitoring;
 pub(crate) mod network;
 mod node_loop;
 mod peers;
-#[doc(hidden)]
-pub mod repair;
 pub mod replica;
 mod security;
 pub(crate) mod server;

@@ -21,7 +21,7 @@ use crate::snapshot::{self, SnapshotId};
 use crate::superblock::{Superblock, read_full};
 
 /// A read skips at most about this many bytes to find its first entry.
-const PIECE_BYTES: u32 = 1 << 20;
+const CHUNK_BYTES: u32 = 1 << 20;
 
 /// Consecutive entries of one term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct Run {
 }
 
 /// A run, or a part of one, with its place.
-struct Piece {
+struct Chunk {
     run: Run,
     segment: u64,
     bytes: Range<u32>,
@@ -53,7 +53,7 @@ struct Piece {
 /// belongs (Raft's Log Matching).
 pub struct Remains<F: Files = OsFiles> {
     segment_dir: SegmentDir<ReadOnly<F>>,
-    pieces: Vec<Piece>,
+    chunks: Vec<Chunk>,
     /// The snapshots that records name, by index and term.
     marks: BTreeMap<(u64, u64), SnapshotId>,
 }
@@ -76,7 +76,7 @@ impl<F: Files> Remains<F> {
         let names = names.map_err(|source| Failure::new("list the directory", dir, source))?;
         let mut remains = Remains {
             segment_dir: SegmentDir::for_salvage(files, dir, &facts.identity, Some(facts.boot)),
-            pieces: Vec::new(),
+            chunks: Vec::new(),
             marks: BTreeMap::new(),
         };
         for number in Names::of(&names).numbers {
@@ -100,7 +100,7 @@ impl<F: Files> Remains<F> {
             let RecordHeader { index, term, .. } = header;
             let mut body = Vec::new();
             match header.record_type {
-                RecordType::Entry => self.add(Piece {
+                RecordType::Entry => self.add(Chunk {
                     run: Run {
                         term,
                         first: index,
@@ -132,23 +132,23 @@ impl<F: Files> Remains<F> {
         self.marks.extend(id.map(|id| ((id.index, id.term), id)));
     }
 
-    fn add(&mut self, entry: Piece) {
-        match self.pieces.last_mut() {
-            Some(piece)
-                if (piece.segment, piece.run.term) == (entry.segment, entry.run.term)
-                    && piece.run.last + 1 == entry.run.first
-                    && entry.bytes.start - piece.bytes.start < PIECE_BYTES =>
+    fn add(&mut self, entry: Chunk) {
+        match self.chunks.last_mut() {
+            Some(chunk)
+                if (chunk.segment, chunk.run.term) == (entry.segment, entry.run.term)
+                    && chunk.run.last + 1 == entry.run.first
+                    && entry.bytes.start - chunk.bytes.start < CHUNK_BYTES =>
             {
-                (piece.run.last, piece.bytes.end) = (entry.run.last, entry.bytes.end);
+                (chunk.run.last, chunk.bytes.end) = (entry.run.last, entry.bytes.end);
             }
-            _ => self.pieces.push(entry),
+            _ => self.chunks.push(entry),
         }
     }
 
     /// The readable entries, in the order of their terms and indexes.
     #[must_use]
     pub fn runs(&self) -> Vec<Run> {
-        let mut runs: Vec<Run> = self.pieces.iter().map(|piece| piece.run).collect();
+        let mut runs: Vec<Run> = self.chunks.iter().map(|chunk| chunk.run).collect();
         runs.sort_by_key(|run| (run.term, run.first, run.term_before.is_none()));
         runs.dedup_by(|next, run| {
             let touches = next.term == run.term && next.first <= run.last + 1;
@@ -164,15 +164,15 @@ impl<F: Files> Remains<F> {
     /// `bytes_max` bytes. It may end earlier, and returns none if `first` cannot be read.
     #[must_use]
     pub fn read(&self, first: RecordId, bytes_max: usize) -> Vec<OwnedRecord> {
-        let has_first = |piece: &&Piece| {
-            piece.run.term == first.term
-                && (piece.run.first..=piece.run.last).contains(&first.index)
+        let has_first = |chunk: &&Chunk| {
+            chunk.run.term == first.term
+                && (chunk.run.first..=chunk.run.last).contains(&first.index)
         };
         let mut records = Vec::new();
-        for piece in self.pieces.iter().filter(has_first) {
-            if let Ok(Some(segment)) = open(&self.segment_dir, piece.segment) {
+        for chunk in self.chunks.iter().filter(has_first) {
+            if let Ok(Some(segment)) = open(&self.segment_dir, chunk.segment) {
                 // The records before the error still count.
-                let _ = read_piece(&segment, piece, first.index, bytes_max, &mut records);
+                let _ = read_chunk(&segment, chunk, first.index, bytes_max, &mut records);
             }
             if !records.is_empty() {
                 break;
@@ -215,7 +215,8 @@ impl<F: Files> Remains<F> {
 struct Terms(Vec<RecordId>);
 
 impl Terms {
-    /// Appends an entry, which replaces those from its index on. Returns the term before it, if that is known.
+    /// Appends an entry, which replaces those from its index on. Returns the term before it, if
+    /// that is known.
     fn append(&mut self, entry: RecordId) -> Option<u64> {
         while self.0.pop_if(|start| start.index >= entry.index).is_some() {}
         let before = self.0.last().map(|start| start.term);
@@ -226,21 +227,21 @@ impl Terms {
     }
 }
 
-fn read_piece<F: Files>(
+fn read_chunk<F: Files>(
     segment: &Segment<F>,
-    piece: &Piece,
+    chunk: &Chunk,
     mut next: u64,
     mut bytes_left: usize,
     records: &mut Vec<OwnedRecord>,
 ) -> io::Result<()> {
-    let (mut window, mut offset) = (segment.window(), piece.bytes.start);
-    while offset < piece.bytes.end
+    let (mut window, mut offset) = (segment.window(), chunk.bytes.start);
+    while offset < chunk.bytes.end
         && let Some((at, header)) = next_record(&mut window, offset)?
     {
         offset = at + header.span() as u32;
         let mut payload = Vec::new();
         if (header.record_type, header.index, header.term)
-            == (RecordType::Entry, next, piece.run.term)
+            == (RecordType::Entry, next, chunk.run.term)
             && window.read_body(at, &header, &mut payload)?
         {
             bytes_left = bytes_left.saturating_sub(payload.len());

@@ -18,7 +18,7 @@ use raft_core::{
 use raft_kv::convert;
 use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, NodeAddresses};
-use raft_kv::node::repair::RepairJob;
+use raft_kv::node::replica::repair::RepairJob;
 use raft_kv::node::replica::{
     Action, Fatal, Freshness, Notice, Origin, ReadRequest, Replica, ReplicaConfig, SnapshotAction,
     SnapshotJob, Start, WriteFailure,

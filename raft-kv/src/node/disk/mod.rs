@@ -4,7 +4,6 @@
 //! and syncs once. The log reader's thread reads entries.
 
 pub(crate) mod check;
-pub(crate) mod members;
 mod recovered;
 pub(crate) mod repair;
 pub(crate) mod restored_state;
@@ -30,7 +29,7 @@ use super::data::{DataConfig, DataFiles};
 use super::inbox::LocalEvent;
 use super::replica::FormedDisk;
 use super::replica::events::DiskEvent;
-use super::{StateMachine, random, snapshot};
+use super::{StateMachine, members_file, random, snapshot};
 use crate::convert;
 use crate::wire::{self, DecodeError, DirectoryIdentity};
 pub use recovered::{DiskError, recovered};
@@ -300,7 +299,7 @@ pub(crate) fn open_as<F: Files>(
         ..options
     };
     let (log, recovery) = Log::open_with(files.clone(), dir, options).map_err(failed)?;
-    let recorded_members = members::read(&files, dir);
+    let recorded_members = members_file::read(&files, dir);
     let data = DataFiles::open(files, dir, identity.incarnation)
         .and_then(|data| data.recover().map(|()| data));
     let data = data.map_err(|source| data_failure("open the data files", dir, source))?;

@@ -8,7 +8,7 @@ use raft_core::{Delays, Index, MemberId, NodeId, Raft};
 use tracing::{info, warn};
 
 use crate::api::{DISK_IS_FULL, NodeStatus, state_percent};
-use crate::node::repair::NotFound;
+use crate::node::replica::repair::NotFound;
 
 /// After this time, a node without a cluster logs what it waits for. Most clusters are formed at
 /// once.

@@ -8,10 +8,10 @@ use raft_core::{
     PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
 };
 
+use super::repair::RepairJob;
 use crate::api::MemberAddresses;
 use crate::node::bootstrap::{BootstrapError, BootstrapMessage, NodeAddresses};
 use crate::node::history::HistoryAction;
-use crate::node::repair::RepairJob;
 use crate::node::{ApplyError, StateSnapshot};
 use crate::store::{Item, Store};
 use crate::wire::{ItemIds, PingMessage, RepairMessage, SnapshotFile, SnapshotHead, Transfer};

@@ -14,11 +14,11 @@
 
 use raft_core::{Index, LogId, MemberId, Membership, NodeId, PeerStatus, Raft, RoleName, Status};
 
+use super::repair::RepairJob;
 use super::{Action, Fatal, Member, Phase, Replica};
 use crate::api::MemberAddresses;
 use crate::node::StateMachine;
 use crate::node::bootstrap::{BootstrapMessage, Formed, NodeAddresses};
-use crate::node::repair::RepairJob;
 use crate::{convert, wire};
 
 /// The number of former members that this node still connects to.

@@ -144,7 +144,7 @@ pub enum SnapshotResult<S> {
     Repair(RepairResult),
 }
 
-/// The result of a [`RepairJob`](crate::node::repair::RepairJob).
+/// The result of a [`RepairJob`](crate::node::replica::repair::RepairJob).
 pub enum RepairResult {
     Response {
         to: NodeId,

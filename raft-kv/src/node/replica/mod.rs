@@ -24,7 +24,8 @@ mod history;
 mod membership;
 mod pings;
 mod reads;
-mod repair;
+#[doc(hidden)]
+pub mod repair;
 mod requests;
 mod shutdown;
 mod snapshot_transfer;

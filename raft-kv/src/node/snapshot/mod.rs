@@ -3,6 +3,7 @@
 //! These functions may wait for the disk, so [`worker`] runs them on separate threads. The
 //! [`replica`](super::replica) decides when to take, send and install a snapshot.
 
+mod repair;
 pub(crate) mod worker;
 
 use std::collections::BTreeMap;

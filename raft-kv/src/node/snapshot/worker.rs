@@ -12,14 +12,15 @@ use raft_log::{Files, OsFiles, SnapshotReader, Snapshots};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
+use super::repair::RepairWorker;
 use super::{Receiver, Sender};
 use crate::convert;
 use crate::node::data::{DataFiles, LostValues, MissingItems};
 use crate::node::history::{HistoryTask, HistoryWorker};
 use crate::node::inbox::LocalEvent;
-use crate::node::repair::{RepairJob, RepairWorker};
 use crate::node::replica::SnapshotJob;
 use crate::node::replica::events::{DiskEvent, SnapshotResult, Written};
+use crate::node::replica::repair::RepairJob;
 use crate::node::{NodeMachine, StateMachine, StateSnapshot, snapshot};
 use crate::store::Item;
 use crate::wire::{SnapshotFile, SnapshotHead};

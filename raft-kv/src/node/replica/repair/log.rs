@@ -1,7 +1,7 @@
 //! Fetches the snapshot and the entries that a node with a claim has lost, while it has no leader.
 //!
 //! An attempt asks all nodes for their inventories, and then follows the best
-//! [route](crate::node::repair::route). If that does not reach the claim, the node still takes what
+//! [route](super::route). If that does not reach the claim, the node still takes what
 //! there is, so that `raft-kv recover` finds it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,10 +10,9 @@ use raft_core::{Entry, LogId, NodeId};
 use raft_log::FinishedSnapshot;
 use raft_log::writer::SnapshotMark;
 
-use super::{PATIENCE_TIMEOUTS, Search};
+use super::route::{Inventories, Route};
+use super::{NotFound, PATIENCE_TIMEOUTS, RepairJob, Search};
 use crate::node::StateMachine;
-use crate::node::repair::route::{Inventories, Route};
-use crate::node::repair::{NotFound, RepairJob};
 use crate::node::replica::events::Written;
 use crate::node::replica::{Chunk, Replica};
 use crate::wire::{self, Inventory, RepairContent, RepairRequest, SnapshotHead, StoredPayload};

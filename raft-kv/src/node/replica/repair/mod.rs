@@ -1,24 +1,63 @@
-//! Asks other nodes for what damage has destroyed, and answers their requests. See
-//! [`repair`](crate::node::repair).
+//! Lets damaged nodes complete each other's files, without a leader.
+//!
+//! Entries, blocks of snapshots and items all have identities that are the same on every node. So a
+//! node can take each from whichever node can still read it, also from that node's damaged files.
+//!
+//! `log.rs` asks for the snapshot and the entries that [`route`] has chosen, and `values.rs` for
+//! evicted values. `snapshot/repair.rs` reads and writes the files.
 
 mod log;
+pub mod route;
 mod values;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use raft_core::{Index, MemberId, Membership, NodeId, Raft};
+use bytes::Bytes;
+use raft_core::{Index, LogId, MemberId, Membership, NodeId, Raft};
 
 use super::events::RepairResult;
-use super::{Replica, SnapshotAction, SnapshotJob};
+use super::{Chunk, Replica, SnapshotAction, SnapshotJob};
 use crate::node::StateMachine;
-use crate::node::repair::RepairJob;
-use crate::wire::{RepairContent, RepairMessage, RepairRequest};
+use crate::store::Store;
+use crate::wire::{RepairContent, RepairMessage, RepairRequest, SnapshotFile};
 use log::LogRepair;
 use values::ValueRepair;
 
 /// How long a node waits for a response, in election timeouts. The other node may have to read its
 /// whole log first.
 const PATIENCE_TIMEOUTS: u64 = 3;
+
+/// Work for a repair, which may wait for the disk.
+#[derive(Debug)]
+pub enum RepairJob {
+    /// Read what a node asks for. That may be this node.
+    Respond {
+        to: NodeId,
+        request: RepairRequest,
+        /// The last entry of the log, and the last durable one. While they stay, the files need not
+        /// be scanned again.
+        last: (LogId, Index),
+        /// For a request for items: a copy of the store.
+        store: Option<Box<Store>>,
+    },
+    /// Write the next chunk of a snapshot file.
+    Write(Chunk),
+    /// Write the next items of that snapshot.
+    WriteItems(Bytes),
+    /// Remove what was received of the file.
+    Discard(SnapshotFile),
+    /// Write the file `members`.
+    RecordMembers { at: Index, membership: Membership },
+}
+
+/// What a node still lacks after it has asked all others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NotFound {
+    /// A sentence that names it.
+    pub what: String,
+    /// The nodes that have not answered, and may have a copy.
+    pub silent: Vec<NodeId>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Repair {

@@ -1,67 +1,27 @@
-//! Lets damaged nodes complete each other's files, without a leader.
-//!
-//! Entries, blocks of snapshots and items all have identities that are the same on every node. So a
-//! node can take each from whichever node can still read it, also from that node's damaged files.
-//!
-//! [`route`] decides what to fetch, the replica asks for it (`replica/repair/`), and
-//! [`RepairWorker`] reads and writes the files.
-
-pub mod route;
+//! Reads and writes files for the [repair](crate::node::replica::repair) of this node or of another
+//! one.
 
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-use raft_core::{Index, LogId, Membership, NodeId};
+use raft_core::{Index, LogId};
 use raft_log::{Files, RecordId, Remains, Snapshots};
 use tracing::warn;
 
-use super::data::{self, DataFiles, ItemSender};
-use super::disk::members;
-use super::replica::Chunk;
-use super::replica::events::RepairResult;
-use super::snapshot::Receiver;
+use super::Receiver;
+use crate::node::data::{self, DataFiles, ItemSender};
+use crate::node::members_file;
+use crate::node::replica::events::RepairResult;
+use crate::node::replica::repair::RepairJob;
 use crate::store::Store;
 use crate::wire::{
     EntryRun, Inventory, ItemIds, LIST_MAX, ListedSnapshot, RepairContent, RepairRequest,
-    SnapshotFile, StoredPayload,
+    StoredPayload,
 };
 
 /// About the most bytes in a response. It shares a connection with heartbeats.
 const RESPONSE_BYTES: usize = 256 << 10;
 /// The most runs, and the most snapshots, in an inventory.
 const LISTED_MAX: usize = LIST_MAX / 4;
-
-/// Work for a repair, which may wait for the disk.
-#[derive(Debug)]
-pub enum RepairJob {
-    /// Read what a node asks for. That may be this node.
-    Respond {
-        to: NodeId,
-        request: RepairRequest,
-        /// The last entry of the log, and the last durable one. While they stay, the files need not
-        /// be scanned again.
-        last: (LogId, Index),
-        /// For a request for items: a copy of the store.
-        store: Option<Box<Store>>,
-    },
-    /// Write the next chunk of a snapshot file.
-    Write(Chunk),
-    /// Write the next items of that snapshot.
-    WriteItems(Bytes),
-    /// Remove what was received of the file.
-    Discard(SnapshotFile),
-    /// Write the file `members`.
-    RecordMembers { at: Index, membership: Membership },
-}
-
-/// What a node still lacks after it has asked all others.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NotFound {
-    /// A sentence that names it.
-    pub what: String,
-    /// The nodes that have not answered, and may have a copy.
-    pub silent: Vec<NodeId>,
-}
 
 /// Runs [`RepairJob`]s.
 pub(crate) struct RepairWorker<F: Files> {
@@ -117,7 +77,7 @@ impl<F: Files> RepairWorker<F> {
             }
             RepairJob::RecordMembers { at, membership } => {
                 // The node works without it, and tries again at its next start.
-                if let Err(error) = members::write(&self.disk, &self.dir, at, membership) {
+                if let Err(error) = members_file::write(&self.disk, &self.dir, at, membership) {
                     warn!(%error, "cannot write the file `members`, which only a repair needs");
                 }
                 return None;
