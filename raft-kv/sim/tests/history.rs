@@ -616,7 +616,8 @@ fn reads_and_quiet_watches_do_not_walk_all_changes() {
         ..at(15_000, KeyRange::Prefix("k".into()))
     };
     let paged = reads(&|| assert_eq!(node.query(&page).unwrap().kvs.len(), 3));
-    let blocks = bytes / (16 << 10);
+    // These values compress to an eighth.
+    let blocks = bytes / (2 << 10);
     assert!(paged < blocks / 10, "{paged} of {blocks}");
     assert!(one <= 5 * files && quiet <= 3 * files, "{one}, {quiet}");
     assert!(counted < blocks / 10, "{counted} of {blocks}");
@@ -634,11 +635,11 @@ fn the_formats_do_not_change() {
     let file = cluster.nodes[0].disk.content(&dir().join(name));
     // Two blocks of records, the index, the table, and its offset.
     let blocks = [
-        "0200016b0001020201000001610300016b0102020100000161010203020000016294b3383f",
-        "0400016b010203020000016200e2ed9342",
-        "016b020001016b030000016b0401ff7e35ff2a",
-        "01020025020025110400013613016b016b002a4ae25c",
-        "49000000000000003401d171",
+        "210000001e000000f4020200016b0001020201000001610300016b0c00800102030200000162f634173e",
+        "0d0000000e000000d00400016b0102030200000162004a30b33b",
+        "016b020001016b030000016b0401ff5a6b931b",
+        "0102002a02002a1a0400014413016b016b0010886c0a",
+        "5700000000000000b56067df",
     ];
     assert_eq!(hex(&file.unwrap()), blocks.concat());
     let chunk = HistoryMessage::Chunk {

@@ -11,6 +11,9 @@
 //! Types are encoded with postcard, without anything between them. Each block ends with a CRC-32C,
 //! little-endian, of the file's name, the block's offset (8 bytes, little-endian) and its content.
 //! So a block is valid only at its place.
+//!
+//! The content of a *compressed* block is its original length and its compressed length (4 bytes
+//! each, little-endian), an LZ4 block, and zeros up to an eighth of the original length.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -18,6 +21,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Buf;
 use crc32c::{crc32c, crc32c_append};
 use raft_log::FileHandle;
 use serde::de::DeserializeOwned;
@@ -26,6 +30,8 @@ use serde::{Deserialize, Serialize, Serializer};
 const VERSION: u8 = 1;
 const CHECKSUM_BYTES: u64 = 4;
 const LAST_BLOCK_BYTES: u64 = 8 + CHECKSUM_BYTES;
+/// Limits on the size of files also limit the memory for them, so a block may not shrink further.
+const COMPRESSION_MAX: usize = 8;
 const WRITE_BYTES: usize = 256 << 10;
 /// A sync of the log may have to wait for this much of a large file.
 const SYNC_BYTES: u64 = 8 << 20;
@@ -102,6 +108,19 @@ impl<'a> BlockWriter<'a> {
     /// Writes a whole block.
     pub(super) fn block(&mut self, content: &[u8]) -> io::Result<Block> {
         self.buffer.extend_from_slice(content);
+        self.end_block()
+    }
+
+    /// Compresses the unfinished block, and ends it.
+    pub(super) fn end_compressed_block(&mut self) -> io::Result<Block> {
+        let original = self.buffer.get(self.block_start..).unwrap_or_default();
+        let (length, compressed) = (original.len(), lz4_flex::block::compress(original));
+        self.buffer.truncate(self.block_start);
+        self.buffer.extend((length as u32).to_le_bytes());
+        self.buffer.extend((compressed.len() as u32).to_le_bytes());
+        self.buffer.extend(compressed);
+        let end = self.block_start + length.div_ceil(COMPRESSION_MAX);
+        self.buffer.resize(self.buffer.len().max(end), 0);
         self.end_block()
     }
 
@@ -219,6 +238,21 @@ impl BlockFile {
         })?;
         content.truncate((bytes - CHECKSUM_BYTES) as usize);
         Ok(content)
+    }
+
+    /// Reads the original content of a compressed block.
+    pub(super) fn read_compressed(&self, block: Block) -> io::Result<Vec<u8>> {
+        let content = self.read(block)?;
+        let decompress = |mut rest: &[u8]| {
+            let length = rest.try_get_u32_le().ok()? as usize;
+            let compressed = rest.try_get_u32_le().ok()? as usize;
+            // The file may come from another node.
+            if length > content.len() * COMPRESSION_MAX {
+                return None;
+            }
+            lz4_flex::block::decompress(rest.get(..compressed)?, length).ok()
+        };
+        decompress(&content).ok_or_else(|| self.damaged("a block cannot be decompressed"))
     }
 
     /// Decodes the content of a block.

@@ -7,12 +7,13 @@
 //!
 //! | blocks | content |
 //! |---|---|
-//! | any number | [`Record`]s: the changes in their order |
+//! | any number, compressed | [`Record`]s: the changes in their order |
 //! | any number | [`IndexEntry`]s: one for each change, sorted by key, then by revision |
 //! | two | the [`Table`] and its offset |
 //!
 //! A record has the key-values before and after its change. So no file depends on another one, and
-//! each can be removed, or sent to another node, by itself.
+//! each can be removed, or sent to another node, by itself. The two values are often almost equal,
+//! so that the second one takes little space.
 
 use std::ops::Deref;
 use std::sync::OnceLock;
@@ -109,7 +110,7 @@ pub(super) struct IndexEntry<'a> {
     pub(super) added: i8,
 }
 
-/// The blocks of a file. It takes about a thousandth of the file's size.
+/// The blocks of a file. It takes less than a hundredth of the file's size.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Table {
     /// The blocks of records, each with its first change.
@@ -167,13 +168,13 @@ pub(super) fn write(
             });
             let start = *first.get_or_insert(position);
             if out.block_bytes() >= block_bytes {
-                table.records.push((out.end_block()?, start));
+                table.records.push((out.end_compressed_block()?, start));
                 first = None;
             }
         }
     }
     if let Some(start) = first {
-        table.records.push((out.end_block()?, start));
+        table.records.push((out.end_compressed_block()?, start));
     }
     // The sort is stable, so the changes of a key stay in their order.
     index.sort_by_key(|entry| entry.key);
@@ -240,7 +241,7 @@ impl HistoryFile {
     /// Reads the block of records with this number.
     pub(super) fn read_records(&self, number: usize) -> io::Result<Vec<u8>> {
         let found = self.table()?.records.get(number);
-        self.read(found.ok_or_else(|| self.damaged("a block is missing"))?.0)
+        self.read_compressed(found.ok_or_else(|| self.damaged("a block is missing"))?.0)
     }
 
     /// The table. It stays in memory after the first call.
@@ -256,7 +257,7 @@ impl HistoryFile {
     pub(super) fn verify(&self) -> io::Result<()> {
         let table = self.table()?;
         for (block, _) in &table.records {
-            self.decode::<Record<'_>>(&self.read(*block)?)?;
+            self.decode::<Record<'_>>(&self.read_compressed(*block)?)?;
         }
         for index in &table.index {
             self.decode::<IndexEntry<'_>>(&self.read(index.block)?)?;
