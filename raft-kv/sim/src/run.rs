@@ -395,8 +395,13 @@ impl<A: App> World<A> {
             let state = match (&machine.process, machine.abandoned) {
                 (Some(process), _) => {
                     let view = process.replica.view();
+                    let lacks = process
+                        .replica
+                        .not_found()
+                        .map(|it| format!(" ({})", it.what));
+                    let lacks = lacks.unwrap_or_default();
                     format!(
-                        "{:?} term {} applied {}",
+                        "{:?} term {} applied {}{lacks}",
                         view.role, view.term, view.applied
                     )
                 }

@@ -57,13 +57,13 @@ pub(crate) fn write<F: Files>(
     files: &F,
     dir: &Path,
     at: Index,
-    membership: Membership,
+    membership: &Membership,
 ) -> io::Result<()> {
     // After a start, the node applies earlier memberships again.
     if read(files, dir).is_some_and(|(recorded, _)| recorded > at) {
         return Ok(());
     }
-    let (kind, payload) = wire::encode_payload(&Payload::Membership(membership));
+    let (kind, payload) = wire::encode_payload(&Payload::Membership(membership.clone()));
     let mut content = Vec::new();
     content.put_u64_le(at.0);
     content.put_u32_le(payload.len() as u32);
@@ -97,7 +97,7 @@ mod tests {
         let membership = Membership::of_voters([(member, "a:1".into())]).unwrap();
         let dir = tempfile::tempdir().unwrap();
         for at in [7, 5] {
-            write(&OsFiles, dir.path(), Index(at), membership.clone()).unwrap();
+            write(&OsFiles, dir.path(), Index(at), &membership).unwrap();
         }
         let path = dir.path().join(NAME);
         let bytes = std::fs::read(&path).unwrap();

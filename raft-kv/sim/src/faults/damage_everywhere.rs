@@ -105,6 +105,8 @@ impl<A: App> World<A> {
     /// Stops the nodes, damages their files, and starts them again.
     fn damage_all(&mut self, hosts: &[usize], pattern: Pattern, rng: &mut Rng) -> Checked {
         self.record_fault(format!("all nodes are damaged: {pattern:?}"));
+        let process = self.hosts[hosts[0]].process.as_ref();
+        let term = process.map_or(0, |process| process.replica.view().term.0);
         for (turn, &host) in hosts.iter().enumerate() {
             // Otherwise, damage to the last batch may look like an incomplete write.
             if let Some(process) = &mut self.hosts[host].process {
@@ -118,7 +120,7 @@ impl<A: App> World<A> {
                 match pattern {
                     Pattern::Sparing { log, .. } if is_of_log && log == host => {}
                     Pattern::Sparing { snapshot, .. } if !is_of_log && snapshot == host => {}
-                    Pattern::InTurns => damage_in_turn(&disk, file, turn, hosts.len()),
+                    Pattern::InTurns => damage_in_turn(&disk, file, term, (turn, hosts.len())),
                     // A bad sector costs a whole page, and cannot be undone.
                     _ if !is_of_log && rng.u8(0..4) == 0 => {
                         disk.break_sector(file, rng.u64(0..=before.len() as u64));
@@ -168,8 +170,9 @@ fn damage_tenth(disk: &SimDisk, file: &Path, rng: &mut Rng) {
     });
 }
 
-/// Damages every `turns`th entry or block, from the one with this number on.
-fn damage_in_turn(disk: &SimDisk, file: &Path, turn: usize, turns: usize) {
+/// Damages every `turns`th block or entry of a term, from the one with the number `turn` on. Damage
+/// to earlier terms could hide on all nodes which entry a new leader has continued.
+fn damage_in_turn(disk: &SimDisk, file: &Path, term: u64, (turn, turns): (usize, usize)) {
     disk.rot(file, |bytes| {
         if has_extension(file, "snap") {
             // The header, each block, and the footer.
@@ -178,13 +181,13 @@ fn damage_in_turn(disk: &SimDisk, file: &Path, turn: usize, turns: usize) {
                 bytes[at] ^= 1;
             }
         }
-        // This finds the headers of entries by their type, and may hit some other records too.
         let headers = (512..bytes.len().saturating_sub(48)).step_by(8);
         for at in headers.filter(|_| has_extension(file, "seg")) {
-            let index = u64::from_le_bytes(bytes[at + 32..at + 40].try_into().unwrap_or_default());
-            let is_entry =
-                bytes[at + 16] == 1 && bytes[at + 26..at + 32] == [0; 6] && index < 1 << 20;
-            if is_entry && index > 0 && index as usize % turns == turn {
+            let number =
+                |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap_or_default());
+            // The type, the term and the index in the header of a record.
+            let is_entry = bytes[at + 16] == 1 && number(at + 40) == term;
+            if is_entry && number(at + 32) as usize % turns == turn {
                 bytes[at] ^= 1;
             }
         }

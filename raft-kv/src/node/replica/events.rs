@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use raft_core::{
     Boot, ClusterId, Entry, Envelope, FetchId, HardState, Identity, Index, JobId, LogId, MemberId,
-    Message, NodeId, PersistJob,
+    Membership, Message, NodeId, PersistJob,
 };
 use raft_log::FinishedSnapshot;
 use raft_log::writer::{OwnedBatch, SnapshotMark};
@@ -152,6 +152,11 @@ pub enum RepairResult {
         content: RepairContent,
     },
     Written(Written),
+    /// The file `members` could not be written, for example because the disk is full.
+    MembersNotRecorded {
+        at: Index,
+        membership: Membership,
+    },
 }
 
 /// The result of writing a received chunk.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raft_core::{Index, LogId};
 use raft_log::{Files, RecordId, Remains, Snapshots};
-use tracing::warn;
+use tracing::debug;
 
 use super::Receiver;
 use crate::node::data::{self, DataFiles, ItemSender};
@@ -76,11 +76,9 @@ impl<F: Files> RepairWorker<F> {
                 return None;
             }
             RepairJob::RecordMembers { at, membership } => {
-                // The node works without it, and tries again at its next start.
-                if let Err(error) = members_file::write(&self.disk, &self.dir, at, membership) {
-                    warn!(%error, "cannot write the file `members`, which only a repair needs");
-                }
-                return None;
+                let error = members_file::write(&self.disk, &self.dir, at, &membership).err()?;
+                debug!(%error, "cannot write the file `members`; trying again later");
+                RepairResult::MembersNotRecorded { at, membership }
             }
         })
     }

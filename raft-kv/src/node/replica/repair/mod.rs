@@ -63,6 +63,8 @@ pub struct NotFound {
 pub(super) struct Repair {
     /// The content of the file `members` at the start.
     pub(super) recorded_members: Option<(Index, Membership)>,
+    /// The job that writes this file again after a failure, and its time in ticks since the start.
+    record_again: Option<(RepairJob, u64)>,
     /// The nodes for which a response is being read. Each gets one at a time.
     responding: BTreeSet<NodeId>,
     log: LogRepair,
@@ -184,6 +186,10 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 self.order(SnapshotAction::SendRepair { to, message });
             }
             RepairResult::Written(written) => self.on_repair_written(written),
+            RepairResult::MembersNotRecorded { at, membership } => {
+                let job = RepairJob::RecordMembers { at, membership };
+                self.repair.record_again = Some((job, self.in_timeouts(PATIENCE_TIMEOUTS)));
+            }
         }
     }
 
@@ -197,6 +203,13 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     pub(super) fn tick_repair(&mut self) {
         self.tick_log_repair();
         self.tick_value_repair();
+        if let Some((job, _)) = self
+            .repair
+            .record_again
+            .take_if(|(_, at)| *at <= self.ticks)
+        {
+            self.do_repair_job(job);
+        }
     }
 
     /// Sends the request to the next node. Returns none if no node is left.
