@@ -148,11 +148,11 @@ impl Failure {
             None
         } else if any(knows_leader) {
             Some(
-                "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a majority is running",
+                "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a majority is running, and that no data file is damaged",
             )
         } else if any(has_answered) {
             Some(
-                "start enough members for a majority and check their network, see `raft-cli status`; if a majority is lost permanently, see `raft-kv recover --help`",
+                "start enough members for a majority and check their network, see `raft-cli status`, which also reports damaged files; if a majority is lost permanently, see `raft-kv recover --help`",
             )
         } else {
             let answers = failure.endpoints.iter().map(|report| &report.answer);

@@ -74,7 +74,7 @@ EndClaim(n) ==
 
 (* Without a leader, a damaged node takes entries from the files of any node, damaged or not. An
    index and a term identify an entry, so this needs no vote. *)
-Copies == {node[o].log : o \in Nodes} \cup {claim[o].log : o \in Nodes}
+LogsOnDisks == {node[o].log : o \in Nodes} \cup {claim[o].log : o \in Nodes}
 
 Fits(n, prev) == Holds(node[n].log, prev)
 
@@ -82,7 +82,7 @@ Fits(n, prev) == Holds(node[n].log, prev)
 RepairEntry(n) ==
     LET s == node[n] IN
     /\ IsDamaged(n)
-    /\ \E copy \in Copies : \E i \in s.commit + 1..Min(Len(copy), Len(s.log) + 1) :
+    /\ \E copy \in LogsOnDisks : \E i \in s.commit + 1..Min(Len(copy), Len(s.log) + 1) :
         /\ copy[i].term <= s.term
         /\ Fits(n, IdAt(copy, i - 1))
         /\ ~Holds(s.log, IdAt(copy, i))

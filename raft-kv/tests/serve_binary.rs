@@ -521,6 +521,10 @@ fn a_lost_data_directory_causes_exit_status_3() {
         let dir = home.path().join(number.to_string());
         let node = start(&alone(&dir, port()));
         node.says("membership committed");
+        // This is the last file that a new node writes.
+        while !dir.join("members").exists() {
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
         lose(&dir);
         (node, dir)
     });

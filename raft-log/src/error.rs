@@ -26,7 +26,7 @@ pub enum OpenError {
         dir: PathBuf,
     },
     /// Acknowledged records are damaged or missing. See [`Salvage`](crate::Salvage).
-    #[error("{}: {location}{at}: {what}; repair the log, or restore the directory from a copy", file.display(), location = Location(what, *offset), at = AtIndex(*index))]
+    #[error("{}: {location}{at}: {what}; repair the log, and do not use an older copy, which would lack acknowledged writes", file.display(), location = Location(what, *offset), at = AtIndex(*index))]
     Corrupt {
         /// The damaged or missing file.
         file: PathBuf,
@@ -370,7 +370,7 @@ pub enum ReadError {
         last: u64,
     },
     /// A durable record is damaged.
-    #[error("{}: record {index} is corrupt near byte {offset}; close the log, then repair it, or restore the directory from a copy", file.display())]
+    #[error("{}: record {index} is corrupt near byte {offset}; close the log, then repair it", file.display())]
     Corrupt {
         /// The file of the segment.
         file: PathBuf,

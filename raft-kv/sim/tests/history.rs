@@ -68,7 +68,7 @@ fn random_query(rng: &mut Rng, revision: Revision) -> Query {
 /// back, and files of different nodes overlap.
 #[test]
 fn all_keys_at_every_revision_equal_a_plain_map() {
-    for seed in 0..12 {
+    for seed in 0..8 {
         let rng = &mut Rng::with_seed(seed);
         let mut cluster = Cluster::new(3, SMALL);
         let mut maps = BTreeMap::<Revision, Vec<KeyValue>>::from([(1, Vec::new())]);

@@ -284,7 +284,7 @@ fn a_pause_can_be_renewed_and_ended() {
         stays(&mut world, T / 2 - 1, "replacements are paused");
     }
     pause(&mut world, 100 * T);
-    stays(&mut world, T, "for 119 s, no dead voter is replaced");
+    stays(&mut world, T, "paused for another 119 s");
     pause(&mut world, 0);
     becomes(&mut world, ELECTION_TICKS, &[1, 2, 4]);
     assert_eq!(pause_replacements(&status(&world), 0), []);

@@ -60,12 +60,11 @@ fn runs_without_faults_have_no_violations() {
 /// Each purpose has its own random numbers.
 #[test]
 fn other_faults_stay_the_same_when_a_class_is_left_out() {
-    let all = Setup {
-        faults: Faults::ALL,
-        ..short(3)
-    };
+    // These two add long phases to the end of a run.
+    let faults = Faults::ALL.without(Fault::Rot).without(Fault::Standby);
+    let all = Setup { faults, ..short(3) };
     let some = Setup {
-        faults: Faults::ALL.without(Fault::Kill),
+        faults: faults.without(Fault::Kill),
         ..all.clone()
     };
     let came = |setup| {

@@ -14,14 +14,14 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
 
-/// Runs one program at a time, in a process group of its own. So the program can be ended together
-/// with the compilers and simulators that it has started.
+/// Runs each program in a process group of its own. So the program can be ended together with the
+/// compilers and simulators that it has started.
 #[derive(Clone, Default)]
 pub(super) struct Background(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    group: Option<Pid>,
+    groups: Vec<Pid>,
     is_stopped: bool,
 }
 
@@ -43,7 +43,7 @@ impl Ended {
 
 impl Background {
     /// Ctrl-C does not reach other process groups. So from now on, a signal that ends this process
-    /// also ends the program in the background.
+    /// also ends the programs in the background.
     pub(super) fn ended_by_signals() -> Result<Self> {
         let background = Self::default();
         let mut signals =
@@ -58,7 +58,8 @@ impl Background {
         Ok(background)
     }
 
-    /// Starts to run the programs that it receives, one after the other, until one fails.
+    /// Starts to run the programs that it receives, one after the other. If one fails, those of
+    /// other queues end too.
     pub(super) fn start(
         &self,
         programs: Receiver<(&'static str, Command)>,
@@ -77,6 +78,7 @@ impl Background {
                 }
                 ended.push(Ended { name, time, output });
                 if !ended.last().is_some_and(Ended::has_passed) {
+                    background.stop();
                     break;
                 }
             }
@@ -95,19 +97,19 @@ impl Background {
                 return Err(io::Error::other("it was not started"));
             }
             let child = program.spawn()?;
-            state.group = Some(Pid::from_child(&child));
+            state.groups.push(Pid::from_child(&child));
             child
         };
-        let output = child.wait_with_output();
-        self.state().group = None;
+        let (group, output) = (Pid::from_child(&child), child.wait_with_output());
+        self.state().groups.retain(|other| *other != group);
         output
     }
 
-    /// Ends the running program, and starts no other one.
+    /// Ends the running programs, and starts no other one.
     pub(super) fn stop(&self) {
         let mut state = self.state();
         state.is_stopped = true;
-        if let Some(group) = state.group {
+        for &group in &state.groups {
             // It may have ended by itself just now.
             let _ = kill_process_group(group, Signal::TERM);
         }

@@ -18,6 +18,7 @@ mod tidy;
 
 use std::process::Command;
 use std::sync::mpsc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -158,11 +159,12 @@ const PARTS: [Part; 21] = [
     },
 ];
 
-/// Two lists that run at the same time. The parts of each list run one after the other.
+/// Lists that run at the same time. The parts of each list run one after the other.
 struct Stage {
     parts: &'static [&'static str],
-    /// Parts that only compute. The next stage does not wait for them.
-    background: &'static [&'static str],
+    /// Parts that only compute, and many of them on one core. The next stage does not wait for
+    /// them.
+    background: [&'static [&'static str]; 2],
 }
 
 /// The parts that run if none is named: all except `bench`.
@@ -173,26 +175,17 @@ struct Stage {
 const STAGES: [Stage; 3] = [
     Stage {
         parts: &["fmt", "tidy", "graph", "build", "clippy"],
-        background: &[],
+        background: [&[], &[]],
     },
     Stage {
         parts: &["quick-start"],
-        background: &["engine"],
+        background: [&["engine"], &[]],
     },
     Stage {
         parts: &["process", "test"],
-        background: &[
-            "simulator",
-            "bare",
-            "install",
-            "doc",
-            "fuzz",
-            "examples",
-            "sim",
-            "search",
-            "bugs",
-            "spec",
-            "replay",
+        background: [
+            &["bare", "install", "doc", "fuzz", "examples", "search"],
+            &["simulator", "sim", "bugs", "spec", "replay"],
         ],
     },
 ];
@@ -230,28 +223,35 @@ fn run_stages(times: &mut Times) -> Result<()> {
     let alone = |name| {
         // The parts in the foreground decide how long everything takes.
         let mut command = Command::new("nice");
-        command.args(["-n", "10"]).arg(&xtask);
+        command.args(["-n", "15"]).arg(&xtask);
         command.args(["ci", "--only", name]);
         (name, command)
     };
     let background = Background::ended_by_signals()?;
-    let (queue, programs) = mpsc::channel();
-    let others = background.start(programs);
+    let (queues, threads): (Vec<_>, Vec<_>) = [mpsc::channel(), mpsc::channel()]
+        .into_iter()
+        .map(|(queue, programs)| (queue, background.start(programs)))
+        .unzip();
     let outcome = STAGES.iter().try_for_each(|stage| {
-        for name in stage.background {
+        for (queue, names) in queues.iter().zip(stage.background) {
             // If a part has failed, the thread has ended. The failure is shown below.
-            let _ = queue.send(alone(*name));
+            let _ = names
+                .iter()
+                .try_for_each(|name| queue.send(alone(*name)).map_err(drop));
         }
         let parts = PARTS.iter().filter(|part| stage.parts.contains(&part.name));
-        // The thread waits for more parts, so it ends only after a failure.
-        let mut parts = parts.take_while(|_| !others.is_finished());
+        // A thread waits for more parts, so it ends only after a failure.
+        let mut parts = parts.take_while(|_| !threads.iter().any(JoinHandle::is_finished));
         parts.try_for_each(|part| run_part(part, times))
     });
-    drop(queue);
+    drop(queues);
     if outcome.is_err() {
         background.stop();
     }
-    let ended = others.join().expect("the thread does not panic");
+    let join = |thread: JoinHandle<_>| thread.join().expect("the thread does not panic");
+    let mut ended: Vec<Ended> = threads.into_iter().flat_map(join).collect();
+    // The output ends with the failure, if there is one.
+    ended.sort_by_key(|part| !part.has_passed());
     let time = |part: &Ended| (part.name, part.time, part.has_passed());
     times.extend(ended.iter().map(time));
     outcome.and(ended.into_iter().try_for_each(show))
@@ -467,7 +467,7 @@ mod tests {
     fn each_part_belongs_to_one_stage() {
         let lists = STAGES
             .iter()
-            .flat_map(|stage| [stage.parts, stage.background]);
+            .flat_map(|stage| [stage.parts, stage.background[0], stage.background[1]]);
         let mut staged: Vec<&str> = lists.flatten().copied().chain(["bench"]).collect();
         let mut parts = PARTS.map(|part| part.name);
         staged.sort_unstable();

@@ -82,7 +82,7 @@ fn a_minority_heals_by_itself() {
             ensure!(old.iter().all(|file| !file.exists()));
             Ok(())
         });
-        cluster.wait_for_log(id, "repaired the data directory");
+        cluster.wait_for_log(id, "found damaged files");
         cluster.assert_equal();
         assert_eq!(files(&cluster, id, ".damaged"), [] as [PathBuf; 0]);
     }
@@ -174,7 +174,7 @@ fn a_cluster_that_cannot_heal_says_so_and_keeps_its_files() {
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{output:?}");
     assert!(
-        text.contains("damage has destroyed") && text.contains("are lost"),
+        text.contains("damage has destroyed") && text.contains("LOST: entry"),
         "{text}"
     );
 }

@@ -155,16 +155,17 @@ fn recovered_text(
         line(out, candidate, at == recovered.taken)?;
     }
     match recovered.snapshot {
-        Some(last) => writeln!(out, "its log continues from a snapshot up to {last}")?,
-        None => writeln!(out, "its log is complete from the first entry")?,
+        Some(last) => writeln!(out, "the log in use continues from a snapshot up to {last}")?,
+        None => writeln!(out, "the log in use is complete from the first entry")?,
     }
-    writeln!(
-        out,
-        "entries up to {} were committed; {} may or may not have been: all are kept",
-        recovered.commit.0,
-        counted(recovered.uncertain, "later entry")
-    )?;
-    writeln!(out, "so writes with an unknown outcome may appear")?;
+    if recovered.uncertain > 0 {
+        writeln!(
+            out,
+            "entries up to {} were committed; the backup also has {}, so writes with an unknown outcome may appear",
+            recovered.commit.0,
+            counted(recovered.uncertain, "later entry")
+        )?;
+    }
     missing(out, recovered)?;
     for key in &recovered.lost_keys {
         writeln!(
@@ -232,7 +233,7 @@ fn line(out: &mut dyn Write, candidate: &Candidate, taken: bool) -> io::Result<(
     };
     let verdict = match taken {
         true => "used: it has the newest log",
-        false => "not used: it is not newer",
+        false => "not used: another log is at least as new",
     };
     writeln!(
         out,
@@ -261,21 +262,32 @@ fn missing(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     };
     let voters = names(&mut membership.voters().iter().map(|node| node.0));
     write!(out, "voters in its log: {voters}; ")?;
-    match names(&mut recovered.missing().map(|member| member.node.0)).as_str() {
-        "" => writeln!(out, "all of them are included")?,
-        missing => writeln!(out, "missing: {missing}")?,
+    let is_given = |member: &_| recovered.candidates.iter().any(|one| one.member == *member);
+    let (damaged, absent): (Vec<_>, Vec<_>) = recovered.missing().partition(is_given);
+    match names(&mut absent.iter().map(|member| member.node.0)).as_str() {
+        "" => writeln!(out, "all of their directories were given")?,
+        absent => writeln!(out, "not given: {absent}")?,
+    }
+    if !damaged.is_empty() && !recovered.is_majority() {
+        let next = recovered.backup.last.index.next();
+        writeln!(
+            out,
+            "LOST: entry {next} and all later ones, because of the damage. They may be acknowledged writes"
+        )?;
     }
     // Each acknowledged write is on a majority, and any two majorities have a node in common.
     match recovered.is_majority() {
-        // The caller names them.
-        _ if !recovered.lost_keys.is_empty() && recovered.missing().next().is_none() => Ok(()),
+        // The loss is named above, or by the caller.
+        false if absent.is_empty() && !(damaged.is_empty() && recovered.lost_keys.is_empty()) => {
+            Ok(())
+        }
         true => writeln!(
             out,
             "a majority is included, so no acknowledged write is lost; you can simply start these nodes instead; if their addresses have changed, with the new ones in --cluster"
         ),
         false => writeln!(
             out,
-            "acknowledged writes that only the missing nodes had are lost"
+            "acknowledged writes that only the other nodes had are lost"
         ),
     }
 }

@@ -212,7 +212,8 @@ pub(crate) struct Flags {
     /// Interval between heartbeats, at most a third of --election-timeout
     #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = Time(defaults().heartbeat))]
     pub(crate) heartbeat: Time,
-    /// How long a voter has to be silent before a standby replaces it. Less than 5m is for tests
+    /// How long a voter has to be silent before a standby replaces it. The next replacement waits
+    /// four times as long. Less than 5m is for tests
     #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = Time(defaults().replace_after))]
     pub(crate) replace_after: Time,
     /// Take a snapshot after this number of log entries

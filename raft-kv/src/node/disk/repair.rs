@@ -149,10 +149,10 @@ pub(super) fn repair<F: Files>(
     let repaired = salvage.repair(options.clone(), &metadata, &next);
     repaired.map_err(|source| failed(source, bytes))?;
     let outcome = match hard_state.claim {
-        None => "no entry is lost",
-        Some(_) => "other nodes will send the entries that are lost",
+        None => "no entry is lost, and the node has repaired them",
+        Some(_) => "the node will ask the others for the entries that it has lost",
     };
-    warn!(dir = %dir.display(), %kept, "repaired the data directory; {outcome}. Check the disk. The damage: {damage}");
+    warn!(dir = %dir.display(), %kept, "found damaged files; {outcome}. Check the disk. The first damage: {damage}");
     Ok(())
 }
 

@@ -22,8 +22,8 @@ pub(super) fn notice(notice: &Notice) {
             info!(count, "received damaged values from other nodes");
         }
         Notice::ValueNotFound { key } => warn!(
-            key = %key.escape_ascii(),
-            "the value of this key is damaged, and no node that answers has a copy; this node takes no snapshots until one does. If all nodes run, stop them and run `raft-kv recover`"
+            "the value of \"{}\" is damaged, and no node that answers has a copy, so this node takes no snapshots. Start all nodes. If that does not help, put or delete the key, and then run `raft-cli compact` with the new revision",
+            key.escape_ascii()
         ),
         Notice::VersionRaised { version } => info!(version, "cluster version changed"),
         Notice::Replacing { voter, standby } => {

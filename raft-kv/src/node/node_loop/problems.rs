@@ -18,8 +18,7 @@ const WARN_TICKS: u64 = 3_000;
 
 /// After this time without a leader, a node that has lost entries logs what to do.
 const NO_SENDER_TICKS: u64 = 500;
-const NO_SENDER_ADVICE: &str =
-    "If they elect no leader, stop them and give all their data directories to `raft-kv recover`";
+const NO_SENDER_ADVICE: &str = "If this lasts for a minute, stop them and give all their data directories to `raft-kv recover`";
 
 /// A sync that takes this long makes writes slow. Usual disks need up to 20 ms.
 const SLOW_SYNC: Duration = Duration::from_millis(200);
@@ -160,8 +159,11 @@ impl Problems {
         let first = raft.last().index.next();
         let lost = match claim.index {
             // The end of the log was lost too.
-            Index::ZERO => format!("damage has destroyed this node's log from entry {first} on"),
-            _ => format!("damage has destroyed this node's entries from {first} to {claim}"),
+            Index::ZERO => format!("after damage, this node lacks the entries from {first} on"),
+            _ => format!(
+                "after damage, this node lacks the entries {first} to {}",
+                claim.index
+            ),
         };
         if raft.leader().is_some() {
             self.lost_entries = Some(format!("{lost}; the leader is sending them"));

@@ -96,7 +96,7 @@ impl NodeLoop {
     pub(super) fn inspection(&self) -> Inspection<'_, NodeMachine, ClientWrite, ClientRead> {
         let problems = self.problems.problems().chain(self.peer_problems());
         let damage = self.parts.replica.catalog().damage().map(|what| {
-            format!("a data file is damaged ({what}); if this lasts, the log of this node says which value no other node has supplied")
+            format!("a data file is damaged ({what}); if this lasts, the log of this node names the key that cannot be repaired, and what to do")
         });
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         Inspection {

@@ -293,8 +293,9 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         is_taken
     }
 
-    /// On the leader: a line for a pause, and one for each silent voter that says why it is not
-    /// replaced yet. Without standbys, silent voters are not named.
+    /// On the leader: a line for a pause, one for each silent voter that says why it is not
+    /// replaced yet, and one for each silent standby. Without standbys, silent voters are not
+    /// named.
     #[must_use]
     pub fn replacement_notes(&self, status: &Status) -> Vec<String> {
         if status.role != RoleName::Leader {
@@ -303,14 +304,21 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let (left, _) = self.time_left(status);
         let pause = (left.pause_ms > 0).then(|| {
             let time = time_text(left.pause_ms);
-            format!("for {time}, no dead voter is replaced; to end this pause, run `raft-cli member resume`")
+            format!("replacements are paused for another {time}; to end this pause, run `raft-cli member resume`")
         });
         let silent = voters(&status.membership).filter(|voter| self.is_silent(*voter));
         let notes = silent.map(|voter| match (voter.node, self.successor(status, voter)) {
-            (node, Ok(standby)) => format!("standby {} replaces node {node}", standby.node),
+            (node, Ok(standby)) => format!("standby {} is replacing node {node} now", standby.node),
             (node, Err(obstacle)) => format!("node {node} is not replaced yet: {obstacle}"),
         });
-        pause.into_iter().chain(notes).collect()
+        let silent = standbys(&status.membership).filter(|standby| self.is_silent(*standby));
+        let useless = silent.map(|it| {
+            format!(
+                "node {} is a standby, and can replace no voter until it answers",
+                it.node
+            )
+        });
+        pause.into_iter().chain(notes).chain(useless).collect()
     }
 
     /// On the leader: the number of standbys that could replace a voter now.
@@ -386,6 +394,7 @@ fn time_text(time_ms: u64) -> String {
     match (time_ms.div_ceil(1000), time_ms.div_ceil(60_000)) {
         (seconds @ ..120, _) => format!("{seconds} s"),
         (_, minutes @ ..120) => format!("{minutes} min"),
+        (_, minutes) if minutes % 60 == 0 => format!("{} h", minutes / 60),
         (_, minutes) => format!("{} h {} min", minutes / 60, minutes % 60),
     }
 }
