@@ -17,7 +17,7 @@ mod test_program;
 mod tidy;
 
 use std::process::Command;
-use std::sync::mpsc;
+use std::sync::{OnceLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -364,20 +364,22 @@ fn clippy() -> Result<()> {
 const CPU_BOUND: [&str; 4] = ["raft-core", "raft-log", "raft-kv/sim", "raft-kv/store"];
 
 fn engine() -> Result<()> {
-    run_tests(|package| CPU_BOUND.contains(&package))
+    let programs = TestProgram::compile(&["--tests"])?;
+    run_tests(&programs, |package| CPU_BOUND.contains(&package))
 }
 
 fn test() -> Result<()> {
-    run_tests(|package| !CPU_BOUND.contains(&package))?;
+    run_tests(&Tests::compiled()?.others, |package| {
+        !CPU_BOUND.contains(&package)
+    })?;
     cargo_passes(&[&["test", "--doc"], &TESTED[..]].concat(), &[])
 }
 
 /// Runs the tests of the packages in some folders.
-fn run_tests(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
-    let mut programs = TestProgram::compile(&["--tests"])?;
-    programs.retain(|program| program.package.to_str().is_some_and(&is_wanted));
+fn run_tests(programs: &[TestProgram], is_wanted: impl Fn(&str) -> bool) -> Result<()> {
     programs
         .iter()
+        .filter(|program| program.package.to_str().is_some_and(&is_wanted))
         .try_for_each(|program| program.run(&[], &[]))
 }
 
@@ -446,17 +448,40 @@ fn process() -> Result<()> {
 }
 
 fn process_tests(threads: &str, filter: &[&str]) -> Result<()> {
-    let mut build = cargo::command(&["test", "--no-run", "--tests"]);
-    let programs = Binaries::built_by(build.args(TESTED))?;
-    let folder = programs.server.with_file_name("tested");
-    programs.kept_in(&folder)?;
-    let folder = folder.to_str().context("the path is not UTF-8")?;
+    let tests = Tests::compiled()?;
     let arguments = [&["--test-threads", threads], filter].concat();
-    let tests = TestProgram::compile(&["--test", "process"])?;
-    let environment = [(PROGRAMS_FOLDER, folder)];
-    tests
-        .iter()
-        .try_for_each(|tests| tests.run(&arguments, &environment))
+    let environment = [(PROGRAMS_FOLDER, tests.programs_folder.as_str())];
+    let mut process = tests.process.iter();
+    process.try_for_each(|tests| tests.run(&arguments, &environment))
+}
+
+/// The compiled tests.
+struct Tests {
+    process: Vec<TestProgram>,
+    others: Vec<TestProgram>,
+    /// See [`PROGRAMS_FOLDER`].
+    programs_folder: String,
+}
+
+impl Tests {
+    /// Calls cargo only the first time. Later, it would wait for parts that compile in the
+    /// background.
+    fn compiled() -> Result<&'static Self> {
+        static TESTS: OnceLock<Tests> = OnceLock::new();
+        if let Some(tests) = TESTS.get() {
+            return Ok(tests);
+        }
+        let mut build = cargo::command(&["test", "--no-run", "--tests"]);
+        let programs = Binaries::built_by(build.args(TESTED))?;
+        let folder = programs.server.with_file_name("tested");
+        programs.kept_in(&folder)?;
+        let tests = Self {
+            process: TestProgram::compile(&["--test", "process"])?,
+            others: TestProgram::compile(&["--tests"])?,
+            programs_folder: folder.to_str().context("the path is not UTF-8")?.into(),
+        };
+        Ok(TESTS.get_or_init(|| tests))
+    }
 }
 
 #[cfg(test)]

@@ -193,7 +193,7 @@ fn the_rest_of_a_cluster_becomes_a_backup(cluster: &TestCluster, dir: &Path) {
     assert_eq!(message["backup"], verified);
     let message = recover(cluster, dir, &["--force"]).success().unwrap();
     assert!(message.contains("used: it has the newest log"), "{message}");
-    assert!(message.contains("were committed"), "{message}");
+    assert!(message.contains("not given: 2, 3"), "{message}");
     assert_eq!(content(dir), before, "nothing is changed");
 }
 

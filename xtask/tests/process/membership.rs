@@ -238,7 +238,7 @@ fn a_standby_replaces_a_dead_voter_after_a_pause() {
         "{refused:#}"
     );
     let paused = run(&["member", "pause", "1h"]).unwrap();
-    assert!(paused.contains("for 60 min, no dead voter"), "{paused}");
+    assert!(paused.contains("paused for another 60 min"), "{paused}");
     cluster.kill(dead);
     std::fs::remove_dir_all(cluster.data_dir(dead)).unwrap();
     cluster.start_to_join(dead).unwrap();
