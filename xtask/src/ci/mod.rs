@@ -436,7 +436,9 @@ const NEED_THE_MACHINE: [&str; 7] = [
 ];
 
 fn quick_start() -> Result<()> {
-    process_tests("1", &CALL_CARGO)
+    process_tests("1", &CALL_CARGO)?;
+    // These tests have replaced the programs in the target folder with those of `cluster`.
+    TestProgram::compile(&["--tests"]).map(drop)
 }
 
 fn process() -> Result<()> {
