@@ -72,6 +72,8 @@ impl Archive {
     /// Checks that a revision is not too old.
     pub(crate) fn check(&self, memory: &History, revision: Revision) -> Result<(), Unavailable> {
         let oldest = self.oldest(memory);
+        // Revisions that the node wants but lacks are being fetched, so the client should try
+        // again. If no member had them, they count as gone instead.
         let expected = match oldest == self.missing_before {
             true => oldest,
             false => oldest.min(self.oldest_wanted(memory)),
@@ -113,6 +115,8 @@ impl Archive {
     pub(super) fn add(&mut self, new: Vec<HistoryFile>) -> Vec<Arc<HistoryFile>> {
         let new = new.into_iter().map(Arc::new);
         let mut all: Vec<_> = new.chain(self.files.iter().cloned()).collect();
+        // Of files with the same start, the longest comes first, so the shorter ones are found to
+        // be superfluous below.
         all.sort_by_key(|file| (file.span.first, !file.span.last));
         // The same revisions have the same name, so the new file has replaced the old one.
         all.dedup_by_key(|file| file.span);

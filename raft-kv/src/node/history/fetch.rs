@@ -84,7 +84,10 @@ impl Fetch {
         }
         let failures = |member: &NodeId| self.failures.get(member).copied().unwrap_or(0);
         let members = members.filter(|member| failures(member) < FAILURES_MAX);
+        // Of members with equally few failures, the last source wins, so that a transfer in
+        // progress continues.
         let best = members.min_by_key(|member| (failures(member), Some(*member) != self.source));
+        // Another member's file may cover other revisions, so it cannot continue this one.
         if best != self.source {
             self.abandon(actions);
         }
@@ -101,6 +104,7 @@ impl Fetch {
     }
 
     fn pause(&mut self, now_ms: u64) {
+        // Warn only once per search, although the node keeps trying.
         if self.pause_ms == 0 {
             warn!(
                 oldest = self.revision + 1,
@@ -134,6 +138,7 @@ impl Fetch {
             bytes,
         } = message
         else {
+            // The member does not have the revision. Asking it again before the pause is pointless.
             return self.fail(FAILURES_MAX, actions);
         };
         // The member has replaced its file meanwhile.
@@ -165,7 +170,8 @@ impl Fetch {
         match is_whole {
             Ok(true) => self.file = None,
             Ok(false) => {}
-            // The fault is that of this node, so the revisions are not lost.
+            // The fault is on this node. It must not count against the member, or the revisions
+            // would be treated as compacted.
             Err(error) if error.kind() != io::ErrorKind::InvalidData => {
                 warn!(%error, "cannot store the history file of another member");
                 self.abandon(actions);

@@ -173,6 +173,7 @@ pub(super) fn write(
             }
         }
     }
+    // The last block is not full, so the loop has not ended it.
     if let Some(start) = first {
         table.records.push((out.end_compressed_block()?, start));
     }

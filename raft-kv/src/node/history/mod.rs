@@ -195,12 +195,15 @@ impl Keeper {
         now_ms: u64,
     ) -> Vec<HistoryAction> {
         self.now_ms = now_ms;
+        // Not in every round: `remove_damaged` visits all files, and `adapt_limit` halves the
+        // history with each call while the disk is full.
         if now_ms >= self.check_at_ms {
             self.check_at_ms = now_ms + RETRY_MS;
             self.remove_damaged();
             self.adapt_limit();
         }
         self.remove_old(store.history());
+        // One task at a time, because the result of a write decides where the next file starts.
         if self.pending.is_none() && self.retry_at_ms.is_none_or(|at| now_ms >= at) {
             match self.is_open {
                 true => self.write(store.history()),
@@ -210,9 +213,12 @@ impl Keeper {
         self.release(store);
         let memory = store.history();
         let oldest = self.archive.oldest(memory);
+        // Until the files are listed, the node cannot tell what it lacks.
         let lacks = self.is_open && oldest > self.archive.oldest_wanted(memory);
+        // The newest missing revision comes first, so that each file extends the readable history.
         let revision = if lacks { oldest - 1 } else { 0 };
         self.fetch.seek(revision, &mut self.actions);
+        // A fetched file would take space that the log needs.
         if let Some(members) = members.filter(|_| !self.log_is_full) {
             self.fetch.ask(members, now_ms, &mut self.actions);
         }
@@ -263,6 +269,8 @@ impl Keeper {
         // Deleted keys were in memory before, so they may wait however many they are. They count
         // up to twice as much in the history.
         let deleted_bytes = 2 * (self.state_bytes_peak - store.state_bytes());
+        // The file that is being written does not count as backlog. Otherwise, one large revision
+        // could exceed the limit by itself.
         let waiting = match self.pending {
             Some(Pending::Write { last }) => before.max(last + 1),
             _ => before,
@@ -273,6 +281,7 @@ impl Keeper {
             true => self.behind_since_ms.or(Some(self.now_ms)),
             false => None,
         };
+        // This bounds the memory. The node fetches the dropped changes from other members later.
         if waiting_bytes > self.config.unsaved_bytes_max {
             before = memory.replicated();
             warn!(
@@ -297,6 +306,8 @@ impl Keeper {
         let (wanted, bytes_max) = (self.archive.oldest_wanted(memory), self.bytes_max());
         let (mut bytes, mut discarded) = (self.archive.bytes(), None);
         let oldest = self.archive.files().first();
+        // The files are sorted, so the oldest one tells whether any has to go. This avoids
+        // rebuilding the list in every round.
         if oldest.is_some_and(|file| file.span.last < wanted || bytes > bytes_max) {
             let removed = self.archive.remove(|file| {
                 if file.span.last >= wanted {
@@ -311,6 +322,7 @@ impl Keeper {
             self.remove(removed);
         }
         if let Some(last) = discarded {
+            // Otherwise, the node would fetch the files that it has just removed.
             self.discard_before(last + 1);
         } else if bytes > bytes_max / 5 * 4 && self.warned_percent < 80 {
             self.warned_percent = 80;
@@ -321,6 +333,8 @@ impl Keeper {
                  discarded; compact it with `raft-cli compact`, or raise the limit"
             );
         } else if memory.compacted() >= wanted && bytes < bytes_max / 2 {
+            // Warn again only after a compaction has freed much of the space, and not whenever the
+            // size falls a little.
             self.warned_percent = 0;
         }
     }
@@ -405,6 +419,7 @@ impl Keeper {
         if let (Some(Pending::Write { last }), Err(error)) = (self.pending.take(), &files)
             && is_damage(error)
         {
+            // Trying again would fail on the same damaged value, so `release` drops these changes.
             self.unreadable_before = last + 1;
         }
         match files {

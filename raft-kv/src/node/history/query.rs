@@ -42,6 +42,8 @@ impl Archive {
         fetch: Fetch<'_>,
     ) -> Result<QueryReply, RequestError> {
         let memory = store.history();
+        // Revision 0 means the current state. The store answers it, and all revisions in memory,
+        // without the files.
         if query.revision == 0 || query.revision >= memory.oldest() {
             return match store.sorts_too_many(query) {
                 true => Err(sorts_too_many()),
@@ -51,6 +53,8 @@ impl Archive {
         self.check(memory, query.revision)?;
         let (first, last) = (query.revision + 1, memory.first() - 1);
         let parts: Vec<Part<'_>> = self.parts(Span { first, last }).collect();
+        // Start from the state after the last change in the files, and undo the changes back to the
+        // revision of the query.
         let (count, later) = store.items_at(last, query);
         let added = count_added(&parts, &query.keys).map_err(read_failed)?;
         let count = (count as u64).saturating_add_signed(-added);
@@ -64,12 +68,15 @@ impl Archive {
             changed: BTreeMap::new(),
             changed_max: match usize::try_from(query.limit) {
                 _ if query.looks_at_all() => CHANGED_MAX,
+                // One key beyond the limit tells whether the range has more.
                 Ok(limit @ 1..CHANGED_FIRST) => limit + 1,
                 _ => CHANGED_FIRST,
             },
             later: later.peekable(),
             loaded_bytes: 0,
         };
+        // `answer` takes an iterator that cannot fail. An error ends the iterator, and then
+        // replaces the incomplete reply.
         let mut failure = None;
         let items = std::iter::from_fn(|| {
             let next = items.next();
@@ -161,6 +168,8 @@ impl<'a> OldItems<'a> {
                 false => self.changed.first_entry(),
             };
             let Some(next) = next else {
+                // The files change none of the remaining keys, so the store's items are still
+                // right.
                 return Ok(self.later.next().cloned());
             };
             let unchanged = |item: &&Item| precedes(item.key(), next.key(), reverse);
@@ -168,12 +177,16 @@ impl<'a> OldItems<'a> {
                 return Ok(Some(item.clone()));
             }
             let (key, change) = next.remove_entry();
+            // If the store has this key, its item is newer than the revision of the query.
             self.later.next_if(|item| item.key() == key);
+            // The key did not exist yet at that revision.
             if change.is_creation {
                 continue;
             }
             let item = load(&key, change).map_err(read_failed)?;
             self.loaded_bytes += key.len() + item.value_len();
+            // A query that sorts or filters reads the whole range, so the size of the reply does
+            // not bound its work.
             return match self.query.looks_at_all() && self.loaded_bytes > SORTED_BYTES_MAX {
                 true => Err(sorts_too_many()),
                 false => Ok(Some(item)),
@@ -199,6 +212,8 @@ impl<'a> OldItems<'a> {
                 } else {
                     &index.first_key
                 };
+                // `changed` is full, and the index is sorted. This block and the remaining ones
+                // have only keys that would be dropped again.
                 if self
                     .last_key()
                     .is_some_and(|last| precedes(last, nearest, reverse))
@@ -208,6 +223,7 @@ impl<'a> OldItems<'a> {
                 self.add_changed(part, index, &keys)?;
             }
         }
+        // If `changed` is not full, it has all remaining keys, and the search is complete.
         self.rest = self.last_key().map(|last| keys.after(last, reverse));
         self.changed_max = CHANGED_MAX.min(2 * self.changed_max);
         Ok(())
@@ -248,6 +264,8 @@ impl<'a> OldItems<'a> {
                 self.changed
                     .insert(Bytes::copy_from_slice(entry.key), change);
             }
+            // Drop the key that is needed last. The next search starts after the kept keys, and
+            // finds it again.
             if self.changed.len() > self.changed_max {
                 match self.query.is_key_order_reversed() {
                     true => self.changed.pop_first(),

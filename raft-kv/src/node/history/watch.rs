@@ -68,6 +68,7 @@ impl WatchRead {
         read: &mut usize,
     ) -> io::Result<BTreeSet<usize>> {
         let table = file.table()?;
+        // `from` may be inside the last block that starts at or before it.
         let begun = table.records.partition_point(|(_, first)| *first <= from);
         let all = begun.saturating_sub(1)..table.records.len();
         let (index, mut blocks) = (table.index_of(&self.keys), BTreeSet::new());

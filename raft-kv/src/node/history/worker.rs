@@ -101,6 +101,7 @@ impl<F: Files> HistoryWorker<F> {
                 file_bytes,
             } => {
                 let written = self.write(&history, span, file_bytes, is_cancelled);
+                // An incomplete file would keep its space, and the disk may be full.
                 let written = written.inspect_err(|_| self.remove(&self.dir.join(WRITTEN)));
                 return Some(HistoryResult::Written(written));
             }
@@ -207,6 +208,7 @@ impl<F: Files> HistoryWorker<F> {
             self.received = Some(out);
             return Ok(None);
         }
+        // The sender does not check what it reads, so check the file before it gets its final name.
         self.file(RECEIVED, span, file_bytes).verify()?;
         self.finish(&out, RECEIVED, span, file_bytes).map(Some)
     }
@@ -221,6 +223,8 @@ impl<F: Files> HistoryWorker<F> {
         bytes: u64,
     ) -> io::Result<HistoryFile> {
         let file = self.file(&file::name(self.cluster, span), span, bytes);
+        // The content is synced first, so that a crash never leaves an incomplete file under the
+        // final name.
         out.sync_all()?;
         self.files.rename(&self.dir.join(now), &file.path)?;
         let synced = self.files.sync_dir(&self.dir);

@@ -38,6 +38,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         let me = self.identity.member.node;
         let members = member.core.membership().members().map(|(id, _)| id.node);
+        // Without a leader, this node may be partitioned. It must not conclude from unanswered
+        // requests that no member has a revision.
         let others = member
             .core
             .leader()
@@ -48,6 +50,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             .poll(store, self.identity.cluster, others, now_ms);
         self.actions
             .extend(actions.into_iter().map(Action::History));
+        // A snapshot lets the log be compacted. It waits for the files, or a crash could lose
+        // changes that are only in memory.
         let waiting = &mut self.snapshots.waiting;
         let ready = waiting.take_if(|(before, _)| self.history.has_saved(store.history(), *before));
         if let Some((_, job)) = ready {
