@@ -141,7 +141,7 @@ impl<F: Files> DataFiles<F> {
 
 /// All items of a store, in the order of their ids.
 fn current_items(store: &Store) -> Vec<Current<'_>> {
-    // The history has some more.
+    // The margin is for the items that only the history has.
     let mut all = Vec::with_capacity(store.key_count() + (1 << 16));
     // The items are all over the memory, so each is visited only once.
     all.extend(store.checkpoint_items().map(|item| Current {

@@ -141,6 +141,7 @@ impl DataFile {
         };
         match table {
             Ok(table) => (file.record_blocks, file.ids) = table,
+            // Without the table, the items before the damage can still be found by a scan.
             Err(_) => file.find_groups(),
         }
         file.ids.shrink_to_fit();

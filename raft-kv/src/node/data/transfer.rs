@@ -122,7 +122,8 @@ impl ItemReceiver {
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<Self> {
         let mut all: Vec<(ItemId, bool)> = ids.iter().map(|id| (id, false)).collect();
-        // If a checkpoint retires one of these files meanwhile, it copies the items that count.
+        // A checkpoint may retire one of these files meanwhile. It then copies the items that are
+        // still needed.
         for file in data.catalog.in_use().iter().take_while(|_| !is_cancelled()) {
             let readable = file.is_damaged().then(|| file.readable_ids());
             let ids = readable.as_ref().unwrap_or(&file.ids);

@@ -83,6 +83,8 @@ impl Found {
                 ),
                 is_in_data_files: false,
             }),
+            // A bad sector is damage too, and a repair can read the rest of the file. Other I/O
+            // errors say nothing about the content.
             DirectoryError::Open {
                 source: OpenError::Io(failure),
                 ..
@@ -95,6 +97,7 @@ impl Found {
                 let missing = MissingItems::in_error(source)?;
                 Some(Self {
                     what: missing.to_string(),
+                    // If items are missing although no file is damaged, a whole data file is gone.
                     is_missing: missing.damage.is_none(),
                     is_in_data_files: true,
                 })

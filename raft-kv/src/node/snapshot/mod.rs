@@ -113,7 +113,8 @@ impl<F: Files> Sender<F> {
         Ok(match self.open.entry(file) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(place) => {
-                // First, because a snapshot is removed before its data files.
+                // The data files come first. A snapshot is removed before its data files, so if it
+                // can still be opened, this list has them.
                 let items = ItemSender::new(&self.catalog);
                 let reader = self.snapshots.open(&snapshot_id(file));
                 place.insert((reader.map_err(io::Error::other)?, items))

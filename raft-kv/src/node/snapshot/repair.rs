@@ -56,6 +56,8 @@ impl<F: Files> RepairWorker<F> {
                 last,
                 store,
             } => {
+                // Each repair of a log starts with an inventory. Its later requests read from the
+                // same scan, because a scan reads the whole log.
                 if request == RepairRequest::Inventory {
                     self.scan(last);
                 }
@@ -76,6 +78,7 @@ impl<F: Files> RepairWorker<F> {
                 return None;
             }
             RepairJob::RecordMembers { at, membership } => {
+                // Only a failure needs a result, which makes the replica try again.
                 let error = members_file::write(&self.disk, &self.dir, at, &membership).err()?;
                 debug!(%error, "cannot write the file `members`; trying again later");
                 RepairResult::MembersNotRecorded { at, membership }
@@ -119,6 +122,8 @@ impl<F: Files> RepairWorker<F> {
             }
             RepairRequest::Items(ref ids) => {
                 let ids = ItemIds::decode(ids.clone()).unwrap_or_default();
+                // If no data file has a readable copy, the store may still have the items in
+                // memory.
                 let in_files = ItemSender::new(&self.data.catalog).read(&ids, RESPONSE_BYTES);
                 let in_store = |store| data::read_from_store(store, &ids, RESPONSE_BYTES);
                 RepairContent::Bytes(

@@ -149,6 +149,7 @@ impl<F: Files> Worker<F> {
     ) -> SnapshotResult<S> {
         let last = head.snapshot.last;
         let taken = snapshot::take(&self.files, &self.data, head, image, is_cancelled);
+        // Lost values get their own result, because the replica can fetch them from other nodes.
         match taken.map_err(io::Error::downcast::<LostValues>) {
             Ok(finished) => SnapshotResult::Taken {
                 last,
@@ -176,6 +177,8 @@ impl<F: Files> Worker<F> {
             }
             SnapshotJob::LoadValues { items } => {
                 let loaded = items.iter().try_for_each(Item::load_value);
+                // Loading stops at the first failure. The result names the other unreadable values
+                // too, so that one repair fetches them together.
                 SnapshotResult::ValuesLoaded(
                     loaded.map_err(|error| self.data.lost_values(&items, &error)),
                 )
@@ -221,6 +224,7 @@ impl<F: Files> Worker<F> {
             }
             SnapshotJob::Write { run, chunk } => {
                 let (file, written) = (chunk.file, self.receiver.write(&chunk, is_cancelled));
+                // `run` lets the replica ignore the result of a transfer that it has given up.
                 SnapshotResult::Written { file, run, written }
             }
             SnapshotJob::Repair(job) => SnapshotResult::Repair(self.repair.run(job, is_cancelled)?),

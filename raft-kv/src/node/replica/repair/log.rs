@@ -109,6 +109,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 self.ask_for_log(attempt, route, search);
             }
             Stage::Appending(attempt, route, search) => {
+                // The log was busy. `fetch_entries` checks again, and returns to this stage if it
+                // still is.
                 self.fetch_entries(attempt, route, search.nodes);
             }
             stage => self.repair.log.stage = stage,
@@ -117,6 +119,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     fn begin(&mut self, inventories: BTreeMap<NodeId, Inventory>) {
         let last_attempt = self.repair.log.last_attempt.as_ref();
+        // The same inventories would probably fail again, possibly after reading all data.
         if last_attempt.is_some_and(|(last_attempt, until)| {
             *last_attempt == inventories && self.ticks < *until
         }) {
@@ -205,17 +208,20 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.do_repair_job(RepairJob::Discard(file));
         attempt.inventories.exclude(file);
         let lacks = format!("the snapshot at {} cannot be completed: {why}", file.last);
+        // The first obstacle concerns the best route, so it is the one to report.
         attempt.obstacle.get_or_insert(lacks);
         self.follow_best_route(attempt);
     }
 
     fn fetch_entries(&mut self, attempt: Attempt, mut route: Route, nodes: VecDeque<NodeId>) {
+        // All entries of this term have arrived, so continue with the next term.
         route.ends.pop_if(|end| *end == route.prev);
         let Some(end) = route.ends.last().filter(|_| self.needs_repair()) else {
             return self.end_attempt(attempt);
         };
         let (index, term) = (route.prev.index.next().0, end.term.0);
         let search = Search::new(RepairRequest::Entries { index, term }, nodes);
+        // Entries could arrive faster than the disk writes them, and would pile up in memory.
         match self.is_log_busy() {
             true => self.repair.log.stage = Stage::Appending(attempt, route, search),
             false => self.ask_for_log(attempt, route, search),
@@ -231,6 +237,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         match (std::mem::take(&mut self.repair.log.stage), content) {
             (Stage::Listing(mut inventories, until), RepairContent::Inventory(inventory)) => {
                 inventories.insert(from, inventory);
+                // This node lists its own files too, so there is one more inventory than there are
+                // peers.
                 match inventories.len() > self.repair_peers().len() {
                     true => self.begin(inventories),
                     false => self.repair.log.stage = Stage::Listing(inventories, until),
@@ -239,7 +247,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             (Stage::Asking(attempt, route, search), content) if search.awaits(from, request) => {
                 self.on_content(attempt, route, search, content);
             }
-            // It is late, or came twice.
+            // The response is late or a duplicate.
             (stage, _) => self.repair.log.stage = stage,
         }
     }
@@ -258,6 +266,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             (_, RepairContent::Bytes(bytes), _) if bytes.is_empty() => None,
             (&RepairRequest::Snapshot { offset, .. }, RepairContent::Bytes(bytes), Some(file)) => {
                 Some(RepairJob::Write(Chunk {
+                    // Unlike a leader's snapshot, this file may be damaged. The receiver keeps the
+                    // valid blocks, and the next node supplies the rest.
                     may_be_damaged: true,
                     ..self.chunk(file, offset, bytes)
                 }))
@@ -300,7 +310,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             .is_some_and(|core| core.repair_entries(prev, entries.into()))
         {
             true => self.fetch_entries(attempt, route, search.nodes),
-            // Or a leader was heard, and then nobody sees this reason.
+            // The core also refuses the entries if a leader has appeared. In that case, this reason
+            // is never shown.
             false => {
                 let obstacle = Some("its disk is too full for them".into());
                 self.end_attempt(Attempt {

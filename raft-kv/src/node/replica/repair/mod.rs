@@ -160,6 +160,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if raft.leader().is_some() && !is_for_items || !self.repair.responding.insert(to) {
             return;
         }
+        // Only a request for items reads the store, so the others avoid the copy.
         let store = self.machine.as_store().filter(|_| is_for_items);
         let store = store.map(|store| Box::new(store.clone()));
         self.do_repair_job(RepairJob::Respond {

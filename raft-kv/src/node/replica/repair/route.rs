@@ -87,6 +87,7 @@ impl Inventories {
         let run_ends = self.runs.values().map(|run| LogId::new(run.last, run.term));
         let snapshot_ends = self.usable_snapshots().map(|file| file.last);
         let ends: BTreeSet<LogId> = run_ends.chain(snapshot_ends).collect();
+        // The core refuses entries of a later term than its own.
         let newest_first = ends.into_iter().rev().filter(|end| end.term <= raft.term());
         newest_first
             .take_while(|end| *end > raft.last())

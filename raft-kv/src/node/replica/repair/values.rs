@@ -68,6 +68,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             RepairContent::Bytes(bytes) => (&bytes[..], values.repaired),
             _ => (&[][..], values.repaired),
         };
+        // The copies arrive in the order of the request. Each must match the digest of its lost
+        // value, so a wrong copy is never used.
         while let Some(copy) = take_item(&mut bytes)
             && values
                 .lost
@@ -76,6 +78,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         {
             values.repaired += 1;
         }
+        // A response has a limited size. A node that has supplied some values may have the rest
+        // too.
         let search = match values.repaired > before {
             true => search.next_request(values.request()),
             false => search.next_node(),
