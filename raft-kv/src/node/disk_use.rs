@@ -115,7 +115,8 @@ impl<T: Clone + Send + Sync + 'static> Cached<T> {
             let usable = last
                 .take()
                 .filter(|(begun, value)| match value.has_changed() {
-                    // It is not ready yet.
+                    // The task is still making the value. Wait for it instead of starting another
+                    // one.
                     Ok(_) => true,
                     Err(_) => value.borrow().is_some() && begun.elapsed() < self.fresh,
                 });

@@ -352,7 +352,7 @@ fn serve_http(
     _: &Arc<Liveness>,
     _: &Inbox,
 ) -> Result<oneshot::Receiver<Infallible>, StartError> {
-    // The sender is gone, so nobody waits for this.
+    // The sender is dropped here, so waiting for the receiver ends at once.
     Ok(oneshot::channel().1)
 }
 

@@ -194,7 +194,7 @@ impl NodeSecurity {
         }
         self.closed.send_replace(closed);
         let security = self.clone();
-        // The disk may hang.
+        // On another thread, because the disk may hang.
         spawn_blocking(move || {
             if let Err(error) = security.remember_closed() {
                 error!(%error, "cannot note in the data directory whether access is closed");
@@ -352,7 +352,7 @@ impl NodeSecurity {
         let Some(files) = self.files.clone() else {
             return;
         };
-        // The disk may hang.
+        // On another thread, because the disk may hang.
         let _ = spawn_blocking(move || {
             let result = files.reload();
             self.check_certificate();

@@ -95,6 +95,8 @@ impl Members {
             health.read_failed(why);
         }
         let (mut problems, silent_for) = self.compare(&overview);
+        // Without a membership, the cluster has not formed or this node has not joined. The page
+        // then shows what the node waits for.
         if overview.voters().is_none() {
             problems = self.awaited(&overview);
         }

@@ -141,6 +141,8 @@ pub(super) async fn answer(
             let answer = front_end.answer(request, &client).await;
             answer.map(Either::Right)
         }
+        // Requests for other pages take a slot too, because HTTP/2 lets one connection send many at
+        // once.
         _ => match client.own_slot() {
             Some(_slot) => {
                 // In a box, or every etcd request would need the memory for a page.
@@ -222,10 +224,11 @@ pub(super) async fn serve(
             return debug!("an etcd client was disconnected, because it did not read an answer");
         }
     }
+    // Open requests get a limited time to finish.
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         _ = timeout(LAST_RESPONSE_MAX, connection) => {}
-        // The client goes on, although it was told to make another connection.
+        // The client keeps sending requests, although it was told to open another connection.
         () = client.sends_unproven(2 * UNPROVEN_MAX) => {}
     }
 }

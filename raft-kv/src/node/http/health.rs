@@ -71,7 +71,7 @@ pub(super) fn readyz(state: Option<&NodeState>, liveness: &Liveness) -> Report {
         report.add(false, routes::NO_RESPONSE.into());
         return report;
     };
-    // So that load balancers take the node out before it has stopped.
+    // Fail early, so that load balancers take the node out before it has stopped.
     if state.stopping {
         report.add(false, STOPPING.into());
     }

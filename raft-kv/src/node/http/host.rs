@@ -30,6 +30,7 @@ impl KnownHosts {
         };
         let host = authority.host();
         let address = host.trim_start_matches('[').trim_end_matches(']');
+        // DNS rebinding needs a name that the attacker controls, so every IP address is safe.
         address.parse::<IpAddr>().is_ok()
             || host.eq_ignore_ascii_case("localhost")
             || self.handshake.knows_host(host)

@@ -149,6 +149,8 @@ impl Site {
         let mut answer = match self.refusal(request, security, has_slot) {
             Some((status, why)) => text(status, why),
             None => match self.page(request.uri()).await {
+                // An unknown path gets its 404 even with a body, because that error lists the valid
+                // paths.
                 page if request.body().is_end_stream()
                     || page.status() == StatusCode::NOT_FOUND =>
                 {
@@ -231,6 +233,7 @@ impl Site {
             let why = "too many HTTP connections are open";
             return Some((StatusCode::SERVICE_UNAVAILABLE, why));
         }
+        // Protects against DNS rebinding, see `KnownHosts`.
         if !self.hosts.knows(request.uri(), request.headers()) {
             return Some((StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST));
         }

@@ -56,7 +56,7 @@ impl NodeLoop {
             Action::Members(members) => {
                 let addresses = members.addresses.clone();
                 self.parts.view.send_modify(|view| view.members = addresses);
-                // So clients know where to go if the node that they use is removed.
+                // Clients need the members to find another node if theirs is removed.
                 self.parts.service.announce_members(members);
             }
             Action::Written { waiter, at, output } => {

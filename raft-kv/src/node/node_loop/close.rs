@@ -57,7 +57,7 @@ async fn close_within(
     }
     match timeout(limit, closed).await {
         Ok(Ok(Ok(()))) => Exit::Stopped,
-        // What was not written was not acknowledged either.
+        // This is a clean stop, because the entries that did not fit were never acknowledged.
         Ok(Ok(Err(error @ CloseError::Full { .. }))) => {
             warn!(%error, "stopped on a full disk");
             Exit::Stopped

@@ -79,7 +79,7 @@ impl NodeLoop {
         self.parts.view.send_if_modified(|view| {
             let known = view.leader.as_ref();
             let known = known.map(|leader| (NodeId(leader.node), leader.address.as_str()));
-            // Without a change, do not wake those who watch the view.
+            // Without a change, do not wake the tasks that watch the view.
             if (known, view.is_leader, view.version) == (leader, is_leader, version) {
                 return false;
             }
@@ -113,7 +113,7 @@ impl NodeLoop {
     /// Answers a question of the HTTP server.
     pub(super) fn on_ask(&mut self, ask: MonitorRequest) {
         match ask {
-            // After a pause, there may be many questions that nobody waits for any more.
+            // After a pause, the queue may have many requests whose senders have stopped waiting.
             MonitorRequest::State(answer) if answer.is_closed() => {}
             MonitorRequest::Metrics(answer) if answer.is_closed() => {}
             MonitorRequest::Read(answer) if answer.is_closed() => {}
@@ -293,7 +293,7 @@ impl NodeLoop {
             return None;
         }
         let (other, raft) = (self.reached_member()?.node, self.parts.replica.raft()?);
-        // Nobody sends messages to a former member.
+        // A removed node receives no messages, so its silence is expected.
         raft.status().member_role?;
         let me = self.parts.replica.identity().member;
         let mut members = raft.membership().members();

@@ -52,8 +52,8 @@ impl NodeLoop {
         }
         let parts = &mut self.parts;
         if let Some(store) = parts.replica.machine().store() {
-            // This also adds long writes of earlier rounds. So it comes first, and they are limited
-            // too.
+            // This adds long writes of earlier rounds, so it must run before the data limit is
+            // checked.
             self.long_writes.take_turns(&mut all_writes, store);
             parts.service.limit_data(&mut all_writes, &parts.replica);
         }

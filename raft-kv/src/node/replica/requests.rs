@@ -22,8 +22,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             .into_iter()
             .partition(|request| request.freshness == Freshness::Stale);
         self.admit_reads(stale);
-        // A follower could answer too, but it would have to ask the leader. So clients are sent
-        // there.
+        // A follower could answer too, but it would have to ask the leader first. It redirects the
+        // client instead.
         if self.role() != RoleName::Leader {
             let elsewhere = linearizable.extract_if(.., |request| {
                 request.freshness != Freshness::LinearizableHere

@@ -193,7 +193,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let silences = self.silences_of(silent, membership);
         let confirmations = silences.filter(|silent_ms| *silent_ms >= after_ms).count();
         if confirmations < majority(membership) {
-            // What the other voters say is always a little old. That is no reason for a warning.
+            // The reports of the other voters lag a little, so they get more time before the leader
+            // warns.
             return Err(
                 match (after_ms + self.silent_after_ms()).checked_sub(silent_ms) {
                     Some(left_ms @ 1..) => Obstacle::TooEarly(left_ms),
@@ -219,8 +220,11 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         for voter in dead.collect::<Vec<_>>() {
             match self.successor(status, voter) {
                 Ok(standby) => return self.swap(status, voter, standby),
+                // The voter may still return, and waiting for it is no reason for a warning.
                 Err(Obstacle::TooEarly(_)) => {}
                 Err(obstacle) => {
+                    // Compare only the kind: the text may contain a time that changes with every
+                    // check.
                     let kind = discriminant(&obstacle);
                     if self.observations.logged.insert(voter, kind) != Some(kind) {
                         let why = obstacle.to_string();

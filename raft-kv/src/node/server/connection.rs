@@ -260,12 +260,12 @@ impl Connection {
         outgoing: mpsc::UnboundedSender<Outgoing>,
     ) -> Option<Self> {
         let (mut closing, mut rules) = (service.closing.clone(), service.rules.subscribe());
-        // Before the first round of the node's loop, nobody knows who may do what.
+        // The access rules are unknown until the first round of the node loop.
         tokio::select! {
             _ = rules.wait_for(Option::is_some) => {}
             _ = closing.wait_for(|closing| *closing) => return None,
         }
-        // Those who have not proven who they are share the places of one user.
+        // All unauthenticated clients share the slots of one user.
         let user = caller
             .as_ref()
             .map_or(Bytes::from_static(b"?"), |caller| caller.user.clone());
@@ -391,7 +391,8 @@ impl Connection {
                 waiter: self.reader(asking, answer),
             }),
             Ok(Admitted::Status) => batch.statuses.push(answer),
-            // These two may take long. They run in other tasks, so the connection goes on.
+            // These two may take long. They run in other tasks, so the connection keeps serving
+            // requests.
             Ok(Admitted::Admin(admin)) => self.administer(admin, answer),
             Ok(Admitted::Backup { id, offset }) => self.back_up(id, offset, answer),
             Ok(Admitted::Watch(watch)) => {
@@ -522,7 +523,7 @@ impl Connection {
             });
             self.inbox.send(request).await.map_err(|_| Closed)?;
         }
-        // Nobody would receive the responses.
+        // The responses could not be delivered any more.
         if self.outgoing.is_closed() {
             return Err(Closed);
         }

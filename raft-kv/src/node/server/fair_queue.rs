@@ -48,7 +48,8 @@ impl<T> FairQueue<T> {
 
     /// The thing whose turn it is.
     pub(super) fn next(&mut self) -> Option<&T> {
-        // The work of users without waiting things counts until nobody has less.
+        // An idle user is forgotten only when it is first in the order. Otherwise, it could reset
+        // its work by letting its line run empty.
         while let Some((_, user)) = self.order.first()
             && self.lines.get(user)?.waiting.is_empty()
         {

@@ -48,7 +48,7 @@ impl LongWrites {
         while self.is_ready()
             && let Some((user, (command, waiter))) = self.waiting.pop()
         {
-            // Nobody would get the reply. The command was not proposed, so dropping it is safe.
+            // The client has left. The command was not proposed, so dropping it is safe.
             if waiter.is_closed() {
                 continue;
             }

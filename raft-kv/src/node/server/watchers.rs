@@ -216,7 +216,7 @@ impl<C: Ord + Copy> Watchers<C> {
         authorize(caller, &watch, store)?;
         // The client may use the id of an earlier watch again.
         self.end(id);
-        // Nobody has to receive the changes before.
+        // No watcher is synced, so none is waiting for the changes up to here.
         if self.index.is_empty() {
             self.seen = store.revision();
         }
@@ -327,6 +327,8 @@ impl<C: Ord + Copy> Watchers<C> {
             self.seen = store.revision();
             return (notifications, false);
         }
+        // This comes first, so that a watcher receives no change that follows the loss of its
+        // rights.
         self.end_forbidden(store, &mut notifications);
         self.notify_synced(store, &mut notifications);
         self.notify_old(now_ms, &mut notifications);
@@ -608,6 +610,8 @@ impl<C: Ord + Copy> Watchers<C> {
             }
             left = left.saturating_sub(MESSAGE_WORK);
             self.wanted_progress.pop_first();
+            // A progress message promises that all changes up to `revision` were sent, which does
+            // not hold for an unsynced watcher.
             let watcher = self.watchers.get(&id);
             if watcher.is_some_and(|watcher| watcher.has_reached(revision))
                 && !self.connections.is_stuck(id.0)

@@ -379,7 +379,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 self.snapshots.pauses.remove(&to);
                 self.actions.push_back(Action::Send(sending.envelope));
             }
-            // The whole file would be sent again and again. So the pause doubles each time.
+            // Each attempt may send the whole file again, so the pause doubles after each failure.
             Ended::Failed(why) => {
                 let timeout = self.config.core.election_timeout_ticks;
                 let wait = self.snapshots.pauses.entry(to).or_insert(timeout / 4);
