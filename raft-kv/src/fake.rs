@@ -111,6 +111,7 @@ impl FakeCluster {
             shared,
             nodes: BTreeMap::new(),
         };
+        // Port 0 lets the system choose, so tests can run in parallel.
         for node in 1..=nodes {
             cluster
                 .listen(node, SocketAddr::from(([127, 0, 0, 1], 0)))

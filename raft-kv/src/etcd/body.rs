@@ -159,7 +159,7 @@ impl Requests {
             // Some clients send a line break after each JSON document.
             let is_idle = self.received.iter().all(u8::is_ascii_whitespace);
             if is_idle || self.is_ended {
-                // The stream may go on for months, so it must not hold memory for its requests.
+                // The stream may stay open for months, so it must not hold memory for its requests.
                 (self.received, self.held) = (BytesMut::new(), None);
             }
             if self.is_ended {

@@ -83,7 +83,7 @@ impl<'de> Visitor<'de> for Object<'_> {
                 },
                 out: self.out,
             })?;
-            // No message has two of these.
+            // No message has more than one `oneof`, so one flag is enough.
             let is_choice = field.containing_oneof().is_some() && self.out.len() > start;
             if is_choice && std::mem::replace(&mut has_choice, true) {
                 let name = field.name();

@@ -77,7 +77,8 @@ impl Login {
             return match token {
                 // Anyone could read the token, and anyone could send the request.
                 _ if !(self.takes_plain)() => Err(USER_EMPTY),
-                // etcd refuses tokens while authentication is off. Clients then go on without one.
+                // etcd refuses tokens while authentication is off. Clients then continue without
+                // one.
                 Some(_) => Err(INVALID_TOKEN),
                 None => Ok(Identity::Node),
             };
@@ -186,7 +187,8 @@ impl Call {
     pub(super) async fn now_if_readable(&self, keys: &KeyRange) -> Result<Header, Status> {
         match (self.front_end.clients.login.is_closed)() {
             true => self.count(keys.clone()).await,
-            // Counting many keys takes time.
+            // While access is open, there are no rights to check, and counting many keys takes
+            // time.
             false => self.now().await,
         }
     }
@@ -210,13 +212,13 @@ pub(super) async fn authenticate(
     let clients = &call.front_end.clients;
     let login = clients.login();
     let token = match Token::parse(&password) {
-        // Others could read the answer.
+        // Without TLS, an eavesdropper could read the token in the response.
         _ if !call.uses_tls => None,
         Some(token) => Some(token).filter(|it| it.user() == name && (login.has_token)(it)),
         None => password::check(&call, name, password).await?,
     };
     let Some(token) = token else {
-        // Clients go on without a token if authentication is off.
+        // After `AUTH_NOT_ENABLED`, clients continue without a token.
         return Err(match (login.is_closed)() {
             true => AUTH_FAILED,
             false => AUTH_NOT_ENABLED,

@@ -97,9 +97,11 @@ pub(super) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
         (AlarmAction::Get, _) => {
             let header = call.now().await?;
             let mut alarms = all_alarms(&call).await;
+            // In a listing, the type `None` means all types.
             alarms.retain(|alarm| kind.is_none_or(|kind| kind == alarm.kind));
             (header, alarms)
         }
+        // There is no alarm to raise or disarm, but the response still needs a header.
         (_, None) => (call.now().await?, BTreeSet::new()),
         (_, Some(kind)) => {
             let (member, is_raised) = (request.member_id, action == AlarmAction::Activate);
@@ -109,6 +111,7 @@ pub(super) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
             else {
                 return Err(UNEXPECTED);
             };
+            // A raised alarm is always listed. A disarmed one is listed only if it had been raised.
             let alarm = (is_raised || changed).then_some(alarm);
             (header, alarm.into_iter().collect())
         }
@@ -272,7 +275,7 @@ pub(super) async fn defragment(
     _: Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
-    // The store needs none.
+    // The store needs no defragmentation, so this succeeds at once.
     Ok(DefragmentResponse { header: None })
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn list(
     call: Call,
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Status> {
-    // A membership that was in force before the call must be in the answer. So this node has to
+    // A membership that was in force before the call must be in the answer, so this node has to
     // apply its entry first.
     let applied_min = match request.linearizable {
         true => call.now().await?.applied,

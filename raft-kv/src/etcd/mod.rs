@@ -303,8 +303,8 @@ impl FrontEnd {
         connection: &ClientConnection,
     ) -> Result<Admitted, Response<Body>> {
         let (path, headers) = (head.uri.path(), &head.headers);
-        // Browsers add these headers to every POST of a page, and other programs do not. So no web
-        // page can write to a local store.
+        // Browsers add these headers to every POST of a page, and other programs do not. Refusing
+        // them keeps web pages from writing to a local store.
         let from = headers.get("sec-fetch-site");
         if headers.contains_key(header::ORIGIN) || from.is_some_and(|from| from != "none") {
             let why = "requests of web pages are refused";
@@ -392,6 +392,8 @@ impl FrontEnd {
             lists,
             sender,
             ends,
+            // Unlike `ends`, this has no default. Without a deadline of the caller, a wait for a
+            // lock or a read in parts has no time limit.
             deadline: timeout.map(|timeout| now + timeout),
             needs_leader: headers.get("hasleader").is_some_and(|has| has == "true"),
             response_capacity: ResponseCapacity {

@@ -150,7 +150,7 @@ impl Parts {
     }
 
     async fn read(&mut self, call: &Call, part: Query) -> Result<QueryReply, ReadError> {
-        // A revision is the same on every node. So the leader need not send further parts.
+        // A revision is the same on every node, so the leader need not send further parts.
         if self.first.is_some() && self.is_local {
             let client = call.client.timeout(PART_MAX);
             let mut answer = read_first(&client, part.clone(), false).await;

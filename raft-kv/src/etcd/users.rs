@@ -208,7 +208,7 @@ pub(super) async fn get_role(
 ) -> Result<AuthRoleGetResponse, Status> {
     let (header, mut access) = read(&call).await?;
     let mut grants = role(&mut access, &request.role)?.grants.clone();
-    // Its own grants do not matter.
+    // The root role may read and write all keys, whatever grants it has.
     if request.role == ROOT {
         grants = vec![KeyGrant {
             rights: Rights::ReadWrite,
@@ -290,7 +290,7 @@ fn role<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Role, Status> 
 
 /// The keys of a permission, as a prefix if possible. None if there are none.
 fn granted_keys(key: Bytes, range_end: Bytes) -> Option<KeyRange> {
-    // Both mean all keys.
+    // With this end, both an empty key and a zero byte mean all keys.
     if matches!((&*key, &*range_end), ([] | [0], [0])) {
         return Some(KeyRange::Prefix(Bytes::new()));
     }

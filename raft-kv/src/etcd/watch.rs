@@ -58,8 +58,8 @@ pub(super) async fn watch(
         };
         requests.receive_during(served).await?;
     }
-    // The watches go on when the client has sent all of its requests. Without any, the stream would
-    // only take the place of another one.
+    // The watches continue after the client has sent its last request. A stream without watches
+    // ends here, so that it frees its slot.
     for mut task in stream.watches.into_values() {
         while task.join_next().await.is_some() {}
     }

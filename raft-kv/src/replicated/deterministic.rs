@@ -49,6 +49,8 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
             state == to_bytes("state", &restarted),
             "two nodes have different states after command {number}: use a BTreeMap instead of a HashMap, and no clock or random numbers"
         );
+        // Only this copy passes through its encoding, so a field that the encoding loses makes the
+        // copies differ.
         restarted = from_bytes("state", &state);
     }
 }

@@ -112,6 +112,8 @@ impl<T: State> StateMachine for Machine<T> {
             Some((&COMMAND, command)) => command,
             _ => return Err("this is not a command of this program".into()),
         };
+        // Decode the command before it is proposed. In the log, a command that cannot be decoded
+        // would stop every node.
         let decoded = decode::<T::Command>("command", command);
         decoded.map(drop).map_err(|error| error.to_string())
     }
@@ -158,6 +160,7 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn snapshot(&self) -> StateSnapshot {
+        // The state already has the new type, so it can only be written in the new version.
         if self.version < T::VERSION {
             let why =
                 "some members still run an older version of the program, which could not read it";
@@ -190,6 +193,7 @@ impl<T: State> StateMachine for Machine<T> {
         let mut encoded = Vec::new();
         from.read_to_end(&mut encoded)?;
         let version = u16::from_le_bytes(version);
+        // With this kind of error, the node reports the state of another program, and not damage.
         let unsupported = |why| io::Error::new(io::ErrorKind::Unsupported, why);
         let old = OldState {
             version,

@@ -56,6 +56,8 @@ impl Connection {
     /// Connects, and logs in.
     pub(super) async fn open(endpoint: &EtcdEndpoint) -> Result<Self, MoveError> {
         let url = endpoint.url.trim_end_matches('/').to_owned();
+        // An invalid URL becomes one without a scheme, so it gets the same error as an incomplete
+        // one.
         let parsed: Uri = url.parse().unwrap_or_default();
         let (Some(scheme @ ("http" | "https")), Some(host), Some(port)) =
             (parsed.scheme_str(), parsed.host(), parsed.port_u16())
@@ -64,6 +66,7 @@ impl Connection {
                 "{url:?} is not a client URL of etcd; use one such as https://10.0.0.1:2379"
             )));
         };
+        // A URL has an IPv6 address in brackets, which neither the resolver nor TLS accepts.
         let host = host.trim_matches(['[', ']']);
         let connect = async {
             let stream = TcpStream::connect((host, port)).await?;
@@ -120,6 +123,8 @@ impl Connection {
             _ => return Err(format!("the answer is {}, without gRPC; {hint}", head.status).into()),
         }
         let mut message = body.to_bytes();
+        // Skip the head of the gRPC frame. The call has one message, so the rest of the body is
+        // that.
         message.advance(HEAD_BYTES.min(message.len()));
         Ok(message)
     }
@@ -151,6 +156,7 @@ async fn over_tls(
         let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
         all.map_err(|error| unreadable(file, error))
     };
+    // The system's root certificates are not loaded, so the CA must be given.
     let ca = endpoint.ca.as_ref().ok_or("https needs --cacert")?;
     let authorities: Vec<_> = certificates(ca)?;
     let mut roots = RootCertStore::empty();
@@ -170,6 +176,7 @@ async fn over_tls(
         }
         None => config.with_no_client_auth(),
     };
+    // gRPC needs HTTP/2, which a TLS client has to request in the handshake.
     config.alpn_protocols = vec![b"h2".to_vec()];
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let name = host.to_owned().try_into()?;

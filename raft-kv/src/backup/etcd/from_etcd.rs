@@ -44,6 +44,7 @@ pub async fn from_etcd(
     let etcd = &mut Connection::open(endpoint).await?;
     let (revision, keys) = count(etcd).await?;
     let mut import = Import::new(revision).map_err(|why| unfit("the revision".into(), &why))?;
+    // Leases come first, because the import leaves out a key whose lease it does not know.
     copy_leases(etcd, &mut import).await?;
     let mut unleased = BTreeSet::new();
     let copy = |kv: KeyValue| {
@@ -106,6 +107,7 @@ async fn read_keys(
         let request = RangeRequest {
             key: from,
             limit: limit as i64,
+            // All pages are read at one revision, so the copy is consistent even if etcd changes.
             revision: revision.cast_signed(),
             keys_only,
             ..all_keys()

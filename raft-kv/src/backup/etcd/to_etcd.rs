@@ -57,10 +57,12 @@ pub async fn to_etcd(
             kvs.map_err(|error| MoveError::Usage(format!("{}: {error}", backup.display())))?;
         match &kvs[..] {
             [] => break,
+            // A key with a lease is always alone in its batch, so only this case grants leases.
             [kv] => expired_keys += u64::from(!put(etcd, kv, &mut ungranted).await?),
             batch => put_all(etcd, batch).await?,
         }
     }
+    // The remaining leases have no keys, but their clients may still renew them.
     for (lease, ttl_ms) in ungranted {
         grant(etcd, lease, ttl_ms).await?;
     }
@@ -91,7 +93,7 @@ async fn put(
     kv: &KeyValue,
     ungranted: &mut BTreeMap<LeaseId, u64>,
 ) -> Result<bool, MoveError> {
-    // As late as possible, because nobody renews it during the copy.
+    // Grant the lease as late as possible, because no client renews it during the copy.
     if let Some(ttl_ms) = ungranted.remove(&kv.lease) {
         grant(etcd, kv.lease, ttl_ms).await?;
     }

@@ -75,7 +75,7 @@ fn restored_text(
         restored.state.file.last.index.0 + 1,
     )?;
     let address = options.cluster.get(&id).map_or("", String::as_str);
-    // Without TLS, a node listens only on its own machine, and knows no users.
+    // Without TLS, a node listens only on its own machine, and cannot authenticate users.
     let tls = match is_local(address) && !restored.is_closed {
         true => "",
         false => " --tls-dir DIR",
@@ -158,6 +158,8 @@ fn recovered_text(
         Some(last) => writeln!(out, "the log in use continues from a snapshot up to {last}")?,
         None => writeln!(out, "the log in use is complete from the first entry")?,
     }
+    // Later entries may have been committed without this node knowing, so the backup keeps them.
+    // The operator must know that some may never have been committed.
     if recovered.uncertain > 0 {
         writeln!(
             out,

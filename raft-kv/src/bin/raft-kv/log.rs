@@ -39,7 +39,7 @@ pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
     };
     let owner = match is_foreign(&verified.identity) {
         true => Owner::Other,
-        // The listing reports errors.
+        // A read error is ignored here, because the listing below reports it if it gets that far.
         false => entries::owner(records(&verified, 0).map_while(Result::ok)),
     };
     let mut out = BufWriter::new(io::stdout().lock());
@@ -91,6 +91,8 @@ fn open(dir: &Path) -> Result<Inspection, Failure> {
 
 /// The failure if a directory cannot be read.
 pub(crate) fn not_open(error: InspectError) -> Failure {
+    // A missing or empty directory is probably a wrong argument. A directory with other content, or
+    // one in use, is a problem with the data.
     let (status, message, hint) = match error {
         InspectError::Missing { dir } => (
             EXIT_USAGE,
@@ -148,6 +150,7 @@ type Checkpoint = (Incarnation, ItemIds);
 
 fn check_data_files(dir: &Path, (incarnation, ids): &Checkpoint) -> io::Result<()> {
     let mut data = DataFiles::open(OsFiles, dir, *incarnation)?;
+    // Only the check matters, so do not keep large values in memory.
     data.config.value_memory = 0;
     data.verify(|_| true);
     data.load(ids, &|| false).map(drop)

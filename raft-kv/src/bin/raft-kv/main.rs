@@ -191,7 +191,7 @@ pub(crate) fn exit_on_signal(
             }
         });
         let result = clean();
-        // Do not block if nobody reads standard error.
+        // Do not block if standard error is a pipe that is not being read.
         let _ = stderr::queue_lines();
         stderr::write_last(&format!("error: interrupted; {result}\n"));
         std::process::exit(128 + number);

@@ -73,7 +73,8 @@ fn entry(line: &mut Line, record: &OwnedRecord, owner: Owner) {
         }
         Payload::Command(bytes) => {
             line.add("type", "command");
-            // Without an operation, the command is about the session, and both can decode it.
+            // A command without an operation concerns only the session, so the store's decoder
+            // reads it for any state machine.
             let custom = match owner {
                 Owner::OtherMachine => wire::decode_custom(&bytes).ok(),
                 Owner::Store | Owner::Other => None,
@@ -82,6 +83,7 @@ fn entry(line: &mut Line, record: &OwnedRecord, owner: Owner) {
             decoded.map(|decoded| command(line, &decoded))
         }
     });
+    // An entry that cannot be decoded gets a note, so that the listing continues.
     if let Err(error) = decoded {
         line.add("problem", error.to_string());
     }
@@ -125,6 +127,7 @@ fn command(line: &mut Line, command: &Command) {
         excerpt(line, &custom.command);
     }
     let keys = match &command.operation {
+        // This command has no keys, so the field shows the new version instead.
         Some(Operation::SetClusterVersion(raise)) => {
             Some(json!({ "cluster_version": raise.version, "release": raise.release }))
         }
