@@ -1,11 +1,13 @@
 //! Real nodes that keep no large value in memory.
 
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use raft_kv::api::{Event, KeyRange, SortBy};
 use raft_kv::backup::{REVISION_JUMP, RestoreOptions, recover, restore};
 use raft_kv::client::Client;
+use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
 use raft_kv::node::{Exit, NodeConfig, Server};
 
 use crate::nodes::{Nodes, client_of, soon, until};
@@ -211,6 +213,7 @@ async fn a_backup_of_data_files_is_restored() {
     let mut new = Nodes::new(1);
     let options = RestoreOptions {
         backup,
+bases: Vec::new(),
         data_dir: new.config(1).data_dir,
         id: 1,
         cluster: new.cluster.clone(),
@@ -238,4 +241,60 @@ async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
     assert_eq!(recovered.lost_keys, [key(3)]);
     // The filler takes the place of the lost key.
     assert_eq!(recovered.backup.keys, Some(KEYS.into()));
+}
+
+/// Saves a backup, which is incremental if it has bases.
+async fn save(client: &Client, file: &Path, bases: &[PathBuf]) -> Result<Backup, BackupWriteError> {
+    let base = Backup::read_chain(bases).unwrap();
+    let mut stream = match &base {
+        Some(base) => client.incremental_backup(base).await.unwrap(),
+        None => client.backup().await.unwrap(),
+    };
+    let mut draft = BackupWriter::create(file, false).unwrap();
+    while let Some(bytes) = stream.next().await.unwrap() {
+        draft.write_all(&bytes).unwrap();
+    }
+    draft.finish_after(base.as_ref())
+}
+
+#[tokio::test]
+async fn incremental_backups_have_only_the_changes_and_restore_everything() {
+    let (mut nodes, client) = filled(1).await;
+    let files = ["full", "first", "second", "whole"].map(|name| nodes.home.path().join(name));
+    client.put(key(0), "changed later").await.unwrap();
+    client.put(key(KEYS), "deleted later").await.unwrap();
+    let full = save(&client, &files[0], &[]).await.unwrap().summary();
+    client.put(key(0), value(0)).await.unwrap();
+    let first = save(&client, &files[1], &files[..1]).await.unwrap().summary();
+    client.delete(key(KEYS)).await.unwrap();
+    let second = save(&client, &files[2], &files[..2]).await.unwrap().summary();
+    let whole = save(&client, &files[3], &[]).await.unwrap().summary();
+    assert_eq!(second.state_hash, whole.state_hash);
+    assert!(full.bytes > 3_000_000 && first.bytes < 12_000 && second.bytes < 7_000);
+
+    // Without the first increment, the new value of the first key is missing.
+    for bases in [&[], &files[..1]] {
+        let base = Backup::read_chain(bases).unwrap();
+        let refused = Backup::read_after(base.as_ref(), &files[2]).unwrap_err();
+        let is_named = |revision| Some(revision) == first.revision;
+        assert!(matches!(refused, BackupError::NeedsBase { revision, .. } if is_named(revision)));
+    }
+    nodes.stop_all().await;
+
+    let mut new = Nodes::new(1);
+    let options = RestoreOptions {
+        backup: files[2].clone(),
+        bases: files[..2].to_vec(),
+        data_dir: new.config(1).data_dir,
+        id: 1,
+        cluster: new.cluster.clone(),
+        revision_jump: REVISION_JUMP,
+        open_access: false,
+    };
+    restore(&options).unwrap();
+    has_all_keys(&new.run(evicting(new.config(1))).await).await;
+    let foreign = new.home.path().join("foreign");
+    let refused = save(&new.client(), &foreign, &files[..1]).await.unwrap_err();
+    assert!(refused.to_string().contains("needs a new full backup") && !foreign.exists());
+    new.stop_all().await;
 }

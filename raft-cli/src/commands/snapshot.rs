@@ -22,7 +22,7 @@ use crate::failure::{Exit, Failure, Outcome};
 /// `raft-kv restore` creates a new cluster from a backup.
 #[derive(Subcommand, Debug)]
 #[command(
-    after_help = "Example:\n  raft-cli snapshot save backup.snap && raft-cli snapshot verify backup.snap"
+    after_help = "Examples:\n  raft-cli snapshot save backup.snap && raft-cli snapshot verify backup.snap\n  raft-cli snapshot save changes.snap --base backup.snap"
 )]
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the whole cluster to a file
@@ -39,6 +39,10 @@ pub(crate) enum SnapshotCommand {
         /// Replace an existing file
         #[arg(long)]
         force: bool,
+        /// Save only what has changed since this backup; if that is incremental too, name its
+        /// bases before it
+        #[arg(long, value_name = "FILE")]
+        base: Vec<PathBuf>,
     },
     /// Check that a backup is complete and undamaged
     ///
@@ -46,6 +50,10 @@ pub(crate) enum SnapshotCommand {
     Verify {
         /// Backup file
         file: PathBuf,
+        /// Earlier backup that an incremental FILE builds on; repeat it for a chain, the oldest
+        /// first
+        #[arg(long, value_name = "FILE")]
+        base: Vec<PathBuf>,
     },
     /// Explain that servers restore backups, not clients
     #[command(hide = true)]
@@ -58,22 +66,23 @@ pub(crate) enum SnapshotCommand {
 
 pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) -> Outcome {
     match command {
-        SnapshotCommand::Save { file, force } => {
+        SnapshotCommand::Save { file, force, base } => {
             // The backup is then written as to any other pipe.
             let file = match file == Path::new("-") {
                 true => Path::new("/dev/stdout"),
                 false => &file,
             };
             let to_stdout = is_stdout(file);
-            match save(context, file, force).await {
+            match save(context, file, force, base).await {
                 // Print nothing else there, because the reader expects only the backup.
                 Ok(_) if to_stdout => Ok(()),
                 Err(failure) if to_stdout => Err(failure.answered()),
                 saved => print(context, &saved?),
             }
         }
-        SnapshotCommand::Verify { file } => {
-            let backup = blocking(move || Backup::read(&file)).await?;
+        SnapshotCommand::Verify { file, base } => {
+            let read = move || Backup::read_after(Backup::read_chain(&base)?.as_ref(), &file);
+            let backup = blocking(read).await?;
             print(context, &backup?.summary())
         }
         SnapshotCommand::Restore { .. } => {
@@ -83,15 +92,27 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
     }
 }
 
-async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Summary, Failure> {
+async fn save(context: &mut Context, file: &Path, force: bool, bases: Vec<PathBuf>) -> Result<Summary, Failure> {
+    let is_target = |base: &PathBuf| base.canonicalize().is_ok_and(|base| file.canonicalize().is_ok_and(|file| file == base));
+    if bases.iter().any(is_target) {
+        let message = format!("the new backup cannot replace {}, because it builds on it", file.display());
+        return Err(Failure::usage(message).hint("choose another name, or leave out --base"));
+    }
     let interrupted = || Failure::new(Exit::Other, "interrupted; nothing was saved");
     // Create the file first. If that is impossible, the user learns it before a long transfer.
     let mut draft = BackupWriter::create(file, force)?;
     let caught = context.interrupt.catch();
+    let base = tokio::select! {
+        base = blocking(move || Backup::read_chain(&bases)) => base??,
+        () = caught.signal() => return Err(interrupted()),
+    };
     // The time limit is for the first answer, and then for each part of the backup.
     let client = context.client();
     let fetched = async {
-        let mut stream = client.backup().await?;
+        let mut stream = match &base {
+            Some(base) => client.incremental_backup(base).await?,
+            None => client.backup().await?,
+        };
         fetch(&mut stream, &mut draft, file).await
     };
     tokio::select! {
@@ -99,7 +120,7 @@ async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Summary
         () = caught.signal() => return Err(interrupted()),
     }
     let part = BackupWriter::part_of(file);
-    let mut finished = pin!(blocking(move || draft.finish()));
+    let mut finished = pin!(blocking(move || draft.finish_after(base.as_ref())));
     let backup = tokio::select! {
         backup = &mut finished => backup??,
         // Until the file has its final name, removing it is enough to stop the other thread.
@@ -205,6 +226,7 @@ impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Failure {
         let exit = match error {
             BackupError::Missing { .. } => Exit::NotFound,
+            _ if error.is_misnamed() => Exit::Usage,
             _ => Exit::Other,
         };
         Failure::new(exit, error.to_string())

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Client;
 use super::admin::AdminError;
+use super::backup_file::Backup;
 use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End};
 use crate::api::{BackupChunk, Reply, RequestError};
@@ -69,10 +70,25 @@ impl Client {
     /// # Errors
     /// [`BackupFailure::NotBegun`].
     pub async fn backup(&self) -> Result<BackupStream, BackupFailure> {
+        self.begin_backup(0).await
+    }
+
+    /// Like [`backup`](Self::backup), but leaves out the keys that an earlier backup of this
+    /// cluster has. The result can only be [read](Backup::read_after) together with that one. A
+    /// state machine other than the store is always sent whole.
+    ///
+    /// # Errors
+    /// [`BackupFailure::NotBegun`].
+    pub async fn incremental_backup(&self, base: &Backup) -> Result<BackupStream, BackupFailure> {
+        self.begin_backup(base.summary().revision.unwrap_or(0)).await
+    }
+
+    async fn begin_backup(&self, base: u64) -> Result<BackupStream, BackupFailure> {
         let ask = |address| Ask::Backup {
             address,
             id: 0,
             offset: 0,
+            base,
         };
         // Each chunk may take this time again, however long the whole backup takes.
         let silence = self.deadline().saturating_duration_since(Instant::now());
@@ -135,6 +151,7 @@ impl BackupStream {
                 address: address.clone(),
                 id: self.id,
                 offset: received,
+ base: 0,
             };
             let why = match self.client.until(deadline).ask(ask).await {
                 End::Replied {

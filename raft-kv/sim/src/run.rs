@@ -14,6 +14,7 @@ use crate::faults::damage::Data;
 use crate::faults::{Fault, Occurrence};
 use crate::invariants::Violation;
 use crate::network::Endpoint;
+use crate::node::process::Process;
 use crate::setup::Setup;
 use crate::trace::Record;
 use crate::world::{Checked, World};
@@ -22,6 +23,8 @@ use crate::world::{Checked, World};
 const ENOUGH: u64 = 200;
 /// An operation of a client ends within this time, also if it cannot succeed.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
+/// A watcher receives the whole history of a run within this time.
+const WATCHERS_CATCH_UP: Duration = Duration::from_secs(10);
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -147,23 +150,30 @@ impl<A: App> World<A> {
         Ok(result)
     }
 
-    /// Checks that the nodes get the whole history since the last compaction.
+    /// Checks that the nodes get the whole history since the last compaction. If faults may have
+    /// destroyed a part of it, they must at least end their search for it.
     fn wait_for_history(&mut self, good: &[usize]) -> Checked {
-        if self.setup.may_lose_history() {
-            return Ok(());
-        }
+        let may_be_lost = self.setup.may_lose_history();
+        let is_settled = |process: &Process<A>| {
+            let archive = process.replica.history().archive();
+            let memory = A::store(&process.replica.machine().inner).map(Store::history);
+            memory.is_none_or(|memory| match may_be_lost {
+                true => !archive.is_fetching(memory),
+                false => archive.oldest(memory) == memory.compacted(),
+            })
+        };
+        let began = self.now();
         // A node that has asked in vain during the faults pauses for a long time.
         let invariant = "L8 every node has the history since the last compaction";
         self.wait_for(Duration::from_secs(240), invariant, |world| {
-            let processes = good
-                .iter()
-                .filter_map(|&host| world.hosts[host].process.as_ref());
-            processes.into_iter().all(|process| {
-                let archive = process.replica.history().archive();
-                let memory = A::store(&process.replica.machine().inner).map(Store::history);
-                memory.is_none_or(|memory| archive.oldest(memory) == memory.compacted())
-            })
-        })
+            let processes = good.iter().map(|&host| &world.hosts[host].process);
+            processes.flatten().all(is_settled)
+        })?;
+        // Watchers of old revisions have waited for the same thing, and go on now.
+        match self.now() > began {
+            true => self.run_until(self.now() + WATCHERS_CATCH_UP),
+            false => Ok(()),
+        }
     }
 
     /// Checks liveness (L1 to L10). The faults end, and a majority of the nodes continues. The

@@ -22,6 +22,8 @@ pub const REVISION_JUMP: u64 = 1 << 40;
 pub struct RestoreOptions {
     /// The backup file.
     pub backup: PathBuf,
+    /// If it is incremental: the full backup and the incremental ones before it, the oldest first.
+    pub bases: Vec<PathBuf>,
     /// The directory to create. It must not exist, or be empty.
     pub data_dir: PathBuf,
     /// The id of the node.
@@ -88,7 +90,9 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     // would be empty.
     check_initial_members(&initial_members, NodeId(options.id))?;
     config.validate()?;
-    let mut backup = Backup::read(&options.backup)?;
+    let base = Backup::read_chain(&options.bases)?;
+    let mut backup = Backup::read_after(base.as_ref(), &options.backup)?;
+    drop(base);
     if options.open_access {
         backup.state.open_access();
     }

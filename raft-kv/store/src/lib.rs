@@ -336,7 +336,7 @@ impl Store {
             alarms: BTreeSet::new(),
             lessor: Lessor::new(settings.long_ttl_ms),
             is_proposer: false,
-            key_source: KeySource::Snapshot,
+            key_source: KeySource::default(),
         }
     }
 

@@ -227,17 +227,26 @@ impl StateSnapshot {
     /// # Errors
     /// An error of the writer or of the state machine.
     pub fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
-        (self.write)(out)?;
-        self.store.map_or(Ok(()), |store| store.write_to(out))
+        self.write_as(Form::Whole, out)
+    }
+
+    /// Like [`write_to`](Self::write_to), but a store leaves out the keys that it has had since
+    /// this revision. Restoring needs [`Store::supply_base`] then.
+    #[doc(hidden)]
+    pub fn write_incremental_to(self, base: u64, out: &mut dyn io::Write) -> io::Result<()> {
+        self.write_as(Form::Incremental(base), out)
     }
 
     /// Like [`write_to`](Self::write_to), but without the [items](Store::checkpoint_items) of a
     /// store. Restoring needs [`Store::supply_items`] then.
     #[doc(hidden)]
     pub fn write_checkpoint_to(self, out: &mut dyn io::Write) -> io::Result<()> {
+        self.write_as(Form::Checkpoint, out)
+    }
+
+    fn write_as(self, form: Form, out: &mut dyn io::Write) -> io::Result<()> {
         (self.write)(out)?;
-        self.store
-            .map_or(Ok(()), |store| store.write_as(Form::Checkpoint, out))
+        self.store.map_or(Ok(()), |store| store.write_as(form, out))
     }
 }
 

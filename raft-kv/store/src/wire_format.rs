@@ -230,7 +230,7 @@
 //! | 1 | read | query; stale `bool`; least applied index `u64` |
 //! | 2 | status | |
 //! | 3 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause |
-//! | 4 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64` |
+//! | 4 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64`; for a new incremental backup the revision of its base `u64`, otherwise 0 |
 //! | 5 | a query of leases | 0 a lease: lease `u64`, after: bytes; 1 leases: after `u64`, limit `u64`; 2 keep alive: lease `u64` |
 //! | 6 | watch | keys; from revision `u64`, where 0 means the next change; want previous `bool` |
 //! | 7 | end a watch | the number of the frame that began it `u64` |

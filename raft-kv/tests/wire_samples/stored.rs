@@ -172,8 +172,8 @@ pub(super) fn backups() -> Vec<Sample> {
     vec![
         (
             "backup",
-            Value::Request(Request::Backup { id: 7, offset: 512 }),
-            "010104078004",
+            Value::Request(Request::Backup { id: 7, offset: 512, base: 3 }),
+            "01010407800403",
         ),
         (
             "backup reply",

@@ -69,6 +69,24 @@ impl Backup {
     /// # Errors
     /// See [`BackupError`].
     pub fn read(path: &Path) -> Result<Self, BackupError> {
+        Self::read_after(None, path)
+    }
+
+    /// Reads a full backup and the incremental ones after it, the oldest first. Returns the last.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn read_chain(paths: &[PathBuf]) -> Result<Option<Self>, BackupError> {
+        let next = |base: Option<Self>, path: &PathBuf| Self::read_after(base.as_ref(), path).map(Some);
+        paths.iter().try_fold(None, next)
+    }
+
+    /// Like [`read`](Self::read), for a backup that may be incremental. The result has the whole
+    /// state, and reads large values from the files of both.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn read_after(base: Option<&Self>, path: &Path) -> Result<Self, BackupError> {
         let (head, file, mut reader, values) = open(path)?;
         let foreign = |detail| BackupError::Foreign {
             file: path.to_path_buf(),
@@ -82,6 +100,15 @@ impl Backup {
         }
         let mut store = store::with_sessions(Settings::default());
         store.leave_values_in(values);
+        if let Some(base) = base {
+            // Items of another cluster may have the same ids, but other content.
+            if base.head.cluster != head.cluster {
+                return Err(BackupError::OtherCluster { cluster: head.cluster, base: base.head.cluster });
+            }
+            if let BackupState::Store(base) = &base.state {
+                store.supply_base(base);
+            }
+        }
         let state = match store.restore(file.last, &mut reader) {
             Ok(()) => Ok(BackupState::Store(store)),
             // It belongs to another program.
@@ -225,6 +252,22 @@ pub enum BackupError {
         /// What is wrong.
         what: String,
     },
+    /// The backup is incremental, and its base is missing or is not the right one.
+    #[error("{}: it has only the changes after revision {revision}; name the backup of that revision with --base, after its own bases", file.display())]
+    NeedsBase {
+        /// The file.
+        file: PathBuf,
+        /// The revision of the base.
+        revision: u64,
+    },
+    /// The base belongs to another cluster.
+    #[error("the backup belongs to cluster {cluster}, but its base to cluster {base}; a restored cluster needs a new full backup")]
+    OtherCluster {
+        /// The cluster of the backup.
+        cluster: ClusterId,
+        /// The cluster of the base.
+        base: ClusterId,
+    },
     /// A newer release has created the file.
     #[error("{}: {what}; use the release that created it, or a newer one", file.display())]
     Newer {
@@ -244,6 +287,12 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    /// Whether other files would help, because these are not damaged but wrongly named.
+    #[must_use]
+    pub fn is_misnamed(&self) -> bool {
+        matches!(self, Self::Missing { .. } | Self::NeedsBase { .. } | Self::OtherCluster { .. })
+    }
+
     pub(super) fn of_file(path: &Path, error: SnapshotReadError) -> Self {
         let file = path.to_path_buf();
         match error {
@@ -304,6 +353,7 @@ impl BackupError {
         };
         match error {
             StoreSnapshotError::Io { source, .. } => Self::of_read(path, source),
+            StoreSnapshotError::NeedsBase { revision } => Self::NeedsBase { file, revision },
             error @ (StoreSnapshotError::UnknownVersion { .. }
             | StoreSnapshotError::ClusterVersionTooNew { .. }) => Self::Newer {
                 file,

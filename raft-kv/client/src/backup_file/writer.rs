@@ -75,6 +75,7 @@ impl BackupWriteError {
                 | Self::Directory(_)
                 | Self::Unfit { .. }
                 | Self::NoDirectory { .. }
+                | Self::Verify(BackupError::NeedsBase { .. } | BackupError::OtherCluster { .. })
         )
     }
 }
@@ -146,7 +147,15 @@ impl BackupWriter {
     ///
     /// # Errors
     /// See [`BackupWriteError`]. No file is left.
-    pub fn finish(mut self) -> Result<Backup, BackupWriteError> {
+    pub fn finish(self) -> Result<Backup, BackupWriteError> {
+        self.finish_after(None)
+    }
+
+    /// Like [`finish`](Self::finish), for a backup that may be incremental.
+    ///
+    /// # Errors
+    /// See [`BackupWriteError`]. No file is left.
+    pub fn finish_after(mut self, base: Option<&Backup>) -> Result<Backup, BackupWriteError> {
         let failed = |what, source| BackupWriteError::Io {
             file: self.path.clone(),
             what,
@@ -155,7 +164,7 @@ impl BackupWriter {
         let synced = self.file.flush().and_then(|()| self.file.sync_all());
         synced.map_err(|source| failed("sync it", source))?;
         // Damage should be noticed now, and not when the backup is needed.
-        let backup = Backup::read(&self.part)?;
+        let backup = Backup::read_after(base, &self.part)?;
         if let Some(stream) = &mut self.stream {
             let part = File::open(&self.part);
             // Remove the file first: the process may be killed while nobody reads the pipe.

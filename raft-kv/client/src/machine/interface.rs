@@ -63,6 +63,8 @@ pub enum Ask {
         id: u64,
         /// The offset of the chunk.
         offset: u64,
+        /// For a new incremental backup, the revision of its base. Otherwise 0.
+        base: u64,
     },
 }
 

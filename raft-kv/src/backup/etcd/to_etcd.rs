@@ -6,7 +6,7 @@ use std::path::Path;
 use super::connection::Connection;
 use super::{EtcdEndpoint, MoveError, Moved, count};
 use crate::api::{KeyValue, LeaseId};
-use crate::client::backup_file::{Backup, BackupState};
+use crate::client::backup_file::{Backup, BackupError, BackupState};
 use crate::etcd::proto::etcdserverpb::request_op::Request;
 use crate::etcd::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, PutRequest, PutResponse, RequestOp, TxnRequest,
@@ -53,8 +53,10 @@ pub async fn to_etcd(
                 .map(|item| item.to_key_value(fetch))
                 .collect::<Vec<_>>()
         });
-        let kvs =
-            kvs.map_err(|error| MoveError::Usage(format!("{}: {error}", backup.display())))?;
+        let kvs = kvs.map_err(|error| BackupError::Io {
+            file: backup.to_path_buf(),
+            what: error.to_string(),
+        })?;
         match &kvs[..] {
             [] => break,
             // A key with a lease is always alone in its batch, so only this case grants leases.

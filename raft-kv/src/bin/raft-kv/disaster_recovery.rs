@@ -19,6 +19,7 @@ use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};
 pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
     let options = RestoreOptions {
         backup: flags.snapshot,
+bases: flags.base,
         data_dir: flags.data_dir,
         id: flags.id,
         cluster: flags.cluster.0,
@@ -35,8 +36,8 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
             RestoreError::InitialMembers(_)
             | RestoreError::Config(_)
             | RestoreError::Jump(_)
-            | RestoreError::Directory(DirectoryError::NotNew { .. })
-            | RestoreError::Backup(BackupError::Missing { .. }) => EXIT_USAGE,
+            | RestoreError::Directory(DirectoryError::NotNew { .. }) => EXIT_USAGE,
+            RestoreError::Backup(error) if error.is_misnamed() => EXIT_USAGE,
             RestoreError::Backup(BackupError::Io { .. }) => EXIT_OTHER,
             _ => EXIT_DATA,
         };

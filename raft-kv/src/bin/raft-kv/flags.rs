@@ -94,6 +94,10 @@ pub(crate) struct RestoreFlags {
     /// `raft-kv recover` or `raft-kv from-etcd`
     #[arg(value_name = "SNAPSHOT")]
     pub(crate) snapshot: PathBuf,
+    /// Earlier backup that an incremental SNAPSHOT builds on; repeat it for a chain, the oldest
+    /// first
+    #[arg(long, value_name = "FILE")]
+    pub(crate) base: Vec<PathBuf>,
     /// Directory to create; it must not exist, or be empty
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: PathBuf,

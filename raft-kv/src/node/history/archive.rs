@@ -69,6 +69,11 @@ impl Archive {
         self.span_with(first).map_or(first, |span| span.last + 1)
     }
 
+    /// Whether the node is still looking for older revisions at other members.
+    pub fn is_fetching(&self, memory: &History) -> bool {
+        self.check(memory, self.oldest(memory) - 1) == Err(Unavailable::NotYet)
+    }
+
     /// Checks that a revision is not too old.
     pub(crate) fn check(&self, memory: &History, revision: Revision) -> Result<(), Unavailable> {
         let oldest = self.oldest(memory);

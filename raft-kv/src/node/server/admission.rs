@@ -10,7 +10,7 @@ use super::backup::CHUNK_BYTES;
 use super::response::{REPLY_BYTES_MAX, StoreRead};
 use crate::access::need::{self, Need};
 use crate::access::{Caller, Rules};
-use crate::api::{Admin, Command, Header, Operation, Request, RequestError, Revision, Watch};
+use crate::api::{Revision, Admin, Command, Header, Operation, Request, RequestError, Revision, Watch};
 use crate::node::StateMachine;
 use crate::node::config::COMMAND_BYTES_MAX;
 use crate::node::replica::Freshness;
@@ -43,6 +43,7 @@ pub enum Admitted {
     Backup {
         id: u64,
         offset: u64,
+        base: Revision,
     },
     Watch(Watch),
     Unwatch {
@@ -139,7 +140,7 @@ impl Admission<'_> {
             }
             Request::Status => Ok(Admitted::Status),
             Request::Admin(admin) => Ok(Admitted::Admin(admin)),
-            Request::Backup { id, offset } => Ok(Admitted::Backup { id, offset }),
+            Request::Backup { id, offset, base } => Ok(Admitted::Backup { id, offset, base }),
             Request::Lease(question) => self.linearizable(StoreRead::Lease(question)),
             Request::Access => self.linearizable(StoreRead::Access),
             Request::Watch(watch) => {

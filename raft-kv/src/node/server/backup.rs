@@ -19,7 +19,7 @@ use super::admin::{ask, read};
 use super::requests::{Request, RequestQueue};
 use super::response::not_done;
 use crate::access::Caller;
-use crate::api::{BackupChunk, RequestError};
+use crate::api::{BackupChunk, RequestError, Revision};
 use crate::node::replica::{Freshness, NotDone};
 use crate::node::{StateSnapshot, random};
 use crate::wire::{self, SnapshotHead};
@@ -67,16 +67,18 @@ impl Default for Backups {
 
 impl Backups {
     /// Returns the chunk of backup `id` at `offset`. This must be the next chunk, or the last one
-    /// again, in case the response was lost. `id` 0 starts a backup.
+    /// again, in case the response was lost. `id` 0 starts a backup, which is incremental unless
+    /// `base` is 0.
     pub(super) async fn chunk(
         self: &Arc<Self>,
         inbox: &RequestQueue,
         caller: Caller,
         id: u64,
         offset: u64,
+        base: Revision,
     ) -> Result<BackupChunk, RequestError> {
         let id = match id {
-            0 => self.begin(inbox, caller).await?,
+            0 => self.begin(inbox, caller, base).await?,
             id => id,
         };
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());
@@ -92,6 +94,7 @@ impl Backups {
         self: &Arc<Self>,
         inbox: &RequestQueue,
         caller: Caller,
+        base: Revision,
     ) -> Result<u64, RequestError> {
         // Each backup keeps a copy of the state in memory, so there may only be a few.
         let slot = self.slots.clone().try_acquire_owned();
@@ -103,7 +106,7 @@ impl Backups {
         // Encoding a large state takes long.
         std::thread::Builder::new()
             .name("backup".into())
-            .spawn(move || encode(&head, image, encoded))
+            .spawn(move || encode(&head, image, base, encoded))
             .map_err(|_| RequestError::Busy)?;
         let (sender, requests) = mpsc::channel(WAITING_REQUESTS_MAX);
         self.open().insert(id, sender);
@@ -196,23 +199,27 @@ async fn serve(
 fn encode(
     head: &SnapshotHead,
     image: StateSnapshot,
+    base: Revision,
     encoded: mpsc::Sender<Result<EncodedChunk, String>>,
 ) {
     let out = Chunks {
         buffer: BytesMut::with_capacity(CHUNK_BYTES),
         encoded: encoded.clone(),
     };
-    if let Err(error) = try_encode(head, image, out) {
+    if let Err(error) = try_encode(head, image, base, out) {
         // This fails only if the backup has ended.
         let _ = encoded.blocking_send(Err(error.to_string()));
     }
 }
 
-fn try_encode(head: &SnapshotHead, image: StateSnapshot, out: Chunks) -> io::Result<()> {
+fn try_encode(head: &SnapshotHead, image: StateSnapshot, base: Revision, out: Chunks) -> io::Result<()> {
     let last = head.snapshot.last;
     let mut encoder = SnapshotEncoder::new(last.index.0, last.term.0, out)?;
     encoder.write_all(&wire::encode_snapshot_head(head))?;
-    image.write_to(&mut encoder)?;
+    match base {
+        0 => image.write_to(&mut encoder)?,
+        base => image.write_incremental_to(base, &mut encoder)?,
+    }
     let (_, out) = encoder.finish()?;
     out.end()
 }

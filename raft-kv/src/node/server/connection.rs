@@ -394,7 +394,7 @@ impl Connection {
             // These two may take long. They run in other tasks, so the connection keeps serving
             // requests.
             Ok(Admitted::Admin(admin)) => self.administer(admin, answer),
-            Ok(Admitted::Backup { id, offset }) => self.back_up(id, offset, answer),
+            Ok(Admitted::Backup { id, offset, base }) => self.back_up(id, offset, base, answer),
             Ok(Admitted::Watch(watch)) => {
                 self.service.traffic.watched();
                 // It is counted now, and not when it is answered.
@@ -491,10 +491,10 @@ impl Connection {
 
     /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
     /// yet.
-    fn back_up(&self, id: u64, offset: u64, answer: Responder) {
+    fn back_up(&self, id: u64, offset: u64, base: u64, answer: Responder) {
         let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
         tokio::spawn(async move {
-            let chunk = service.backups.chunk(&inbox, caller, id, offset).await;
+            let chunk = service.backups.chunk(&inbox, caller, id, offset, base).await;
             if chunk.as_ref().is_ok_and(|chunk| chunk.end) {
                 service.traffic.backed_up();
             }

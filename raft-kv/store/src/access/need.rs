@@ -66,7 +66,7 @@ pub fn of_request<'a>(request: &'a Request, check: Check<'_, 'a>) -> Result<(), 
             min_applied: _,
         } => of_query(query, check),
         Request::Status => check(Need::KnownUser),
-        Request::Admin(_) | Request::Backup { id: _, offset: _ } | Request::Access => {
+        Request::Admin(_) | Request::Backup { .. } | Request::Access => {
             check(Need::Admin)
         }
         Request::Lease(question) => of_lease_request(question, check),

@@ -300,6 +300,9 @@ pub enum Request {
         id: u64,
         /// The offset of the chunk in the backup file, in bytes.
         offset: u64,
+        /// For a new backup: the revision of an earlier one, whose keys it leaves out. 0 for all
+        /// keys.
+        base: Revision,
     },
     /// Read or renew leases, linearizably.
     Lease(LeaseRequest),

@@ -41,6 +41,12 @@ pub enum StoreSnapshotError {
         /// The newest cluster version that this release supports.
         version_max: u16,
     },
+    /// It is an incremental backup, and its base is missing or lacks keys.
+    #[error("snapshot of the store: it has only the changes after revision {revision}")]
+    NeedsBase {
+        /// The revision of the base.
+        revision: u64,
+    },
     /// The snapshot ends too early.
     #[error("snapshot of the store, {place}: the bytes end too early")]
     Truncated {
@@ -86,7 +92,7 @@ pub enum StoreSnapshotError {
 /// A position in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSnapshotPosition {
-    /// The part: `head`, `access`, `lease`, `key`, `revision` or `end`.
+    /// The part, such as `head`, `lease`, `key` or `end`.
     pub part: &'static str,
     /// The number of the item in the part, from 1. 0 if the part has only one.
     pub number: u64,

@@ -35,7 +35,7 @@ pub(super) fn write(out: &mut FieldWriter<'_>, history: &History, form: Form) ->
             for item in inline(items) {
                 match form {
                     Form::Whole => out.record(item)?,
-                    Form::Checkpoint => out.id(item.id())?,
+                    Form::Checkpoint | Form::Incremental(_) => out.id(item.id())?,
                 }
             }
         }

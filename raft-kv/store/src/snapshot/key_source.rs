@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::StoreSnapshotError;
+use super::{StoreSnapshotError, incremental};
 use super::fields::FieldReader;
 use crate::Store;
 use crate::item::{Item, ItemId};
@@ -15,16 +15,16 @@ use crate::wire::ItemIds;
 /// The number of items that are prefetched together.
 const PREFETCHED: usize = 64;
 
-/// The source of the keys for the next restore.
+/// What the next restore uses besides the snapshot. By default, the snapshot has all keys, and all
+/// values go into memory.
 #[derive(Clone, Default)]
-pub(crate) enum KeySource {
-    /// The snapshot has them, and all values go into memory.
-    #[default]
-    Snapshot,
-    /// The snapshot has them, and some values stay in its file.
-    File(ValuesInFile),
-    /// The snapshot is a checkpoint, with these items in the order of their ids.
-    Supplied(Vec<Item>),
+pub(crate) struct KeySource {
+    /// The file of the snapshot, if some values may stay in it.
+    file: Option<ValuesInFile>,
+    /// The items of a checkpoint, in the order of their ids.
+    supplied: Option<Vec<Item>>,
+    /// The items of an earlier backup, in the same order.
+    base: Option<Vec<Item>>,
 }
 
 /// Lets a store leave values in the file that it is restored from. So a backup may be larger than
@@ -72,19 +72,27 @@ impl<R: io::Read> io::Read for Counting<R> {
 impl Store {
     /// Lets the next restore leave values in its file.
     pub fn leave_values_in(&mut self, file: ValuesInFile) {
-        self.key_source = KeySource::File(file);
+        self.key_source.file = Some(file);
     }
 
     /// Supplies the items, in the order of their ids, for restoring a checkpoint.
     pub fn supply_items(&mut self, items: Vec<Item>) {
-        self.key_source = KeySource::Supplied(items);
+        self.key_source.supplied = Some(items);
+    }
+
+    /// Supplies the state of an earlier backup, for restoring an incremental one.
+    pub fn supply_base(&mut self, base: &Self) {
+        self.key_source.base = Some(incremental::sorted_items(base));
     }
 }
 
 /// Gets the items of a snapshot from their source.
 pub(super) enum ItemReader {
-    /// The file, if values may stay in it, and the offset of the store in it.
-    Inline(Option<(ValuesInFile, u64)>),
+    Inline {
+        /// The file, if values may stay in it, and the offset of the store in it.
+        file: Option<(ValuesInFile, u64)>,
+        base: Option<Vec<Item>>,
+    },
     Supplied {
         keys: std::vec::IntoIter<Item>,
         /// The items that only the history has.
@@ -95,17 +103,39 @@ pub(super) enum ItemReader {
 impl ItemReader {
     /// Call it before anything of the store is read.
     pub(super) fn new(source: KeySource) -> Self {
-        match source {
-            KeySource::Snapshot => Self::Inline(None),
-            KeySource::File(file) => {
-                let start = file.position.load(Ordering::Relaxed);
-                Self::Inline(Some((file, start)))
-            }
-            KeySource::Supplied(items) => Self::Supplied {
-                keys: items.into_iter(),
-                past: BTreeMap::new(),
+        let with_start = |file: ValuesInFile| {
+            let start = file.position.load(Ordering::Relaxed);
+            (file, start)
+        };
+        match source.supplied {
+            Some(items) => Self::supplied(items),
+            None => Self::Inline {
+                file: source.file.map(with_start),
+                base: source.base,
             },
         }
+    }
+
+    fn supplied(items: Vec<Item>) -> Self {
+        Self::Supplied {
+            keys: items.into_iter(),
+            past: BTreeMap::new(),
+        }
+    }
+
+    /// Reads the new items of an incremental backup. The rest of it is like a checkpoint.
+    pub(super) fn add_to_base(
+        &mut self,
+        from: &mut FieldReader<'_>,
+    ) -> Result<(), StoreSnapshotError> {
+        let Self::Inline { file, base } = self else {
+            return Err(from.malformed("a checkpoint cannot be incremental"));
+        };
+        let items = incremental::read(from, base.take(), |from| {
+            Ok(placed(from.item()?, file, from))
+        })?;
+        *self = Self::supplied(items);
+        Ok(())
     }
 
     /// Reads what a checkpoint has instead of its keys.
@@ -131,7 +161,7 @@ impl ItemReader {
     /// The item of the next key.
     pub(super) fn key(&mut self, from: &mut FieldReader<'_>) -> Result<Item, StoreSnapshotError> {
         match self {
-            Self::Inline(file) => Ok(placed(from.item()?, file, from)),
+            Self::Inline { file, .. } => Ok(placed(from.item()?, file, from)),
             Self::Supplied { keys, .. } => {
                 if keys.len().is_multiple_of(PREFETCHED) {
                     Item::prefetch(keys.as_slice().iter().take(PREFETCHED));
@@ -148,7 +178,7 @@ impl ItemReader {
         key: &[u8],
     ) -> Result<Item, StoreSnapshotError> {
         match self {
-            Self::Inline(file) => Ok(placed(from.record(key)?, file, from)),
+            Self::Inline { file, .. } => Ok(placed(from.record(key)?, file, from)),
             Self::Supplied { past, .. } => {
                 let (revision, step) = (from.u64()?, from.u32()?);
                 let item = past.remove(&ItemId { revision, step });

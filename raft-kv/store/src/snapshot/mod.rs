@@ -6,6 +6,7 @@
 mod error;
 mod fields;
 mod history;
+mod incremental;
 mod key_source;
 
 use std::collections::BTreeSet;
@@ -16,7 +17,7 @@ use raft_core::Index;
 
 use super::{FIRST_REVISION, Settings, Store};
 use crate::access::{Access, Rules};
-use crate::api::{Alarm, AlarmKind};
+use crate::api::{Alarm, AlarmKind, Revision};
 use crate::command::ALARMS_MAX;
 use crate::history::History;
 use crate::item::{Item, Metadata};
@@ -47,6 +48,8 @@ pub(super) const NUMBERS_END: u64 = i64::MAX as u64;
 pub(crate) enum Form {
     Whole,
     Checkpoint,
+    /// Only the items after this revision. An earlier backup has the others.
+    Incremental(Revision),
 }
 
 impl Store {
@@ -73,7 +76,8 @@ impl Store {
         out.u8(STORE_SNAPSHOT_VERSION)?;
         // The length is at most 64.
         out.u8(u8::try_from(self.raised_by.len()).unwrap_or(0))?;
-        out.u16(0)?;
+        out.u8(u8::from(matches!(form, Form::Incremental(_))))?;
+        out.u8(0)?;
         self.write_head(&mut out)?;
         out.u64(self.rules.version())?;
         out.counted(self.rules.encoded())?;
@@ -90,9 +94,12 @@ impl Store {
             out.u64(found.remaining_ms)?;
             out.owner(&found.owner)?;
         }
+        if let Form::Incremental(base) = form {
+            incremental::write(&mut out, self, base)?;
+        }
         match form {
             Form::Whole => self.keys.iter().try_for_each(|item| out.item(item))?,
-            Form::Checkpoint => {
+            Form::Checkpoint | Form::Incremental(_) => {
                 let past: BTreeSet<_> = history::past_items(&self.history).map(Item::id).collect();
                 out.counted(ItemIds::from_iter(past).encoded())?;
             }
@@ -141,7 +148,7 @@ impl Store {
     /// What is wrong and where, or that a newer release has written the snapshot, or the
     /// error of the reader.
     pub fn read_from(from: &mut dyn io::Read) -> Result<Self, StoreSnapshotError> {
-        Self::read_supporting(from, CLUSTER_VERSION_MAX, KeySource::Snapshot)
+        Self::read_supporting(from, CLUSTER_VERSION_MAX, KeySource::default())
     }
 
     /// Like [`read_from`](Self::read_from), but supports cluster versions up to `version_max`.
@@ -150,15 +157,19 @@ impl Store {
         version_max: u16,
         keys: KeySource,
     ) -> Result<Self, StoreSnapshotError> {
-        let items = &mut ItemReader::new(keys);
+        let mut items = ItemReader::new(keys);
         let mut from = FieldReader::new(from);
         let front = read_front(&mut from, version_max)?;
+        let is_incremental = front.is_incremental;
         let (mut store, counts) = read_head(&mut from, front, version_max)?;
         read_access(&mut from, &mut store)?;
         read_alarms(&mut from, &mut store)?;
         read_leases(&mut from, &mut store, counts.leases)?;
-        read_keys(&mut from, &mut store, counts.keys, items)?;
-        history::read(&mut from, &mut store, items)?;
+        if is_incremental {
+            items.add_to_base(&mut from)?;
+        }
+        read_keys(&mut from, &mut store, counts.keys, &mut items)?;
+        history::read(&mut from, &mut store, &mut items)?;
         from.at("end", 0);
         let written = from.u64()?;
         // Finds all damage that the checks of the single items cannot find.
@@ -179,6 +190,7 @@ struct Counts {
 
 /// The first fields, which are the same in all versions.
 struct Front {
+    is_incremental: bool,
     cluster_version: u16,
     settings_cluster_version: u16,
     raised_by: String,
@@ -191,7 +203,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     let name_bytes = usize::from(from.u8()?);
     let name_fits = name_bytes <= RELEASE_BYTES_MAX;
     from.check(name_fits, "a release's name is longer than it can be")?;
-    let reserved = from.u16()?;
+    let (is_incremental, reserved) = (from.u8()?, from.u8()?);
     let cluster_version = from.u16()?;
     let settings_cluster_version = from.u16()?;
     let raised_by = String::from_utf8(from.bytes(name_bytes)?.to_vec())
@@ -204,7 +216,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
         });
     }
     // Checked only for known versions, because a newer one may use these bytes.
-    from.check(reserved == 0, "a reserved byte is not 0")?;
+    from.check(is_incremental <= 1 && reserved == 0, "a reserved byte is not 0")?;
     if cluster_version > version_max {
         return Err(StoreSnapshotError::ClusterVersionTooNew {
             version: cluster_version,
@@ -213,6 +225,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
         });
     }
     Ok(Front {
+        is_incremental: is_incremental == 1,
         cluster_version,
         settings_cluster_version,
         raised_by,
@@ -230,6 +243,7 @@ fn read_head(
         cluster_version,
         settings_cluster_version,
         raised_by,
+        ..
     } = front;
     let settings = read_settings(from, settings_cluster_version)?;
     let mut store = Store::supporting(settings, version_max);

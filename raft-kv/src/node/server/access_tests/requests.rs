@@ -44,10 +44,10 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
             Needs::Known,
         ),
         ("access", Request::Access, Needs::Admin),
-        ("backup", Request::Backup { id: 0, offset: 0 }, Needs::Admin),
+        ("backup", Request::Backup { id: 0, offset: 0, base: 0 }, Needs::Admin),
         (
             "next chunk",
-            Request::Backup { id: 7, offset: 9 },
+            Request::Backup { id: 7, offset: 9, base: 0 },
             Needs::Admin,
         ),
         admin(
@@ -160,7 +160,7 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
         from: 0,
         want_previous: false,
     });
-    let backup = |id| Request::Backup { id, offset: 0 };
+    let backup = |id| Request::Backup { id, offset: 0, base: 0 };
     let refuses = |node: &Node, observed, user: &str, request: &Request| {
         let admission = Admission {
             caller: &caller(user),
