@@ -144,7 +144,7 @@ impl Failure {
             // missing.
             Some(FORMING_HINT)
         } else if any(knows_leader) && any(is_about_tls) {
-            // The message has the reason.
+            // The message already explains the TLS problem.
             None
         } else if any(knows_leader) {
             Some(
@@ -337,7 +337,8 @@ impl From<WriteError> for Failure {
             }
             WriteError::Refused(refusal) => refused_write(&refusal),
             WriteError::NotApplied(failure) => Failure {
-                // It says that nothing was applied, which the message of the failure does not.
+                // Keep the message of the write error, because only it says that nothing was
+                // applied.
                 message,
                 ..Failure::unavailable(&failure)
             },

@@ -294,7 +294,8 @@ impl Staged {
                 found: term,
             });
         }
-        // The first entry needs a start of its own: the real one may be compacted.
+        // The first entry of the log always gets a term start, because the real start of its term
+        // may be compacted.
         if term != self.last_term || self.last == self.base.index {
             self.term_starts.push((index, term));
         }

@@ -92,7 +92,8 @@ impl<F: Files> Inspection<F> {
             Err(error) => return Err(error.into()),
         }
         Ok(Inspection {
-            // Only now, because locking creates a file on some systems.
+            // Lock only a directory that contains a log, because locking creates a file on some
+            // systems.
             _lock: lock(&files, dir)?,
             files,
             dir: dir.to_path_buf(),

@@ -108,7 +108,8 @@ impl<F: Files> Log<F> {
         if self.superblock.facts.fallback == fallback {
             return Ok(());
         }
-        // Each write changes one copy. Either of them may be the only one that is left.
+        // Each write changes one copy of the superblock. Write both, because damage may destroy
+        // either.
         for _ in 0..2 {
             let written = (self.superblock).write(|facts| facts.fallback = fallback.to_vec());
             self.poison_on_error(written)?;
@@ -144,7 +145,7 @@ impl<F: Files> Log<F> {
         let staged = self.stage(batch)?;
         let replaces_log = staged.replaces_log();
         self.make_room(batch, replaces_log)?;
-        // Only now, because a new segment moves the end.
+        // Read the end after `make_room`, which may have started a new segment.
         let start = self.end.offset;
         self.encode_and_write(batch, &staged)?;
 
@@ -488,7 +489,8 @@ impl<F: Files> Log<F> {
         // can therefore detect that records are missing there.
         let written = write_checkpoint(&segment, &body, end, chain);
         let (end, chain) = self.poison_on_error(written)?;
-        // Into both copies, so that either one tells a repair where the log ends.
+        // Write both copies of the superblock, so that either one tells a repair where the log
+        // ends.
         for _ in 0..2 {
             let written = self.superblock.write(|facts| facts.segment_last = number);
             self.poison_on_error(written)?;
@@ -499,7 +501,8 @@ impl<F: Files> Log<F> {
             .rotations
             .fetch_add(1, Ordering::Relaxed);
         self.shared.files.keep(Arc::clone(&segment));
-        // Before the first entry, because a reader looks up the segment of each entry here.
+        // Register the segment before it receives an entry, because a reader looks up the segment
+        // of each entry here.
         {
             let mut view = self.shared.view_mut();
             view.segments.insert(number, SegmentInfo::of(&segment));
@@ -539,7 +542,7 @@ impl<F: Files> Log<F> {
         for op in others {
             encoder.push(&staged.as_written(op, encoder.buf.len()), false);
         }
-        // Only this mark makes the batch valid.
+        // Recovery accepts a batch only if its last record has the end flag.
         encoder.push(&staged.as_written(last, encoder.buf.len()), true);
         let chain = encoder.chain;
         assert_eq!(

@@ -150,10 +150,10 @@ impl<F: Files> Log<F> {
         sync_dir(&files, dir)?;
         let clean = is_clean(&superblock.facts, recovered.as_ref());
         superblock.confirm()?;
-        // Before the first record of this boot, so that no other boot ever gets the number.
+        // Store the boot number before any record of this boot, so that it is never used twice.
         superblock.write(|facts| facts.boot = boot)?;
-        // Before the superblock was durable, a power failure could have brought back an older one
-        // that still needs these segments.
+        // Remove segments only after the superblock is durable. Until then, a power failure could
+        // bring back an older superblock that still needs them.
         segment_dir.remove(removed)?;
         let mut preparer = Preparer::new(segment_dir, size, spares);
         let recovered = match recovered {
@@ -261,8 +261,9 @@ pub(crate) fn examine<F: Files>(
     }
     let recovered = recover(segment_dir, &superblock.facts, read_ahead)?;
     check_boot(&segment_dir.dir, superblock, &recovered)?;
-    // A crash interrupts one write, and the next opening repairs it first. So this is damage to
-    // the end of the log, and to the watermark that would have proved it.
+    // A crash interrupts only one write, so it cannot explain both an incomplete batch and a bad
+    // copy of the superblock. The end of the log is damaged, and the lost copy may have had the
+    // watermark that proves it.
     if let Some(tail) = recovered.trimmed.as_ref().filter(|_| superblock.one_copy) {
         let next = Some(recovered.index.last.saturating_add(1));
         return Err(OpenError::corrupt(

@@ -188,7 +188,7 @@ impl<F: Files> Preparer<F> {
 
     /// Returns segment `number` with space for `bytes`. Waits until it is ready.
     pub(crate) fn take(&mut self, number: u64, bytes: u64) -> Result<Segment<F>, Failure> {
-        // This was an earlier attempt. There may be space now.
+        // Discard the failure of an earlier attempt, because there may be space now.
         if matches!(&self.next, Next::Done(Err(failure)) if failure.is_temporary()) {
             self.next = Next::None;
         }

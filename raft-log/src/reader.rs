@@ -240,9 +240,9 @@ impl<F: Files> Reader<F> {
                 Ok(true) => {}
                 Ok(false) => return Ok(Attempt::Done),
                 // The file was recycled or removed because the segment was compacted meanwhile.
-                // This is no damage.
+                // This is not damage.
                 Err(_) if self.is_compacted(segment) => {
-                    // These are valid, and the caller reads on from there.
+                    // The records found so far are valid. The caller continues after them.
                     if !found.records.is_empty() {
                         return Ok(Attempt::Done);
                     }
@@ -333,7 +333,7 @@ impl Extent {
                 index: wanted,
             };
             let header = window.header(offset).map_err(failed)?.ok_or_else(corrupt)?;
-            // Other records, such as metadata, can stand between the entries.
+            // Other records, such as metadata, can be between the entries.
             if header.record_type == RecordType::Entry {
                 // The record is valid, but the index promised another one here.
                 if header.index != index {

@@ -488,6 +488,8 @@ fn is_written_but_invalid<F: Files>(
     };
     let from = offset + RECORD_HEADER_BYTES as u32;
     let to = from + header.length;
+    // Beyond the cleared area, a recycled file has old bytes. There, a sector that was never
+    // written need not contain zeros.
     if to > cleared_to(end, segment) || window.record(offset)?.is_some() {
         return Ok(false);
     }

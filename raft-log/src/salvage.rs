@@ -152,7 +152,7 @@ impl<F: Files> Salvage<F> {
             index: index.last,
             term: index.term(index.last).unwrap_or(0),
         };
-        // The newest opening may be only in a lost copy of the superblock.
+        // Skip one boot number, because a lost copy of the superblock may have recorded it.
         let recovery = describe(&recovered, recovered.boot + 2, false, false);
         let sizes = recovered.segments.values();
         let bytes = sizes.map(|segment| u64::from(segment.header.size)).sum();

@@ -182,6 +182,7 @@ impl<F: Files> SegmentDir<F> {
                 .unwrap_or(&zeros);
             file.write_all_at(bytes, u64::from(offset))?;
             offset += bytes.len() as u32;
+            // Sync in small steps, because one large sync would delay the commits of the log.
             if offset < header.size && offset.is_multiple_of(ZERO_SYNC_BYTES) {
                 file.sync_data()?;
             }

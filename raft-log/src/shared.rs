@@ -37,7 +37,7 @@ impl<F: Files> Shared<F> {
         }
     }
 
-    /// Ignores poisoning: the only panics under the lock are assertions, and those stand between
+    /// Ignores poisoning: the only panics under the lock are assertions, and those are between
     /// complete updates.
     pub(crate) fn view(&self) -> RwLockReadGuard<'_, View> {
         self.view.read().unwrap_or_else(PoisonError::into_inner)

@@ -480,6 +480,7 @@ impl<F: Files> Worker<F> {
                 Event::Compact(up_to) => self.compact(up_to)?,
                 Event::Retire => match self.log.retire_segments() {
                     Ok(last) => (self.callback)(Completion::Retired { last }),
+                    // A full disk must not stop the writer. The owner checks the log again later.
                     Err(WriteError::Full { .. }) => {}
                     Err(error) => return Err(error.into()),
                 },
@@ -570,7 +571,7 @@ impl<F: Files> Worker<F> {
         for batch in batches {
             batch.add_to(&mut combined);
         }
-        // The reserve is only for batches that may use it. One other batch is enough to lose it.
+        // The batches become one commit, which may use the reserve only if each of them may.
         if batches
             .iter()
             .all(|batch| batch.use_reserve || batch.records.is_empty())

@@ -182,7 +182,7 @@ impl Dial {
                 reason,
             }
         };
-        // Before the hello, because that may contain a token.
+        // Secure the connection before sending the hello, which may contain a token.
         let secured = self.transport.connect(stream.into(), self.expected_node);
         let Secured {
             stream, security, ..

@@ -194,7 +194,7 @@ pub(crate) fn spawn(
         queue.close();
         let is_replaced = reason == CloseReason::Replaced;
         receive_queue.close(reason);
-        // A broken connection needs no farewell. Otherwise, the socket stays open for a while, and
+        // A replaced connection is closed at once. Any other socket stays open for a while, and
         // counts towards the limits until `replaced` is dropped.
         if !is_replaced {
             tokio::select! {

@@ -299,7 +299,7 @@ impl Task {
                 task.connection().close();
                 CloseReason::Local
             }
-            // This closed the queue. Send the rest of it.
+            // Dropping the `Peer` has closed the queue. Send the frames that are still in it.
             End::PeerDropped => task.run(&self.queue, &Delivery::Discard).await,
         };
         // In its own task, so that the next attempt does not wait for the end of this connection.
@@ -313,7 +313,7 @@ impl Task {
         let (role, expected) = (self.dial.role, self.dial.expected_node);
         if self.queue.is_closed() || is_local(&error) {
             debug!(address, %role, expected, %error, "peer disconnected on purpose");
-            // A deliberate end is no outage.
+            // A deliberate disconnect is not an outage.
             self.log.moved();
         } else {
             let refusal = refusal(&error);

@@ -127,7 +127,8 @@ impl SendQueue {
         }
         let bytes = HEADER_BYTES + body_bytes;
         while inner.frames.len() >= self.frames_max || inner.bytes + bytes > self.bytes_max {
-            // A frame that is larger than the limit must also be sent some time.
+            // An empty queue accepts a frame above its byte limit, which could otherwise never be
+            // sent.
             if inner.frames.is_empty() {
                 break;
             }
@@ -164,7 +165,7 @@ impl SendQueue {
     ) -> bool {
         let mut inner = lock(&self.inner);
         let mut taken = 0;
-        // After it is closed, the queue is not asked again. So it returns everything at once.
+        // A closed queue ignores the budget and returns all frames, because it is not asked again.
         while taken < budget_bytes || inner.closed {
             let Some(frame) = inner.frames.pop_front() else {
                 break;

@@ -97,7 +97,8 @@ impl Slots {
             .iter()
             .filter(|slot| slot.role == role && !slot.is_known);
         if same_node >= INCARNATIONS_MAX {
-            // A node can make up any number of incarnations. It takes slots only from itself.
+            // A node can make up any number of incarnations. Its oldest connection gives way, so
+            // that it cannot take the slots of other nodes.
             if let Some(oldest) = nodes.iter().position(|slot| slot.is_of(remote)) {
                 nodes.remove(oldest);
             }

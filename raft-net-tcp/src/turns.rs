@@ -21,8 +21,8 @@ type Turn = tokio::sync::Mutex<()>;
 
 /// The turns of the addresses from which handshakes are in progress.
 ///
-/// Nobody has proven anything before a handshake. But a flood of them comes from few addresses, and
-/// nodes and health checks have others.
+/// Before the handshake, only the address identifies the other side. A flood of handshakes usually
+/// comes from a few addresses, which differ from those of nodes and health checks.
 #[derive(Debug, Default)]
 pub(crate) struct Turns(Mutex<BTreeMap<IpAddr, Weak<Turn>>>);
 
@@ -39,6 +39,8 @@ impl Turns {
         let mut handshake = pin!(handshake);
         let mut excused = 0..EXCUSED_STEPS;
         loop {
+            // Waiting for a turn is not the fault of the other side, so it does not count as
+            // silence at first.
             let silence = excused.next().map(|_| progress.pause());
             let step = turn.clone().lock_owned().await;
             if let Some(silence) = silence {
@@ -46,14 +48,15 @@ impl Turns {
             }
             let done = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
             tokio::spawn(async move {
-                // First see what has arrived for others.
+                // Release the turn only after the other tasks have run, so that one address cannot
+                // occupy the thread.
                 yield_now().await;
                 drop(step);
             });
             if let Poll::Ready(done) = done {
                 return done;
             }
-            // The handshake wakes this task when it can go on.
+            // The handshake wakes this task when it can continue.
             let mut is_woken = false;
             poll_fn(|_| match std::mem::replace(&mut is_woken, true) {
                 true => Poll::Ready(()),

@@ -55,7 +55,7 @@ pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
         current: Some(current),
         ..
     } = &error
-        // Otherwise, it is the key of the lock.
+        // If the keys differ, `current` is the lock's key, whose value must not be printed.
         && current.key == key
         && !context.output.is_json()
     {

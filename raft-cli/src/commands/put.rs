@@ -60,7 +60,8 @@ pub(crate) struct PutArgs {
 }
 
 pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
-    // First, because the time limit starts again when standard input was read.
+    // Read the value before creating the request, because reading standard input restarts the time
+    // limit.
     let value = context.read_value(args.value)?;
     let key = Bytes::from(args.key.into_vec());
     let conditions = Conditions {

@@ -65,7 +65,7 @@ impl RangeArgs {
 
 pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
     let bytes = |key: &OsString| Bytes::from(key.clone().into_vec());
-    // One answer may not hold all keys. These are not listed yet.
+    // The keys that are not listed yet. One reply may not have space for all of them.
     let mut rest = match (&args.prefix, &args.from, &args.to) {
         (Some(prefix), ..) => KeyRange::Prefix(bytes(prefix)),
         (None, None, _) => KeyRange::Prefix(Bytes::new()),
@@ -75,7 +75,8 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
     let mut listed: Vec<Value> = Vec::new();
     let (mut count, mut revision) = (None, 0);
     let more = loop {
-        // The reader of the output may be slow, such as a pager.
+        // Each request gets the full time, because the output may go to a slow reader such as a
+        // pager.
         context.restart_deadline();
         let part = request(context, &args, rest.clone(), limit).await?;
         // The first answer has the number of all keys.
@@ -91,7 +92,7 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
                 context.output.fields(&[&kv.key, &kv.value])?;
             }
         }
-        // The next parts may only have the rest.
+        // --limit applies to all parts together.
         limit = limit.map(|limit| limit.saturating_sub(part.kvs.len() as u64));
         match part.kvs.last() {
             Some(last) if part.more && limit != Some(0) => {

@@ -80,6 +80,7 @@ impl Client {
                                 if next >= deadline {
                                     return Err(AdminError::Refused(error));
                                 }
+                                // This node is the leader, so the next round asks it first.
                                 hint = Some(address);
                                 break;
                             }

@@ -26,12 +26,12 @@ pub struct Observer {
 
 impl Observer {
     /// Returns the current leader's key at the first call. Then it waits for the next leader, for
-    /// another value of the leader, or until nobody leads. The key's create revision is the
+    /// another value of the leader, or until there is no leader. The key's create revision is the
     /// leader's token. The future may be dropped and called again without a loss.
     ///
     /// # Errors
-    /// See [`WatchError`]. Call it again to go on. Only after [`WatchError::Compacted`], leaders
-    /// may be missing.
+    /// See [`WatchError`]. Call it again to continue. Leaders can be skipped only after
+    /// [`WatchError::Compacted`].
     pub async fn next(&mut self) -> Result<Option<KeyValue>, WatchError> {
         loop {
             match &mut self.watch {

@@ -12,10 +12,10 @@ use crate::api::{CERTIFICATES_UNUSED, MemberStatus, NodeStatus, counted, ends_in
 pub struct Health {
     /// The node that leads.
     pub leader: Option<u64>,
-    /// How many voters there are; 0 if nobody that answered belongs to a cluster.
+    /// How many voters there are; 0 if none of the nodes that answered belongs to a cluster.
     pub voters: usize,
-    /// How many voters answer the leader, itself included. While nobody leads: how many answered
-    /// the client.
+    /// How many voters answer the leader, itself included. Without a leader: how many answered the
+    /// client.
     pub reached: usize,
     /// Why the cluster does not work. Empty if it does.
     pub failures: Vec<String>,
@@ -181,7 +181,7 @@ impl Overview {
                 "raft-cli status --watch".into(),
             );
         }
-        // Otherwise, people might notice it only when the old certificate ends.
+        // Otherwise, people might notice it only when the old certificate expires.
         let mut lines = status.error.lines();
         let unused = lines.find(|line| line.starts_with(CERTIFICATES_UNUSED))?;
         problem(format!("node {id}: {unused}"), ask_it())
@@ -204,7 +204,7 @@ impl Overview {
         format!("raft-kv serve --id {id} --listen {address} --data-dir DIR{options}{tls}")
     }
 
-    /// Names the nodes whose certificate ends within a week.
+    /// Names the nodes whose certificate expires within a week.
     pub fn ending_certificates(&self) -> impl Iterator<Item = String> {
         self.answered().filter_map(|status| {
             let days = status.certificate_days.filter(|days| *days <= 7)?;
@@ -258,7 +258,7 @@ impl Overview {
                     None => answer.to_string(),
                 }];
             }
-            // What the node says itself does not help: it takes itself for the member.
+            // Ignore the node's own report, because it wrongly believes that it is the member.
             Ok(status) if member.id.is_none() => {
                 return vec![format!(
                     "it has the id of member {}, but is not a member; stop this node",

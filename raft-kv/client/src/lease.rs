@@ -295,7 +295,8 @@ async fn renew_until_dropped(
         };
         match kept {
             Ok(ttl) => {
-                // Lost before this renewal, and the caller may have seen that. So it stays lost.
+                // The lease counted as lost before this reply. It stays lost, because the caller
+                // may have acted on that.
                 if !clock.extend(requested_at + less_margin(ttl)) {
                     break;
                 }
@@ -315,7 +316,8 @@ async fn renew_until_dropped(
             }
         }
     }
-    // Nobody holds the lease any more, so do not let others wait until it expires.
+    // The holder has dropped or lost the lease. Revoke it, so that other clients need not wait
+    // until it expires.
     let _ = client.timeout(ttl.min(REVOKE_TIMEOUT)).revoke(id).await;
 }
 

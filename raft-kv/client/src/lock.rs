@@ -286,13 +286,13 @@ impl Attempt<'_> {
         };
         // Read now, because the next step ends the lease.
         let (id, expired) = (lease.id(), lease.is_expired());
-        // This deletes the client's key.
+        // Ending the lease deletes the client's key, which removes it from the queue.
         let unanswered = lease.give_up(GIVE_UP_MAX).await;
         // A client that lost its place because it could not renew its lease queues again.
         let lost_place = entered && expired;
         let outage = match &error {
             LockError::Lost => lost_place,
-            // With a previous lease, this attempt was to queue again, and the outage goes on.
+            // With a previous lease, this attempt was to queue again, and the outage continues.
             error if is_timeout(error) => lost_place || self.previous_lease.is_some(),
             _ => false,
         };
@@ -357,6 +357,7 @@ impl Attempt<'_> {
         // The revision at which `before` was seen.
         let mut seen = token;
         while let Some(kv) = before {
+            // A key without a lease never expires, so the client could wait for it forever.
             if kv.lease == 0 {
                 return Err(LockError::Blocked { key: kv.key });
             }

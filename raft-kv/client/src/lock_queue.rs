@@ -57,7 +57,7 @@ pub fn position_query(name: &[u8], token: Token) -> Query {
         reverse: true,
         max_create_revision: token,
         limit: 2,
-        // The values can be large, and nobody needs them here.
+        // The values can be large, and are not needed here.
         keys_only: true,
         ..Query::new(keys(name))
     }

@@ -315,7 +315,8 @@ impl Client {
             .members
             .iter()
             .find(|member| member.status.as_ref().is_ok_and(|s| s == status))?;
-        // The members' address works for everyone. The one that has answered may be local.
+        // Prefer the address in the membership. The address that this client used may only work
+        // locally.
         let address = status
             .members
             .iter()

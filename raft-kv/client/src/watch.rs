@@ -185,7 +185,7 @@ impl Watch {
                     complete,
                 });
             }
-            // Only now, because the changes before the end come first.
+            // Report the end only after all earlier changes have been returned.
             if let Some(error) = &self.ended {
                 return Err(error.clone());
             }

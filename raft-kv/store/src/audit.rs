@@ -57,7 +57,7 @@ impl Store {
             };
             info!(target: AUDIT, %user, action, kind = ?alarm.kind, index = index.0);
         }
-        // Not worth the time if nobody records these events.
+        // Listing the changed keys takes time, so skip it unless these events are logged.
         if self.revision > revision && enabled!(target: AUDIT, Level::DEBUG) {
             self.audit_keys(index, user, operation);
         }

@@ -83,7 +83,8 @@ impl Store {
         let leased = kept_lease.map_or(put.lease != 0, is_leased);
         let replaces = |item: &Item| {
             let fits = put.keep_value || put.value.len() <= item.value_len();
-            // Otherwise, the data counts elsewhere, where there may be no room for it.
+            // With another owner or kind of key, the bytes count towards another limit, which may
+            // be reached.
             fits && item.owner() == user && is_leased(item) == leased
         };
         if before.is_some_and(replaces) {
@@ -104,6 +105,8 @@ impl Store {
         if may_have_more(&data.all, max, left) {
             return Ok(());
         }
+        // Leased keys and `admin` have a reserve, so that locks and cleanups still work when the
+        // store is full.
         let reserve = max / RESERVE;
         let reserve_left = max.saturating_add(reserve).saturating_sub(data.total());
         let has_reserve = leased || user == ADMIN.as_bytes();

@@ -82,10 +82,13 @@ impl Import {
         }
         validate_key(&kv.key, &limits)?;
         at_most("the value", kv.value.len(), limits.value_bytes_max)?;
+        // When a lease ends, one command deletes all its keys, so the limit on deletions applies.
         if kv.lease != 0 {
             let keys = store.leases.keys(kv.lease).len() + 1;
             count_at_most("keys of its lease", keys, DELETED_MAX)?;
         }
+        // The id of an item is its mod revision and its step, so keys with the same revision need
+        // different steps.
         let next_step = self.steps.entry(kv.mod_revision).or_default();
         let numbers = Metadata {
             step: std::mem::replace(next_step, *next_step + 1),

@@ -150,7 +150,7 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
     // Allocate the memory only once, with its final length.
     let length = owner_at(wide) + owner.len() + key.len() + value.len();
     let mut bytes: Arc<[u8]> = iter::repeat_n(0, length).collect();
-    // Nobody else has a reference yet, so this never fails.
+    // The `Arc` is not shared yet, so `get_mut` never fails.
     let mut rest = Arc::get_mut(&mut bytes).unwrap_or_default();
     let mut put = |part: &[u8]| {
         if let Some(to) = rest.split_off_mut(..part.len()) {

@@ -25,7 +25,7 @@ pub(super) struct Lease {
     pub(super) ttl_ms: u64,
     /// The time with which a new leader starts the lease, in milliseconds.
     pub(super) remaining_ms: u64,
-    /// The user who may use it. Empty if nobody with a name has used it yet.
+    /// The user who may use it. Empty until a named user has used it.
     pub(super) owner: Bytes,
 }
 

@@ -169,6 +169,7 @@ impl Lessor {
     /// The leases whose end must be proposed now.
     fn due(&mut self, leases: &Leases) -> Vec<LeaseId> {
         let mut due = Vec::new();
+        // A proposal can be lost, so ends that are not applied in time are proposed again.
         if self.ending.is_empty() || self.now >= self.ending_again_at {
             self.ending_again_at = self.now + AGAIN_MS;
             due.extend(self.ending.keys());
@@ -182,6 +183,8 @@ impl Lessor {
                 continue;
             };
             let left_ms = (end.at + CLOCK_STEP_MS).saturating_sub(self.now);
+            // The lease has time left. Note that time for the next checkpoint, and check again
+            // later.
             if left_ms > 0 {
                 self.unrecorded.insert(lease, left_ms);
                 self.watch(lease, end.at, end.checkpoint_every);

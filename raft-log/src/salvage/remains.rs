@@ -174,6 +174,8 @@ impl<F: Files> Remains<F> {
                 // The records before the error still count.
                 let _ = read_chunk(&segment, chunk, first.index, bytes_max, &mut records);
             }
+            // Several chunks can contain the entry. Try the next one only if this copy is
+            // unreadable.
             if !records.is_empty() {
                 break;
             }
@@ -240,6 +242,8 @@ fn read_chunk<F: Files>(
     {
         offset = at + header.span() as u32;
         let mut payload = Vec::new();
+        // A chunk also contains other records, and entries before the wanted one. If a payload is
+        // damaged, `next` does not advance, so the result has no gap.
         if (header.record_type, header.index, header.term)
             == (RecordType::Entry, next, chunk.run.term)
             && window.read_body(at, &header, &mut payload)?

@@ -118,7 +118,8 @@ impl<F: Files> Scan<F> {
         let mut body = Vec::new();
         if header.record_type != RecordType::Entry {
             let failed = |source| Failure::new("read the segment", &segment.path, source);
-            // The record was valid a moment ago, so the disk returns different bytes each time.
+            // The record was valid a moment ago. If it is invalid now, the disk is unreliable here,
+            // and the record counts as lost.
             if !window
                 .read_body(offset, header, &mut body)
                 .map_err(failed)?

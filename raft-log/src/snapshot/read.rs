@@ -123,6 +123,7 @@ impl<F: Files> SnapshotReader<F> {
         let failed = |source| Failure::new("read the snapshot", &self.path, source);
         let filled = read_full(&self.file, &mut blocks, start).map_err(failed)?;
         blocks.truncate(filled);
+        // Each block ends with a checksum, which is not part of the payload.
         let payloads = blocks
             .chunks(BLOCK_BYTES)
             .map(|block| block.get(..BLOCK_PAYLOAD_BYTES).unwrap_or(block));

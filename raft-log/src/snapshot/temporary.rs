@@ -87,6 +87,7 @@ impl<F: Files> TemporaryFile<F> {
         self.written += self.buf.len() as u64;
         self.unsynced += self.buf.len();
         self.buf.clear();
+        // Sync in small steps, because one large sync would delay the commits of the log.
         if self.unsynced >= SYNC_BYTES {
             self.file
                 .sync_data()

@@ -141,7 +141,7 @@ impl Queue {
         let Ok(mut state) = state else {
             return Event::TimedOut;
         };
-        // Before the batches, because they may need the space.
+        // A compaction goes before the batches, because they may need the space that it frees.
         if let Some(up_to) = state.compact.take() {
             return Event::Compact(up_to);
         }
@@ -149,7 +149,8 @@ impl Queue {
             return Event::Retire;
         }
         if state.batches.is_empty() {
-            // Nothing else wakes the thread. Batches are still returned after the queue was closed.
+            // The thread woke up without work, so the queue is closed. Batches that were queued
+            // before have all been returned.
             return Event::Closed;
         }
         let mut bytes = 0;

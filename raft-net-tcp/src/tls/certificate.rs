@@ -54,7 +54,7 @@ impl CertificateInfo {
             issuer,
         };
         let _key = fields.read(SEQUENCE)?;
-        // There may be two unique identifiers before the extensions. Nobody uses them.
+        // There may be two unique identifiers before the extensions. They are skipped.
         let extensions = fields.find(|(tag, _)| *tag == EXTENSIONS);
         if let Some((_, extensions)) = extensions {
             for (_, extension) in Elements(Elements(extensions).read(SEQUENCE)?) {
@@ -179,7 +179,7 @@ fn unix_time(kind: u8, text: &[u8]) -> Option<u64> {
         && hour < 24
         && minute < 60
         && second < 60;
-    // A certificate that ended before 1970 may count as ended in 1970.
+    // Unix time cannot be negative here, so a date before 1970 becomes January 1, 1970.
     let days = is_valid.then(|| days_from_year_0(year, month, day))?;
     let days = days.saturating_sub(days_from_year_0(1970, 1, 1));
     Some(((days * 24 + hour) * 60 + minute) * 60 + second)

@@ -83,7 +83,7 @@ impl CertificateSet {
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| TlsError::new(dir, error))?
-            // Only the interface is dangerous. The verifier is that of rustls.
+            // rustls calls every custom verifier dangerous. This one wraps the standard verifier.
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(ShortChains(verifier)));
         let (mut client, own) = match chain_and_key(dir)? {
@@ -111,8 +111,8 @@ impl CertificateSet {
 }
 
 impl CertificateSet {
-    /// When the first of the certificates that this side presents ends, or their CA. As Unix time
-    /// in seconds.
+    /// The earliest expiry of the certificates that this side presents and of their CA, as Unix
+    /// time in seconds.
     pub(super) fn ends(&self) -> Option<u64> {
         let read = |der: &CertificateDer<'_>| CertificateInfo::from_der(der);
         let chain = self.own.iter().flat_map(|own| &own.chain);
@@ -144,7 +144,7 @@ impl Own {
         let certificate = chain.first();
         let certificate =
             certificate.ok_or_else(|| TlsError::new(path, "there is no certificate in it"))?;
-        // Here, the reason reaches the person who can act.
+        // Verify this side's own certificate now, so that its operator sees the error.
         if let Some(why) = refusal(&*verifier, chain, UnixTime::now()) {
             return Err(TlsError::new(path, why));
         }

@@ -115,7 +115,7 @@ impl Tls {
     }
 
     /// Loads the files again if they have changed. Returns whether they had. New connections then
-    /// use the new certificates, and open ones go on.
+    /// use the new certificates, and open ones continue.
     ///
     /// # Errors
     /// A file is missing or invalid. The certificates from before stay in use.
@@ -145,7 +145,7 @@ impl Tls {
         Some(certificate(&own.certificate, self.removals.subscribe()))
     }
 
-    /// When the certificate of this side ends, or its CA if that is earlier. As Unix time in
+    /// When the certificate of this side expires, or its CA if that is earlier, as Unix time in
     /// seconds.
     pub fn certificate_ends(&self) -> Option<u64> {
         self.set().ends()

@@ -127,7 +127,7 @@ pub(super) fn to_json(access: &Access) -> Value {
         removed: access.removed.clone(),
         ..JsonAccess::default()
     };
-    // All keys of the maps are strings.
+    // This cannot fail, because all keys of the maps are strings.
     serde_json::to_value(document).unwrap_or_default()
 }
 

@@ -204,7 +204,7 @@ async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
         let expected = made_from.unwrap_or(known.version);
         match context.client().set_access(expected, &next).await {
             Err(WriteError::Refused(WriteRefusal::Store(Refusal::AccessChanged { .. })))
-                // The file names no version, so it can replace the changed document too.
+                // The file does not name a version, so it can replace the changed document too.
                 if made_from.is_none() => {}
             set => {
                 let users = counted(next.users.len(), "user");

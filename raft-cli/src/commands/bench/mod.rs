@@ -184,6 +184,7 @@ fn connect(
         .clients
         .div_ceil(CLIENTS_PER_CONNECTION)
         .min(CONNECTIONS_MAX);
+    // More connections than clients would stay unused.
     let connections = args.connections.unwrap_or(default).clamp(1, args.clients);
     let global = Global {
         timeout: args.timeout.unwrap_or(context.global.timeout),

@@ -158,12 +158,12 @@ impl Ca {
         }
         let mut params = CertificateParams::new(unique).map_err(not_created)?;
         params.distinguished_name.push(DnType::CommonName, subject);
-        // So that the owner of this certificate cannot sign others.
+        // The owner of this certificate must not be able to sign others.
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        // A certificate is useless when its CA has ended.
+        // A certificate is useless when its CA has expired.
         let ends = now() + u64::from(days) * 86_400;
         set_validity(&mut params, ends.min(self.ends));
         let key = new_key()?;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Output, printable, table};
 
-/// `show` fails if a certificate ends within this number of days.
+/// `show` fails if a certificate expires within this number of days.
 const WARNING_DAYS: u64 = 30;
 /// The names of users end with this.
 const ANY_USER: &str = "user.raft-kv.internal";
@@ -131,7 +131,7 @@ pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
     Ok(output.flush()?)
 }
 
-/// Fails if a certificate ends soon.
+/// Fails if a certificate expires soon.
 pub(super) fn warn(found: &[Found]) -> Outcome {
     let ending: Vec<String> = found
         .iter()
@@ -146,7 +146,7 @@ pub(super) fn warn(found: &[Found]) -> Outcome {
     Err(failure.hint("renew it with `raft-cli certs node` or `raft-cli certs client`, and copy it to its machine; for a CA, see \"Change the CA\" in docs/operations.md"))
 }
 
-/// Whose certificate it is. `-` if it is for nobody in a cluster.
+/// Whose certificate it is. `-` if it is not for a node or a user.
 fn owner(info: &CertificateInfo) -> String {
     let find = |parent: &str| {
         let mut names = info.names.iter();

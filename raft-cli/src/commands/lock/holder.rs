@@ -105,6 +105,8 @@ impl Holder {
         // If the watchdog is killed, this process has to end the command.
         adopt_orphans()?;
         let (ours, theirs) = StdUnixStream::pair()?;
+        // These variables show that this process runs under another lock. When that lock ends,
+        // there is no time left for a grace period.
         let is_nested = ["RAFT_LOCK_TOKEN", "RAFT_ELECTION_TOKEN"]
             .iter()
             .any(|name| std::env::var_os(name).is_some_and(|token| !token.is_empty()));
@@ -228,8 +230,8 @@ impl Holder {
                 if signal == Signal::TSTP || terminal.has_foreground(group.id()) =>
             {
                 terminal.take_back(group.id());
-                // SIGCONT for the holder is forwarded to the command. Until then, nobody renews the
-                // lock, and the watchdog ends the command in time.
+                // SIGCONT for the holder is forwarded to the command. Until then, the lock is not
+                // renewed, and the watchdog ends the command in time.
                 let _ = kill_current_process_group(Signal::STOP);
             }
             _ => {}
@@ -343,7 +345,7 @@ impl Terminal {
         let mut blocked = SigSet::empty();
         blocked.add(NixSignal::SIGTTOU);
         if blocked.thread_block().is_ok() {
-            // This fails if the terminal is closed. Then nobody needs it.
+            // This fails if the terminal is closed. Then the foreground group does not matter.
             let _ = tcsetpgrp(&self.device, getpgrp());
             let _ = blocked.thread_unblock();
         }

@@ -191,6 +191,8 @@ impl Request {
             Ok((Acquired::Lock(lock), signals)) => {
                 self.hold_until_signal(context, lock, signals).await
             }
+            // The exit status normally belongs to the command, so failures of `lock` use the
+            // statuses that `timeout` reserves.
             Err(failure) if has_command => {
                 let status = match failure.exit {
                     Exit::ConditionFailed | Exit::TimedOut => NOT_ACQUIRED,
@@ -224,8 +226,8 @@ impl Request {
             acquire = acquire.try_once();
         }
         let mut interrupt = None;
-        // Instead of dropping the future, which would leave the queue only in the background, while
-        // the process ends.
+        // A dropped future would leave the queue in a background task, which may not finish before
+        // the process ends. `acquire_unless` waits for that.
         let interruption = async { interrupt = Some(signals.next().await) };
         let result = acquire.acquire_unless(interruption).await;
         match (result, interrupt) {
@@ -277,7 +279,7 @@ impl Request {
         } else {
             output.line(lock.token())?;
         }
-        // A script may wait for the token, while this process goes on to hold the lock.
+        // A script may wait for the token, while this process continues to hold the lock.
         output.flush()
     }
 
@@ -368,7 +370,7 @@ impl Request {
         let name = self.name.clone();
         let key = OsString::from_vec(lock.key().into());
         let token = lock.token().to_string().into();
-        // So a `raft-cli` in the command uses the same cluster.
+        // With these variables, a `raft-cli` in the command uses the same cluster.
         let mut environment = vec![("RAFT_ENDPOINTS", endpoints.join(",").into())];
         let files = [
             ("RAFT_TLS_DIR", &context.global.tls_dir),

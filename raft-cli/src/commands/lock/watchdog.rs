@@ -78,7 +78,7 @@ pub(super) fn run(words: &[OsString], kill_at_once: bool) -> ExitCode {
 /// Starts the command. Returns none if the holder is gone, or the lock is about to end.
 fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> {
     let holder = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    // Before the command starts, because its end is a signal too.
+    // Catch signals before the command starts, because its end is reported by a signal too.
     let signals = catch_signals()?;
     adopt_orphans()?;
     let mut lines = LineBuffer::default();
@@ -210,7 +210,8 @@ impl Watchdog {
     /// Returns why the command has ended, when there is nothing left to do.
     fn finished_by(&self, now: Moment) -> Option<Cause> {
         let ending = self.ending.as_ref()?;
-        // While the lock is held, a process that hangs does no harm. So wait for it until then.
+        // While the lock is held, a process that hangs does no harm. Keep waiting for it until the
+        // lock ends.
         let hangs = |killed: Moment| now >= killed.max(self.deadlines.kill).plus(KILL_TIMEOUT);
         let gone = self.status.is_some() && self.group.is_gone();
         (gone || ending.killed.is_some_and(hangs)).then_some(ending.cause)

@@ -133,6 +133,8 @@ fn open(
         bytes: id.bytes,
         checksum: id.checksum,
     };
+    // The file is opened twice: one reader decodes the state, and the other fetches large values
+    // later.
     let (values, mut reader) = read_leaving_values(reader, open_file(path)?, VALUE_MEMORY_BYTES);
     let (head, ids) =
         wire::read_head_and_ids(&mut reader).map_err(|error| BackupError::of_read(path, error))?;

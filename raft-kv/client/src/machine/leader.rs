@@ -88,7 +88,7 @@ impl Machine {
             return;
         };
         let Some(connection) = endpoint.connection() else {
-            // `connected` sends it.
+            // `connected` sends the request when the connection is open.
             endpoint.waiting.push(key);
             self.connect(index);
             return;
@@ -137,7 +137,7 @@ impl Machine {
         let leads = status.role == "leader";
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             let knows = leads || status.leader.is_some();
-            // A node that is cut off knows no leader, or does not apply new entries.
+            // A partitioned node either does not know a leader or does not apply new entries.
             if knows && status.applied >= endpoint.wanted_applied {
                 endpoint.proved_at = now;
             }

@@ -88,7 +88,7 @@ pub struct Machine {
     /// Since when the leader has not answered, though it has received requests. These may have
     /// expired meanwhile.
     unanswered_since: Option<Time>,
-    /// The number of refusals to say who leads, since a node last said it.
+    /// How often nodes have denied this user access since one last returned its status.
     denials: usize,
     seek_backoff: Backoff,
     /// The earliest time to ask all endpoints who leads.
@@ -236,7 +236,8 @@ impl Machine {
             stale_retry_after: self.config.stale_retry_after,
         };
         match &open.ask {
-            // There is no session to end, or its writes are still open. Then it expires.
+            // Either there is no session, or it still has open writes. In the second case, it is
+            // left to expire.
             Ask::EndSession if !self.session_is_idle() => {
                 self.requests.insert(key, open);
                 let reply = Reply::Command(CommandReply::Session(SessionReply::Ended));
@@ -554,7 +555,7 @@ impl Machine {
             return;
         };
         if let Some(id) = open.attempt {
-            // A late response then finds nobody.
+            // Without the attempt, a late response is ignored.
             self.drop_attempt(id);
         }
         self.timers.remove(&(open.timer, key));

@@ -12,7 +12,7 @@ use super::{Ask, Attempt, ConnectionId, End, Machine, Purpose, RequestKey, Time}
 const DENIALS_MAX: usize = 3;
 
 impl Machine {
-    /// Handles a response. Ignores it if nobody waits for it any more.
+    /// Handles a response. Ignores it if its attempt has already ended.
     pub fn received(
         &mut self,
         now: Time,
@@ -136,7 +136,8 @@ impl Machine {
                 );
             }
             _ => {
-                // Nobody knows what the node has done with the request.
+                // The reply does not fit the request, so the client cannot tell whether the node
+                // applied it.
                 self.note_maybe_applied(key, true);
                 self.fail(key, Cause::Protocol);
                 self.on_unexpected_response(now, attempt);
@@ -308,6 +309,8 @@ impl Machine {
                     self.ask_leader_instead(key);
                 }
             }
+            // The node has not applied the request, so it is safe to look for the leader and send
+            // it again.
             RequestError::NotLeader { .. }
             | RequestError::NotFormed(_)
             | RequestError::NotNow(_)
@@ -316,7 +319,7 @@ impl Machine {
                 self.retry(key, false);
             }
             RequestError::Unknown => {
-                // It has lost its leadership, or is stopping.
+                // The node has lost its leadership, or is stopping.
                 self.unset_leader(attempt.endpoint);
                 self.retry(key, true);
             }

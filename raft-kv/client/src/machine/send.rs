@@ -171,7 +171,7 @@ impl Machine {
             let request = Request::Read {
                 query,
                 stale: true,
-                // So the answer is never older than an earlier one.
+                // This keeps the answer from being older than an earlier one.
                 min_applied: self.applied_max,
             };
             let attempt = Attempt {

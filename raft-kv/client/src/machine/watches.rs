@@ -275,7 +275,7 @@ impl Machine {
         if now < self.watches.hold_until {
             return;
         }
-        // The ends come first, because they make room on the nodes.
+        // End old watches first, because that frees capacity on the nodes.
         while let Some(id) = self.watches.to_unwatch.pop_first() {
             self.send_unwatch(id);
         }
@@ -293,7 +293,8 @@ impl Machine {
             let Some(watching) = self.watches.all.get_mut(&key) else {
                 continue;
             };
-            // This endpoint begins the revision with its first event.
+            // The endpoint sends the revision from its first event, so skip the events that have
+            // already arrived.
             watching.events_to_skip = watching.received_events;
             watching.paused_at = None;
             watching.heard_at = now;
@@ -448,7 +449,7 @@ impl Machine {
             watching.is_paused = true;
             if let Some(id) = watching.attempt.take() {
                 watching.paused_at = self.attempts.get(&id).map(|attempt| attempt.endpoint);
-                // Otherwise the node would go on sending.
+                // Otherwise the node would continue to send.
                 self.end_attempt(id);
             }
         }

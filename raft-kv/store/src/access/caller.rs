@@ -30,7 +30,7 @@ impl Caller {
     pub fn identify(hello: &Bytes, security: &Security) -> Option<Self> {
         let certificate = security.certificate.as_ref();
         let is_node = certificate.is_some_and(Certificate::is_any_node);
-        // A client that names no user. With TLS, only a node may do that.
+        // An empty hello does not name a user. With TLS, only a node may connect without one.
         if hello.is_empty() {
             return match security.tls {
                 false => Some(Self::default()),

@@ -73,7 +73,7 @@ pub struct NodeStatus {
     pub election_timeout_ms: u64,
     /// The load by its clients.
     pub activity: Activity,
-    /// Days until its certificate ends, rounded up; 0 if it has ended. None without TLS.
+    /// Days until its certificate expires, rounded up; 0 if it has expired. None without TLS.
     pub certificate_days: Option<u64>,
     /// Whether it accepts connections without TLS.
     pub takes_plain: bool,
@@ -168,7 +168,8 @@ impl NodeStatus {
     }
 }
 
-/// Days until a certificate ends, rounded up; 0 if it has ended. `ends` is a Unix time in seconds.
+/// Days until a certificate expires, rounded up; 0 if it has expired. `ends` is a Unix time in
+/// seconds.
 #[must_use]
 pub fn days_until(ends: u64) -> u64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();

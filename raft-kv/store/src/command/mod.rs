@@ -356,7 +356,7 @@ impl Operation {
             return Some(CommandReply::Refused(Refusal::TooManyKeys));
         }
         let failed = store.first_failed(conditions, fetch)?;
-        // So the client can decide what to do without another read.
+        // Return the current item, so that the client can decide what to do without another read.
         let current = store.keys.item(failed.keys.start());
         Some(CommandReply::ConditionFailed {
             current: current.map(|item| item.to_key_value(fetch)),

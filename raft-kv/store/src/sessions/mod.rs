@@ -189,7 +189,7 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
     }
 
     /// Receives the commands that the state machine applies from now on. The channel ends with this
-    /// state machine, so nobody misses that a snapshot has replaced it.
+    /// state machine, so every receiver notices that a snapshot has replaced it.
     pub fn follow(&self) -> broadcast::Receiver<AppliedCommand> {
         let new = || broadcast::Sender::new(CHANGES_MAX);
         self.changes.get_or_init(new).subscribe()

@@ -76,7 +76,7 @@ impl Kept {
 #[derive(Clone, Serialize, Deserialize)]
 struct Session {
     id: SessionId,
-    /// The user who may use it. Empty if nobody with a name has used it yet.
+    /// The user who may use it. Empty until a named user has used it.
     owner: Bytes,
     /// The log index of its last command.
     last_used: u64,
@@ -336,8 +336,8 @@ impl Table {
         of_user.by_use.insert(index, session.id);
         of_user.heavy.remove(&session.last_used);
         session.last_used = index;
-        // A client cannot have the reply to the command that it sends, so a higher number counts as
-        // that one.
+        // A client cannot acknowledge the command that it is sending, so its sequence number is the
+        // limit.
         let acknowledged = numbers.first_outstanding.min(numbers.sequence);
         if acknowledged > session.first_outstanding {
             session.first_outstanding = acknowledged;

@@ -116,6 +116,8 @@ impl ItemReader {
         if let Self::Supplied { keys, past } = self {
             let ids = ItemIds::decode(from.counted()?)
                 .map_err(|_| from.malformed("the ids do not ascend"))?;
+            // These ids belong to items that only the history refers to. All other supplied items
+            // are current keys.
             let mut ids = ids.iter().peekable();
             let current = keys
                 .by_ref()

@@ -71,13 +71,13 @@ impl Store {
     pub(crate) fn write_as(&self, form: Form, out: &mut dyn io::Write) -> io::Result<()> {
         let mut out = FieldWriter::new(out);
         out.u8(STORE_SNAPSHOT_VERSION)?;
-        // The length is at most 64.
+        // The name of a release has at most 64 bytes, so its length fits.
         out.u8(u8::try_from(self.raised_by.len()).unwrap_or(0))?;
         out.u16(0)?;
         self.write_head(&mut out)?;
         out.u64(self.rules.version())?;
         out.counted(self.rules.encoded())?;
-        // There are at most 128.
+        // There are at most 128 alarms, so their number fits.
         out.u8(u8::try_from(self.alarms.len()).unwrap_or(0))?;
         for alarm in &self.alarms {
             out.u64(alarm.member)?;
@@ -196,7 +196,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     let settings_cluster_version = from.u16()?;
     let raised_by = String::from_utf8(from.bytes(name_bytes)?.to_vec())
         .map_err(|_| from.malformed("a release's name is no text"))?;
-    // Only now, because the error names the release that can read the snapshot.
+    // The version is checked after reading `raised_by`, because the error names that release.
     if version > STORE_SNAPSHOT_VERSION {
         return Err(StoreSnapshotError::UnknownVersion {
             version,

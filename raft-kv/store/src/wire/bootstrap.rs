@@ -119,7 +119,7 @@ pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
         }
         kind => return Err(DecodeError::UnknownKind { what: WHAT, kind }),
     };
-    // It has two lists of members.
+    // The limit is doubled, because a hello has two lists of members.
     let hello: PackedHello = unpack(WHAT, &reader.rest_taken(), 2 * MEMBERS_MAX)?;
     let known = hello.known.into_iter();
     Ok(BootstrapMessage::Hello(Hello {

@@ -67,7 +67,6 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             put_log_id(&mut out, *last);
             out.put_u8(u8::from(*transfer));
         }
-        // It has only an id.
         Message::TimeoutNow { slow, .. } => out.put_u8(u8::from(*slow)),
         Message::PreVoteResponse { granted, .. } | Message::VoteResponse { granted, .. } => {
             out.put_u8(u8::from(*granted));

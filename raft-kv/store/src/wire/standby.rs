@@ -57,6 +57,7 @@ impl MemberContext {
                 let rest = Reader::new(what, bytes.slice(end + 1..))?.rest_taken();
                 unpack(what, &rest, 0)?
             }
+            // `encode` writes only the address if the other fields have their defaults.
             None => Default::default(),
         };
         let address = bytes.slice(..end.unwrap_or(bytes.len()));
