@@ -61,6 +61,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         None => newest_postgresql()?,
     };
     let folder = tempfile::tempdir()?;
+    // Three ports for the store, and two for each server: Patroni's API and PostgreSQL.
     let ports = free_ports(7)?;
     let (store_ports, server_ports) = ports.split_at(3);
     let mut store = LocalCluster::new(Settings {
@@ -87,6 +88,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
     let (first, second) = server_ports.split_at(2);
     let servers = [server("pg1", first)?, server("pg2", second)?];
+    // Start the monitor before the servers, so that it also checks the first election for two
+    // primaries.
     let monitor = Monitor::start(servers.each_ref().map(|server| server.api));
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..));
     println!("seed {seed}");
@@ -338,7 +341,7 @@ impl Test {
         self.switch_over(primary)?;
         let primary = self.wait_for_both()?;
 
-        // PostgreSQL goes on, and the lock remains until its lease ends.
+        // PostgreSQL keeps running, and the lock remains until its lease ends.
         self.server_mut(primary).kill_patroni()?;
         self.stays(primary, Duration::from_secs(10))?;
         self.server_mut(primary).start()?;

@@ -413,6 +413,7 @@ impl<A: App> World<A> {
         let open = self.app.open();
         let links = self.net.of(Endpoint::Host(0)).len();
         let nodes: Vec<_> = nodes.collect();
+        // A deposed leader may not know it yet. If several nodes lead, this shows only the first.
         let members = (0..self.hosts.len())
             .find_map(|host| {
                 let process = self.hosts[host].process.as_ref();

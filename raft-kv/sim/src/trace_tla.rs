@@ -304,6 +304,8 @@ impl Names {
                 let members = self.membership(&snapshot.membership);
                 format!("SnapshotOf({from}, {}, {members})", id(snapshot.last))
             }
+            // The specification has one kind of acknowledgement. A full disk and a heartbeat
+            // response also confirm a matching log.
             Message::AppendResponse {
                 result: AppendResult::Matched(index) | AppendResult::Full(index),
                 ..
@@ -311,6 +313,7 @@ impl Names {
             | Message::HeartbeatResponse {
                 match_index: index, ..
             } => format!("AckOf({from}, {index})"),
+            // For refusals, pre-votes and reads, only the term matters to the specification.
             _ => format!("OtherOf({from})"),
         }
     }

@@ -217,6 +217,7 @@ impl<A: App> World<A> {
     }
 
     fn handle(&mut self, event: Event) -> Checked {
+        // A suspended process must not run, but its events must not be lost either.
         if self.defer_if_suspended(&event) {
             return Ok(());
         }
@@ -333,6 +334,8 @@ impl<A: App> World<A> {
                     cluster,
                 } => self.dial_client(client, link, &address, cluster),
                 Effect::Disconnect { link } => self.close_end(link, Side::Dialer),
+                // Clients always open their connections, so requests leave the dialer and responses
+                // leave the acceptor.
                 Effect::SendRequest { link, frame } => self.send_on(link, Side::Dialer, frame)?,
                 Effect::SendResponse { link, frame } => {
                     self.send_on(link, Side::Acceptor, frame)?;

@@ -77,10 +77,12 @@ fn update(root: &Path, copy: &Path, bugs: &[Bug]) -> Result<()> {
         let front = text_of(root, &mut changed, &format!("{package}/src/lib.rs"))?;
         *front = with_switches(&package, front, bugs);
     }
+    // These assertions would catch some bugs first, and hide whether the tests can find them.
     for file in WITHOUT_ASSERTIONS {
         let text = text_of(root, &mut changed, file)?;
         text.push_str("use crate::bugs::assert_without_bugs as assert;\n");
     }
+    // Both trees share a target directory, so the programs with bugs need other names.
     for package in ["raft-kv/sim", "raft-core/search"] {
         let manifest = text_of(root, &mut changed, &format!("{package}/Cargo.toml"))?;
         *manifest = with_suffix(manifest)?;

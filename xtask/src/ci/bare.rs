@@ -26,12 +26,14 @@ pub(super) fn check() -> Result<()> {
     let host = host()?;
     let sysroot = cargo::workspace_root().join("target/sysroot-without-std");
     let kept = keep_without_std(&libraries(&host)?, &sysroot, &host)?;
+    // Check the sysroot first. If it still contained `std`, the core would compile in any case.
     ensure!(kept >= KEPT.len(), "the sysroot holds no core or no alloc");
     ensure!(
         !compiles_std(&sysroot)?,
         "a crate that names std compiles in {}: the check would see nothing",
         sysroot.display()
     );
+    // `CARGO_ENCODED_RUSTFLAGS` separates arguments with 0x1f, so the path may contain spaces.
     let flags = format!("--sysroot\x1f{}", sysroot.display());
     super::cargo_passes(
         &[

@@ -63,6 +63,7 @@ pub(super) fn check() -> Result<()> {
         .iter()
         .filter_map(|package| package["name"].as_str())
         .collect();
+    // A new package must be added to `EXPECTED`, so that its dependencies are a deliberate choice.
     ensure!(
         names == expected.keys().copied().collect(),
         "the workspace holds {names:?}; xtask/src/ci/graph.rs knows {:?}",

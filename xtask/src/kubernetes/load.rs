@@ -98,6 +98,8 @@ impl<'a> Load<'a> {
             samples: Mutex::default(),
         };
         let pods = self.pods.iter().map(Vec::len).sum();
+        // Each share of the Pods has its own thread. Together, they make `churn` changes per
+        // second.
         let pod_interval = Duration::from_secs_f64(self.pods.len() as f64 / churn as f64);
         let mut tasks: Vec<Task<'_>> = vec![
             Box::new(|| run.until_the_end_of(faults)),
@@ -115,6 +117,8 @@ impl<'a> Load<'a> {
         }
         abort::in_parallel(tasks, |task| task())?;
 
+        // The informers may still lag. Compare them with the ledger only now that nothing changes
+        // any more.
         let pairs = informers.iter_mut().zip(self.ledger());
         abort::in_parallel(pairs, |(informer, (_, all))| informer.catch_up(api, &all))?;
         let mut samples = std::mem::take(&mut *run.samples());

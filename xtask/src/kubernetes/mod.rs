@@ -106,7 +106,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             tables.push(table.inspect_err(|_| table::print(&tables))?);
         }
         table::print(&tables);
-        // What goes wrong with etcd is only shown.
+        // Only the results of raft-kv are checked. Those of etcd are shown for comparison.
         tables.first().map_or(Ok(()), Table::check)
     };
     let outcome = compare();
@@ -199,6 +199,7 @@ fn kill_nodes(
 ) -> Result<Vec<Duration>> {
     let begun = Instant::now();
     let mut sleep_until = |time: Duration, store: &mut Store| {
+        // Sleep in short steps, to notice soon if a process has failed.
         while begun.elapsed() < time {
             server.all_well()?;
             store.all_well()?;
@@ -207,6 +208,7 @@ fn kill_nodes(
         anyhow::Ok(())
     };
     let interval = Duration::from_secs(arguments.kill_every.into());
+    // `--kill-every 0` means never: the division fails, and there are no rounds.
     let rounds = arguments.seconds.checked_div(arguments.kill_every);
     let mut pauses = Vec::new();
     for round in 0..rounds.unwrap_or(0) {

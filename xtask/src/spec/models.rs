@@ -56,6 +56,7 @@ impl Model {
         let options = walks.unwrap_or_default();
         let printed = tlc.run(&Tlc::folder(name)?, "Shortcuts", &self.config(), &options)?;
         let result = match &self.violates {
+            // Random walks do not visit all states, so TLC reports their success differently.
             None if self.walks.is_some() && tlc::has_walked(&printed) => {
                 "no violation on random walks".to_owned()
             }
@@ -73,6 +74,7 @@ impl Model {
                 if shows_counterexample {
                     println!("{steps}");
                 }
+                // The first state of a counterexample is the initial one, which is not a step.
                 let steps = steps.matches("\nState ").count().saturating_sub(1);
                 format!("violates {property} at step {steps}, as it should")
             }

@@ -87,8 +87,11 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
             runs.push(batch.find(seeds, Some(bug), |run| run.has_failed)?);
         }
         let printed = batch.replay(tlc, "Altered", &runs)?;
+        // The specification itself lists its actions and alterations, so this code needs no copy of
+        // that list.
         wanted.extend(reported(&printed, "wanted"));
         shown.extend(reported(&printed, "used").chain(reported(&printed, "rejected")));
+        // The specification may accept a failed run. Such a bug is tried again with later seeds.
         open_bugs.retain(|(bug, _)| !shown.contains(&format!("bug {bug}")));
         if wanted.is_subset(&shown) {
             let actions = wanted.iter().filter(|name| name.starts_with("action "));

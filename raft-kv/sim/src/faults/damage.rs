@@ -39,7 +39,8 @@ impl<A: App> World<A> {
         if !self.may_lose_data(host) || matches!(self.hosts[host].data, Data::Damaged { .. }) {
             return Ok(());
         }
-        // As after a pause. Otherwise, damage to the last batch may look like an incomplete write.
+        // Update the watermark, as an idle log does. Otherwise, damage to the last batch may look
+        // like an incomplete write.
         if let Some(process) = &mut self.hosts[host].process
             && let Err(error) = process.log.update_watermark()
         {

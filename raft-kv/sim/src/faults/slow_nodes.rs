@@ -97,6 +97,8 @@ impl<A: App> World<A> {
             _ => Slow::EachLeader,
         };
         let (least, most) = self.setup.tuning.write;
+        // Slow down either the disk or the process. The factor makes an average write take about
+        // `DELAY`, so both have the same effect.
         let (factor, late) = match self.rngs.nodes.bool() {
             true => (
                 DELAY.div_duration_f64((least + most) / 2) as u32,
@@ -122,8 +124,10 @@ impl<A: App> World<A> {
             }
         })?;
         let (expected, mark) = match slow {
+            // Another leader would not be faster, so there must be no election.
             Slow::Follower | Slow::All => (0, Mark::SlowNodesTolerated),
             Slow::Leader => (1, Mark::SlowLeaderReplaced),
+            // The successor becomes slow too. It must stay, or leadership would move in circles.
             Slow::EachLeader => (1, Mark::SlowSuccessorStayed),
         };
         self.hit(mark);

@@ -26,6 +26,7 @@ impl Checks {
     ) -> Checked {
         const NAME: &str = "I20 a repaired node has or claims all that it acknowledged";
         let node = host + 1;
+        // The snapshot has replaced these entries on the disk, so take them from the committed log.
         let covered = self.committed.iter().take(stored.base.index.0 as usize);
         let covered: Vec<EntryDigest> = covered.map(|known| known.digest).collect();
         let (before, after) = (&self.images[host], DiskImage::of(covered, stored));
@@ -49,12 +50,15 @@ impl Checks {
             let is_same = (new.term, new.voted_for) == (old.term, old.voted_for);
             (is_same || new.term > old.term) && claimed(&after) >= claimed(before)
         };
+        // Any number of the pending writes may have reached the disk, so one matching image is
+        // enough.
         hold(before.after_crashes().iter().any(continues), NAME, || {
             let (claimed, old) = (claimed(before), state(before));
             format!("node {node} had {claimed:?} with {old:?}, and has {last} with {new:?}")
         })?;
         self.on_vote(member, new)?;
         let before = std::mem::replace(&mut self.images[host], after);
+        // The entries that the node has lost still count as acknowledged when a quorum is checked.
         self.wiped.push((member, before));
         Ok(())
     }

@@ -247,7 +247,7 @@ impl Kv {
         if client.woken_at.is_some_and(|at| at <= now) {
             client.woken_at = None;
         }
-        // At the end of a run, only the open operations go on.
+        // At the end of a run, only the open operations continue.
         if !resting {
             let (open, machine) = (client.open.len(), &mut client.machine);
             let mut requests = client.user.next_requests(now, open, sim.rng, machine);

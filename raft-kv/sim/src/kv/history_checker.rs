@@ -81,7 +81,7 @@ impl HistoryChecker<'_> {
                 {
                     "it was answered, but never applied".to_owned()
                 }
-                // The model knows no compactions, so these replies are compared here.
+                // The model does not include compactions, so these replies are compared here.
                 (
                     Some(End::Replied {
                         reply: api::Reply::Command(reply @ CommandReply::Compacted(_)),
@@ -117,7 +117,7 @@ impl HistoryChecker<'_> {
             };
             let answer = operation.ended.as_ref();
             let answer = answer.and_then(|(at, end)| Some((*at, end, output(end)?)));
-            // The model of the store knows no rights.
+            // The model of the store does not include access rights, so they are checked here.
             let effect = executed.get(&number);
             let expected = effect.is_some_and(|effect| is_forbidden(&effect.reply));
             if let Some((_, _, Output::Write(reply))) = &answer

@@ -122,7 +122,7 @@ impl Governor {
             .map(|name| (name.clone(), user(name)))
             .collect();
         Access {
-            // Closed in most runs, because open access refuses hardly anything.
+            // Usually closed, because open access refuses hardly anything.
             closed: self.rng.u8(0..4) > 0,
             users,
             roles: [("all".to_owned(), all)].into(),

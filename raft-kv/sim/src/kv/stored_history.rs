@@ -75,12 +75,15 @@ fn check_changes(
         last,
         bytes_max: u64::MAX,
     };
+    // The oracle finds changes by comparing two states, so it does not know their order within a
+    // revision.
     let sorted = |mut events: Vec<Event>| {
         events.sort_by(|a, b| key(a).cmp(key(b)));
         events
     };
     while read.from.revision <= last {
         let chunk = read.run().map_err(|error| error.to_string())?;
+        // Without progress, this loop would never end.
         if chunk.next <= read.from {
             return Err(format!("no file has revision {}", read.from.revision));
         }

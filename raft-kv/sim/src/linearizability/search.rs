@@ -300,6 +300,7 @@ impl<'a, M: Model> Search<'a, M> {
             .flat_map(|stuck| &stuck.refused)
             .filter_map(|&at| line(Choice::Answered(at)))
             .collect();
+        // Show the earliest answer first, because it blocks all operations that started after it.
         refused.sort_by_key(|line| line.returned);
         let all = self.answered.len();
         let reason = self.stuck.as_ref().map_or_else(String::new, |stuck| {

@@ -39,7 +39,7 @@ impl<A: App> World<A> {
                 role,
             },
         );
-        // Otherwise, the request is lost.
+        // Across a partition, the request is lost, and only the deadline below ends the attempt.
         if !self.net.is_cut(from, to) {
             let delay = self.delay();
             self.events

@@ -211,7 +211,7 @@ impl<A: App> World<A> {
         let Some(process) = self.process(host, epoch) else {
             return Ok(());
         };
-        // There was a write in between.
+        // The disk was not idle after all: a write has started since this event was scheduled.
         if process.commits != commits || process.writing > 0 {
             return Ok(());
         }

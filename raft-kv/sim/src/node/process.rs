@@ -234,6 +234,7 @@ impl<A: App> World<A> {
     }
 
     fn on_peer_message(&mut self, host: usize, message: PeerEvent) {
+        // The trace needs the state both before and after the message.
         let before = self.traced_state(host);
         let Some(process) = &mut self.hosts[host].process else {
             return;
@@ -256,6 +257,7 @@ impl<A: App> World<A> {
                 from,
                 message: PingMessage::Pong { .. },
             } => {
+                // I26 uses these answers to check that a replaced voter was really silent.
                 let answer = (self.events.now(), host, *from);
                 self.replacements.answers.push(answer);
                 None

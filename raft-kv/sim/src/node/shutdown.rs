@@ -56,7 +56,7 @@ impl<A: App> World<A> {
             self.marks.hit(Mark::StoppedAfterTransfer);
         }
         let open = process.replica.open_requests() > 0;
-        // Everyone who still waits gets an answer.
+        // Stopping the replica answers all requests that are still open.
         process.replica.stop();
         while let Some(process) = &mut self.hosts[host].process
             && let Some(action) = process.replica.next_action()

@@ -61,6 +61,7 @@ impl<A: App> World<A> {
                 }
             }
             SnapshotAction::Send { to, message } => {
+                // Files use a connection of their own, so that they do not delay heartbeats.
                 let channel = if message.is_bulk() {
                     self.open_bulk(host, to);
                     Channel::snapshots(to)
@@ -217,6 +218,7 @@ impl<A: App> World<A> {
 
 /// Returns why a task failed, if the node continues without its result.
 fn failure<S>(answer: &SnapshotResult<S>) -> Option<String> {
+    // A power loss during a task shows only in the text of its error, which `run_task` checks.
     match answer {
         SnapshotResult::Taken {
             finished: Err(why), ..

@@ -152,6 +152,8 @@ impl Lines {
     /// Returns the fields that only this kind of event has.
     fn content(&mut self, record: &Record) -> Vec<(&'static str, Field)> {
         let node = record.node.unwrap_or_default();
+        // A record does not contain everything that its line shows. `follow` derives the rest from
+        // earlier events, so it must see them in order.
         match &record.what {
             TraceEvent::Started { boot, log } => {
                 let state = record.state.as_ref();
@@ -252,6 +254,7 @@ fn client(what: &TraceEvent) -> Vec<(&'static str, Field)> {
             ("outcome", outcome_name(*outcome).into()),
             ("what", what.clone().into()),
         ],
+        // `content` handles all other events itself.
         _ => Vec::new(),
     }
 }

@@ -82,6 +82,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>> {
         ["wait", "leader"] => Command::WaitLeader,
         ["help"] => Command::Help,
         ["quit" | "exit"] => Command::Quit,
+        // `cli=N` lets a script expect the exit status N instead of success.
         [verb, arguments @ ..] if *verb == "cli" || verb.starts_with("cli=") => {
             let expected = verb.strip_prefix("cli=").unwrap_or("0");
             let expected = expected

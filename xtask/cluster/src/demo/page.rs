@@ -181,6 +181,7 @@ fn is_literal(word: &str) -> bool {
 
 fn read_request(stream: &TcpStream) -> Result<Request> {
     stream.set_read_timeout(Some(REQUEST_WITHIN))?;
+    // Limit the size, so that an endless request cannot fill the memory.
     let mut reader = BufReader::new(stream.take(REQUEST_BYTES_MAX));
     let mut line = || {
         let mut line = String::new();
@@ -202,6 +203,7 @@ fn read_request(stream: &TcpStream) -> Result<Request> {
             break;
         }
         let (name, value) = line.split_once(':').context("a header has no colon")?;
+        // Header names are case-insensitive, and `answer` looks them up in lowercase.
         headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
     }
     let length = headers

@@ -249,6 +249,7 @@ impl Session {
                 Ok(())
             }
             Command::Heal(Some(which)) => self.each(which, "healed", |all, id| {
+                // `reconnect` accepts any id, so check that the node exists.
                 all.node(id)?;
                 all.network().reconnect(id);
                 Ok(())
@@ -334,6 +335,8 @@ impl Session {
             }
         }
         match refused {
+            // Fail only if no node was affected. For example, `start all` skips the nodes that
+            // already run.
             Some(error) if names.is_empty() => Err(error),
             _ => {
                 print_line(&format!("{done} {}", names.join(", ")));

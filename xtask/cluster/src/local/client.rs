@@ -275,6 +275,7 @@ fn run_to_end(command: &mut Command, within: Duration) -> Result<CliOutput> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("cannot start {}", command.get_program().display()))?;
+    // Read both pipes on threads, because the child blocks when one of them is full.
     let collect = |source: Option<Box<dyn Read + Send>>| {
         thread::spawn(move || {
             let mut bytes = Vec::new();
@@ -287,6 +288,7 @@ fn run_to_end(command: &mut Command, within: Duration) -> Result<CliOutput> {
     let ended = wait_for("raft-cli to end", within, || {
         child.try_wait()?.context("it still runs")
     });
+    // Kill the child before joining the threads, which end only when its pipes close.
     if ended.is_err() {
         let _ = child.kill();
         let _ = child.wait();
