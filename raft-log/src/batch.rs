@@ -102,8 +102,8 @@ impl<'a> Batch<'a> {
     /// if all segments are lost. It becomes durable before the rest of the batch, in both copies of
     /// the superblock.
     ///
-    /// A change costs two more syncs, and an unchanged fallback nothing. So store a bound that
-    /// holds for a long time, such as a term that is far ahead.
+    /// Changing the fallback costs two more syncs, while repeating it is free. Therefore, store a
+    /// bound that holds for a long time, such as a term that is far ahead.
     ///
     /// [`Salvage`]: crate::Salvage
     pub fn fallback(&mut self, fallback: &'a [u8]) -> &mut Self {

@@ -62,7 +62,7 @@ impl<'a> Fields<'a> {
 }
 
 /// The CRC of a 512-byte block, without its bytes 12 to 15, which contain the CRC. Magic, version
-/// and CRC have the same place in all versions. So an unknown version can be told from damage.
+/// and CRC have the same place in all versions, so an unknown version can be told from damage.
 pub(crate) fn block_crc(block: &[u8]) -> Option<u32> {
     Some(crc32c::crc32c_append(
         crc32c::crc32c(block.get(..12)?),
@@ -143,8 +143,8 @@ impl SegmentHeader {
         (identity_crc(identity) == header.identity_crc).then(|| identity.to_vec())
     }
 
-    /// The start value of all checksums in this segment. So a record of another segment, log or
-    /// epoch is never valid here.
+    /// The start value of all checksums in this segment. It makes records of another segment, log
+    /// or epoch invalid here.
     pub(crate) fn salt(&self) -> u32 {
         let crc = crc32c::crc32c_append(self.identity_crc, &self.number.to_le_bytes());
         // An identity has at most 256 bytes, so its length fits.
@@ -232,7 +232,7 @@ impl RecordType {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) crc: u32,
-    /// The CRC of the payload, which continues `crc`. So a payload is valid only with its own
+    /// The CRC of the payload, which continues `crc`, so that a payload is valid only with its own
     /// header.
     pub(crate) body_crc: u32,
     pub(crate) length: u32,

@@ -192,7 +192,7 @@ pub(crate) struct Staged {
     /// The offsets of the snapshot marks that replace the log.
     replacements: Vec<u32>,
     compact: Option<RecordId>,
-    /// Recovery reads records that a later record compacts. So it accepts truncations before
+    /// Recovery reads records that a later record compacts, so it accepts truncations before
     /// `base`.
     in_recovery: bool,
 }

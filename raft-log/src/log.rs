@@ -579,7 +579,8 @@ impl<F: Files> Log<F> {
     /// Releases the segments that contain no entries of the log. Their files are recycled or
     /// removed.
     ///
-    /// The superblock changes first. So a crash leaves unneeded files, and never a missing one.
+    /// The superblock changes first, so a crash can leave unneeded files but never lose a needed
+    /// one.
     pub(crate) fn release_segments(&mut self) -> Result<(), WriteError> {
         let old = self.superblock.facts.segment_first;
         // In a block, because the view must not stay locked during the write below.

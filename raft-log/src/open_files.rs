@@ -16,7 +16,8 @@ pub(crate) const OPEN_MAX: usize = 64;
 
 /// A segment in use, whether its file is open or not.
 ///
-/// A reader holds it while it reads. So a compaction knows whether the file may be overwritten.
+/// A reader holds it while it reads, so that a compaction knows whether the file may be
+/// overwritten.
 pub(crate) struct SegmentInfo {
     pub(crate) path: PathBuf,
     pub(crate) header: SegmentHeader,

@@ -247,8 +247,8 @@ impl<F: Files> Preparer<F> {
     fn replace_by_larger(&mut self, prepared: Segment<F>, size: u32) -> Prepared<F> {
         let number = prepared.header.number;
         let aside = number.saturating_add(1);
-        // If the rename succeeds but its sync fails, the name on the disk is unknown. So this is a
-        // permanent failure even if the disk is only full.
+        // If the rename succeeds but its sync fails, the name on the disk is unknown. That is a
+        // permanent failure, even if the disk is only full.
         self.segment_dir
             .rename(number, aside)
             .map_err(Failure::into_permanent)?;

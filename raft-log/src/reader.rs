@@ -161,7 +161,7 @@ impl<F: Files> Reader<F> {
     /// last of them.
     ///
     /// A read may have to skip up to 16 KiB before its first record, and more in the old part of a
-    /// log of more than 1 GiB. So few long reads are faster than many short ones.
+    /// log of more than 1 GiB. A few long reads are therefore faster than many short ones.
     ///
     /// To follow a growing log, read while `from` is not higher than [`Reader::last_index`], and
     /// then wait for the next commit. Records are readable before the
@@ -182,8 +182,8 @@ impl<F: Files> Reader<F> {
         Ok(found.into_records())
     }
 
-    /// Locates the records from `from` on, all at one moment. So a truncation meanwhile cannot mix
-    /// old and new records.
+    /// Locates the records from `from` on, all at one moment, so that a concurrent truncation
+    /// cannot mix old and new records.
     fn locate(&self, from: u64, bytes_max: usize) -> Result<Vec<Extent>, ReadError> {
         let view = self.shared.view();
         let (first, last) = (view.index.first(), view.index.last);

@@ -323,7 +323,7 @@ impl<F: Files> Scan<F> {
         let next = Some(self.staged.last() + 1);
         let out_of_order = || OpenError::corrupt(&segment.path, offset.into(), next, Damage::Order);
         let staged = self.staged.record(&self.state.index, &content, offset);
-        // The log never writes such a record. So it is damage, even if the checksum is correct.
+        // The log never writes such a record, so it is damage, even if the checksum is correct.
         staged.map_err(|_| out_of_order())?;
         match record_type {
             // A checkpoint is only valid as the first record of a segment.

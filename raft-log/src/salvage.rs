@@ -69,7 +69,7 @@ pub struct Salvage<F: Files = OsFiles> {
     pub recovery: Recovery,
     /// Reads the records that are kept.
     pub reader: Reader<ReadOnly<F>>,
-    /// The snapshot. It is completely valid, but its mark may be lost. So check that its content
+    /// The snapshot. It is completely valid, but its mark may be lost, so check that its content
     /// belongs to this log.
     pub snapshot: Option<SnapshotReader<ReadOnly<F>>>,
     /// The size of the segments with the records that are kept. A repair needs at most this space,

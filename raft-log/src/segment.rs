@@ -115,7 +115,7 @@ impl<F: Files> SegmentDir<F> {
                 self.files.rename(&from, path)?;
             }
             let file = self.files.open(path)?;
-            // Like every write, this one is followed by zeros. So there is no old record where the
+            // Like every write, this one is followed by zeros, so there is no old record where the
             // checkpoint will be.
             let mut head = header.encode(&self.identity);
             head.resize(terminator_end(HEADER_BYTES, header.size) as usize, 0);

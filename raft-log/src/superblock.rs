@@ -225,8 +225,8 @@ impl<F: Files> Superblock<F> {
     }
 
     fn put(&self, facts: &SuperblockFacts) -> Result<(), Failure> {
-        // The sequence number decides the place: odd first, even second. So the newest copy is
-        // never overwritten.
+        // The sequence number decides the place: odd first, even second. This way, a write never
+        // overwrites the newest copy.
         let offset = if facts.sequence % 2 == 1 {
             0
         } else {

@@ -163,7 +163,7 @@ impl Dial {
                 connect_any(found).await.map_err(tcp)?
             }
         };
-        // Everything that waits is sent with one write. So a delay would not save packets.
+        // Everything that waits is sent with one write, so a delay would not save packets.
         stream.set_nodelay(true).map_err(tcp)?;
         let remote = stream.peer_addr().map_err(tcp)?;
         Ok((stream, remote))

@@ -349,7 +349,7 @@ async fn handshake(
     };
     match (secured, &acceptor.http) {
         (Ok(secured), Some(http)) if secured.http => {
-            // While the channel is full, the connection counts as a pending handshake. So the
+            // While the channel is full, the connection counts as a pending handshake, so the
             // number of waiting connections is bounded. If the receiver is gone, the connection is
             // dropped, which closes it.
             let _ = http.send(secured).await;

@@ -556,7 +556,7 @@ fn response(frame: Frame) -> Result<(u64, Response), String> {
 /// Tells the machine the time, until the I/O layer is dropped.
 async fn run_timer(io: CloseAtEnd, wake_timer: Arc<Notify>) {
     loop {
-        // The I/O layer is released before the wait. So this task does not keep it alive.
+        // The I/O layer is released before the wait, so this task does not keep it alive.
         let Some(deadline) = io.0.upgrade().map(|io| io.tick()) else {
             return;
         };

@@ -213,8 +213,8 @@ pub struct Client {
 
 struct ClientInner {
     io: Arc<ClientIo>,
-    /// One permit for each request that the machine accepts. So further requests wait instead of
-    /// failing.
+    /// One permit for each request that the machine accepts, so that further requests wait instead
+    /// of failing.
     permits: Semaphore,
     endpoints: Vec<String>,
     watch_bytes_max: usize,

@@ -59,7 +59,8 @@ impl Put {
         self
     }
 
-    /// Requires that a lock is still held. So the store refuses a late write of a former holder.
+    /// Requires that a lock is still held, so that the store refuses a late write of a former
+    /// holder.
     pub fn if_lock(self, lock: &Lock) -> Put {
         self.only_if(lock.condition())
     }

@@ -8,8 +8,8 @@ use crate::access::{ADMIN, Counts, has_limited_share, is_fair};
 use crate::api::{Operation, Put, RequestError};
 use crate::item::Item;
 
-/// The keys of leases, and the data of `admin`, may exceed the limit by this part of it. So locks
-/// work, and an admin can make room, while the data is full.
+/// The keys of leases, and the data of `admin`, may exceed the limit by this part of it. This keeps
+/// locks working and lets an admin make room when the store is full.
 const RESERVE: usize = 10;
 
 /// The approximate memory of keys and values, in bytes. Each key counts for the user who wrote it

@@ -25,7 +25,7 @@ const COUNTED_OVERHEAD_BYTES: u64 = 160;
 /// the key, 4 bytes together; then three numbers that are usually small: mod revision minus create
 /// revision, version, and lease. They have 4 bytes each. If one of them needs more, or the step is
 /// not 0, they have 8 bytes each, and the step follows with 4. The owner's name, the key and the
-/// value come last. So a lookup of a short key reads one or two cache lines.
+/// value come last, so a lookup of a short key reads one or two cache lines.
 const MOD_REVISION_AT: usize = 8;
 const LENGTHS_AT: usize = 16;
 const SMALL_AT: usize = 20;

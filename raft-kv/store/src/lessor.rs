@@ -59,7 +59,7 @@ pub(super) struct Lessor {
     ending_again_at: u64,
     /// The remaining times for the next checkpoints, in milliseconds.
     unrecorded: BTreeMap<LeaseId, u64>,
-    /// The last proposed checkpoint, until it is applied. There is only one at a time. So the state
+    /// The last proposed checkpoint, until it is applied. There is only one at a time, so the state
     /// contains what was proposed last.
     checkpoint: LeaseCheckpoint,
     /// When to propose the checkpoint again.

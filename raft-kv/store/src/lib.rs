@@ -229,7 +229,7 @@ impl StateMachine for Store {
     ) -> Result<Encoded, ApplyError> {
         let operation: Operation = packed::unpack("operation", operation, LIST_MAX)
             .map_err(|error| ApplyError(format!("entry {at}: {error}")))?;
-        // Checked before anything changes. So a newer release can continue at this entry.
+        // Checked before anything changes, so a newer release can continue at this entry.
         if let Operation::SetClusterVersion(SetClusterVersion { version, release }) = &operation
             && *version > self.version_max
         {

@@ -31,8 +31,8 @@ impl<F: Files> ReadOnly<F> {
         }
     }
 
-    /// Also returns wrong bytes for those that the disk cannot read. So a bad sector costs as
-    /// little as any other damage.
+    /// Also returns wrong bytes for those that the disk cannot read. A bad sector then loses no
+    /// more data than any other damage.
     pub(crate) fn for_salvage(files: F) -> Self {
         ReadOnly {
             files,

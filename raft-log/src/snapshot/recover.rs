@@ -120,7 +120,7 @@ fn adoptable<F: Files>(
 ) -> Result<Option<SnapshotId>, Failure> {
     match verify_file(files, path) {
         Ok(id) => Ok(((id.index, id.term) == named).then_some(id)),
-        // Unlike damage, this does not mean that the snapshot is useless. So do not remove it.
+        // Unlike damage, this does not mean that the snapshot is useless, so do not remove it.
         Err(SnapshotReadError::Io(failure)) => Err(failure),
         Err(error) => {
             tracing::warn!(%error, "discarded a snapshot that was never marked");

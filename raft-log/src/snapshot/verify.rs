@@ -73,8 +73,8 @@ impl Verifier {
             0
         } else if self.offset < self.layout.footer() {
             let block = split_block(unit).map(|(payload, crc)| {
-                // The checksum covers everything so far. So a missing, repeated or foreign block is
-                // detected.
+                // The checksum covers everything up to here, which reveals a missing, repeated or
+                // foreign block.
                 let found = crc32c::crc32c_append(self.crc, payload);
                 (payload.len(), crc, found)
             });

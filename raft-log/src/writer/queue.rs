@@ -188,7 +188,7 @@ impl Queue {
         ready: impl Fn(&State) -> bool,
     ) -> Result<MutexGuard<'_, State>, ()> {
         let idle = |state: &mut State| {
-            // Decided under the lock. So a caller that adds work knows whether it must wake the
+            // Decided under the lock, so a caller that adds work knows whether it must wake the
             // thread.
             state.writer_sleeps = state.compact.is_none() && !state.closed && !ready(state);
             state.writer_sleeps

@@ -127,7 +127,7 @@ impl Tls {
             return Ok(false);
         }
         let set = self.kind.load(&self.dir, times)?;
-        // It is not known which connections depend on a removed CA. So all of them are replaced.
+        // It is not known which connections depend on a removed CA, so all of them are replaced.
         let removed = |ca| !set.authorities.contains(ca);
         let ca_removed = before.authorities.iter().any(removed);
         *lock(&self.set) = Arc::new(set);

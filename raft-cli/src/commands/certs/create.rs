@@ -178,7 +178,7 @@ impl Ca {
     }
 }
 
-/// The parameters of a CA. Its subject depends only on its key. So it can be computed again, and a
+/// The parameters of a CA. Its subject depends only on its key, so it can be computed again, and a
 /// new CA has another one.
 fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
     let mut params = CertificateParams::new(Vec::new()).map_err(not_created)?;

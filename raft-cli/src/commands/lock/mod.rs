@@ -291,7 +291,7 @@ impl Request {
         mut early_signals: Signals,
     ) -> ExitResult {
         let signals = Signals::forwarded().map_err(|error| cannot("catch signals", error))?;
-        // Signals that arrive from now on are also in `signals`. So none is missed.
+        // Signals that arrive from now on are also in `signals`, so none is missed.
         if let Some(signal) = early_signals.arrived() {
             lock.release().await?;
             return Ok(status_of_signal(signal));

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::ADMIN;
 
-/// Whether a user who has `own` may take more, while `left` is free. So one user gets at most half,
+/// Whether a user who has `own` may take more, while `left` is free. One user gets at most half,
 /// and cannot keep the others out.
 pub fn is_fair(user: &[u8], own: usize, left: usize) -> bool {
     !has_limited_share(user) || own < left

@@ -7,7 +7,7 @@ use super::{KeyRange, KeyValue, LeaseId, Revision};
 use crate::wire::packed;
 
 /// A fencing token: the create revision of the key that holds a lock. Each holder has a higher
-/// token than those before it. So a system that remembers the highest token can refuse requests of
+/// token than those before it, so a system that remembers the highest token can refuse requests of
 /// former holders.
 pub type Token = Revision;
 

@@ -167,7 +167,7 @@ impl Execute for Transaction {
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         let fetch = &mut fetch_or_panic;
         let mut run = Run::new(store, origin.user, fetch);
-        // The steps change only a draft. So a step that is refused leaves the store as it was.
+        // The steps change only a draft, so a step that is refused leaves the store as it was.
         let (succeeded, steps) = match run.whole(store, self) {
             Ok(done) => done,
             Err(refusal) => return CommandReply::Refused(refusal),

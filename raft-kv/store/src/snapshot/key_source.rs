@@ -27,8 +27,8 @@ pub(crate) enum KeySource {
     Supplied(Vec<Item>),
 }
 
-/// Lets a store leave values in the file that it is restored from. So a backup may be larger than
-/// the memory.
+/// Lets a store leave values in the file that it is restored from, so that a backup may be larger
+/// than the memory.
 #[derive(Clone)]
 pub struct ValuesInFile {
     file: Arc<dyn ValueFile>,

@@ -245,7 +245,7 @@ pub fn decode_envelope(body: Bytes) -> Result<Envelope, DecodeError> {
 }
 
 fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message, DecodeError> {
-    // The fields are read in the order in which they are written here. So their order is part of
+    // The fields are read in the order in which they are written here, so their order is part of
     // the format, in all decoders.
     Ok(match kind {
         PRE_VOTE_REQUEST => Message::PreVoteRequest {

@@ -71,7 +71,7 @@ pub(crate) fn unpack<T: for<'a> Deserialize<'a>>(
     body: &Bytes,
     elements_max: usize,
 ) -> Result<T, DecodeError> {
-    // serde passes no context to the decoders of fields. So they find the message and its limits in
+    // serde passes no context to the decoders of fields, so they find the message and its limits in
     // these thread-local variables.
     BODY.set(body.clone());
     ELEMENTS_LEFT.set(elements_max);
