@@ -192,7 +192,7 @@ pub(crate) struct Staged {
     /// The offsets of the snapshot marks that replace the log.
     replacements: Vec<u32>,
     compact: Option<RecordId>,
-    /// Recovery reads records that a later record compacts. So it accepts truncations before
+    /// Recovery reads records that a later record compacts, so it accepts truncations before
     /// `base`.
     in_recovery: bool,
 }
@@ -294,7 +294,8 @@ impl Staged {
                 found: term,
             });
         }
-        // The first entry needs a start of its own: the real one may be compacted.
+        // The first entry of the log always gets a term start, because the real start of its term
+        // may be compacted.
         if term != self.last_term || self.last == self.base.index {
             self.term_starts.push((index, term));
         }

@@ -188,7 +188,7 @@ impl<F: Files> Preparer<F> {
 
     /// Returns segment `number` with space for `bytes`. Waits until it is ready.
     pub(crate) fn take(&mut self, number: u64, bytes: u64) -> Result<Segment<F>, Failure> {
-        // This was an earlier attempt. There may be space now.
+        // Discard the failure of an earlier attempt, because there may be space now.
         if matches!(&self.next, Next::Done(Err(failure)) if failure.is_temporary()) {
             self.next = Next::None;
         }
@@ -247,8 +247,8 @@ impl<F: Files> Preparer<F> {
     fn replace_by_larger(&mut self, prepared: Segment<F>, size: u32) -> Prepared<F> {
         let number = prepared.header.number;
         let aside = number.saturating_add(1);
-        // If the rename succeeds but its sync fails, the name on the disk is unknown. So this is a
-        // permanent failure even if the disk is only full.
+        // If the rename succeeds but its sync fails, the name on the disk is unknown. That is a
+        // permanent failure, even if the disk is only full.
         self.segment_dir
             .rename(number, aside)
             .map_err(Failure::into_permanent)?;

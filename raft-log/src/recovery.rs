@@ -323,7 +323,7 @@ impl<F: Files> Scan<F> {
         let next = Some(self.staged.last() + 1);
         let out_of_order = || OpenError::corrupt(&segment.path, offset.into(), next, Damage::Order);
         let staged = self.staged.record(&self.state.index, &content, offset);
-        // The log never writes such a record. So it is damage, even if the checksum is correct.
+        // The log never writes such a record, so it is damage, even if the checksum is correct.
         staged.map_err(|_| out_of_order())?;
         match record_type {
             // A checkpoint is only valid as the first record of a segment.
@@ -488,6 +488,8 @@ fn is_written_but_invalid<F: Files>(
     };
     let from = offset + RECORD_HEADER_BYTES as u32;
     let to = from + header.length;
+    // Beyond the cleared area, a recycled file has old bytes. There, a sector that was never
+    // written need not contain zeros.
     if to > cleared_to(end, segment) || window.record(offset)?.is_some() {
         return Ok(false);
     }

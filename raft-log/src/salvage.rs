@@ -69,7 +69,7 @@ pub struct Salvage<F: Files = OsFiles> {
     pub recovery: Recovery,
     /// Reads the records that are kept.
     pub reader: Reader<ReadOnly<F>>,
-    /// The snapshot. It is completely valid, but its mark may be lost. So check that its content
+    /// The snapshot. It is completely valid, but its mark may be lost, so check that its content
     /// belongs to this log.
     pub snapshot: Option<SnapshotReader<ReadOnly<F>>>,
     /// The size of the segments with the records that are kept. A repair needs at most this space,
@@ -152,7 +152,7 @@ impl<F: Files> Salvage<F> {
             index: index.last,
             term: index.term(index.last).unwrap_or(0),
         };
-        // The newest opening may be only in a lost copy of the superblock.
+        // Skip one boot number, because a lost copy of the superblock may have recorded it.
         let recovery = describe(&recovered, recovered.boot + 2, false, false);
         let sizes = recovered.segments.values();
         let bytes = sizes.map(|segment| u64::from(segment.header.size)).sum();

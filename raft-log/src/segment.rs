@@ -115,7 +115,7 @@ impl<F: Files> SegmentDir<F> {
                 self.files.rename(&from, path)?;
             }
             let file = self.files.open(path)?;
-            // Like every write, this one is followed by zeros. So there is no old record where the
+            // Like every write, this one is followed by zeros, so there is no old record where the
             // checkpoint will be.
             let mut head = header.encode(&self.identity);
             head.resize(terminator_end(HEADER_BYTES, header.size) as usize, 0);
@@ -182,6 +182,7 @@ impl<F: Files> SegmentDir<F> {
                 .unwrap_or(&zeros);
             file.write_all_at(bytes, u64::from(offset))?;
             offset += bytes.len() as u32;
+            // Sync in small steps, because one large sync would delay the commits of the log.
             if offset < header.size && offset.is_multiple_of(ZERO_SYNC_BYTES) {
                 file.sync_data()?;
             }

@@ -163,7 +163,7 @@ impl Dial {
                 connect_any(found).await.map_err(tcp)?
             }
         };
-        // Everything that waits is sent with one write. So a delay would not save packets.
+        // Everything that waits is sent with one write, so a delay would not save packets.
         stream.set_nodelay(true).map_err(tcp)?;
         let remote = stream.peer_addr().map_err(tcp)?;
         Ok((stream, remote))
@@ -182,7 +182,7 @@ impl Dial {
                 reason,
             }
         };
-        // Before the hello, because that may contain a token.
+        // Secure the connection before sending the hello, which may contain a token.
         let secured = self.transport.connect(stream.into(), self.expected_node);
         let Secured {
             stream, security, ..

@@ -115,7 +115,7 @@ impl Tls {
     }
 
     /// Loads the files again if they have changed. Returns whether they had. New connections then
-    /// use the new certificates, and open ones go on.
+    /// use the new certificates, and open ones continue.
     ///
     /// # Errors
     /// A file is missing or invalid. The certificates from before stay in use.
@@ -127,7 +127,7 @@ impl Tls {
             return Ok(false);
         }
         let set = self.kind.load(&self.dir, times)?;
-        // It is not known which connections depend on a removed CA. So all of them are replaced.
+        // It is not known which connections depend on a removed CA, so all of them are replaced.
         let removed = |ca| !set.authorities.contains(ca);
         let ca_removed = before.authorities.iter().any(removed);
         *lock(&self.set) = Arc::new(set);
@@ -145,7 +145,7 @@ impl Tls {
         Some(certificate(&own.certificate, self.removals.subscribe()))
     }
 
-    /// When the certificate of this side ends, or its CA if that is earlier. As Unix time in
+    /// When the certificate of this side expires, or its CA if that is earlier, as Unix time in
     /// seconds.
     pub fn certificate_ends(&self) -> Option<u64> {
         self.set().ends()

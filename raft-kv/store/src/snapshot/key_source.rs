@@ -27,8 +27,8 @@ pub(crate) struct KeySource {
     base: Option<Vec<Item>>,
 }
 
-/// Lets a store leave values in the file that it is restored from. So a backup may be larger than
-/// the memory.
+/// Lets a store leave values in the file that it is restored from, so that a backup may be larger
+/// than the memory.
 #[derive(Clone)]
 pub struct ValuesInFile {
     file: Arc<dyn ValueFile>,
@@ -146,6 +146,8 @@ impl ItemReader {
         if let Self::Supplied { keys, past } = self {
             let ids = ItemIds::decode(from.counted()?)
                 .map_err(|_| from.malformed("the ids do not ascend"))?;
+            // These ids belong to items that only the history refers to. All other supplied items
+            // are current keys.
             let mut ids = ids.iter().peekable();
             let current = keys
                 .by_ref()
