@@ -1,5 +1,5 @@
 //! Versions: the name of this release, and the protocol and cluster versions that it supports.
-//! `ARCHITECTURE.md` explains how to add a version ("Change a message or a format").
+//! `ARCHITECTURE.md` explains how to add a version ("Formats").
 
 /// The name of this release, as users see it.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
