@@ -74,7 +74,7 @@ fn bytes() -> Vec<u8> {
 fn options(backup: PathBuf, data_dir: PathBuf) -> RestoreOptions {
     RestoreOptions {
         backup,
-bases: Vec::new(),
+        bases: Vec::new(),
         data_dir,
         id: 1,
         cluster: [(1, "127.0.0.1:7000".into())].into(),

@@ -166,21 +166,126 @@ async fn running_nodes_fetch_their_damaged_values_from_each_other() {
     nodes.stop_all().await;
 }
 
+/// Waits until a node shows a problem with these words.
+async fn shows(address: &str, words: &str) {
+    let client = client_of(address);
+    until(async || {
+        let status = client.status(address).await;
+        status.is_ok_and(|status| status.error.contains(words))
+    })
+    .await;
+}
+
 #[tokio::test]
-async fn the_only_voter_stops_before_a_command_that_reads_a_damaged_value() {
-    let (mut nodes, client) = filled(1).await;
+async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
+    let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
-    let config = evicting(nodes.config(1));
-    damage(&config.data_dir, 0);
-    let node = Server::start(config).await.unwrap();
-    let exit = tokio::select! {
-        exit = soon(node.ended()) => exit,
-        result = client.put(key(0), "").if_value(value(0)).send() => panic!("{result:?}"),
+    let mut files = [1, 2, 3]
+        .map(|id| damage(&nodes.config(id).data_dir, 0))
+        .to_vec();
+    // This one has a copy, and comes later in the search.
+    files.push(damage(&nodes.config(1).data_dir, 1));
+    // With memory for all values, a start finds the damage.
+    let loading = |config| NodeConfig {
+        value_memory: 1 << 20,
+        ..evicting(config)
     };
+    nodes.start_all(loading).await;
+    evict(&client).await;
+    let lost = "the value of \"k00\" is damaged, and no node that answers has a copy";
+    for address in nodes.cluster.values() {
+        shows(address, lost).await;
+    }
+    let repaired = client_of(&nodes.cluster[&1]).get(key(1)).stale().await;
+    assert_eq!(repaired.unwrap().kv.unwrap().value, value(1));
+    let read = client.get(key(0)).await.unwrap_err();
+    let compared = client.put(key(0), "").if_value(value(0)).await.unwrap_err();
+    assert!(read.to_string().contains(lost) && compared.to_string().contains(lost));
+
+    let revision = client.put(key(0), value(0)).await.unwrap().revision;
+    client.compact(revision).await.unwrap();
+    until(async || {
+        evict(&client).await;
+        files.iter().all(|file| !file.exists())
+    })
+    .await;
+    has_all_keys(&nodes.cluster[&1]).await;
+    nodes.stop_all().await;
+}
+
+#[tokio::test]
+async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery() {
+    for count in [1, 3] {
+        let (mut nodes, client) = filled(count).await;
+        nodes.stop_all().await;
+        let dirs: Vec<_> = (1..=count).map(|id| nodes.config(id).data_dir).collect();
+        for dir in &dirs {
+            damage(dir, 0);
+        }
+        // No node knows of the damage yet, so the command is committed.
+        nodes.start_all(evicting).await;
+        let blocked = async || {
+            for address in nodes.cluster.values() {
+                shows(
+                    address,
+                    "cannot be applied, because it reads the damaged value",
+                )
+                .await;
+            }
+        };
+        tokio::select! {
+            () = blocked() => {}
+            result = client.put(key(0), "").if_value(value(0)).send() => panic!("{result:?}"),
+        }
+        // A restart gives up nothing.
+        nodes.stop_all().await;
+        nodes.start_all(evicting).await;
+        shows(&nodes.cluster[&1], "`raft-kv recover`").await;
+        nodes.stop_all().await;
+        let recovered = recover(&dirs, &nodes.home.path().join("backup"), false).unwrap();
+        assert_eq!(recovered.lost_keys, [key(0)]);
+        assert_eq!(
+            recovered.unapplied,
+            Some(recovered.backup.last.index.next())
+        );
+        // The filler takes the place of the lost key.
+        assert_eq!(recovered.backup.keys, Some(KEYS.into()));
+    }
+}
+
+#[tokio::test]
+async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_needs() {
+    let (mut nodes, client) = filled(3).await;
+    nodes.stop_all().await;
+    let with_long_log = |config| NodeConfig {
+        snapshot_tail: 10_000,
+        ..evicting(config)
+    };
+    nodes.start_all(with_long_log).await;
+    nodes.stop(3).await;
+    let swapped = client.put(key(0), "small").if_value(value(0)).await;
+    client.compact(swapped.unwrap().revision).await.unwrap();
+    client.delete(key(0)).await.unwrap();
+    let revision = client.put("other", "").await.unwrap().revision;
+    client.compact(revision).await.unwrap();
+    evict(&client).await;
+    for dir in (1..=3).map(|id| nodes.config(id).data_dir) {
+        // The others may have removed it as garbage.
+        if file_with(&dir, &value(0)).is_some() {
+            damage(&dir, 0);
+        }
+    }
+    let config = with_long_log(nodes.config(3));
+    let exit = soon(Server::start(config.clone()).await.unwrap().ended()).await;
     assert!(
         matches!(&exit, Exit::ValueLost(why) if why.contains("data-")),
         "{exit}"
     );
+    client.put(key(0), value(0)).await.unwrap();
+    let address = nodes.run(config).await;
+    until(async || client_of(&address).get(key(0)).stale().await.is_ok()).await;
+    has_all_keys(&address).await;
+    nodes.stop_all().await;
 }
 
 #[tokio::test]
@@ -213,7 +318,7 @@ async fn a_backup_of_data_files_is_restored() {
     let mut new = Nodes::new(1);
     let options = RestoreOptions {
         backup,
-bases: Vec::new(),
+        bases: Vec::new(),
         data_dir: new.config(1).data_dir,
         id: 1,
         cluster: new.cluster.clone(),
@@ -265,9 +370,15 @@ async fn incremental_backups_have_only_the_changes_and_restore_everything() {
     client.put(key(KEYS), "deleted later").await.unwrap();
     let full = save(&client, &files[0], &[]).await.unwrap().summary();
     client.put(key(0), value(0)).await.unwrap();
-    let first = save(&client, &files[1], &files[..1]).await.unwrap().summary();
+    let first = save(&client, &files[1], &files[..1])
+        .await
+        .unwrap()
+        .summary();
     client.delete(key(KEYS)).await.unwrap();
-    let second = save(&client, &files[2], &files[..2]).await.unwrap().summary();
+    let second = save(&client, &files[2], &files[..2])
+        .await
+        .unwrap()
+        .summary();
     let whole = save(&client, &files[3], &[]).await.unwrap().summary();
     assert_eq!(second.state_hash, whole.state_hash);
     assert!(full.bytes > 3_000_000 && first.bytes < 12_000 && second.bytes < 7_000);
@@ -294,7 +405,9 @@ async fn incremental_backups_have_only_the_changes_and_restore_everything() {
     restore(&options).unwrap();
     has_all_keys(&new.run(evicting(new.config(1))).await).await;
     let foreign = new.home.path().join("foreign");
-    let refused = save(&new.client(), &foreign, &files[..1]).await.unwrap_err();
+    let refused = save(&new.client(), &foreign, &files[..1])
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains("needs a new full backup") && !foreign.exists());
     new.stop_all().await;
 }

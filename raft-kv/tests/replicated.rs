@@ -537,7 +537,7 @@ async fn restored(backup: PathBuf) -> Replicated<v1::Bank> {
     let cluster = BTreeMap::from([(1, format!("127.0.0.1:{}", port()))]);
     let options = RestoreOptions {
         backup,
-bases: Vec::new(),
+        bases: Vec::new(),
         data_dir: data_dir.clone(),
         id: 1,
         cluster: cluster.clone(),

@@ -92,10 +92,21 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
     }
 }
 
-async fn save(context: &mut Context, file: &Path, force: bool, bases: Vec<PathBuf>) -> Result<Summary, Failure> {
-    let is_target = |base: &PathBuf| base.canonicalize().is_ok_and(|base| file.canonicalize().is_ok_and(|file| file == base));
+async fn save(
+    context: &mut Context,
+    file: &Path,
+    force: bool,
+    bases: Vec<PathBuf>,
+) -> Result<Summary, Failure> {
+    let is_target = |base: &PathBuf| {
+        base.canonicalize()
+            .is_ok_and(|base| file.canonicalize().is_ok_and(|file| file == base))
+    };
     if bases.iter().any(is_target) {
-        let message = format!("the new backup cannot replace {}, because it builds on it", file.display());
+        let message = format!(
+            "the new backup cannot replace {}, because it builds on it",
+            file.display()
+        );
         return Err(Failure::usage(message).hint("choose another name, or leave out --base"));
     }
     let interrupted = || Failure::new(Exit::Other, "interrupted; nothing was saved");

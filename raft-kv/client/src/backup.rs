@@ -80,7 +80,8 @@ impl Client {
     /// # Errors
     /// [`BackupFailure::NotBegun`].
     pub async fn incremental_backup(&self, base: &Backup) -> Result<BackupStream, BackupFailure> {
-        self.begin_backup(base.summary().revision.unwrap_or(0)).await
+        self.begin_backup(base.summary().revision.unwrap_or(0))
+            .await
     }
 
     async fn begin_backup(&self, base: u64) -> Result<BackupStream, BackupFailure> {
@@ -151,7 +152,7 @@ impl BackupStream {
                 address: address.clone(),
                 id: self.id,
                 offset: received,
- base: 0,
+                base: 0,
             };
             let why = match self.client.until(deadline).ask(ask).await {
                 End::Replied {

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use super::failure::EndpointState;
 use super::status::{Member, Overview, is_same};
-use crate::api::{CERTIFICATES_UNUSED, MemberStatus, NodeStatus, counted, ends_in};
+use crate::api::{
+    CERTIFICATES_UNUSED, DATA_FILE_DAMAGED, MemberStatus, NodeStatus, counted, ends_in,
+};
 
 /// Whether a cluster works, as its members have answered.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -181,10 +183,12 @@ impl Overview {
                 "raft-cli status --watch".into(),
             );
         }
-        // Otherwise, people might notice it only when the old certificate expires.
-        let mut lines = status.error.lines();
-        let unused = lines.find(|line| line.starts_with(CERTIFICATES_UNUSED))?;
-        problem(format!("node {id}: {unused}"), ask_it())
+        // Otherwise, people might notice these only when the old certificate expires, or when the
+        // log has filled the disk.
+        let starts = [CERTIFICATES_UNUSED, DATA_FILE_DAMAGED];
+        let is_serious = |line: &&str| starts.iter().any(|start| line.starts_with(start));
+        let line = status.error.lines().find(is_serious)?;
+        problem(format!("node {id}: {line}"), ask_it())
     }
 
     #[doc(hidden)]

@@ -647,7 +647,7 @@ fn new_values_are_evicted_while_an_old_one_is_lost() {
 }
 
 #[test]
-fn the_start_after_a_lost_value_finds_the_damage() {
+fn a_start_refuses_a_damaged_value_only_after_the_node_has_given_up() {
     let mut node = Node::new();
     node.apply((0..3).map(|key| put(key, 1000)));
     node.checkpoint().unwrap();
@@ -659,6 +659,9 @@ fn the_start_after_a_lost_value_finds_the_damage() {
     assert!(
         matches!(loaded, Some(SnapshotResult::ValuesLoaded(Err(lost))) if lost.items.len() == 1)
     );
+    let mut node = node.restart(Keep::All).unwrap();
+    node.data.verify(|_| true);
+    node.run(SnapshotJob::GiveUpValues { why: String::new() });
     let error = node.restart(Keep::All).err().unwrap();
     assert!(
         error.to_string().contains("lack 1 of the snapshot's keys"),

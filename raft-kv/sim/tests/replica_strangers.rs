@@ -478,7 +478,7 @@ fn witnesses_of_a_removal_count_only_when_it_is_committed() {
 }
 
 #[test]
-fn only_members_get_copies_for_a_repair_even_from_a_node_without_a_log() {
+fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
     let mut world = without_node_4(false);
     let (status, member) = (
         world.replica(1).status().unwrap(),
@@ -502,6 +502,8 @@ fn only_members_get_copies_for_a_repair_even_from_a_node_without_a_log() {
     };
     let config = ReplicaConfig::new(Config::new(1));
     let mut damaged = TestReplica::start(config, start, Tally::default()).unwrap();
+    // Its empty log does not show the removal.
+    assert!(!damaged.listens_to(NodeId(4)) && damaged.listens_to(member.node));
     let wiped = MemberId {
         incarnation: Incarnation(7),
         ..member

@@ -61,6 +61,9 @@ pub struct Recovered {
     pub membership: Membership,
     /// The keys that the backup lacks, because their values are damaged in all directories.
     pub lost_keys: Vec<Bytes>,
+    /// The first entry that the backup lacks although the log has it, because it reads a lost
+    /// value. No node could apply it without that value.
+    pub unapplied: Option<Index>,
     /// The new backup.
     pub backup: Summary,
 }
@@ -204,7 +207,9 @@ pub fn recover_state<M: StateMachine<Output = Encoded>>(
         let nodes: Vec<_> = candidates.iter().map(open).collect::<Result<_, _>>()?;
         store.supply_items(data::salvage(&nodes, &ids).map_err(content(&dir))?);
     }
-    let mut machine = rebuild(machine, &dir, &reader, snapshot, last.index)?;
+    let (mut machine, applied) = rebuild(machine, &dir, &reader, snapshot, last.index)?;
+    let unapplied = (applied.index < last.index).then(|| applied.index.next());
+    let last = unapplied.map_or(last, |_| applied);
     let lost_keys = machine
         .as_store()
         .map(Store::remove_unreadable)
@@ -232,6 +237,7 @@ pub fn recover_state<M: StateMachine<Output = Encoded>>(
         uncertain: last.index.0 - commit.0,
         membership,
         lost_keys,
+        unapplied,
         backup: backup.finish()?.summary(),
     })
 }
@@ -401,16 +407,18 @@ fn check_clusters(verified_dirs: &[VerifiedDirectory]) -> Result<(), RecoverErro
     }
 }
 
-/// Restores the state after the last entry of the log.
+/// Restores the state after the last entry of the log, or before the first one that reads a lost
+/// value. Returns the last applied entry too.
 fn rebuild<F: Files>(
     mut machine: NodeMachine,
     dir: &Path,
     reader: &Reader<F>,
     snapshot: Option<SnapshotReader<F>>,
     last: Index,
-) -> Result<NodeMachine, RecoverError> {
+) -> Result<(NodeMachine, LogId), RecoverError> {
+    let mut at = LogId::default();
     if let Some(reader) = snapshot {
-        let at = convert::snapshot_file(reader.id()).last;
+        at = convert::snapshot_file(reader.id()).last;
         let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, reader);
         let restored = machine.restore(at, &mut reader);
         restored.map_err(|error| content(dir)(format!("the snapshot: {error}")))?;
@@ -428,19 +436,22 @@ fn rebuild<F: Files>(
                 Payload::Command(command) => {
                     // Without a damaged value, its result is unknown.
                     let evicted = machine.store().map(|store| store.evicted_for(command));
-                    evicted
+                    if evicted
                         .iter()
                         .flatten()
-                        .try_for_each(|item| item.read_value().map(drop))
-                        .map_err(content(dir))?;
+                        .any(|item| item.read_value().is_err())
+                    {
+                        return Ok((machine, at));
+                    }
                     machine.apply(entry.id, command).map_err(content(dir))?;
                 }
                 // The sessions count every entry, and accept no gap.
                 Payload::Noop | Payload::Membership(_) => machine.skip(entry.id),
             }
+            at = entry.id;
         }
     }
-    Ok(machine)
+    Ok((machine, at))
 }
 
 /// The header of the backup. None if the node never learned the first membership of its cluster.

@@ -32,6 +32,11 @@ const CHECKSUM_BYTES: u64 = 4;
 const LAST_BLOCK_BYTES: u64 = 8 + CHECKSUM_BYTES;
 /// Limits on the size of files also limit the memory for them, so a block may not shrink further.
 const COMPRESSION_MAX: usize = 8;
+/// Limits on the original length of a compressed block, and on the number of elements in any block.
+/// Files from other nodes must not fill the memory. A block ends after about 16 KiB, so only its
+/// last element can be large.
+const ORIGINAL_BYTES_MAX: usize = 64 << 20;
+const ELEMENTS_MAX: usize = 1 << 16;
 const WRITE_BYTES: usize = 256 << 10;
 /// A sync of the log may have to wait for this much of a large file.
 const SYNC_BYTES: u64 = 8 << 20;
@@ -247,7 +252,7 @@ impl BlockFile {
             let length = rest.try_get_u32_le().ok()? as usize;
             let compressed = rest.try_get_u32_le().ok()? as usize;
             // The file may come from another node.
-            if length > content.len() * COMPRESSION_MAX {
+            if length > ORIGINAL_BYTES_MAX.min(content.len() * COMPRESSION_MAX) {
                 return None;
             }
             lz4_flex::block::decompress(rest.get(..compressed)?, length).ok()
@@ -259,6 +264,9 @@ impl BlockFile {
     pub(super) fn decode<'a, T: Deserialize<'a>>(&self, mut rest: &'a [u8]) -> io::Result<Vec<T>> {
         let mut all = Vec::new();
         while !rest.is_empty() {
+            if all.len() == ELEMENTS_MAX {
+                return Err(self.damaged("a block has too many elements"));
+            }
             let next = postcard::take_from_bytes(rest).map_err(|error| self.damaged(error))?;
             all.push(next.0);
             rest = next.1;
@@ -299,4 +307,55 @@ struct Damage(String);
 /// Whether an error means that a [`BlockFile`] is damaged.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     matches!(error.get_ref(), Some(cause) if cause.is::<Damage>())
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_log::{Files, OsFiles};
+
+    use super::*;
+
+    /// Reads a compressed block that has this content and a correct checksum.
+    fn read(content: &[u8]) -> io::Result<Vec<u8>> {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("file");
+        let handle = OsFiles.create(&path)?;
+        let mut out = BlockWriter::new(&handle, "file", &|| false);
+        let block = out.block(content)?;
+        let bytes = out.finish(&())?;
+        let open: Arc<Open> = Arc::new(|path| Ok(Arc::new(OsFiles.open_read(path)?)));
+        let file = BlockFile::new(path, "file", bytes, open);
+        file.decode(&file.read_compressed(block)?)
+    }
+
+    /// The content of a compressed block of zeros, which claims an original length.
+    fn zeros(length: usize, claimed: usize, padded: usize) -> Vec<u8> {
+        let compressed = lz4_flex::block::compress(&vec![0; length]);
+        let lengths = [claimed, compressed.len()].map(|it| (it as u32).to_le_bytes());
+        let mut content = [lengths.concat(), compressed].concat();
+        content.resize(content.len().max(padded), 0);
+        content
+    }
+
+    #[test]
+    fn a_forged_compressed_block_is_damage() {
+        assert_eq!(read(&zeros(800, 800, 100)).unwrap(), [0; 800]);
+        let many = ELEMENTS_MAX + 1;
+        for (content, why) in [
+            (zeros(800, 800, 99), "cannot be decompressed"),
+            (zeros(800, 799, 100), "cannot be decompressed"),
+            (
+                zeros(8, ORIGINAL_BYTES_MAX + 1, 9 << 20),
+                "cannot be decompressed",
+            ),
+            (vec![1, 0, 0, 0, 9, 0, 0, 0], "cannot be decompressed"),
+            (zeros(many, many, many), "too many elements"),
+        ] {
+            let error = read(&content).unwrap_err();
+            assert!(
+                is_damage(&error) && error.to_string().contains(why),
+                "{error}"
+            );
+        }
+    }
 }

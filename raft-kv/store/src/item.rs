@@ -6,6 +6,7 @@
 
 use std::hint::black_box;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::{fmt, io, iter};
 
 use bytes::{Buf, Bytes};
@@ -13,8 +14,8 @@ use bytes::{Buf, Bytes};
 use crate::api::{KeyValue, LeaseId, Revision};
 use crate::hash::{ItemHash, Kind};
 use crate::large_value::{
-    Copies, Fetch, LARGE_VALUE_BYTES, LargeValue, ValueAddress, ValueDigest, ValueLocation,
-    ValueRef,
+    Copies, Fetch, LARGE_VALUE_BYTES, LargeValue, LostValue, ValueAddress, ValueDigest,
+    ValueLocation, ValueRef,
 };
 
 /// The memory that each item counts in addition to its key and value, in bytes. It affects how long
@@ -378,8 +379,24 @@ impl Item {
             let before = std::mem::replace(&mut *large.copies(), Copies { memory, disk });
             // This may close a file, so it happens without the lock.
             drop(before);
+            self.set_value_lost(false);
         }
         is_equal
+    }
+
+    /// Records whether the search for a copy of its damaged value has failed.
+    pub fn set_value_lost(&self, is_lost: bool) {
+        if let Some(large) = self.large_value() {
+            large.is_lost.store(is_lost, Ordering::Relaxed);
+        }
+    }
+
+    /// The error for requests that need its value, if that is [lost](Self::set_value_lost).
+    pub fn lost_value(&self) -> Option<LostValue> {
+        let is_lost = self.large_value()?.is_lost.load(Ordering::Relaxed);
+        is_lost.then(|| LostValue {
+            key: Bytes::copy_from_slice(self.key()),
+        })
     }
 
     /// Removes a large value from memory, if it is in a file.
@@ -403,6 +420,7 @@ impl Item {
         let before = (self.large_value()).and_then(|large| large.copies().disk.replace(address));
         // This may close a file, so it happens without the lock.
         drop(before);
+        self.set_value_lost(false);
     }
 
     /// Where the value is now, if it is large.

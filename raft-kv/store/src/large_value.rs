@@ -4,6 +4,7 @@
 //! reads values takes a [`Fetch`], so its caller decides whether to wait for the disk.
 
 use std::ops::Deref;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
@@ -81,6 +82,8 @@ pub(crate) struct LargeValue {
     /// The hash of the key and the value, to continue with the other fields.
     pub(crate) hash: ItemHash,
     copies: Mutex<Copies>,
+    /// Whether its file is damaged, and no other node has supplied a copy.
+    pub(crate) is_lost: AtomicBool,
 }
 
 /// Where a value is. At least one of the two is set.
@@ -96,6 +99,7 @@ impl LargeValue {
             length,
             hash,
             copies,
+            is_lost: AtomicBool::new(false),
         })
     }
 
@@ -103,6 +107,17 @@ impl LargeValue {
     pub(crate) fn copies(&self) -> MutexGuard<'_, Copies> {
         self.copies.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// A value whose file is damaged, and of which no other node has supplied a copy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the value of \"{}\" is damaged, and no node that answers has a copy; start all nodes, or put or delete the key without reading its value",
+    key.escape_ascii()
+)]
+pub struct LostValue {
+    /// Its key.
+    pub key: Bytes,
 }
 
 /// The bytes of a value.
@@ -142,7 +157,8 @@ pub fn without_evicted<T>(read: impl FnOnce(Fetch<'_>) -> T) -> (T, Vec<Item>) {
 /// Runs a read, and waits for the disk whenever it needs an evicted value.
 ///
 /// # Errors
-/// A value cannot be read. [`io::ErrorKind::OutOfMemory`] if the values exceed `bytes_max`.
+/// A value cannot be read; the cause is a [`LostValue`] if that is known to last.
+/// [`io::ErrorKind::OutOfMemory`] if the values exceed `bytes_max`.
 pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(Fetch<'_>) -> T) -> io::Result<T> {
     let (mut bytes, mut failure) = (0_usize, None);
     let result = read(&mut |item| {
@@ -150,7 +166,8 @@ pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(Fetch<'_>) -> T) -> i
         let value = match failure.take() {
             Some(earlier) => Err(earlier),
             None if bytes > bytes_max => Err(io::ErrorKind::OutOfMemory.into()),
-            None => item.read_evicted(),
+            None => (item.read_evicted())
+                .map_err(|error| item.lost_value().map_or(error, io::Error::other)),
         };
         value
             .map_err(|error| failure = Some(error))

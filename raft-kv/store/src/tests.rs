@@ -467,7 +467,7 @@ fn a_snapshot_of_a_newer_cluster_version_names_the_release_to_start() {
     assert_eq!(store.cluster_version(), 2);
     let mut bytes = Vec::new();
     store.write_to(&mut bytes).unwrap();
-    let back = Store::read_supporting(&mut bytes.as_slice(), 2, KeySource::Snapshot).unwrap();
+    let back = Store::read_supporting(&mut bytes.as_slice(), 2, KeySource::default()).unwrap();
     assert_eq!(back.state_hash(), store.state_hash());
     assert_eq!((back.cluster_version(), back.version_max()), (2, 2));
     let refused = Store::read_from(&mut bytes.as_slice()).unwrap_err();

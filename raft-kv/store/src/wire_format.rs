@@ -412,7 +412,7 @@
 //! | 0 | inventory | | 0, a list of runs, a list of snapshots |
 //! | 1 | entries | index, term | 1, a list of consecutive entries: kind and payload |
 //! | 2 | chunk of a snapshot file | index, term, offset | 2, bytes |
-//! | 3 | items | bytes: their ids | 2, bytes: the first items, as in a transfer |
+//! | 3 | items | bytes: their ids | 2, bytes: the first items, as in a transfer; or 3 and the applied index, if it lacks the first |
 //!
 //! A run has a term, its first and its last index, and optionally the term before it. A snapshot
 //! has an index, a term, a length and a checksum. Empty content means that the sender has no copy.

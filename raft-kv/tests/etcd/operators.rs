@@ -124,7 +124,7 @@ async fn restored(backup: &Path) -> (Nodes, Client) {
     let mut nodes = Nodes::new(1);
     let options = RestoreOptions {
         backup: backup.to_path_buf(),
-bases: Vec::new(),
+        bases: Vec::new(),
         data_dir: nodes.config(1).data_dir,
         id: 1,
         cluster: nodes.cluster.clone(),

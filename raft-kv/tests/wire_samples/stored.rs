@@ -172,7 +172,11 @@ pub(super) fn backups() -> Vec<Sample> {
     vec![
         (
             "backup",
-            Value::Request(Request::Backup { id: 7, offset: 512, base: 3 }),
+            Value::Request(Request::Backup {
+                id: 7,
+                offset: 512,
+                base: 3,
+            }),
             "01010407800403",
         ),
         (

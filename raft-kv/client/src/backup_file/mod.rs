@@ -77,7 +77,8 @@ impl Backup {
     /// # Errors
     /// See [`BackupError`].
     pub fn read_chain(paths: &[PathBuf]) -> Result<Option<Self>, BackupError> {
-        let next = |base: Option<Self>, path: &PathBuf| Self::read_after(base.as_ref(), path).map(Some);
+        let next =
+            |base: Option<Self>, path: &PathBuf| Self::read_after(base.as_ref(), path).map(Some);
         paths.iter().try_fold(None, next)
     }
 
@@ -103,7 +104,10 @@ impl Backup {
         if let Some(base) = base {
             // Items of another cluster may have the same ids, but other content.
             if base.head.cluster != head.cluster {
-                return Err(BackupError::OtherCluster { cluster: head.cluster, base: base.head.cluster });
+                return Err(BackupError::OtherCluster {
+                    cluster: head.cluster,
+                    base: base.head.cluster,
+                });
             }
             if let BackupState::Store(base) = &base.state {
                 store.supply_base(base);
@@ -263,7 +267,9 @@ pub enum BackupError {
         revision: u64,
     },
     /// The base belongs to another cluster.
-    #[error("the backup belongs to cluster {cluster}, but its base to cluster {base}; a restored cluster needs a new full backup")]
+    #[error(
+        "the backup belongs to cluster {cluster}, but its base to cluster {base}; a restored cluster needs a new full backup"
+    )]
     OtherCluster {
         /// The cluster of the backup.
         cluster: ClusterId,
@@ -292,7 +298,10 @@ impl BackupError {
     /// Whether other files would help, because these are not damaged but wrongly named.
     #[must_use]
     pub fn is_misnamed(&self) -> bool {
-        matches!(self, Self::Missing { .. } | Self::NeedsBase { .. } | Self::OtherCluster { .. })
+        matches!(
+            self,
+            Self::Missing { .. } | Self::NeedsBase { .. } | Self::OtherCluster { .. }
+        )
     }
 
     pub(super) fn of_file(path: &Path, error: SnapshotReadError) -> Self {

@@ -106,8 +106,12 @@ impl Machine {
                 min_applied: if *has_seen { self.applied_max } else { 0 },
             },
             Ask::Admin { admin, .. } => Request::Admin(admin.clone()),
-            Ask::Backup { id, offset, base, .. } => Request::Backup {
-id: *id, offset: *offset, base: *base,
+            Ask::Backup {
+                id, offset, base, ..
+            } => Request::Backup {
+                id: *id,
+                offset: *offset,
+                base: *base,
             },
             // No other request is for one endpoint.
             _ => Request::Status,

@@ -4,6 +4,7 @@
 use std::io::{self, Write};
 use std::net::IpAddr;
 
+use raft_core::MemberId;
 use raft_kv::api::counted;
 use raft_kv::backup::{
     Candidate, RecoverError, Recovered, RestoreError, RestoreOptions, Restored, recover, restore,
@@ -19,7 +20,7 @@ use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};
 pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
     let options = RestoreOptions {
         backup: flags.snapshot,
-bases: flags.base,
+        bases: flags.base,
         data_dir: flags.data_dir,
         id: flags.id,
         cluster: flags.cluster.0,
@@ -177,6 +178,12 @@ fn recovered_text(
             key.escape_ascii()
         )?;
     }
+    if let Some(entry) = recovered.unapplied {
+        writeln!(
+            out,
+            "entry {entry} reads a lost value, so the backup ends before it; its write and later ones were acknowledged only if a node could still read that value"
+        )?;
+    }
     summary(out, &recovered.backup)?;
     let file = flags.out.display();
     writeln!(
@@ -207,7 +214,7 @@ fn recovered_json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
             "taken": at == recovered.taken,
         })
     });
-    let missing = recovered.missing().map(|member| member.node.0);
+    let (damaged, absent) = damaged_and_absent(recovered);
     json!({
         "file": flags.out.display().to_string(),
         "candidates": candidates.collect::<Vec<_>>(),
@@ -215,7 +222,9 @@ fn recovered_json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         "committed": recovered.commit.0,
         "uncertain": recovered.uncertain,
         "voters": membership.voters().iter().map(|node| node.0).collect::<Vec<_>>(),
-        "missing": missing.collect::<Vec<_>>(),
+        "missing": absent,
+        "damaged": damaged,
+        "unapplied": recovered.unapplied.map(|entry| entry.0),
         "lost_keys": recovered.lost_keys.iter().map(|key| key.escape_ascii().to_string()).collect::<Vec<_>>(),
         "majority": recovered.is_majority(),
         "backup": summary_json(&recovered.backup),
@@ -247,6 +256,14 @@ fn line(out: &mut dyn Write, candidate: &Candidate, taken: bool) -> io::Result<(
     )
 }
 
+/// The voters that have lost entries to damage, and those whose directories were not given.
+fn damaged_and_absent(recovered: &Recovered) -> (Vec<u64>, Vec<u64>) {
+    let is_given = |member: &_| recovered.candidates.iter().any(|one| one.member == *member);
+    let (damaged, absent): (Vec<_>, Vec<_>) = recovered.missing().partition(is_given);
+    let nodes = |members: Vec<MemberId>| members.iter().map(|member| member.node.0).collect();
+    (nodes(damaged), nodes(absent))
+}
+
 /// Prints which members are missing, and what that means.
 fn missing(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     let membership = &recovered.membership;
@@ -265,9 +282,8 @@ fn missing(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     };
     let voters = names(&mut membership.voters().iter().map(|node| node.0));
     write!(out, "voters in its log: {voters}; ")?;
-    let is_given = |member: &_| recovered.candidates.iter().any(|one| one.member == *member);
-    let (damaged, absent): (Vec<_>, Vec<_>) = recovered.missing().partition(is_given);
-    match names(&mut absent.iter().map(|member| member.node.0)).as_str() {
+    let (damaged, absent) = damaged_and_absent(recovered);
+    match names(&mut absent.iter().copied()).as_str() {
         "" => writeln!(out, "all of their directories were given")?,
         absent => writeln!(out, "not given: {absent}")?,
     }

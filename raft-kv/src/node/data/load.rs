@@ -54,7 +54,8 @@ impl<F: Files> DataFiles<F> {
         LostValues { items, why }
     }
 
-    /// Reads these items. Of the large values, only the newest are loaded.
+    /// Reads these items. Of the large values, only the newest are loaded. Some may be damaged,
+    /// because a running node can fetch them, or do without them.
     ///
     /// # Errors
     /// [`MissingItems`], or the work was cancelled.
@@ -65,6 +66,10 @@ impl<F: Files> DataFiles<F> {
         loop {
             let (mut found, damaged) = (vec![None; ids.len()], count_damaged());
             find(&files, &ids, &mut found, true, is_cancelled)?;
+            let marked = self.catalog.lists().marked.clone();
+            let mut damaged_files = files.clone();
+            damaged_files.retain(|file| file.is_damaged() && !marked.contains(&file.blocks.path));
+            find(&damaged_files, &ids, &mut found, false, is_cancelled)?;
             let items = all_of(found, self.catalog.damage())?;
             self.load_newest_values(&items, is_cancelled);
             // Otherwise, values were taken without a check from a file that is damaged.

@@ -38,7 +38,8 @@ pub(crate) use transfer::{ItemReceiver, ItemSender, WANTED_MAX, read_from_store,
 pub(crate) const VALUE_MEMORY_BYTES: u64 = 256 << 20;
 /// Ends the name of a file that is being written.
 const UNFINISHED: &str = ".part";
-/// Ends the name of an empty file which says that a data file is damaged.
+/// Ends the name of an empty file which says that a data file is damaged, and that the node has
+/// given up the search for its values.
 const DAMAGED: &str = ".damaged";
 
 /// The limits of the data files, in bytes.
@@ -71,6 +72,8 @@ struct Lists {
     in_use: Vec<Arc<DataFile>>,
     /// Files that only checkpoints before this entry need.
     retired: Vec<(Index, Arc<DataFile>)>,
+    /// The files that were marked as damaged before the start.
+    marked: Vec<PathBuf>,
     /// The highest number in a name.
     last_number: u64,
     /// Whether the last checkpoint has found the disk full.
@@ -154,13 +157,14 @@ impl<F: Files> DataFiles<F> {
             let Some(Ok(number)) = number else { continue };
             let handle = data.files.open_read(&dir.join(name))?;
             let file = data.file(name, handle.len()?, handle);
+            let mut lists = data.catalog.lists();
             if names.binary_search(&format!("{name}{DAMAGED}")).is_ok() {
+                lists.marked.push(file.blocks.path.clone());
                 let _ = file
                     .blocks
                     .damage
                     .set("it was found to be damaged before this start".into());
             }
-            let mut lists = data.catalog.lists();
             lists.in_use.push(file);
             lists.last_number = lists.last_number.max(number);
         }
@@ -282,8 +286,8 @@ impl<F: Files> DataFiles<F> {
         }
     }
 
-    /// Records which files are damaged. The next start would not notice it by itself, because it
-    /// skips the large values.
+    /// Records which files are damaged. The next start then checks their values, and does not use a
+    /// checkpoint that lacks one.
     pub(crate) fn mark_damaged(&self) -> io::Result<()> {
         let files = self.catalog.for_reading();
         for file in files.iter().filter(|file| file.is_damaged()) {

@@ -394,8 +394,10 @@ pub fn restore<F: Files, S: StateMachine>(
     let (snapshots, data) = (directory.log.snapshots(), &directory.data);
     let restored = snapshot::restore(&snapshots, data, *file, machine, &|| false);
     // After a repair, the node must not rely on these files when it receives a snapshot.
-    data.mark_damaged()
-        .map_err(|source| data_failure("mark a damaged data file", dir, source))?;
+    if restored.is_err() {
+        data.mark_damaged()
+            .map_err(|source| data_failure("mark a damaged data file", dir, source))?;
+    }
     restored.map_err(|source| {
         if let Some(damage) = snapshot_damage(&directory.log, dir) {
             return damage;

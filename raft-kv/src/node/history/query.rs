@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::Archive;
 use super::file::{HistoryFile, IndexBlock, IndexEntry, Record};
 use crate::api::{KeyRange, Query, QueryReply, RequestError, Revision};
-use crate::store::large_value::{Fetch, with_evicted};
+use crate::store::large_value::{Fetch, LostValue, with_evicted};
 use crate::store::{Item, SORTED_MAX, Store};
 use crate::wire::Span;
 
@@ -96,7 +96,10 @@ pub fn read_with_evicted<T>(
 ) -> Result<T, RequestError> {
     with_evicted(SORTED_BYTES_MAX, read).map_err(|error| match error.kind() {
         io::ErrorKind::OutOfMemory => sorts_too_many(),
-        _ => read_failed(error),
+        _ => match error.downcast::<LostValue>() {
+            Ok(lost) => RequestError::Invalid(lost.to_string()),
+            Err(error) => read_failed(error),
+        },
     })?
 }
 

@@ -21,10 +21,6 @@ pub(super) fn notice(notice: &Notice) {
         Notice::ValuesRepaired { count } => {
             info!(count, "received damaged values from other nodes");
         }
-        Notice::ValueNotFound { key } => warn!(
-            "the value of \"{}\" is damaged, and no node that answers has a copy, so this node takes no snapshots. Start all nodes. If that does not help, put or delete the key, and then run `raft-cli compact` with the new revision",
-            key.escape_ascii()
-        ),
         Notice::VersionRaised { version } => info!(version, "cluster version changed"),
         Notice::Replacing { voter, standby } => {
             let (node, standby) = (voter.node.0, standby.node.0);

@@ -9,6 +9,7 @@ use tracing::{info, warn};
 
 use crate::api::{DISK_IS_FULL, NodeStatus, state_percent};
 use crate::node::replica::repair::NotFound;
+use crate::store::large_value::LostValue;
 
 /// After this time, a node without a cluster logs what it waits for. Most clusters are formed at
 /// once.
@@ -39,6 +40,7 @@ pub(super) struct Problems {
     lost_entries: Option<String>,
     /// Since when it has waited for these entries without a leader, and whether that was logged.
     no_sender: Option<(u64, bool)>,
+    lost_value: Option<String>,
     state_size: StateSize,
     /// The same for the user who has used most of its share.
     share_size: StateSize,
@@ -192,6 +194,15 @@ impl Problems {
         self.lost_entries = Some(problem);
     }
 
+    /// Records a damaged value that no node has supplied, and the entry that waits for it.
+    pub(super) fn lost_value(&mut self, lost: Option<LostValue>, blocked: Option<Index>) {
+        let problem = lost.map(|lost| describe_lost_value(&lost, blocked));
+        if let Some(new) = problem.as_ref().filter(|_| problem != self.lost_value) {
+            warn!("{new}");
+        }
+        self.lost_value = problem;
+    }
+
     /// Records that the data of a member contradicts that of this node. Such signs can follow each
     /// other quickly.
     pub(super) fn contradiction(&mut self, member: MemberId, what: String, now_ticks: u64) {
@@ -259,6 +270,7 @@ impl Problems {
         full.into_iter()
             .chain(slow)
             .chain(self.lost_entries.clone())
+            .chain(self.lost_value.clone())
     }
 }
 
@@ -267,6 +279,19 @@ fn slow_disk(sync_time: Duration) -> String {
         "the disk is slow: a sync takes {} ms; move the data directory to a faster disk",
         sync_time.as_millis()
     )
+}
+
+/// Describes a lost value, and the entry that cannot be applied without it.
+fn describe_lost_value(lost: &LostValue, blocked: Option<Index>) -> String {
+    match blocked {
+        None => format!(
+            "{lost}, and then run `raft-cli compact` with the new revision. Until then, this node takes no snapshots"
+        ),
+        Some(entry) => format!(
+            "entry {entry} cannot be applied, because it reads the damaged value of \"{}\", and no node that answers has a copy. Start all nodes. If that does not help, stop them and give all their data directories to `raft-kv recover`",
+            lost.key.escape_ascii()
+        ),
+    }
 }
 
 /// Describes a member that is much slower than a majority, and says what helps.

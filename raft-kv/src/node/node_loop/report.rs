@@ -4,7 +4,7 @@ use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 
 use super::NodeLoop;
 use super::problems::slow_member;
-use crate::api::{LeaderHint, days_until};
+use crate::api::{DATA_FILE_DAMAGED, LeaderHint, days_until};
 use crate::convert;
 use crate::node::config::tick_times;
 use crate::node::monitoring::{
@@ -41,6 +41,8 @@ impl NodeLoop {
         let replica = &self.parts.replica;
         self.problems
             .lost_entries(replica.raft(), replica.not_found(), ticks);
+        self.problems
+            .lost_value(replica.lost_value(), replica.blocked_entry());
         self.sample();
         let wake_up_micros = self.parts.wake_up_timer.delay_micros();
         self.parts.replica.set_wake_up_delay(wake_up_micros);
@@ -95,9 +97,8 @@ impl NodeLoop {
     /// Clients may ask for this without a pause, so it must take only microseconds.
     pub(super) fn inspection(&self) -> Inspection<'_, NodeMachine, ClientWrite, ClientRead> {
         let problems = self.problems.problems().chain(self.peer_problems());
-        let damage = self.parts.replica.catalog().damage().map(|what| {
-            format!("a data file is damaged ({what}); if this lasts, the log of this node names the key that cannot be repaired, and what to do")
-        });
+        let damage = self.parts.replica.catalog().damage();
+        let damage = damage.map(|what| format!("{DATA_FILE_DAMAGED}; check the disk: {what}"));
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         Inspection {
             replica: &self.parts.replica,

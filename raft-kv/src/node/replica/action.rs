@@ -193,6 +193,11 @@ pub enum SnapshotJob {
         /// Their items.
         items: Vec<Item>,
     },
+    /// Mark the damaged data files, so that the next start does not use the snapshot, and stop.
+    GiveUpValues {
+        /// The damage, in words.
+        why: String,
+    },
     /// Read a whole file and check it. Then call
     /// [`Replica::snapshot_verified`](super::Replica::snapshot_verified).
     Verify {
@@ -266,7 +271,7 @@ pub enum NotDone {
     /// The command is larger than the log allows.
     #[error("the command is too large")]
     TooLarge,
-    /// A membership change or leadership transfer is impossible. Says why.
+    /// The request is impossible. Says why.
     #[error("{0}")]
     Refused(String),
     /// The same, but it may be possible soon.
@@ -346,11 +351,6 @@ pub enum Notice {
     ValuesRepaired {
         /// Their number.
         count: usize,
-    },
-    /// No other node has supplied a value that is damaged here. The node tries again.
-    ValueNotFound {
-        /// Its key.
-        key: Bytes,
     },
     /// The cluster version has risen.
     VersionRaised {
@@ -454,8 +454,8 @@ pub enum Exit {
     /// An entry is damaged that the node has not applied. The next start repairs the log.
     #[error("the log is damaged, so this node stopped; start it again, which repairs the log: {0}")]
     Damaged(String),
-    /// The node cannot continue without values that are damaged here, and that no other node has
-    /// supplied. The next start repairs the directory.
+    /// The node cannot continue without values that are damaged here, and that the other nodes no
+    /// longer have. The next start repairs the directory.
     #[error(
         "a data file is damaged, so this node stopped; start it again, and it fetches a snapshot from the other nodes: {0}"
     )]

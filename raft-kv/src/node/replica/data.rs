@@ -1,22 +1,25 @@
 //! Connects the [data files](crate::node::data) of the key-value store to the replica: applying
 //! waits for evicted values and for slow checkpoints, and damaged files are replaced.
 
+use bytes::Bytes;
 use raft_core::{Entry, Index, Payload, Raft};
 
-use super::action::Exit;
 use super::events::FoundDamage;
 use super::{Replica, SnapshotJob};
 use crate::node::StateMachine;
 use crate::node::data::{Catalog, LostValues, take};
 use crate::store::Item;
+use crate::store::large_value::LostValue;
 
 /// About the most bytes of values that are loaded at a time.
 const LOADED_BYTES_MAX: u64 = 4 << 20;
 /// While a checkpoint is taken, a node applies at most the size of this many files. Otherwise, new
 /// values could fill the memory faster than checkpoints evict them.
 const UNSAVED_FILES_MAX: u64 = 2;
-/// A node stops after it has asked the others this often for a value that a command reads.
-const FAILED_LOADS_MAX: u32 = 3;
+/// A node gives up its state after this many searches for a value that others no longer need.
+const OVERTAKEN_MAX: u32 = 3;
+/// The pause between two searches for a value that a command reads, in ticks.
+const RETRY_TICKS: u64 = 50;
 /// The interval between two looks at the catalog, in ticks.
 const POLL_TICKS: u64 = 10;
 
@@ -27,16 +30,26 @@ pub(super) struct Data {
     /// Whether the state has ever exceeded the memory for values.
     may_have_evicted: bool,
     is_loading: bool,
-    /// Whether the next entry waits for values that other nodes have to supply.
-    waits_for_peers: bool,
-    /// How often they have not supplied them.
-    failed_loads: u32,
+    blocked: Option<Blocked>,
+    /// The first item that the last search for damaged values has not found.
+    lost: Option<Item>,
     /// The items whose values were loaded for the next entry.
     loaded: Vec<Item>,
     /// While a snapshot is taken: the size of the entries that were applied since.
     pub(super) unsaved_bytes: Option<u64>,
     /// The snapshot for which retired files were removed last.
     removed_for: Index,
+}
+
+/// The next entry reads a value that is damaged here.
+#[derive(Debug, Default)]
+struct Blocked {
+    /// The damage, in words.
+    why: String,
+    /// While the entry waits: when to try it again, in ticks since the start.
+    retry_at: Option<u64>,
+    /// The number of failed searches in which another node had applied the entry.
+    overtaken: u32,
 }
 
 impl<S: StateMachine, W, R> Replica<S, W, R> {
@@ -58,7 +71,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     pub fn apply_waits_for_disk(&self) -> bool {
         let unsaved_max = UNSAVED_FILES_MAX * self.config.data.file_bytes;
         self.data.is_loading
-            || self.data.waits_for_peers
+            || (self.data.blocked.as_ref())
+                .is_some_and(|blocked| blocked.retry_at > Some(self.ticks))
             || self.data.may_have_evicted && self.data.unsaved_bytes > Some(unsaved_max)
     }
 
@@ -90,6 +104,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// Counts an applied entry, and evicts the values that were loaded for it.
     pub(super) fn finish_entry(&mut self, entry: &Entry) {
+        self.data.blocked = None;
         if let Some(bytes) = &mut self.data.unsaved_bytes {
             *bytes += entry.len_bytes() as u64;
         }
@@ -99,26 +114,55 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             .for_each(|item| item.evict_value());
     }
 
-    pub(super) fn on_values_loaded(&mut self, loaded: Result<(), LostValues>) -> Result<(), Exit> {
+    pub(super) fn on_values_loaded(&mut self, loaded: Result<(), LostValues>) {
+        self.data.is_loading = false;
         let Err(lost) = loaded else {
-            (self.data.is_loading, self.data.failed_loads) = (false, 0);
-            return Ok(());
+            self.data.blocked = None;
+            return;
         };
-        // The other nodes may have overwritten these keys long ago. After a restart, this node gets
-        // a snapshot instead.
-        if self.data.failed_loads >= FAILED_LOADS_MAX || self.repair_peers().is_empty() {
-            return Err(Exit::ValueLost(lost.why));
-        }
-        (self.data.is_loading, self.data.waits_for_peers) = (false, true);
+        let blocked = self.data.blocked.get_or_insert_default();
+        (blocked.why, blocked.retry_at) = (lost.why, Some(u64::MAX));
         self.fetch_values(lost.items);
-        Ok(())
     }
 
-    /// The search for lost values has ended. A command that has waited for it tries again.
-    pub(super) fn on_values_fetched(&mut self, has_all: bool) {
-        if std::mem::take(&mut self.data.waits_for_peers) && !has_all {
-            self.data.failed_loads += 1;
+    /// The search for damaged values has ended. `applied_max` is the highest applied index of the
+    /// nodes that had no copy of those that were `not_found`.
+    pub(super) fn on_values_fetched(&mut self, not_found: Vec<Item>, applied_max: Index) {
+        for item in &not_found {
+            item.set_value_lost(true);
         }
+        self.data.lost = not_found.into_iter().next();
+        let Some(blocked) = &mut self.data.blocked else {
+            return;
+        };
+        blocked.retry_at = self.data.lost.as_ref().map(|_| self.ticks + RETRY_TICKS);
+        // A node that is past this entry may have overwritten the value, and can send a snapshot
+        // instead. Otherwise this node keeps its files, because they are as good as any.
+        if self.data.lost.is_some() && applied_max > self.applied {
+            blocked.overtaken += 1;
+            if blocked.overtaken == OVERTAKEN_MAX {
+                let why = blocked.why.clone();
+                self.do_snapshot_job(SnapshotJob::GiveUpValues { why });
+            }
+        }
+    }
+
+    /// A damaged value that the last search has not found.
+    #[must_use]
+    pub fn lost_value(&self) -> Option<LostValue> {
+        self.data.lost.as_ref()?.lost_value()
+    }
+
+    /// The committed entry that cannot be applied without that value.
+    #[must_use]
+    pub fn blocked_entry(&self) -> Option<Index> {
+        self.data.blocked.as_ref().map(|_| self.applied.next())
+    }
+
+    /// The lost value that a command would read. No node could apply the command.
+    pub(super) fn lost_value_of(&mut self, command: &Bytes) -> Option<LostValue> {
+        let evicted = self.machine.as_store()?.evicted_for(command);
+        evicted.iter().find_map(Item::lost_value)
     }
 
     /// Removes the files that are no longer needed, and requests a checkpoint while one is damaged.
@@ -129,6 +173,10 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         self.data.poll_at = self.ticks + POLL_TICKS;
         let catalog = &self.data.catalog;
         let (retired_at, damage) = (catalog.oldest_retirement(), catalog.damage());
+        // A checkpoint has replaced the file, so the value is no longer needed.
+        if damage.is_none() {
+            self.data.lost = None;
+        }
         if retired_at.is_none() && damage.is_none() {
             self.data.removed_for = Index::ZERO;
             return;

@@ -123,7 +123,7 @@ pub enum SnapshotResult<S> {
     },
     /// The values for a command are in memory, or cannot be read.
     ValuesLoaded(Result<(), LostValues>),
-    /// The data files lack items of a received snapshot. The next start repairs that.
+    /// The data files lack items that this node needs. The next start repairs that.
     ItemsLost(String),
     Verified {
         file: SnapshotFile,
@@ -197,13 +197,6 @@ impl<S: StateMachine> DiskEvent<S> {
     }
 }
 
-impl<S> SnapshotResult<S> {
-    /// Whether the node may stop because of it.
-    pub(crate) fn may_stop_node(&self) -> bool {
-        matches!(self, Self::ItemsLost(_) | Self::ValuesLoaded(Err(_)))
-    }
-}
-
 impl<S: StateMachine> SnapshotResult<S> {
     fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S>, Exit> {
         match self {
@@ -240,7 +233,7 @@ impl<S: StateMachine> SnapshotResult<S> {
                 replica.fetch_values(lost.items);
             }
             Self::ItemsLost(why) => return Err(Exit::ValueLost(why)),
-            Self::ValuesLoaded(loaded) => replica.on_values_loaded(loaded)?,
+            Self::ValuesLoaded(loaded) => replica.on_values_loaded(loaded),
             Self::Verified { file, sound } => replica.snapshot_verified(file, sound.is_ok()),
             Self::Written { file, run, written } => match written {
                 Written::Part(received) => replica.snapshot_written(run, received),

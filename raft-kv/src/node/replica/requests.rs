@@ -1,6 +1,6 @@
 //! Takes the reads of clients, and says why a node refuses requests.
 
-use raft_core::{ReadError, RoleName};
+use raft_core::{Index, ReadError, RoleName};
 
 use super::{Action, Freshness, NotDone, ReadFailure, ReadRequest, Replica};
 use crate::node::StateMachine;
@@ -18,9 +18,16 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if self.raft().is_some_and(|raft| raft.claim().is_some()) {
             return self.fail_reads(batch, &self.not_leader());
         }
-        let (stale, mut linearizable): (Vec<_>, Vec<_>) = batch
+        let (mut stale, mut linearizable): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .partition(|request| request.freshness == Freshness::Stale);
+        // It is still empty after the repair, until the snapshot is restored.
+        if let (Index::ZERO, Some(raft)) = (self.applied, self.raft()) {
+            let snapshot = raft.status().snapshot.index;
+            for request in &mut stale {
+                request.min_applied = request.min_applied.max(snapshot);
+            }
+        }
         self.admit_reads(stale);
         // A follower could answer too, but it would have to ask the leader first. It redirects the
         // client instead.

@@ -65,6 +65,15 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if self.is_witnessed_as_removed(node) {
             return false;
         }
+        // A removed node may have been added again. Another member must say so, in a later
+        // membership.
+        let is_announced = learned.addresses.contains_key(&node);
+        let is_vouched_for = is_announced && learned.by != Some(node);
+        // After damage, the log may be empty, or may end before the removal.
+        if let Some(removal) = self.lost_removal(node) {
+            return is_vouched_for && learned.at.index > removal
+                || self.catches_up_with() == Some(node);
+        }
         // A leader's log may show that it was removed, before it shows that it was added again.
         if core.may_know_as_member(node) || self.catches_up_with() == Some(node) {
             return true;
@@ -73,10 +82,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if status.member_role.is_none() && status.leader.is_none_or(|leader| leader == node) {
             return true;
         }
-        let is_announced = learned.addresses.contains_key(&node);
         if status.membership.removed().contains(&node) {
-            // It may have been added again. Another member must say so, in a later membership.
-            return is_announced && learned.at > status.membership_at && learned.by != Some(node);
+            return is_vouched_for && learned.at > status.membership_at;
         }
         is_announced || self.is_lost()
     }

@@ -15,12 +15,27 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if let Some(why) = self.refusal() {
             return self.refuse_writes(batch, &why);
         }
+        if self.lost_value().is_some() {
+            batch = self.refuse_readers_of_lost_values(batch);
+        }
         let capacity = self.config.writes_max.saturating_sub(self.writes.len());
         let excess = batch.split_off(capacity.min(batch.len()));
         self.refuse_writes(excess, &NotDone::Busy);
         if !batch.is_empty() {
             self.propose(batch);
         }
+    }
+
+    /// Returns the other commands. One that reads a lost value would stop the cluster.
+    fn refuse_readers_of_lost_values(&mut self, batch: Vec<(Bytes, W)>) -> Vec<(Bytes, W)> {
+        let mut others = Vec::new();
+        for write in batch {
+            match self.lost_value_of(&write.0) {
+                Some(lost) => self.refuse_writes(vec![write], &NotDone::Refused(lost.to_string())),
+                None => others.push(write),
+            }
+        }
+        others
     }
 
     fn propose(&mut self, mut batch: Vec<(Bytes, W)>) {

@@ -10,7 +10,7 @@ use super::backup::CHUNK_BYTES;
 use super::response::{REPLY_BYTES_MAX, StoreRead};
 use crate::access::need::{self, Need};
 use crate::access::{Caller, Rules};
-use crate::api::{Revision, Admin, Command, Header, Operation, Request, RequestError, Revision, Watch};
+use crate::api::{Admin, Command, Header, Operation, Request, RequestError, Revision, Watch};
 use crate::node::StateMachine;
 use crate::node::config::COMMAND_BYTES_MAX;
 use crate::node::replica::Freshness;

@@ -212,7 +212,12 @@ fn encode(
     }
 }
 
-fn try_encode(head: &SnapshotHead, image: StateSnapshot, base: Revision, out: Chunks) -> io::Result<()> {
+fn try_encode(
+    head: &SnapshotHead,
+    image: StateSnapshot,
+    base: Revision,
+    out: Chunks,
+) -> io::Result<()> {
     let last = head.snapshot.last;
     let mut encoder = SnapshotEncoder::new(last.index.0, last.term.0, out)?;
     encoder.write_all(&wire::encode_snapshot_head(head))?;

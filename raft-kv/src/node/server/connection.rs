@@ -494,7 +494,10 @@ impl Connection {
     fn back_up(&self, id: u64, offset: u64, base: u64, answer: Responder) {
         let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
         tokio::spawn(async move {
-            let chunk = service.backups.chunk(&inbox, caller, id, offset, base).await;
+            let chunk = service
+                .backups
+                .chunk(&inbox, caller, id, offset, base)
+                .await;
             if chunk.as_ref().is_ok_and(|chunk| chunk.end) {
                 service.traffic.backed_up();
             }

@@ -68,13 +68,16 @@ impl ValueRead {
         }
         let mut kvs = self.reply.kvs.iter_mut();
         let added = self.evicted.iter().try_for_each(|item| {
-            kvs.find(|kv| kv.key == item.key())?.value = item.read_evicted().ok()?;
-            Some(())
+            let failed = || match item.lost_value() {
+                Some(lost) => RequestError::Invalid(lost.to_string()),
+                // The client tries again. Meanwhile, the node asks the others for the value.
+                None => RequestError::ReadFailed,
+            };
+            let kv = kvs.find(|kv| kv.key == item.key()).ok_or_else(failed)?;
+            kv.value = item.read_evicted().map_err(|_| failed())?;
+            Ok(())
         });
-        // The client tries again. Meanwhile, the node finds the damage in its catalog.
         let body = added.map(|()| Reply::Query(self.reply));
-        self.question
-            .answer
-            .send(self.header, body.ok_or(RequestError::ReadFailed));
+        self.question.answer.send(self.header, body);
     }
 }

@@ -61,7 +61,9 @@ impl<S> Task<S> {
                 | SnapshotJob::Close { .. }
                 | SnapshotJob::Repair(RepairJob::Respond { .. }),
             ) => Lane::Send,
-            Self::Job(SnapshotJob::LoadValues { .. }) => Lane::Load,
+            Self::Job(SnapshotJob::LoadValues { .. } | SnapshotJob::GiveUpValues { .. }) => {
+                Lane::Load
+            }
             Self::Job(
                 SnapshotJob::Write { .. }
                 | SnapshotJob::WriteItems { .. }
@@ -134,8 +136,8 @@ impl<F: Files> Worker<F> {
                 result.map(SnapshotResult::History)
             }
         };
-        // The node may stop because of this result. If marking fails, it finds the damage again.
-        if result.as_ref().is_some_and(SnapshotResult::may_stop_node) {
+        // The node stops because of this result. If marking fails, it finds the damage again.
+        if let Some(SnapshotResult::ItemsLost(_)) = result {
             let _ = self.data.mark_damaged();
         }
         result
@@ -183,6 +185,7 @@ impl<F: Files> Worker<F> {
                     loaded.map_err(|error| self.data.lost_values(&items, &error)),
                 )
             }
+            SnapshotJob::GiveUpValues { why } => SnapshotResult::ItemsLost(why),
             SnapshotJob::Read {
                 to,
                 file,

@@ -66,9 +66,7 @@ pub fn of_request<'a>(request: &'a Request, check: Check<'_, 'a>) -> Result<(), 
             min_applied: _,
         } => of_query(query, check),
         Request::Status => check(Need::KnownUser),
-        Request::Admin(_) | Request::Backup { .. } | Request::Access => {
-            check(Need::Admin)
-        }
+        Request::Admin(_) | Request::Backup { .. } | Request::Access => check(Need::Admin),
         Request::Lease(question) => of_lease_request(question, check),
         Request::Watch(watch) => of_watch(watch, check),
         // These are only about watches of the same connection.

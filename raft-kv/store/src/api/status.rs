@@ -10,6 +10,9 @@ use crate::wire::packed;
 /// The line in [`NodeStatus::error`] about a full disk.
 pub const DISK_IS_FULL: &str = "the disk is full";
 
+/// The start of the line in [`NodeStatus::error`] about a data file that is not replaced yet.
+pub const DATA_FILE_DAMAGED: &str = "a data file is damaged";
+
 /// The start of the line in [`NodeStatus::error`] about a renewal that failed.
 pub const CERTIFICATES_UNUSED: &str = "the new certificates are not used";
 

@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{StoreSnapshotError, incremental};
 use super::fields::FieldReader;
+use super::{StoreSnapshotError, incremental};
 use crate::Store;
 use crate::item::{Item, ItemId};
 use crate::large_value::{ValueAddress, ValueFile};

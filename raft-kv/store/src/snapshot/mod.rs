@@ -216,7 +216,10 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
         });
     }
     // Checked only for known versions, because a newer one may use these bytes.
-    from.check(is_incremental <= 1 && reserved == 0, "a reserved byte is not 0")?;
+    from.check(
+        is_incremental <= 1 && reserved == 0,
+        "a reserved byte is not 0",
+    )?;
     if cluster_version > version_max {
         return Err(StoreSnapshotError::ClusterVersionTooNew {
             version: cluster_version,

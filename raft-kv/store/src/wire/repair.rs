@@ -49,6 +49,11 @@ pub enum RepairContent {
     Entries(#[serde(deserialize_with = "packed::list")] Vec<StoredPayload>),
     /// A chunk of a snapshot file, which the sender has not verified, or items.
     Bytes(#[serde(with = "packed::shared")] Bytes),
+    /// The sender cannot read the first of the items.
+    NoItems {
+        /// The last entry that it has applied. It may have overwritten the item.
+        applied: u64,
+    },
 }
 
 /// The payload of an entry, as [`encode_payload`](super::encode_payload) returns it.

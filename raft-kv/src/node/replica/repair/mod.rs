@@ -102,6 +102,11 @@ impl Search {
         self.nodes.front() == Some(&from) && self.request == *request
     }
 
+    /// Whether all nodes that answer have had no copy.
+    fn is_exhausted(&self) -> bool {
+        self.without_copy >= self.nodes.len()
+    }
+
     /// The node has no copy.
     fn next_node(mut self) -> Self {
         self.nodes.rotate_left(1);
@@ -121,6 +126,15 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let (raft, (at, recorded)) = (self.raft()?, self.repair.recorded_members.as_ref()?);
         let is_lost = raft.claim().is_some() && raft.status().membership_at.index < *at;
         is_lost.then_some(recorded)
+    }
+
+    /// The index of the lost membership, if that says that a node was removed and this one was not.
+    pub(super) fn lost_removal(&self, node: NodeId) -> Option<Index> {
+        let (lost, (at, _)) = (
+            self.lost_membership()?,
+            self.repair.recorded_members.as_ref()?,
+        );
+        (lost.removed().contains(&node) && lost.contains(self.identity.member)).then_some(*at)
     }
 
     /// The other members. Only they may read this node's data, and supply any.
@@ -177,9 +191,15 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             RepairResult::Response {
                 to,
                 request,
-                content,
+                mut content,
             } => {
                 self.repair.responding.remove(&to);
+                if let (RepairRequest::Items(_), RepairContent::Bytes(items)) = (&request, &content)
+                    && items.is_empty()
+                {
+                    let applied = self.applied.0;
+                    content = RepairContent::NoItems { applied };
+                }
                 if to == self.identity.member.node {
                     return self.on_response(to, &request, content);
                 }
@@ -215,7 +235,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// Sends the request to the next node. Returns none if no node is left.
     fn ask(&mut self, mut search: Search) -> Option<Search> {
-        let to = *(search.nodes.front()).filter(|_| search.without_copy < search.nodes.len())?;
+        let to = *(search.nodes.front()).filter(|_| !search.is_exhausted())?;
         search.until = self.in_timeouts(PATIENCE_TIMEOUTS);
         self.send_request(to, search.request.clone());
         Some(search)

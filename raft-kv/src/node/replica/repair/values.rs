@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use raft_core::NodeId;
+use raft_core::{Index, NodeId};
 
 use super::Search;
 use crate::node::StateMachine;
@@ -15,7 +15,11 @@ use crate::wire::{ItemIds, RepairContent, RepairRequest};
 #[derive(Debug, Default)]
 pub(super) struct ValueRepair {
     /// In the order of their ids.
-    lost: VecDeque<Item>,
+    wanted: VecDeque<Item>,
+    /// The items that no node has supplied in this search.
+    not_found: Vec<Item>,
+    /// The highest applied index of the nodes that lacked one.
+    applied_max: Index,
     /// The number of values that have arrived in this search.
     repaired: usize,
     search: Option<Search>,
@@ -27,7 +31,7 @@ impl ValueRepair {
     }
 
     fn request(&self) -> RepairRequest {
-        let ids: ItemIds = self.lost.iter().take(WANTED_MAX).map(Item::id).collect();
+        let ids: ItemIds = self.wanted.iter().take(WANTED_MAX).map(Item::id).collect();
         RepairRequest::Items(ids.encoded().clone())
     }
 }
@@ -37,26 +41,38 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     /// fetched: the checkpoint or the command that needs them tries again.
     pub(in super::super) fn fetch_values(&mut self, lost: Vec<Item>) {
         if self.repair.values.search.is_none() {
-            self.repair.values.lost = lost.into();
+            self.repair.values.wanted = lost.into();
             let nodes = self.repair_peers().into_iter().collect();
             self.ask_for_values(Search::new(self.repair.values.request(), nodes));
         }
     }
 
-    fn ask_for_values(&mut self, search: Search) {
-        let first_lost = self.repair.values.lost.front().cloned();
-        self.repair.values.search = first_lost.as_ref().and_then(|_| self.ask(search));
-        if self.repair.values.search.is_some() {
+    fn ask_for_values(&mut self, mut search: Search) {
+        let values = &mut self.repair.values;
+        // The later values may still have copies. Silent nodes are no longer in the search.
+        while search.is_exhausted()
+            && let Some(item) = values.wanted.pop_front()
+        {
+            values.not_found.push(item);
+            if !search.nodes.is_empty() {
+                search = search.next_request(values.request());
+            }
+        }
+        if !values.wanted.is_empty() {
+            self.repair.values.search = self.ask(search);
             return;
         }
-        let count = std::mem::take(&mut self.repair.values).repaired;
-        self.on_values_fetched(first_lost.is_none());
-        let repaired = (count > 0).then_some(Notice::ValuesRepaired { count });
-        let not_found = first_lost.map(|item| Notice::ValueNotFound {
-            key: item.key().to_vec().into(),
-        });
-        let notices = repaired.into_iter().chain(not_found);
-        self.actions.extend(notices.map(Action::Notice));
+        let ValueRepair {
+            repaired: count,
+            not_found,
+            applied_max,
+            ..
+        } = std::mem::take(values);
+        if count > 0 {
+            let notice = Notice::ValuesRepaired { count };
+            self.actions.push_back(Action::Notice(notice));
+        }
+        self.on_values_fetched(not_found, applied_max);
     }
 
     pub(super) fn on_values(&mut self, content: &RepairContent) {
@@ -64,15 +80,19 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let Some(search) = values.search.take() else {
             return;
         };
-        let (mut bytes, before) = match content {
-            RepairContent::Bytes(bytes) => (&bytes[..], values.repaired),
-            _ => (&[][..], values.repaired),
-        };
+        let (mut bytes, before) = (&[][..], values.repaired);
+        match content {
+            RepairContent::Bytes(items) => bytes = items,
+            RepairContent::NoItems { applied } => {
+                values.applied_max = values.applied_max.max(Index(*applied));
+            }
+            _ => {}
+        }
         // The copies arrive in the order of the request. Each must match the digest of its lost
         // value, so a wrong copy is never used.
         while let Some(copy) = take_item(&mut bytes)
             && values
-                .lost
+                .wanted
                 .pop_front_if(|item| item.repair_value(&copy))
                 .is_some()
         {

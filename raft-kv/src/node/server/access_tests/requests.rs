@@ -44,12 +44,8 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
             Needs::Known,
         ),
         ("access", Request::Access, Needs::Admin),
-        ("backup", Request::Backup { id: 0, offset: 0, base: 0 }, Needs::Admin),
-        (
-            "next chunk",
-            Request::Backup { id: 7, offset: 9, base: 0 },
-            Needs::Admin,
-        ),
+        ("backup", backup(0), Needs::Admin),
+        ("next chunk", backup(7), Needs::Admin),
         admin(
             "member add",
             Admin::AddMember {
@@ -160,7 +156,6 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
         from: 0,
         want_previous: false,
     });
-    let backup = |id| Request::Backup { id, offset: 0, base: 0 };
     let refuses = |node: &Node, observed, user: &str, request: &Request| {
         let admission = Admission {
             caller: &caller(user),
@@ -236,4 +231,9 @@ fn a_watch_ends_when_its_right_is_taken_away() {
         [Err(RequestError::Forbidden(denied))]
     );
     assert_eq!(node.watchers.count(), 0);
+}
+
+fn backup(id: u64) -> Request {
+    let (offset, base) = (0, 0);
+    Request::Backup { id, offset, base }
 }
