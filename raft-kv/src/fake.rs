@@ -23,9 +23,7 @@ use crate::api::{
 use crate::node::Sessions;
 use crate::node::history::Archive;
 use crate::node::server::watchers::{Notification, Watchers};
-use crate::store::{
-    self, Limits, Settings, Store, validate_command, validate_query, validate_range,
-};
+use crate::store::{self, Settings, Store, validate_command, validate_query, validate_range};
 use crate::wire;
 
 const REPLY_BYTES_MAX: usize = 1 << 20;
@@ -392,7 +390,7 @@ impl FakeState {
                     // A real node waits until it has applied the entry.
                     return Fate::Silence;
                 }
-                Fate::answer(match validate_query(&query, &Limits::default()) {
+                Fate::answer(match validate_query(&query) {
                     Ok(()) => self
                         .store
                         .query(&query, REPLY_BYTES_MAX)
@@ -412,7 +410,7 @@ impl FakeState {
                 Fate::answer(Err(RequestError::Invalid("no operator here".into())))
             }
             Request::Write(_) if !leads => Fate::answer(Err(self.not_leader())),
-            Request::Write(command) => match validate_command(&command, &Limits::default()) {
+            Request::Write(command) => match validate_command(&command) {
                 Ok(()) => self.write(&Command {
                     principal: self.user.clone(),
                     ..command
@@ -620,7 +618,7 @@ impl FakeState {
 
     fn watch(&mut self, connection: u64, request_id: u64, watch: Watch) {
         let watch_id = (connection, request_id);
-        if let Err(error) = validate_range(&watch.keys, &Limits::default()) {
+        if let Err(error) = validate_range(&watch.keys) {
             return self.send(watch_id, Err(error));
         }
         let caller = Caller::default();

@@ -7,7 +7,8 @@ pub mod accept {
 }
 /// Answers to clients.
 pub mod response {
-    pub use crate::node::server::response::{StoreRead, for_command, read_store};
+    pub use crate::node::server::reads::{StoreRead, read_store};
+    pub use crate::node::server::response::for_command;
     pub use crate::node::status::header;
 }
 /// Restoring backups.
@@ -16,7 +17,7 @@ pub mod backup {
 }
 /// Fixed times of a node.
 pub mod config {
-    pub use crate::node::config::{TICK, tick_times};
+    pub use crate::node::config::{TICK, tick_times, ticks_in};
 }
 /// The data directory.
 pub mod disk {
@@ -39,14 +40,14 @@ pub mod inbox {
     pub use crate::node::status::Inspection;
 }
 /// Settings of the network.
-pub mod launch {
+pub mod network {
     pub use crate::node::network::network;
 }
 /// Snapshot files.
 pub mod snapshot {
-    pub use crate::node::replica::events::{RepairResult, SnapshotResult, Written};
+    pub use crate::node::replica::events::{RepairResult, WorkerResult, Written};
     pub use crate::node::snapshot::restore;
-    pub use crate::node::snapshot::worker::{Lane, Task, Worker};
+    pub use crate::node::workers::{Lane, Task, Worker};
 }
 /// The status of a node.
 pub mod status {

@@ -262,8 +262,7 @@ impl World {
             Request::Write(_) if self.leader != Some(node) => Err(self.not_leader()),
             Request::Write(_) if self.rng.percent(self.weather.busy) => Err(RequestError::Busy),
             Request::Write(command) => {
-                validate_command(&command, &raft_kv::store::Limits::default())
-                    .expect("a valid command");
+                validate_command(&command).expect("a valid command");
                 // Another session may evict the one of the machine.
                 if self.rng.percent(self.weather.other_sessions) {
                     self.apply(&Command::register_session());

@@ -4,7 +4,7 @@ use crate::store_machine::{bytes, command, put, put_if, raise};
 use bytes::Bytes;
 use raft_kv::api::CONDITIONS_MAX;
 use raft_kv::api::*;
-use raft_kv::store::{Limits, validate_command, validate_query};
+use raft_kv::store::{validate_command, validate_query};
 
 fn query(keys: KeyRange, limit: u64) -> Query {
     Query {
@@ -33,18 +33,16 @@ fn prefix(prefix: &[u8]) -> KeyRange {
 
 #[test]
 fn admission_accepts_only_valid_commands() {
-    let limits = Limits {
-        key_bytes_max: 4,
-        value_bytes_max: 6,
-    };
-    let check = |operation| validate_command(&command(1, 2, 1, operation), &limits);
+    let (key, value) = ("k".repeat(KEY_BYTES_MAX), "v".repeat(VALUE_BYTES_MAX));
+    let (long_key, long_value) = (key.clone() + "k", value.clone() + "v");
+    let check = |operation| validate_command(&command(1, 2, 1, operation));
     let absent = |key| Condition::absent(bytes(key));
     let is = |value| Condition::value(bytes("k"), bytes(value));
     for good in [
         put("k", ""),
-        put("1234", "123456"),
+        put(&key, &value),
         put_if("k", "", vec![absent("k"); CONDITIONS_MAX]),
-        put_if("k", "", vec![is("123456")]),
+        put_if("k", "", vec![is(&value)]),
         delete(prefix(b"")),
         delete(range("", None)),
     ] {
@@ -67,14 +65,14 @@ fn admission_accepts_only_valid_commands() {
         );
     }
     for too_large in [
-        put("12345", ""),
-        put("k", "1234567"),
-        put_if("k", "", vec![absent("12345")]),
-        put_if("k", "", vec![is("1234567")]),
-        delete(KeyRange::Key(bytes("12345"))),
-        delete(prefix(b"12345")),
-        delete(range("12345", None)),
-        delete(range("", Some("12345"))),
+        put(&long_key, ""),
+        put("k", &long_value),
+        put_if("k", "", vec![absent(&long_key)]),
+        put_if("k", "", vec![is(&long_value)]),
+        delete(KeyRange::Key(bytes(&long_key))),
+        delete(prefix(long_key.as_bytes())),
+        delete(range(&long_key, None)),
+        delete(range("", Some(&long_key))),
     ] {
         let error = check(too_large.clone());
         assert!(
@@ -82,13 +80,12 @@ fn admission_accepts_only_valid_commands() {
             "{too_large:?}: {error:?}"
         );
     }
-    assert!(validate_query(&query(prefix(b"1234"), 0), &limits).is_ok());
-    assert!(validate_query(&query(prefix(b"12345"), 0), &limits).is_err());
+    assert!(validate_query(&query(prefix(key.as_bytes()), 0)).is_ok());
+    assert!(validate_query(&query(prefix(long_key.as_bytes()), 0)).is_err());
 }
 
 #[test]
 fn admission_accepts_only_valid_sequence_numbers() {
-    let limits = Limits::default();
     for (session, sequence, first_outstanding, operation, good) in [
         (1, 1, 1, put("k", ""), true),
         (1, 9, 3, put("k", ""), true),
@@ -99,13 +96,9 @@ fn admission_accepts_only_valid_sequence_numbers() {
         (0, 0, 0, raise(1), false),
     ] {
         let command = command(session, sequence, first_outstanding, operation);
-        assert_eq!(
-            validate_command(&command, &limits).is_ok(),
-            good,
-            "{command:?}"
-        );
+        assert_eq!(validate_command(&command).is_ok(), good, "{command:?}");
     }
     for command in [Command::register_session(), Command::end_session(7)] {
-        assert_eq!(validate_command(&command, &limits), Ok(()), "{command:?}");
+        assert_eq!(validate_command(&command), Ok(()), "{command:?}");
     }
 }

@@ -549,7 +549,7 @@ fn conditions_for_ranges_have_a_limit() {
     let long = Field::Value(vec![0; 100 << 10].into());
     assert_eq!(run(vec![all(long)]), too_many);
     let put = put_if("k", "v", vec![all(Field::Version(0))]);
-    assert!(put.validate(&raft_kv::store::Limits::default()).is_err());
+    assert!(put.validate().is_err());
 }
 
 #[test]

@@ -8,7 +8,6 @@ use super::machine::{Ask, End};
 use crate::api::{
     CommandReply, Header, KeyValue, Operation, Refusal, Reply, RequestError, Revision,
 };
-use raft_kv_store::Limits;
 
 /// The future of a request.
 pub type RequestFuture<'a, T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;
@@ -78,7 +77,7 @@ pub async fn write(
     operation: Operation,
 ) -> Result<(Header, CommandReply), WriteError> {
     // The nodes check the same, but this error comes without a request.
-    let valid = operation.validate(&Limits::default());
+    let valid = operation.validate();
     valid.map_err(|error| WriteError::Refused(WriteRefusal::Request(error)))?;
     send(client, operation).await
 }

@@ -18,7 +18,7 @@ use raft_kv::api::MemberAddresses;
 use raft_kv::internals::inbox::{Context, Inspection};
 use raft_kv::node::StateMachine;
 use raft_kv::node::history::Archive;
-use raft_kv::node::replica::{ReadFailure, ReadRequest, WriteFailure};
+use raft_kv::node::replica::{NotDone, ReadRequest, WriteFailure};
 use raft_kv::store::Store;
 
 /// The output of the application's state machine.
@@ -146,7 +146,7 @@ pub(crate) trait App: Sized {
         &mut self,
         context: &mut Context<'_, Self::Machine>,
         waiter: Self::Read,
-        result: Result<(), ReadFailure>,
+        result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
     );
 

@@ -21,7 +21,7 @@ use crate::setup::{Coordination, Setup};
 use raft_kv::internals::inbox::{Context, Inspection};
 use raft_kv::node::StateMachine;
 use raft_kv::node::history::Archive;
-use raft_kv::node::replica::{Freshness, NotDone, ReadFailure, ReadRequest, WriteFailure};
+use raft_kv::node::replica::{Freshness, NotDone, ReadRequest, WriteFailure};
 use raft_kv::store::Store;
 
 /// The timeout of a request. Afterwards its outcome is unknown.
@@ -254,14 +254,14 @@ impl<W: Workload> App for Custom<W> {
         &mut self,
         context: &mut Context<'_, W::Machine>,
         waiter: u64,
-        result: Result<(), ReadFailure>,
+        result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
     ) {
         match result {
             Ok(()) => self.answer(waiter, sim.now, |workload, ask| {
                 workload.read(context.machine, ask)
             }),
-            Err(ReadFailure(why)) => self.refused(waiter, &why),
+            Err(why) => self.refused(waiter, &why),
         }
     }
 

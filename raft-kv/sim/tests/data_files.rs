@@ -13,10 +13,10 @@ use raft_kv::api::{
     Command, Condition, Delete, Field, KeyRange, Operation, Put, Query, Relation, SortBy, Step,
     Transaction,
 };
-use raft_kv::internals::snapshot::{self, SnapshotResult, Task, Worker, Written};
+use raft_kv::internals::snapshot::{self, Task, Worker, WorkerResult, Written};
 use raft_kv::node::StateMachine;
 use raft_kv::node::data::{DataConfig, DataFiles, MissingItems};
-use raft_kv::node::replica::{Chunk, SnapshotJob};
+use raft_kv::node::replica::{Chunk, WorkerJob};
 use raft_kv::store::large_value::{LARGE_VALUE_BYTES, without_evicted};
 use raft_kv::store::{Item, Settings, Store};
 use raft_kv::wire::{self, SnapshotFile, SnapshotHead};
@@ -188,7 +188,7 @@ impl Node {
         }
     }
 
-    fn run(&mut self, job: SnapshotJob) -> Option<SnapshotResult<Store>> {
+    fn run(&mut self, job: WorkerJob) -> Option<WorkerResult<Store>> {
         self.worker.run(Task::Job(job), &|| false)
     }
 
@@ -196,8 +196,8 @@ impl Node {
     fn checkpoint(&mut self) -> Option<SnapshotFile> {
         self.applied += 1;
         let (head, image) = (Box::new(head(self.applied)), self.store.snapshot());
-        match self.run(SnapshotJob::Take { head, image })? {
-            SnapshotResult::Taken { finished, .. } => self.record(&finished.ok()?),
+        match self.run(WorkerJob::Take { head, image })? {
+            WorkerResult::Taken { finished, .. } => self.record(&finished.ok()?),
             _ => None,
         }
     }
@@ -207,7 +207,7 @@ impl Node {
             .commit(Batch::new().install_snapshot(finished))
             .ok()?;
         let recorded = Index(finished.id().index);
-        self.run(SnapshotJob::RemoveRetired { recorded });
+        self.run(WorkerJob::RemoveRetired { recorded });
         Some(snapshot_file(finished.id()))
     }
 
@@ -221,7 +221,7 @@ impl Node {
         mut meanwhile: impl FnMut(&mut Node, &mut Node),
     ) -> (usize, bool) {
         let (to, run, offset, bytes_max) = (NodeId(2), 1, 0, usize::MAX);
-        let Some(SnapshotResult::Read { bytes, .. }) = from.run(SnapshotJob::Read {
+        let Some(WorkerResult::Read { bytes, .. }) = from.run(WorkerJob::Read {
             to,
             file,
             offset,
@@ -231,7 +231,7 @@ impl Node {
         };
         let (cluster, bytes) = (head(1).cluster, bytes.unwrap());
         let (mut job, mut received) = (
-            SnapshotJob::Write {
+            WorkerJob::Write {
                 run,
                 chunk: Chunk {
                     cluster,
@@ -245,7 +245,7 @@ impl Node {
             0,
         );
         for answered in 0.. {
-            let Some(SnapshotResult::Written { written, .. }) = self.run(job) else {
+            let Some(WorkerResult::Written { written, .. }) = self.run(job) else {
                 panic!("nothing was written");
             };
             let (missing, ids) = match written {
@@ -260,7 +260,7 @@ impl Node {
                         &|| false,
                     )
                     .unwrap();
-                    from.run(SnapshotJob::Close { file });
+                    from.run(WorkerJob::Close { file });
                     return (received, true);
                 }
                 Written::Lacks { .. } if answered == answers => break,
@@ -268,22 +268,22 @@ impl Node {
                 other => panic!("{other:?}"),
             };
             meanwhile(self, from);
-            let read = SnapshotJob::ReadItems {
+            let read = WorkerJob::ReadItems {
                 to,
                 file,
                 missing,
                 ids,
                 bytes_max: 2000,
             };
-            let Some(SnapshotResult::ItemsRead { bytes, .. }) = from.run(read) else {
+            let Some(WorkerResult::ItemsRead { bytes, .. }) = from.run(read) else {
                 panic!("no items");
             };
             let bytes = bytes.unwrap();
             received += bytes.len();
-            job = SnapshotJob::WriteItems { file, run, bytes };
+            job = WorkerJob::WriteItems { file, run, bytes };
         }
-        self.run(SnapshotJob::Discard { file });
-        from.run(SnapshotJob::Close { file });
+        self.run(WorkerJob::Discard { file });
+        from.run(WorkerJob::Close { file });
         (received, false)
     }
 
@@ -655,13 +655,11 @@ fn a_start_refuses_a_damaged_value_only_after_the_node_has_given_up() {
         .rot(&node.data_files()[0], |bytes| bytes[500] ^= 1);
     let mut node = node.restart(Keep::All).unwrap();
     let items = node.store.items().cloned().collect();
-    let loaded = node.run(SnapshotJob::LoadValues { items });
-    assert!(
-        matches!(loaded, Some(SnapshotResult::ValuesLoaded(Err(lost))) if lost.items.len() == 1)
-    );
+    let loaded = node.run(WorkerJob::LoadValues { items });
+    assert!(matches!(loaded, Some(WorkerResult::ValuesLoaded(Err(lost))) if lost.items.len() == 1));
     let mut node = node.restart(Keep::All).unwrap();
     node.data.verify(|_| true);
-    node.run(SnapshotJob::GiveUpValues { why: String::new() });
+    node.run(WorkerJob::GiveUpValues { why: String::new() });
     let error = node.restart(Keep::All).err().unwrap();
     assert!(
         error.to_string().contains("lack 1 of the snapshot's keys"),

@@ -14,11 +14,11 @@ use raft_kv::api::{
     Step, Transaction, Watch,
 };
 use raft_kv::internals::inbox::DiskEvent;
-use raft_kv::internals::snapshot::SnapshotResult;
+use raft_kv::internals::snapshot::WorkerResult;
 use raft_kv::internals::watchers::Watchers;
 use raft_kv::node::history::{HistoryAction, HistoryConfig};
 use raft_kv::node::replica::{
-    Action, Origin, Replica, ReplicaConfig, SnapshotAction, SnapshotJob, Start,
+    Action, Origin, Replica, ReplicaConfig, SnapshotAction, Start, WorkerJob,
 };
 use raft_kv::wire::{self, HistoryMessage};
 use raft_log_sim::{Fault, SimDisk};
@@ -195,7 +195,7 @@ fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
             match action {
                 Action::Persist(job) => replica.persisted(job.id),
                 Action::History(HistoryAction::Do(task)) => tasks.push(task),
-                Action::Snapshot(SnapshotAction::Do(SnapshotJob::Take { .. })) => snapshots += 1,
+                Action::Snapshot(SnapshotAction::Do(WorkerJob::Take { .. })) => snapshots += 1,
                 _ => {}
             }
         }
@@ -206,7 +206,7 @@ fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
                 .drain(..)
                 .filter_map(|task| worker.run(task, &|| false))
             {
-                let event = DiskEvent::Snapshot(SnapshotResult::History(result));
+                let event = DiskEvent::Snapshot(WorkerResult::History(result));
                 event.pass_to(&mut replica).unwrap();
             }
         }

@@ -199,7 +199,7 @@ pub fn recover_state<M: StateMachine<Output = Encoded>>(
     } = verified_dirs.swap_remove(taken);
     let (dir, last) = (candidate.dir, candidate.last);
     let mut machine = Sessions::of_any(machine, SessionSettings::default());
-    if let (Some(ids), Some(store)) = (ids, machine.as_store()) {
+    if let (Some(ids), Some(store)) = (ids, machine.store_mut()) {
         // An item is the same on all nodes, so any directory can supply it.
         let open = |one: &Candidate| {
             DataFiles::open(OsFiles, &one.dir, one.member.incarnation).map_err(content(&one.dir))
@@ -211,7 +211,7 @@ pub fn recover_state<M: StateMachine<Output = Encoded>>(
     let unapplied = (applied.index < last.index).then(|| applied.index.next());
     let last = unapplied.map_or(last, |_| applied);
     let lost_keys = machine
-        .as_store()
+        .store_mut()
         .map(Store::remove_unreadable)
         .unwrap_or_default();
     let head = head(&disk, last).ok_or_else(|| match candidate.claim {

@@ -35,6 +35,12 @@ pub fn tick_times(ticks: u64) -> Duration {
     Duration::from_millis(millis(ticks))
 }
 
+/// The number of whole ticks in a time.
+pub const fn ticks_in(time: Duration) -> u64 {
+    // 2⁶⁴ ticks are billions of years.
+    (time.as_millis() / TICK.as_millis()) as u64
+}
+
 /// The same in milliseconds.
 pub(crate) fn millis(ticks: u64) -> u64 {
     let tick_ms = u64::try_from(TICK.as_millis()).unwrap_or(u64::MAX);

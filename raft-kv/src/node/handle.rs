@@ -21,9 +21,9 @@ use super::config::reachable;
 use super::inbox::{Inbox, LocalEvent};
 use super::launch::{Running, launch};
 use super::monitoring::{Liveness, MonitorRequest, NodeState};
-use super::replica::{Freshness, NotDone, ReadFailure, ReadRequest, panic_message};
+use super::replica::{Freshness, NotDone, ReadRequest, panic_message};
 use super::security::NodeSecurity;
-use super::server::requests::Request;
+use super::server::requests::LoopRequest;
 use super::server::{ClientRead, Service};
 use super::status::ClusterView;
 use super::{Exit, NodeConfig, NodeMachine, SessionSettings, Sessions, StartError, StateMachine};
@@ -362,10 +362,10 @@ impl<M: StateMachine> NodeHandle<M> {
             // A panic in `look` belongs to the caller, and must not end the node.
             let _ = sender.send(match machine {
                 Ok(machine) => Ok(catch_unwind(AssertUnwindSafe(|| look(machine)))),
-                Err(ReadFailure(why)) => Err((look, why)),
+                Err(why) => Err((look, why)),
             });
         }));
-        let batch = Request::Batch {
+        let batch = LoopRequest::Batch {
             writes: Vec::new(),
             reads: vec![ReadRequest {
                 freshness,

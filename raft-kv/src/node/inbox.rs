@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use super::NodeMachine;
 use super::monitoring::MonitorRequest;
 use super::replica::events::{DiskEvent, PeerEvent};
-use super::server::requests::{Request, RequestQueue};
+use super::server::requests::{LoopRequest, RequestQueue};
 
 /// Limit on the number of request batches in the queue, and on that of messages.
 const WAITING_MAX: usize = 1024;
@@ -28,8 +28,8 @@ pub(crate) struct QueuedPeerEvent {
 )]
 pub(crate) enum LocalEvent {
     Disk(DiskEvent<NodeMachine>),
-    /// A question of the HTTP server. It is not a [`Request`], because those wait while the disk
-    /// lags, and then the answers matter most.
+    /// A question of the HTTP server. It is not a [`LoopRequest`], because those wait while the
+    /// disk lags, and then the answers matter most.
     Monitor(MonitorRequest),
     Stop,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Inbox {
 
 /// The receiving ends of the queues, for the node loop.
 pub(crate) struct InboxReceivers {
-    pub requests: mpsc::Receiver<Request>,
+    pub requests: mpsc::Receiver<LoopRequest>,
     pub peers: mpsc::Receiver<QueuedPeerEvent>,
     pub local: mpsc::UnboundedReceiver<LocalEvent>,
 }

@@ -35,9 +35,9 @@ use super::replica::{Origin, Replica, ReplicaConfig, ReplicaError, Start, addres
 use super::security::{NodeSecurity, check_exposure};
 use super::server::admission::MachineKind;
 use super::server::{ClientRead, ClientWrite, LocalClients, Service};
-use super::snapshot::worker::SnapshotThreads;
 use super::status::ClusterView;
 use super::wake_up_timer::WakeUpTimer;
+use super::workers::Workers;
 use super::{Exit, NodeMachine, random};
 
 /// Limit on the HTTP connections that wait to be served.
@@ -98,7 +98,7 @@ pub(crate) async fn launch(
     }
     log_list_differences(&config, replica.raft().map(Raft::membership));
     let threads = disk_threads(&config, directory.log, directory.data, &inbox.local);
-    let (snapshots, writer, fetches, _checks) = threads.map_err(StartError::Thread)?;
+    let (workers, writer, fetches, _checks) = threads.map_err(StartError::Thread)?;
     let (view, view_seen) = watch::channel(ClusterView::default());
     let queue = &inbox.requests;
     let clients = LocalClients::new(&config, local_addr, &service, queue, &security, &view_seen);
@@ -123,7 +123,7 @@ pub(crate) async fn launch(
         reader: directory.reader,
         fetches,
         _checks,
-        snapshots,
+        workers,
         restored_state_in,
         repaired: directory.repaired,
         wake_up_timer,
@@ -154,7 +154,7 @@ fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig
 }
 
 /// The threads that read and write the data directory.
-type DiskThreads = (SnapshotThreads, Writer, Sender<FetchJob>, Sender<()>);
+type DiskThreads = (Workers, Writer, Sender<FetchJob>, Sender<()>);
 
 /// Starts the threads that read and write the data directory. They report to the node loop.
 fn disk_threads(
@@ -167,7 +167,7 @@ fn disk_threads(
     let (reader, interval) = (log.reader(), config.check_interval);
     let files = (log.reader(), log.snapshots(), data.clone());
     Ok((
-        SnapshotThreads::spawn(&log.snapshots(), &data, &config.data_dir, events)?,
+        Workers::spawn(&log.snapshots(), &data, &config.data_dir, events)?,
         disk::writer(log, dir.clone(), events.clone())?,
         disk::fetcher(reader, dir, events.clone())?,
         disk::check::spawn(files, config.data_dir.clone(), interval, events.clone())?,

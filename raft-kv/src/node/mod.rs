@@ -4,14 +4,15 @@
 //!
 //! 1. The files of the store: `history` (old revisions) and `data` (the keys of a large store),
 //!    which consist of `blocks`. The `members_file`. Settings: `config`, `network`.
+//!    `replica_state` gives access to the store.
 //! 2. Decisions, without a clock, a file or a socket: [`bootstrap`] (the first membership) and
 //!    [`replica`] (the core, the state machine, and the clients that wait).
 //! 3. Other nodes: `security` (certificates), `handshake` (which nodes may connect) and `peers`
 //!    (outgoing connections).
 //! 4. Clients: `status`, `server` (their requests) and `monitoring`.
 //! 5. `inbox`: the queues of the node loop.
-//! 6. What fills these queues: `snapshot` and `disk` (files and their threads), `accept` (incoming
-//!    connections) and `http`.
+//! 6. What fills these queues: `snapshot` and `disk` (files), `workers` (their threads), `accept`
+//!    (incoming connections) and `http`.
 //! 7. `node_loop` passes events to the replica, and carries out its actions.
 //! 8. `launch` starts all this, and `handle` is what a program holds.
 
@@ -43,11 +44,13 @@ pub(crate) mod network;
 mod node_loop;
 mod peers;
 pub mod replica;
+mod replica_state;
 mod security;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 mod wake_up_timer;
+pub(crate) mod workers;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -60,6 +63,8 @@ pub use raft_kv_store::{
     StateSnapshot,
 };
 pub use replica::action::Exit;
+#[doc(hidden)]
+pub use replica_state::ReplicaState;
 pub use status::ClusterView;
 
 /// The replicated state of a node.

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::histogram::Histogram;
-use super::replica::ReadFailure;
+use super::replica::NotDone;
 use super::server::metrics::StoreMetrics;
 use crate::api::NodeStatus;
 
@@ -21,7 +21,7 @@ pub(crate) enum MonitorRequest {
     /// Get the values of the metrics.
     Metrics(oneshot::Sender<NodeMetrics>),
     /// Check whether a linearizable read succeeds.
-    Read(oneshot::Sender<Result<(), ReadFailure>>),
+    Read(oneshot::Sender<Result<(), NotDone>>),
 }
 
 /// The state of the node, read by the node loop.

@@ -5,7 +5,7 @@ use raft_log::Counters;
 
 use super::config::millis;
 use super::replica::{Replica, View, standbys};
-use super::{Sessions, StateMachine};
+use super::{ReplicaState, Sessions, StateMachine};
 use crate::access::Rules;
 use crate::api::{Activity, Header, LeaderHint, MemberStatus, NodeStatus};
 use crate::convert;
@@ -27,7 +27,7 @@ pub struct ClusterView {
 }
 
 /// The state of the node for a status report.
-pub struct Inspection<'a, S: StateMachine, W, R> {
+pub struct Inspection<'a, S: ReplicaState, W, R> {
     pub replica: &'a Replica<S, W, R>,
     pub counters: Counters,
     /// Problems with this node and with others, in words.
@@ -62,7 +62,7 @@ pub(crate) fn access_state(rules: &Rules) -> &'static str {
 }
 
 /// The status of a node, without the parts for its state machine and its data directory.
-pub(crate) fn of_node<S: StateMachine, W, R>(inspection: &Inspection<'_, S, W, R>) -> NodeStatus {
+pub(crate) fn of_node<S: ReplicaState, W, R>(inspection: &Inspection<'_, S, W, R>) -> NodeStatus {
     let replica = inspection.replica;
     let view = replica.view();
     let identity = replica.identity();
@@ -115,7 +115,7 @@ pub(crate) fn of_node<S: StateMachine, W, R>(inspection: &Inspection<'_, S, W, R
 
 /// The answer to a status request. `sessions` are those of the node's state machine, and `store` is
 /// this machine, if it is the key-value store.
-pub fn of_machine<S: StateMachine, W, R, M: StateMachine<Output = Encoded> + ?Sized>(
+pub fn of_machine<S: ReplicaState, W, R, M: StateMachine<Output = Encoded> + ?Sized>(
     inspection: &Inspection<'_, S, W, R>,
     sessions: &Sessions<M>,
     store: Option<&Store>,

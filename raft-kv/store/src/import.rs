@@ -9,9 +9,9 @@ use crate::api::{KeyValue, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_M
 use crate::history::History;
 use crate::item::{Item, Metadata};
 use crate::leases::Lease;
-use crate::limits::{DELETED_MAX, at_most, count_at_most, invalid, validate_key};
+use crate::limits::{DELETED_MAX, VALUE_BYTES_MAX, at_most, count_at_most, invalid, validate_key};
 use crate::snapshot::NUMBERS_END;
-use crate::{FIRST_REVISION, Limits, SessionSettings, Sessions, Settings, Store};
+use crate::{FIRST_REVISION, SessionSettings, Sessions, Settings, Store};
 
 /// A store without history that is being filled: first with leases, then with keys.
 #[derive(Debug)]
@@ -76,12 +76,12 @@ impl Import {
     /// # Errors
     /// If it is out of order, has impossible revisions, or exceeds a limit of the store.
     pub fn add_key(&mut self, kv: &KeyValue) -> Result<bool, RequestError> {
-        let (store, limits) = (&mut self.store, Limits::default());
+        let store = &mut self.store;
         if kv.lease != 0 && store.leases.get(kv.lease).is_none() {
             return Ok(false);
         }
-        validate_key(&kv.key, &limits)?;
-        at_most("the value", kv.value.len(), limits.value_bytes_max)?;
+        validate_key(&kv.key)?;
+        at_most("the value", kv.value.len(), VALUE_BYTES_MAX)?;
         // When a lease ends, one command deletes all its keys, so the limit on deletions applies.
         if kv.lease != 0 {
             let keys = store.leases.keys(kv.lease).len() + 1;

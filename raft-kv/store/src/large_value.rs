@@ -157,8 +157,7 @@ pub fn without_evicted<T>(read: impl FnOnce(Fetch<'_>) -> T) -> (T, Vec<Item>) {
 /// Runs a read, and waits for the disk whenever it needs an evicted value.
 ///
 /// # Errors
-/// A value cannot be read; the cause is a [`LostValue`] if that is known to last.
-/// [`io::ErrorKind::OutOfMemory`] if the values exceed `bytes_max`.
+/// A value cannot be read. [`io::ErrorKind::OutOfMemory`] if the values exceed `bytes_max`.
 pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(Fetch<'_>) -> T) -> io::Result<T> {
     let (mut bytes, mut failure) = (0_usize, None);
     let result = read(&mut |item| {
@@ -166,8 +165,7 @@ pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(Fetch<'_>) -> T) -> i
         let value = match failure.take() {
             Some(earlier) => Err(earlier),
             None if bytes > bytes_max => Err(io::ErrorKind::OutOfMemory.into()),
-            None => (item.read_evicted())
-                .map_err(|error| item.lost_value().map_or(error, io::Error::other)),
+            None => item.read_evicted(),
         };
         value
             .map_err(|error| failure = Some(error))

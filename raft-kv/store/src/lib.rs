@@ -80,8 +80,7 @@ pub use import::Import;
 pub use item::{Item, ItemId, Metadata};
 pub use lessor::CLOCK_STEP_MS;
 pub use limits::{
-    DELETED_MAX, Limits, at_most, validate_command, validate_numbers, validate_query,
-    validate_range,
+    DELETED_MAX, at_most, validate_command, validate_numbers, validate_query, validate_range,
 };
 pub use query::SORTED_MAX;
 pub use sessions::{
@@ -206,7 +205,7 @@ impl AnyStateMachine {
 
     /// Like `store`, for changing it.
     pub fn store_mut(&mut self) -> Option<&mut Store> {
-        self.as_store()
+        (self as &mut dyn std::any::Any).downcast_mut()
     }
 }
 
@@ -307,10 +306,6 @@ impl StateMachine for Store {
 
     fn snapshot_tag(&self) -> u8 {
         SNAPSHOT_TAG
-    }
-
-    fn as_store(&mut self) -> Option<&mut Store> {
-        Some(self)
     }
 }
 

@@ -9,41 +9,23 @@ use bytes::Bytes;
 
 use crate::api::{Command, KeyRange, Query, RequestError};
 
-/// The default largest key, in bytes.
+/// The largest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
-/// The default largest value, in bytes: 1.5 MiB, like the largest request of etcd.
+/// The largest value, in bytes: 1.5 MiB, like the largest request of etcd.
 pub const VALUE_BYTES_MAX: usize = 3 << 19;
 
 /// The most keys that one command may delete, because a replica does nothing else meanwhile. It is
 /// also the limit on the keys of a lease, which are deleted when it ends.
 pub const DELETED_MAX: usize = 10_000;
 
-/// The largest keys and values that a node accepts. Only the leader's limits matter.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
-    /// The largest key, in bytes.
-    pub key_bytes_max: usize,
-    /// The largest value, in bytes.
-    pub value_bytes_max: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            key_bytes_max: KEY_BYTES_MAX,
-            value_bytes_max: VALUE_BYTES_MAX,
-        }
-    }
-}
-
 /// Checks everything about a command that does not depend on the content of the state.
 ///
 /// # Errors
 /// [`RequestError::Invalid`] or [`RequestError::TooLarge`]. The command was not applied.
-pub fn validate_command(command: &Command, limits: &Limits) -> Result<(), RequestError> {
+pub fn validate_command(command: &Command) -> Result<(), RequestError> {
     validate_numbers(command)?;
     match &command.operation {
-        Some(operation) => operation.validate(limits),
+        Some(operation) => operation.validate(),
         None => Ok(()),
     }
 }
@@ -79,34 +61,34 @@ pub fn validate_numbers(command: &Command) -> Result<(), RequestError> {
 ///
 /// # Errors
 /// [`RequestError::Invalid`] or [`RequestError::TooLarge`].
-pub fn validate_query(query: &Query, limits: &Limits) -> Result<(), RequestError> {
-    validate_range(&query.keys, limits)
+pub fn validate_query(query: &Query) -> Result<(), RequestError> {
+    validate_range(&query.keys)
 }
 
 /// Checks a range's keys.
 ///
 /// # Errors
 /// [`RequestError::Invalid`] or [`RequestError::TooLarge`].
-pub fn validate_range(range: &KeyRange, limits: &Limits) -> Result<(), RequestError> {
+pub fn validate_range(range: &KeyRange) -> Result<(), RequestError> {
     match range {
-        KeyRange::Key(key) => validate_key(key, limits),
+        KeyRange::Key(key) => validate_key(key),
         // Unlike a key, a prefix or the end of a range may be empty.
-        KeyRange::Prefix(prefix) => at_most("the prefix", prefix.len(), limits.key_bytes_max),
+        KeyRange::Prefix(prefix) => at_most("the prefix", prefix.len(), KEY_BYTES_MAX),
         KeyRange::Range(from, to) => {
             // A list continues at its last key with an additional zero byte.
             let start = from.strip_suffix(&[0]).unwrap_or(from);
-            at_most("the range's start", start.len(), limits.key_bytes_max)?;
+            at_most("the range's start", start.len(), KEY_BYTES_MAX)?;
             let to_bytes = to.as_ref().map_or(0, Bytes::len);
-            at_most("the range's end", to_bytes, limits.key_bytes_max)
+            at_most("the range's end", to_bytes, KEY_BYTES_MAX)
         }
     }
 }
 
-pub(super) fn validate_key(key: &Bytes, limits: &Limits) -> Result<(), RequestError> {
+pub(super) fn validate_key(key: &Bytes) -> Result<(), RequestError> {
     if key.is_empty() {
         return invalid("a key must not be empty");
     }
-    at_most("the key", key.len(), limits.key_bytes_max)
+    at_most("the key", key.len(), KEY_BYTES_MAX)
 }
 
 /// Checks a length, in bytes.

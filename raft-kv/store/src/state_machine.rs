@@ -163,12 +163,6 @@ pub trait StateMachine: Any + Send {
     fn snapshot_tag(&self) -> u8 {
         0
     }
-
-    /// The key-value store, if this is one or wraps one. The node keeps its history in files.
-    #[doc(hidden)]
-    fn as_store(&mut self) -> Option<&mut Store> {
-        None
-    }
 }
 
 /// A state machine of any type. A node runs this, so that its code is compiled only once.

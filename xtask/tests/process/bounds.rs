@@ -9,7 +9,7 @@ use xtask::local::{Shell, wait_for};
 use crate::browser::http;
 use crate::durability::can_trace;
 use crate::harness::{PATIENCE, T, TestCluster, binaries, started, started_with};
-use crate::looks::put;
+use crate::observe::put;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;

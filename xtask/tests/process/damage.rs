@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::ensure;
 
 use crate::harness::{PATIENCE, T, TestCluster, binaries, eventually, started_with};
-use crate::looks::put;
+use crate::observe::put;
 
 const FLAGS: [(&str, &str); 2] = [("--snapshot-bytes", "1MiB"), ("--segment-bytes", "1MiB")];
 const KEYS: usize = 30;

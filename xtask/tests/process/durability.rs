@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::harness::{PATIENCE, TestCluster, binaries, eventually, prepared};
-use crate::trace::{Call, parse};
+use crate::strace::{Call, parse};
 
 /// Whether `strace` is installed. If CI is set, it must be.
 pub(crate) fn can_trace() -> bool {

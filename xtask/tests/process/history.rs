@@ -7,7 +7,7 @@ use anyhow::ensure;
 use xtask::local::wait_for;
 
 use crate::harness::{PATIENCE, Running, T, TestCluster, started_with};
-use crate::looks::put;
+use crate::observe::put;
 
 /// Runs `etcdctl` with only this node. Its output goes to the file `name`.
 fn etcdctl(cluster: &TestCluster, node: u8, name: &str, arguments: &[&str]) -> Running {

@@ -6,7 +6,7 @@ use fastrand::Rng;
 use xtask::writers::Writers;
 
 use crate::harness::{PATIENCE, T, TestCluster, eventually, started_with};
-use crate::looks::put;
+use crate::observe::put;
 
 const VALUE_BYTES: usize = 64 << 10;
 /// How many values are written while a node is down. The log does not keep all of them, so the node

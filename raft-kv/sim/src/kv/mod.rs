@@ -47,7 +47,7 @@ use raft_kv::internals::response;
 use raft_kv::internals::response::StoreRead;
 use raft_kv::internals::status;
 use raft_kv::node::history::Archive;
-use raft_kv::node::replica::{ReadFailure, WriteFailure};
+use raft_kv::node::replica::{NotDone, WriteFailure};
 use raft_kv::node::{EntryReply, SessionSettings, Sessions};
 use raft_kv::store::{Settings, Store};
 use raft_kv::wire;
@@ -311,7 +311,7 @@ impl App for Kv {
         &mut self,
         context: &mut Context<'_, Sessions<Store>>,
         (waiter, user, asking): (Waiter, Bytes, StoreRead),
-        result: Result<(), ReadFailure>,
+        result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
     ) {
         let (term, store) = (context.view.term, Some(&mut **context.machine));

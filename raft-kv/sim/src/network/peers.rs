@@ -37,7 +37,7 @@ impl PeerLink {
 impl<A: App> World<A> {
     pub(crate) fn net_config(&self) -> raft_net_tcp::Config {
         let tuning = &self.setup.tuning;
-        raft_kv::internals::launch::network(tuning.election_timeout, tuning.heartbeat)
+        raft_kv::internals::network::network(tuning.election_timeout, tuning.heartbeat)
     }
 
     /// Connects to new members, and disconnects from those that are gone or have moved.

@@ -18,10 +18,11 @@ use crate::invariants::StoredLog;
 use crate::network::Endpoint;
 use crate::node::disk::lost_power;
 use crate::node::observed::Observed;
-use crate::node::process::{Process, ticks};
+use crate::node::process::Process;
 use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
+use raft_kv::internals::config::ticks_in;
 use raft_kv::internals::disk::{self, Directory};
 use raft_kv::internals::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use raft_kv::internals::snapshot as work;
@@ -294,7 +295,7 @@ impl<A: App> World<A> {
             backlog_bytes_max: tuning.backlog_bytes_max,
             snapshot_chunk_bytes: tuning.chunks.0,
             snapshot_window_bytes: tuning.chunks.0 as u64 * tuning.chunks.1,
-            replace_after_ticks: ticks(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS),
+            replace_after_ticks: ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS),
             history: tuning.history,
             data: tuning.data,
             ..ReplicaConfig::new(self.core_config(seed))
@@ -390,9 +391,7 @@ impl<A: App> World<A> {
 
     fn core_config(&self, seed: u64) -> Config {
         let tuning = &self.setup.tuning;
-        let ticks = |time: Duration| {
-            (time.as_millis() / raft_kv::internals::config::TICK.as_millis()) as u32
-        };
+        let ticks = |time: Duration| ticks_in(time) as u32;
         Config {
             election_timeout_ticks: ticks(tuning.election_timeout),
             heartbeat_ticks: ticks(tuning.heartbeat),

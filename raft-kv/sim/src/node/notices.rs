@@ -7,9 +7,9 @@ use raft_core::{Event as CoreEvent, RoleName};
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::Violation;
-use crate::node::process::ticks;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, World};
+use raft_kv::internals::config::ticks_in;
 use raft_kv::node::bootstrap::BootstrapError;
 use raft_kv::node::replica::{Fatal, Notice};
 
@@ -39,7 +39,7 @@ impl<A: App> World<A> {
             }
             Notice::Core(CoreEvent::DiskStalled { .. }) => self.hit(Mark::StalledLeader),
             Notice::Core(CoreEvent::Paused { elapsed_ticks }) => {
-                let timeout = ticks(self.setup.tuning.election_timeout);
+                let timeout = ticks_in(self.setup.tuning.election_timeout);
                 if u64::from(*elapsed_ticks) > timeout {
                     self.hit(Mark::LongPause);
                 }

@@ -2,10 +2,13 @@
 
 use std::io;
 
+use std::any::Any;
+
 use bytes::Bytes;
 use raft_core::{LogId, Term};
+use raft_kv::store::Store;
 
-use raft_kv::node::{ApplyError, StateMachine, StateSnapshot};
+use raft_kv::node::{ApplyError, ReplicaState, Sessions, StateMachine, StateSnapshot};
 use raft_kv::release::Release;
 
 /// An applied entry.
@@ -88,15 +91,18 @@ impl<S: StateMachine> StateMachine for Observed<S> {
         self.inner.snapshot()
     }
 
-    fn as_store(&mut self) -> Option<&mut raft_kv::store::Store> {
-        self.inner.as_store()
-    }
-
     fn empty(&self) -> Self {
         Self::new(self.inner.empty(), self.hash)
     }
 
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
         self.inner.restore(at, from)
+    }
+}
+
+impl<S: StateMachine> ReplicaState for Observed<S> {
+    fn store_mut(&mut self) -> Option<&mut Store> {
+        let inner: &mut dyn Any = &mut self.inner;
+        inner.downcast_mut::<Sessions<Store>>()?.store_mut()
     }
 }

@@ -24,7 +24,6 @@ use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 use raft_kv::api::Activity;
-use raft_kv::internals::config::TICK;
 use raft_kv::internals::handshake::SharedHandshakePolicy;
 use raft_kv::internals::inbox::{Context, DiskEvent, Inspection, PeerEvent};
 use raft_kv::node::data::DataFiles;
@@ -559,8 +558,4 @@ impl<A: App> World<A> {
         self.hosts[host].process = Some(process);
         self.apply_effects(&mut effects)
     }
-}
-
-pub(crate) fn ticks(time: Duration) -> u64 {
-    u64::try_from(time.as_millis() / TICK.as_millis()).unwrap_or(u64::MAX)
 }

@@ -17,11 +17,11 @@ use crate::node::host::dir;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 use raft_kv::internals::inbox::DiskEvent;
-use raft_kv::internals::snapshot::{Lane, SnapshotResult, Task, Worker};
+use raft_kv::internals::snapshot::{Lane, Task, Worker, WorkerResult};
 use raft_kv::internals::snapshot::{RepairResult, Written};
 use raft_kv::node::data::{DataFiles, LostValues};
 use raft_kv::node::history::{HistoryAction, HistoryResult};
-use raft_kv::node::replica::{SnapshotAction, SnapshotJob};
+use raft_kv::node::replica::{SnapshotAction, WorkerJob};
 use raft_kv::node::{Exit, StateMachine};
 use raft_kv::wire;
 
@@ -47,9 +47,9 @@ impl<A: App> World<A> {
         match action {
             SnapshotAction::Do(job) => {
                 match job {
-                    SnapshotJob::WriteItems { .. } => self.hit(Mark::ItemsFetched),
-                    SnapshotJob::LoadValues { .. } => self.hit(Mark::ValuesLoaded),
-                    SnapshotJob::RemoveRetired { .. } => self.hit(Mark::DataFilesRemoved),
+                    WorkerJob::WriteItems { .. } => self.hit(Mark::ItemsFetched),
+                    WorkerJob::LoadValues { .. } => self.hit(Mark::ValuesLoaded),
+                    WorkerJob::RemoveRetired { .. } => self.hit(Mark::DataFilesRemoved),
                     _ => {}
                 }
                 self.add_task(host, Task::Job(job));
@@ -186,18 +186,18 @@ impl<A: App> World<A> {
     ) -> Option<(LogId, u64)> {
         match event {
             DiskEvent::Full(false) => self.hit(Mark::DiskFull),
-            DiskEvent::Snapshot(SnapshotResult::Taken {
+            DiskEvent::Snapshot(WorkerResult::Taken {
                 finished: Ok(_), ..
             }) => self.hit(Mark::SnapshotTaken),
-            DiskEvent::Snapshot(SnapshotResult::History(HistoryResult::Received(Ok(Some(_))))) => {
+            DiskEvent::Snapshot(WorkerResult::History(HistoryResult::Received(Ok(Some(_))))) => {
                 self.hit(Mark::HistoryFetched);
             }
-            DiskEvent::Snapshot(SnapshotResult::Repair(RepairResult::Written(Written::Whole(
+            DiskEvent::Snapshot(WorkerResult::Repair(RepairResult::Written(Written::Whole(
                 ..,
             )))) => {
                 self.hit(Mark::SnapshotRepaired);
             }
-            DiskEvent::Snapshot(SnapshotResult::Restored { last, machine }) => {
+            DiskEvent::Snapshot(WorkerResult::Restored { last, machine }) => {
                 return Some((*last, machine.state_hash()));
             }
             _ => {}
@@ -217,30 +217,30 @@ impl<A: App> World<A> {
 }
 
 /// Returns why a task failed, if the node continues without its result.
-fn failure<S>(answer: &SnapshotResult<S>) -> Option<String> {
+fn failure<S>(answer: &WorkerResult<S>) -> Option<String> {
     // A power loss during a task shows only in the text of its error, which `run_task` checks.
     match answer {
-        SnapshotResult::Taken {
+        WorkerResult::Taken {
             finished: Err(why), ..
         }
-        | SnapshotResult::Read {
+        | WorkerResult::Read {
             bytes: Err(why), ..
         }
-        | SnapshotResult::ItemsRead {
+        | WorkerResult::ItemsRead {
             bytes: Err(why), ..
         }
-        | SnapshotResult::LacksValues {
+        | WorkerResult::LacksValues {
             lost: LostValues { why, .. },
             ..
         }
-        | SnapshotResult::ValuesLoaded(Err(LostValues { why, .. }))
-        | SnapshotResult::ItemsLost(why)
-        | SnapshotResult::Repair(RepairResult::Written(Written::Failed(why)))
-        | SnapshotResult::Written {
+        | WorkerResult::ValuesLoaded(Err(LostValues { why, .. }))
+        | WorkerResult::ItemsLost(why)
+        | WorkerResult::Repair(RepairResult::Written(Written::Failed(why)))
+        | WorkerResult::Written {
             written: Written::Failed(why),
             ..
         } => Some(why.clone()),
-        SnapshotResult::History(
+        WorkerResult::History(
             HistoryResult::Opened(Err(why))
             | HistoryResult::Written(Err(why))
             | HistoryResult::Received(Err(why)),

@@ -21,9 +21,9 @@ use raft_kv::node::bootstrap::{BootstrapMessage, NodeAddresses};
 use raft_kv::node::replica::repair::RepairJob;
 use raft_kv::node::replica::{
     Action, Fatal, Freshness, Notice, Origin, ReadRequest, Replica, ReplicaConfig, SnapshotAction,
-    SnapshotJob, Start, WriteFailure,
+    Start, WorkerJob, WriteFailure,
 };
-use raft_kv::node::{ApplyError, StateMachine, StateSnapshot};
+use raft_kv::node::{ApplyError, ReplicaState, StateMachine, StateSnapshot};
 use raft_kv::release::Release;
 use raft_kv::wire::{self, DirectoryIdentity};
 use raft_log::{Batch, Log, Options, Reader, peek_identity_with};
@@ -53,6 +53,8 @@ fn raises(command: &[u8]) -> Option<u16> {
     let text = std::str::from_utf8(command).ok()?;
     text.strip_prefix("raise ")?.parse().ok()
 }
+
+impl ReplicaState for Tally {}
 
 impl StateMachine for Tally {
     type Output = usize;
@@ -548,7 +550,7 @@ impl World {
                 }
                 Action::Peers(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
                 Action::Members(_)
-                | Action::Snapshot(SnapshotAction::Do(SnapshotJob::Repair(
+                | Action::Snapshot(SnapshotAction::Do(WorkerJob::Repair(
                     RepairJob::RecordMembers { .. },
                 ))) => {}
                 Action::Notice(notice) => self.notices.push((node, notice)),

@@ -29,7 +29,7 @@ use super::data::{DataConfig, DataFiles};
 use super::inbox::LocalEvent;
 use super::replica::FormedDisk;
 use super::replica::events::DiskEvent;
-use super::{StateMachine, members_file, random, snapshot};
+use super::{ReplicaState, members_file, random, snapshot};
 use crate::convert;
 use crate::wire::{self, DecodeError, DirectoryIdentity};
 pub use recovered::{DiskError, recovered};
@@ -156,7 +156,7 @@ pub struct Directory<F: Files = OsFiles> {
 
 /// Opens the data directory of node `id`, or creates it, and loads its state into a new state
 /// machine. The new boot number is durable when this returns.
-pub(crate) fn open<S: StateMachine>(
+pub(crate) fn open<S: ReplicaState>(
     dir: &Path,
     id: u64,
     segment_bytes: u64,
@@ -176,7 +176,7 @@ pub(crate) fn open<S: StateMachine>(
 }
 
 /// Calls [`open_with`] and [`restore`]. If they find damage, repairs it and calls them again.
-pub fn load<F: Files, S: StateMachine>(
+pub fn load<F: Files, S: ReplicaState>(
     files: &F,
     dir: &Path,
     id: u64,
@@ -364,7 +364,7 @@ pub(crate) fn options(segment_bytes: u64) -> Options {
 
 /// Loads the snapshot in the directory, if there is one, into a new state machine. In a restored
 /// directory without a cluster, loads the restored state instead and returns it.
-pub fn restore<F: Files, S: StateMachine>(
+pub fn restore<F: Files, S: ReplicaState>(
     files: &F,
     directory: &Directory<F>,
     dir: &Path,

@@ -10,7 +10,7 @@ use tracing::warn;
 use super::{DirectoryError, DiskError, recovered};
 use crate::node::data::MissingItems;
 use crate::node::replica::FormedDisk;
-use crate::node::replica::events::encode_fallback;
+use crate::node::replica::persist::encode_fallback;
 use crate::wire::{self, Fallback, ItemIds, Metadata};
 
 /// Why a damaged data directory was not repaired.

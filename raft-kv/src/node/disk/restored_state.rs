@@ -15,7 +15,7 @@ use super::DirectoryError;
 use crate::client::backup_file::read_leaving_values;
 use crate::convert;
 use crate::node::bootstrap::NodeAddresses;
-use crate::node::{StateMachine, StateSnapshot};
+use crate::node::{ReplicaState, StateSnapshot};
 use crate::wire::{self, RestoredState, RestoredStateHead};
 
 /// The name of the file. The log ignores it.
@@ -113,7 +113,7 @@ fn write<F: Files>(
 /// # Errors
 /// [`DirectoryError::Unfinished`] if the file is missing, or [`DirectoryError::RestoredState`] if
 /// it cannot be read.
-pub(crate) fn load<F: Files, S: StateMachine>(
+pub(crate) fn load<F: Files, S: ReplicaState>(
     files: &F,
     dir: &Path,
     value_memory: u64,
@@ -132,13 +132,13 @@ pub(crate) fn load<F: Files, S: StateMachine>(
     let file = convert::snapshot_file(reader.id());
     // The first snapshot copies these values to data files, before the file is removed.
     let (values, reader) = read_leaving_values(reader, other, value_memory);
-    if let Some(store) = machine.as_store() {
+    if let Some(store) = machine.store_mut() {
         store.leave_values_in(values);
     }
     read(file, reader, machine).map_err(|source| unreadable(dir, source))
 }
 
-fn read<S: StateMachine>(
+fn read<S: ReplicaState>(
     file: wire::SnapshotFile,
     mut reader: impl Read,
     machine: &mut S,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::Archive;
 use super::file::{HistoryFile, IndexBlock, IndexEntry, Record};
 use crate::api::{KeyRange, Query, QueryReply, RequestError, Revision};
-use crate::store::large_value::{Fetch, LostValue, with_evicted};
+use crate::store::large_value::{Fetch, with_evicted};
 use crate::store::{Item, SORTED_MAX, Store};
 use crate::wire::Span;
 
@@ -94,12 +94,17 @@ impl Archive {
 pub fn read_with_evicted<T>(
     read: impl FnOnce(Fetch<'_>) -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
-    with_evicted(SORTED_BYTES_MAX, read).map_err(|error| match error.kind() {
-        io::ErrorKind::OutOfMemory => sorts_too_many(),
-        _ => match error.downcast::<LostValue>() {
-            Ok(lost) => RequestError::Invalid(lost.to_string()),
-            Err(error) => read_failed(error),
-        },
+    let mut lost = None;
+    let result = with_evicted(SORTED_BYTES_MAX, |fetch| {
+        read(&mut |item| {
+            lost = lost.take().or_else(|| item.lost_value());
+            fetch(item)
+        })
+    });
+    result.map_err(|error| match (error.kind(), lost) {
+        (io::ErrorKind::OutOfMemory, _) => sorts_too_many(),
+        (_, Some(lost)) => RequestError::Invalid(lost.to_string()),
+        (_, None) => read_failed(error),
     })?
 }
 

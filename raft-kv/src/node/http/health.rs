@@ -108,7 +108,7 @@ pub(super) async fn read(send: &SendRequest) -> Result<Duration, String> {
     send(MonitorRequest::Read(sender));
     match timeout(READ_MAX, read).await {
         Ok(Ok(Ok(()))) => Ok(started.elapsed()),
-        Ok(Ok(Err(failure))) => Err(failure.0.to_string()),
+        Ok(Ok(Err(failure))) => Err(failure.to_string()),
         Ok(Err(_)) => Err(STOPPING.into()),
         Err(_) => Err(format!("it took more than {READ_MAX:?}")),
     }

@@ -11,7 +11,7 @@ use crate::node::history::HistoryAction;
 use crate::node::replica::{Action, Freshness, Notice, ReadRequest, SnapshotAction};
 use crate::node::server::requests::Context;
 use crate::node::server::{ClientRead, ClientWrite};
-use crate::node::snapshot::worker::Task;
+use crate::node::workers::Task;
 use crate::node::{EntryReply, Exit, StateMachine};
 
 impl NodeLoop {
@@ -33,7 +33,7 @@ impl NodeLoop {
             }
             Action::Snapshot(action) => self.on_snapshot_action(action),
             Action::History(HistoryAction::Do(task)) => {
-                self.parts.snapshots.submit(Task::History(task));
+                self.parts.workers.submit(Task::History(task));
             }
             Action::History(HistoryAction::Send { to, message }) => {
                 self.parts.peers.send_history(to, &message);
@@ -104,12 +104,12 @@ impl NodeLoop {
 
     fn on_snapshot_action(&mut self, action: SnapshotAction) {
         match action {
-            SnapshotAction::Do(job) => self.parts.snapshots.submit(Task::Job(job)),
+            SnapshotAction::Do(job) => self.parts.workers.submit(Task::Job(job)),
             SnapshotAction::Restore { file } => {
                 // The current state machine stays in use until the new one is complete.
                 let machine = self.parts.replica.machine().empty();
                 let task = Task::Restore { file, machine };
-                self.parts.snapshots.submit(task);
+                self.parts.workers.submit(task);
             }
             SnapshotAction::Send { to, message } => self.parts.peers.send_transfer(to, &message),
             SnapshotAction::SendRepair { to, message } => {

@@ -20,7 +20,7 @@ impl NodeLoop {
     pub(super) async fn close(self) -> Exit {
         let Parts {
             writer,
-            snapshots,
+            workers,
             port,
             ..
         } = self.parts;
@@ -30,7 +30,7 @@ impl NodeLoop {
         // The snapshot threads hold the data directory. What they do is not needed any more.
         let (ended, end) = oneshot::channel();
         std::thread::spawn(move || {
-            snapshots.stop();
+            workers.stop();
             let _ = ended.send(());
         });
         if timeout_at(ends_by, end).await.is_err() {

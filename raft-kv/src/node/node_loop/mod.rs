@@ -12,9 +12,9 @@ mod counts;
 mod health;
 mod load;
 mod log;
+mod membership;
 mod problems;
 mod report;
-mod requests;
 #[cfg(test)]
 mod tests;
 
@@ -38,11 +38,11 @@ use super::monitoring::Liveness;
 use super::peers::Peers;
 use super::replica::events::{DiskEvent, PeerEvent};
 use super::replica::{Action, Replica};
-use super::server::requests::{ChangeOutcome, Context, Request};
-use super::server::{ClientRead, ClientWrite, LongWrites, Service};
-use super::snapshot::worker::{SnapshotThreads, Task};
+use super::server::requests::{ChangeOutcome, Context, LoopRequest};
+use super::server::{ClientRead, ClientWrite, LongWrites, Service, authorize_admin};
 use super::status::ClusterView;
 use super::wake_up_timer::WakeUpTimer;
+use super::workers::{Task, Workers};
 use super::{EntryReply, Exit, NodeMachine};
 use close::CLOSE_MAX;
 use counts::Counts;
@@ -67,7 +67,7 @@ pub(crate) struct Parts {
     pub(crate) writer: Writer,
     pub(crate) reader: Reader,
     pub(crate) fetches: mpsc::Sender<FetchJob>,
-    pub(crate) snapshots: SnapshotThreads,
+    pub(crate) workers: Workers,
     /// Set while the data directory holds a restored state. The file with that state is removed
     /// when the cluster is formed.
     pub(crate) restored_state_in: Option<PathBuf>,
@@ -86,7 +86,7 @@ struct Round {
     local: Vec<LocalEvent>,
     peers: Vec<QueuedPeerEvent>,
     /// The first request. The others stay in their queue until there is time for them.
-    request: Option<Request>,
+    request: Option<LoopRequest>,
     takes_requests: bool,
     /// When the time for clients ends.
     ends: Instant,
@@ -229,13 +229,76 @@ impl NodeLoop {
         Ok(())
     }
 
+    /// Takes requests while the round has time for them. Passes all writes as one batch, and all
+    /// reads as another.
+    fn on_requests(&mut self) {
+        self.round.ends = Instant::now() + CLIENTS_TIME;
+        let mut all_writes = Vec::new();
+        let mut all_reads = Vec::new();
+        let mut count = 0;
+        while let Some(request) = self.next_request(count) {
+            count += request.count();
+            match request {
+                LoopRequest::Batch {
+                    mut writes,
+                    mut reads,
+                } => {
+                    all_writes.append(&mut writes);
+                    all_reads.append(&mut reads);
+                }
+                LoopRequest::Watch(watch) => {
+                    let parts = &self.parts;
+                    parts.service.on_watch(watch, &parts.replica);
+                }
+                LoopRequest::Status(request) => {
+                    let service = &self.parts.service;
+                    service.report_status(request, &self.inspection());
+                }
+                LoopRequest::Backup { caller, answer } => {
+                    let replica = &self.parts.replica;
+                    // Checked against the state that is copied, because the rights may have changed
+                    // since admission.
+                    let allowed = authorize_admin(replica.machine(), &caller);
+                    let _ = answer.send(allowed.map(|()| replica.backup()));
+                }
+                LoopRequest::Change { change, answer } => self.change(change, answer),
+                LoopRequest::Transfer { to, answer } => {
+                    let _ = answer.send(self.parts.replica.transfer_leadership(to));
+                }
+                // It has begun a round, which is all that it is for.
+                LoopRequest::Wake => {}
+            }
+        }
+        let parts = &mut self.parts;
+        if let Some(store) = parts.replica.machine().store() {
+            // This adds long writes of earlier rounds, so it must run before the data limit is
+            // checked.
+            self.long_writes.take_turns(&mut all_writes, store);
+            parts.service.limit_data(&mut all_writes, &parts.replica);
+        }
+        parts.replica.write(all_writes);
+        self.parts.replica.read(all_reads);
+    }
+
+    /// Takes the next request, unless the round has no more time. `count` is the number of requests
+    /// that it has taken.
+    fn next_request(&mut self, count: usize) -> Option<LoopRequest> {
+        let round = &mut self.round;
+        if let Some(first) = round.request.take() {
+            return Some(first);
+        }
+        let takes_more =
+            round.takes_requests && count < REQUESTS_MAX && Instant::now() < round.ends;
+        takes_more.then(|| self.parts.arrivals.requests.try_recv().ok())?
+    }
+
     fn on_disk_event(&mut self, event: DiskEvent<NodeMachine>) -> Result<(), Exit> {
         if let DiskEvent::Full(full) = event {
             self.problems.full(full);
         }
         if let Some(replaced) = event.pass_to(&mut self.parts.replica)? {
             // Dropping the old state may take long, so another thread does it.
-            self.parts.snapshots.submit(Task::Forget(replaced));
+            self.parts.workers.submit(Task::Forget(replaced));
         }
         Ok(())
     }

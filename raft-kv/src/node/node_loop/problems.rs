@@ -9,7 +9,6 @@ use tracing::{info, warn};
 
 use crate::api::{DISK_IS_FULL, NodeStatus, state_percent};
 use crate::node::replica::repair::NotFound;
-use crate::store::large_value::LostValue;
 
 /// After this time, a node without a cluster logs what it waits for. Most clusters are formed at
 /// once.
@@ -194,9 +193,8 @@ impl Problems {
         self.lost_entries = Some(problem);
     }
 
-    /// Records a damaged value that no node has supplied, and the entry that waits for it.
-    pub(super) fn lost_value(&mut self, lost: Option<LostValue>, blocked: Option<Index>) {
-        let problem = lost.map(|lost| describe_lost_value(&lost, blocked));
+    /// Records the problem of a damaged value that no node has supplied, if there is one.
+    pub(super) fn lost_value(&mut self, problem: Option<String>) {
         if let Some(new) = problem.as_ref().filter(|_| problem != self.lost_value) {
             warn!("{new}");
         }
@@ -279,19 +277,6 @@ fn slow_disk(sync_time: Duration) -> String {
         "the disk is slow: a sync takes {} ms; move the data directory to a faster disk",
         sync_time.as_millis()
     )
-}
-
-/// Describes a lost value, and the entry that cannot be applied without it.
-fn describe_lost_value(lost: &LostValue, blocked: Option<Index>) -> String {
-    match blocked {
-        None => format!(
-            "{lost}, and then run `raft-cli compact` with the new revision. Until then, this node takes no snapshots"
-        ),
-        Some(entry) => format!(
-            "entry {entry} cannot be applied, because it reads the damaged value of \"{}\", and no node that answers has a copy. Start all nodes. If that does not help, stop them and give all their data directories to `raft-kv recover`",
-            lost.key.escape_ascii()
-        ),
-    }
 }
 
 /// Describes a member that is much slower than a majority, and says what helps.

@@ -41,8 +41,7 @@ impl NodeLoop {
         let replica = &self.parts.replica;
         self.problems
             .lost_entries(replica.raft(), replica.not_found(), ticks);
-        self.problems
-            .lost_value(replica.lost_value(), replica.blocked_entry());
+        self.problems.lost_value(replica.lost_value_problem());
         self.sample();
         let wake_up_micros = self.parts.wake_up_timer.delay_micros();
         self.parts.replica.set_wake_up_delay(wake_up_micros);

@@ -11,7 +11,7 @@ use crate::access::Caller;
 use crate::api::RequestError;
 use crate::node::launch::launch;
 use crate::node::monitoring::MonitorRequest;
-use crate::node::replica::{Freshness, ReadFailure, ReadRequest};
+use crate::node::replica::{Freshness, NotDone, ReadRequest};
 use crate::node::server::requests::Look;
 use crate::node::{
     ApplyError, NodeConfig, NodeMachine, SessionSettings, Sessions, StateMachine, StateSnapshot,
@@ -48,31 +48,31 @@ impl StateMachine for Nothing {
 type BackupState = Result<Option<(SnapshotHead, StateSnapshot)>, RequestError>;
 
 /// A read that calls `look` when it is answered.
-fn read(look: impl FnOnce(Result<&NodeMachine, ReadFailure>) + Send + 'static) -> Request {
+fn read(look: impl FnOnce(Result<&NodeMachine, NotDone>) + Send + 'static) -> LoopRequest {
     batch(vec![Box::new(look)])
 }
 
-fn batch(looks: Vec<Look>) -> Request {
+fn batch(looks: Vec<Look>) -> LoopRequest {
     let reads = looks.into_iter().map(|look| ReadRequest {
         freshness: Freshness::Stale,
         min_applied: Index::ZERO,
         waiter: ClientRead::Process(look),
     });
-    Request::Batch {
+    LoopRequest::Batch {
         writes: Vec::new(),
         reads: reads.collect(),
     }
 }
 
-fn backup() -> (Request, oneshot::Receiver<BackupState>) {
+fn backup() -> (LoopRequest, oneshot::Receiver<BackupState>) {
     let (answer, state) = oneshot::channel();
     let caller = Caller::default();
-    (Request::Backup { caller, answer }, state)
+    (LoopRequest::Backup { caller, answer }, state)
 }
 
 /// Sends requests to a node, with an event before them. Returns whether the loop has processed the
 /// event before the last request, so not all of them in one round.
-async fn gives_turns(requests: impl IntoIterator<Item = Request>) -> bool {
+async fn gives_turns(requests: impl IntoIterator<Item = LoopRequest>) -> bool {
     let home = tempfile::tempdir().unwrap();
     let config = NodeConfig {
         segment_bytes: 1 << 20,

@@ -89,7 +89,7 @@ pub enum Action<O, W, R> {
         /// The waiter of the read.
         waiter: R,
         /// The reason.
-        why: ReadFailure,
+        why: NotDone,
     },
     /// Something to log. Nothing else needs to be done.
     Notice(Notice),
@@ -102,7 +102,7 @@ pub enum Action<O, W, R> {
 #[must_use = "every action must be carried out"]
 pub enum SnapshotAction {
     /// Do this on another thread.
-    Do(SnapshotJob),
+    Do(WorkerJob),
     /// Read this snapshot, to which the log refers, into an
     /// [empty](crate::node::StateMachine::empty) state machine, on another thread. Then call
     /// [`Replica::snapshot_restored`](super::Replica::snapshot_restored). If that fails, the node
@@ -136,7 +136,7 @@ pub enum SnapshotAction {
 /// Work on snapshot files, which may wait for the disk.
 #[derive(Debug)]
 #[must_use = "every job must be done"]
-pub enum SnapshotJob {
+pub enum WorkerJob {
     /// Write a snapshot: its head, then the image. Call
     /// [`Replica::snapshot_taken`](super::Replica::snapshot_taken) when it is durable, or has
     /// failed.
@@ -148,7 +148,7 @@ pub enum SnapshotJob {
     },
     /// Read a chunk of a file for a follower. Then call
     /// [`Replica::snapshot_read`](super::Replica::snapshot_read). Keep the file open until
-    /// [`SnapshotJob::Close`], because a newer snapshot may replace it meanwhile.
+    /// [`WorkerJob::Close`], because a newer snapshot may replace it meanwhile.
     Read {
         /// The follower.
         to: NodeId,
@@ -174,7 +174,7 @@ pub enum SnapshotJob {
         bytes_max: usize,
     },
     /// Write the next items of the checkpoint that is being received. Then go on as after
-    /// [`SnapshotJob::Write`].
+    /// [`WorkerJob::Write`].
     WriteItems {
         /// The checkpoint.
         file: SnapshotFile,
@@ -292,16 +292,6 @@ pub enum WriteFailure {
     NotApplied(NotDone),
     /// It may have been applied, or may be applied later.
     Unknown,
-}
-
-/// Why a read has no answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReadFailure(pub NotDone);
-
-impl From<NotDone> for ReadFailure {
-    fn from(why: NotDone) -> Self {
-        Self(why)
-    }
 }
 
 /// What every reply contains.

@@ -17,7 +17,7 @@ use raft_core::{Index, LogId, MemberId, Membership, NodeId, PeerStatus, Raft, Ro
 use super::repair::RepairJob;
 use super::{Action, Fatal, Member, Phase, Replica};
 use crate::api::MemberAddresses;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::bootstrap::{BootstrapMessage, Formed, NodeAddresses};
 use crate::{convert, wire};
 
@@ -49,7 +49,7 @@ pub(super) struct FormerMember {
     until: u64,
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Sets the nodes that answer at another address than the one in the membership. Clients are
     /// sent to that address.
     pub(crate) fn set_moved(&mut self, moved: NodeAddresses) {

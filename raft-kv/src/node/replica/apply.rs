@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_core::{Entries, Entry, LogId, Payload, RoleName, Snapshot};
 
 use super::{Action, Fatal, Replica};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 
 /// How long a round applies entries, though always at least one.
 const APPLY_TIME: Duration = Duration::from_millis(5);
@@ -60,7 +60,7 @@ impl Unapplied {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Does the next task for the state machine, or a part of it. Returns false if there is none,
     /// if it waits for the disk, or if this round has no more time. `now` is the clock of
     /// [`Replica::advance`].
@@ -122,7 +122,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let ready = self.reads.applied(self.applied);
         self.admit_reads(ready);
         let applied = self.applied;
-        if let Some(Err(error)) = self.core().map(|core| core.applied(applied)) {
+        if let Some(Err(error)) = self.raft_mut().map(|core| core.applied(applied)) {
             self.fail(Fatal::Completion(error));
         }
         count
@@ -136,7 +136,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             self.applied
         );
         let is_proposer = at.term == self.term() && self.role() == RoleName::Leader;
-        if let Some(store) = self.machine.as_store() {
+        if let Some(store) = self.machine.store_mut() {
             store.set_proposer(is_proposer);
         }
         let output = match &entry.payload {
@@ -164,7 +164,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
 /// Runs `apply` of the state machine. A panic becomes an error that names the entry. The state
 /// machine may be half changed then, and must not be used any more.
-fn apply<S: StateMachine>(machine: &mut S, at: LogId, command: &Bytes) -> Result<S::Output, Fatal> {
+fn apply<S: ReplicaState>(machine: &mut S, at: LogId, command: &Bytes) -> Result<S::Output, Fatal> {
     let applied = std::panic::catch_unwind(AssertUnwindSafe(|| machine.apply(at, command)));
     match applied {
         Ok(Ok(output)) => Ok(output),

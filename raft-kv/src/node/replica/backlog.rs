@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use raft_core::{Entry, JobId, PersistJob, RoleName};
 
 use super::Replica;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 
 /// Writes to the log that are not durable yet.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ impl Backlog {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Whether to pass the clients' requests in the next round. If not, leave them in their queue.
     ///
     /// Messages of other nodes must be passed in any case. The core limits how much they can send
@@ -49,6 +49,8 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 && !self.history.is_behind())
             // They are refused, which needs no disk either.
             || self.is_shutting_down()
+            // This may last, and operators need the status to learn why.
+            || self.is_blocked()
     }
 
     /// Whether the log has too much to write.

@@ -6,15 +6,15 @@
 
 use raft_core::{Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
 
-use super::{Action, Fatal, Member, Notice, Phase, Replica, SnapshotJob};
+use super::{Action, Fatal, Member, Notice, Phase, Replica, WorkerJob};
 use crate::node::bootstrap::{BootstrapMessage, Hello, Verdict};
-use crate::node::{StateMachine, StateSnapshot};
+use crate::node::{ReplicaState, StateSnapshot};
 use crate::wire::{RestoredState, SnapshotHead};
 
 /// Members connect again after at most five heartbeats, or after this time if that is longer.
 const REDIAL_TICKS_MIN: u32 = 30;
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Passes a message about the bootstrap of a cluster. `from` is the node that the handshake of
     /// the connection named.
     pub fn receive_bootstrap(&mut self, from: MemberId, message: BootstrapMessage) {
@@ -200,7 +200,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         // The core starts only when this snapshot is durable, because its log continues from it.
         self.phase = Phase::Restoring(Box::new(head.clone()));
         let image = self.machine.snapshot();
-        self.do_snapshot_job(SnapshotJob::Take {
+        self.start_job(WorkerJob::Take {
             head: Box::new(head),
             image,
         });

@@ -5,18 +5,18 @@ use std::time::Duration;
 use raft_core::Raft;
 
 use super::Replica;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 
 /// How long the commit index waits for an append that it can go with. A client that writes without
 /// a pause causes the next append sooner. So an extra message is sent only when writes pause.
 const COMMIT_WAITS_MAX: Duration = Duration::from_millis(1);
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// When to broadcast the commit index, if some follower lacks it. Ask after all actions are
     /// carried out.
     pub(super) fn commit_broadcast_at(&mut self, now: Duration) -> Option<Duration> {
         let needed = self
-            .core()
+            .raft_mut()
             .is_some_and(|core| core.needs_commit_broadcast());
         let at = self.commit_broadcast_at.unwrap_or(now + COMMIT_WAITS_MAX);
         self.commit_broadcast_at = needed.then_some(at);
@@ -28,7 +28,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let due = self.commit_broadcast_at.take_if(|at| *at <= now).is_some();
         // An append may have sent it meanwhile.
         let core = self
-            .core()
+            .raft_mut()
             .filter(|core| due && core.needs_commit_broadcast());
         core.map(Raft::broadcast_commit).is_some()
     }

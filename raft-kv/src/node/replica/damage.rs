@@ -8,13 +8,13 @@ use raft_core::{FetchId, Index};
 use super::action::Exit;
 use super::events::FoundDamage;
 use super::{Action, Notice, Replica};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 
 /// The node acts on damage at most once in this number of election timeouts. A follower asks for a
 /// damaged entry again and again, and each new segment would need another snapshot.
 const PAUSE_TIMEOUTS: u64 = 30;
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     pub(super) fn on_damage(&mut self, found: FoundDamage) {
         let pause = PAUSE_TIMEOUTS * u64::from(self.config.core.election_timeout_ticks);
         if self.stopped
@@ -61,7 +61,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// The log has written all entries after `last` to new segments.
     pub(super) fn on_segments_retired(&mut self, last: Index) {
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             core.log_damaged(last);
         }
     }

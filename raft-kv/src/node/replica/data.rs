@@ -5,8 +5,8 @@ use bytes::Bytes;
 use raft_core::{Entry, Index, Payload, Raft};
 
 use super::events::FoundDamage;
-use super::{Replica, SnapshotJob};
-use crate::node::StateMachine;
+use super::{Replica, WorkerJob};
+use crate::node::ReplicaState;
 use crate::node::data::{Catalog, LostValues, take};
 use crate::store::Item;
 use crate::store::large_value::LostValue;
@@ -52,7 +52,7 @@ struct Blocked {
     overtaken: u32,
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Passes the list of the data files. Call it after the start.
     #[doc(hidden)]
     pub fn set_catalog(&mut self, catalog: Catalog) {
@@ -79,7 +79,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     /// Returns whether an entry can be applied now. If not, begins to load the values that it
     /// reads.
     pub(super) fn prepare_entry(&mut self, entry: &Entry) -> bool {
-        let (Payload::Command(command), Some(store)) = (&entry.payload, self.machine.as_store())
+        let (Payload::Command(command), Some(store)) = (&entry.payload, self.machine.store_mut())
         else {
             return true;
         };
@@ -98,7 +98,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         }
         self.data.is_loading = true;
         self.data.loaded.extend_from_slice(&items);
-        self.do_snapshot_job(SnapshotJob::LoadValues { items });
+        self.start_job(WorkerJob::LoadValues { items });
         false
     }
 
@@ -142,26 +142,40 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             blocked.overtaken += 1;
             if blocked.overtaken == OVERTAKEN_MAX {
                 let why = blocked.why.clone();
-                self.do_snapshot_job(SnapshotJob::GiveUpValues { why });
+                self.start_job(WorkerJob::GiveUpValues { why });
             }
         }
     }
 
     /// A damaged value that the last search has not found.
-    #[must_use]
-    pub fn lost_value(&self) -> Option<LostValue> {
+    pub(super) fn lost_value(&self) -> Option<LostValue> {
         self.data.lost.as_ref()?.lost_value()
     }
 
-    /// The committed entry that cannot be applied without that value.
+    /// Whether the next entry cannot be applied without that value.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.data.blocked.is_some() && self.lost_value().is_some()
+    }
+
+    /// Describes that value, and says what an operator can do.
     #[must_use]
-    pub fn blocked_entry(&self) -> Option<Index> {
-        self.data.blocked.as_ref().map(|_| self.applied.next())
+    pub fn lost_value_problem(&self) -> Option<String> {
+        let lost = self.lost_value()?;
+        Some(match self.is_blocked() {
+            false => format!(
+                "{lost}, and then run `raft-cli compact` with the new revision. Until then, this node takes no snapshots"
+            ),
+            true => format!(
+                "entry {} cannot be applied, because it reads the damaged value of \"{}\", and no node that answers has a copy. Start all nodes. If that does not help, stop them and give all their data directories to `raft-kv recover`",
+                self.applied.next(),
+                lost.key.escape_ascii()
+            ),
+        })
     }
 
     /// The lost value that a command would read. No node could apply the command.
     pub(super) fn lost_value_of(&mut self, command: &Bytes) -> Option<LostValue> {
-        let evicted = self.machine.as_store()?.evicted_for(command);
+        let evicted = self.machine.store_mut()?.evicted_for(command);
         evicted.iter().find_map(Item::lost_value)
     }
 
@@ -190,7 +204,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         {
             let recorded = recorded.index;
             self.data.removed_for = recorded;
-            self.do_snapshot_job(SnapshotJob::RemoveRetired { recorded });
+            self.start_job(WorkerJob::RemoveRetired { recorded });
         }
         if let (Some(what), snapshot @ Some(_)) = (damage, self.snapshots.file(recorded)) {
             self.on_damage(FoundDamage { what, snapshot });

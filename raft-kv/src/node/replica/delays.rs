@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_core::Delays;
 
 use super::Replica;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 
 /// The number of measurements behind a median. A few slow ones change nothing.
 const SAMPLES: usize = 15;
@@ -37,7 +37,7 @@ impl RecentTimes {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Sets how late this process typically wakes up from a sleep, in microseconds.
     pub fn set_wake_up_delay(&mut self, micros: u32) {
         self.wake_up_micros = micros;
@@ -58,7 +58,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             sync_micros: self.sync_times.median_micros(),
             wake_up_micros: self.wake_up_micros,
         };
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             core.set_delays(delays);
         }
     }

@@ -4,23 +4,22 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use raft_core::{
-    Boot, ClusterId, Entry, Envelope, FetchId, HardState, Identity, Index, JobId, LogId, MemberId,
-    Membership, Message, NodeId, PersistJob,
+    Boot, Entry, Envelope, FetchId, Index, JobId, LogId, MemberId, Membership, Message, NodeId,
 };
 use raft_log::FinishedSnapshot;
-use raft_log::writer::{OwnedBatch, SnapshotMark};
+use raft_log::writer::SnapshotMark;
 
 use super::action::Exit;
-use super::{Action, Fatal, Notice, Phase, Replica};
+use super::{Action, Notice, Replica};
 use crate::convert;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::bootstrap::BootstrapMessage;
 use crate::node::data::LostValues;
 use crate::node::history::HistoryResult;
 use crate::release::Release;
 use crate::wire::{
-    self, Fallback, HistoryMessage, ItemIds, Metadata, PingMessage, RepairContent, RepairMessage,
-    RepairRequest, SnapshotFile, SnapshotHead, Transfer,
+    HistoryMessage, ItemIds, PingMessage, RepairContent, RepairMessage, RepairRequest,
+    SnapshotFile, SnapshotHead, Transfer,
 };
 
 /// A message of another node.
@@ -87,7 +86,7 @@ pub enum DiskEvent<S> {
         id: FetchId,
         entries: Vec<Entry>,
     },
-    Snapshot(SnapshotResult<S>),
+    Snapshot(WorkerResult<S>),
 }
 
 /// Damage in the files of a running node.
@@ -99,7 +98,7 @@ pub struct FoundDamage {
 }
 
 /// The result of a task for snapshots.
-pub enum SnapshotResult<S> {
+pub enum WorkerResult<S> {
     Taken {
         last: LogId,
         finished: Result<FinishedSnapshot, String>,
@@ -172,7 +171,7 @@ pub enum Written {
     Failed(String),
 }
 
-impl<S: StateMachine> DiskEvent<S> {
+impl<S: ReplicaState> DiskEvent<S> {
     /// Passes the event to the replica. Returns the state machine that a snapshot has replaced.
     /// Dropping it may take long, so the node loop should not do it.
     ///
@@ -197,7 +196,7 @@ impl<S: StateMachine> DiskEvent<S> {
     }
 }
 
-impl<S: StateMachine> SnapshotResult<S> {
+impl<S: ReplicaState> WorkerResult<S> {
     fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S>, Exit> {
         match self {
             Self::Taken { last, finished } => {
@@ -258,7 +257,7 @@ impl<S: StateMachine> SnapshotResult<S> {
 
 impl PeerEvent {
     /// Passes the message to the replica.
-    pub fn pass_to<S: StateMachine, W, R>(self, replica: &mut Replica<S, W, R>) {
+    pub fn pass_to<S: ReplicaState, W, R>(self, replica: &mut Replica<S, W, R>) {
         match self {
             Self::Envelope(envelope) => replica.receive(envelope),
             Self::Bootstrap { from, message } => replica.receive_bootstrap(from, message),
@@ -282,53 +281,12 @@ impl PeerEvent {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
-    /// Encodes a job for the log.
-    pub fn log_batch(&mut self, job: PersistJob) -> OwnedBatch {
-        let mark = job.snapshot.as_ref().and_then(|snapshot| {
-            let unrecorded = &mut self.snapshots.unrecorded;
-            let mark = unrecorded.remove(&snapshot.last);
-            // Older ones are no longer needed.
-            unrecorded.retain(|last, _| last.index > snapshot.last.index);
-            mark
-        });
-        let Identity {
-            cluster, member, ..
-        } = self.identity;
-        let is_only_voter =
-            (self.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
-        let state = job.hard_state;
-        OwnedBatch {
-            fallback: state.map(|state| encode_fallback(cluster, state, is_only_voter)),
-            // While there is a claim, they may have the only copy of an entry.
-            remove_damaged_files: state.is_some_and(|state| state.claim.is_none()),
-            ..convert::batch(cluster, job, mark)
-        }
-    }
-
-    /// All jobs up to this one are durable.
-    pub fn persisted(&mut self, job: JobId) {
-        self.backlog.durable(job);
-        let Some(core) = self.core() else { return };
-        if let Err(error) = core.persisted(job) {
-            return self.fail(Fatal::Completion(error));
-        }
-        // The first job records that the node belongs to the cluster.
-        if let Phase::Formed(member) = &mut self.phase
-            && !member.durable
-        {
-            member.durable = true;
-            let cluster = self.identity.cluster;
-            self.actions
-                .push_back(Action::Notice(Notice::Formed { cluster }));
-        }
-    }
-
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Whether the disk has no space for commands. Then a leader refuses writes, and transfers
     /// leadership if another voter has space. A follower refuses the entries.
     pub fn storage_full(&mut self, full: bool) {
         self.history.set_log_full(full);
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             core.storage_full(full);
         }
     }
@@ -336,14 +294,14 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     /// Whether clients cannot connect to this node. Then a leader transfers leadership to a voter
     /// that they can use.
     pub fn set_unusable(&mut self, unusable: bool) {
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             core.set_unusable(unusable);
         }
     }
 
     /// The entries that the log holds for a fetch; none if they were truncated meanwhile.
     pub fn fetched(&mut self, id: FetchId, entries: Vec<Entry>) {
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             core.fetched(id, entries);
         }
     }
@@ -367,7 +325,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             _ => None,
         };
         self.on_heard(from);
-        let Some(core) = self.core() else { return };
+        let Some(core) = self.raft_mut() else { return };
         if let Err(why) = core.receive(envelope) {
             self.actions
                 .push_back(Action::Notice(Notice::Rejected { from, why }));
@@ -381,28 +339,11 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     pub fn peer_left(&mut self, from: MemberId) {
         // A leader that is still there connects and is heard again within a heartbeat.
         let soon = self.config.core.heartbeat_ticks;
-        if let Some(core) = self.core()
+        if let Some(core) = self.raft_mut()
             && core.leader() == Some(from.node)
             && core.membership().contains(from)
         {
             core.leader_presumed_dead(soon);
         }
     }
-}
-
-/// The fallback that the log has to store before this hard state.
-pub(crate) fn encode_fallback(
-    cluster: ClusterId,
-    hard_state: HardState,
-    is_only_voter: bool,
-) -> Box<[u8]> {
-    let hard_state = hard_state.fallback();
-    let bytes = wire::encode_fallback(&Fallback {
-        metadata: Metadata {
-            cluster,
-            hard_state,
-        },
-        is_only_voter,
-    });
-    bytes[..].into()
 }

@@ -3,12 +3,12 @@
 use raft_core::{MemberId, Raft};
 
 use super::{Action, Phase, Replica};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::config::tick_times;
 use crate::node::history::{Archive, Keeper};
 use crate::wire::HistoryMessage;
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The keeper of the history files.
     #[doc(hidden)]
     pub fn history(&self) -> &Keeper {
@@ -22,7 +22,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
 
     /// Lets a new state machine keep its changes until they are in files.
     pub(super) fn keep_history(&mut self) {
-        if let Some(store) = self.machine.as_store() {
+        if let Some(store) = self.machine.store_mut() {
             store.keep_history();
         }
     }
@@ -33,7 +33,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let (Phase::Formed(member), false) = (&self.phase, self.stopped) else {
             return false;
         };
-        let Some(store) = self.machine.as_store() else {
+        let Some(store) = self.machine.store_mut() else {
             return false;
         };
         let me = self.identity.member.node;
@@ -55,7 +55,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let waiting = &mut self.snapshots.waiting;
         let ready = waiting.take_if(|(before, _)| self.history.has_saved(store.history(), *before));
         if let Some((_, job)) = ready {
-            self.do_snapshot_job(job);
+            self.start_job(job);
         }
         !self.actions.is_empty()
     }

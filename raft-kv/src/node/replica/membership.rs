@@ -6,9 +6,9 @@ use raft_core::{
 };
 
 use super::{NotDone, Replica};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
     /// comes as one [`Action::Changed`](super::Action::Changed) with the returned number.
     ///
@@ -27,7 +27,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if let Some(why) = self.reason_not_to_add(&change) {
             return Err(why);
         }
-        let Some(core) = self.core() else {
+        let Some(core) = self.raft_mut() else {
             return Err(NotDone::Stopping);
         };
         match core.change_membership(change, expect) {
@@ -55,7 +55,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     /// Why the transfer did not begin.
     pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> Result<NodeId, NotDone> {
         let not_leader = self.not_leader();
-        let Some(core) = self.core() else {
+        let Some(core) = self.raft_mut() else {
             return Err(not_leader);
         };
         core.transfer_leadership(to).map_err(|error| match error {

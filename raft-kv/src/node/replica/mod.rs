@@ -18,15 +18,14 @@ mod commit_broadcast;
 mod damage;
 mod data;
 mod delays;
-mod effects;
 pub(crate) mod events;
 mod history;
 mod membership;
+pub(crate) mod persist;
 mod pings;
 mod reads;
 #[doc(hidden)]
 pub mod repair;
-mod requests;
 mod shutdown;
 mod snapshot_transfer;
 mod snapshots;
@@ -42,13 +41,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use raft_core::{
-    Identity, Incarnation, Index, Membership, NodeId, Outcome, ProposalId, Raft, RoleName, Status,
-    Term,
+    Effect, Event, Identity, Incarnation, Index, Membership, NodeId, Outcome, ProposalId, Raft,
+    RoleName, Status, Term,
 };
 
 pub use action::{
-    Action, Chunk, Fatal, NotDone, Notice, ReadFailure, SnapshotAction, SnapshotJob, View,
-    WriteFailure,
+    Action, Chunk, Fatal, NotDone, Notice, SnapshotAction, View, WorkerJob, WriteFailure,
 };
 pub(crate) use address_discovery::addresses;
 pub(crate) use apply::panic_message;
@@ -57,12 +55,12 @@ pub use reads::{Freshness, ReadRequest};
 pub use standby::{pause_replacements, standbys};
 pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};
 
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::bootstrap::{Bootstrap, NodeAddresses};
 use crate::node::history::Keeper;
 use crate::wire::SnapshotHead;
 use address_discovery::{FormerMember, LearnedAddresses};
-use apply::Unapplied;
+use apply::{Task, Unapplied};
 use backlog::Backlog;
 use data::Data;
 use pings::Pings;
@@ -105,7 +103,7 @@ struct Member {
 #[derive(Debug)]
 pub struct Replica<S, W, R>
 where
-    S: StateMachine,
+    S: ReplicaState,
 {
     config: ReplicaConfig,
     identity: Identity,
@@ -169,7 +167,7 @@ where
     stopped: bool,
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The identity of the node. The cluster is unknown until it is formed.
     #[must_use]
     pub fn identity(&self) -> Identity {
@@ -303,6 +301,55 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         }
     }
 
+    /// Carries out an effect of the core. Most become actions.
+    fn on_effect(&mut self, effect: Effect) {
+        match effect {
+            Effect::Send(envelope) => self.actions.push_back(Action::Send(envelope)),
+            Effect::Persist(job) => self.on_persist(job),
+            Effect::Apply(job) => self.unapplied.push(Task::Apply(job.entries)),
+            Effect::FetchLog(job) => self.actions.push_back(Action::Fetch(job)),
+            Effect::TakeSnapshot(snapshot) => self.unapplied.push(Task::TakeSnapshot(snapshot)),
+            Effect::SendSnapshot(envelope) => self.on_send_snapshot(envelope),
+            Effect::InstallSnapshot(snapshot) => self.on_install_snapshot(&snapshot),
+            Effect::CompactLog { up_to } => self
+                .actions
+                .push_back(Action::CompactLog { up_to: up_to.index }),
+            Effect::ReadReady(id) => {
+                let requests = self.reads.confirmed(id);
+                self.admit_reads(requests);
+            }
+            Effect::ReadFailed(id) => {
+                let requests = self.reads.confirmed(id);
+                self.fail_reads(requests, &NotDone::Failed);
+            }
+            // All proposals share the same ids. The guards find out what this one was for.
+            Effect::Outcome(id, outcome) if self.changes.remove(&id) => {
+                self.actions.push_back(Action::Changed { id, outcome });
+            }
+            Effect::Outcome(id, outcome) if self.upgrade.is_raise(id) => {
+                self.upgrade.decided(outcome);
+            }
+            Effect::Outcome(id, outcome) => {
+                // A committed command is answered when it is applied.
+                if let Some(waiter) = self.writes.decide(id, outcome) {
+                    let why = WriteFailure::Unknown;
+                    self.actions.push_back(Action::WriteFailed { waiter, why });
+                }
+            }
+            Effect::Event(event) => {
+                // The core's own event reports it.
+                if let Event::PeerReplaced { now, .. } = event {
+                    self.on_wiped(now);
+                }
+                // From now on, only the membership says where the other nodes are.
+                if let Event::ClaimEnded { .. } = event {
+                    self.refresh_addresses();
+                }
+                self.actions.push_back(Action::Notice(Notice::Core(event)));
+            }
+        }
+    }
+
     /// Applies entries, and returns the next action that waits until all others are carried out.
     /// Call it when [`Replica::next_action`] returns none. The round ends when both return none.
     /// `now` returns the present time, as for [`Replica::advance`].
@@ -334,11 +381,27 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         !self.unapplied.is_empty() && !self.apply_waits_for_disk()
     }
 
-    /// The core, if events may reach it.
-    fn core(&mut self) -> Option<&mut Raft> {
+    /// The core, for passing an event; none after the node has stopped.
+    fn raft_mut(&mut self) -> Option<&mut Raft> {
         match &mut self.phase {
             Phase::Formed(member) if !self.stopped => Some(&mut member.core),
             _ => None,
+        }
+    }
+
+    /// Why the node can take no request at all now, if so.
+    fn refusal(&self) -> Option<NotDone> {
+        if self.stopped || self.is_shutting_down() {
+            return Some(NotDone::Stopping);
+        }
+        self.waits_for().map(NotDone::NotFormed)
+    }
+
+    /// Names the leader, for a request that only the leader can carry out.
+    pub(crate) fn not_leader(&self) -> NotDone {
+        let leader = self.leader();
+        NotDone::NotLeader {
+            leader: leader.map(|(node, address)| (node, address.to_owned())),
         }
     }
 
@@ -354,7 +417,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             self.actions.push_back(Action::Changed { id, outcome });
         }
         for waiter in self.reads.drain() {
-            let why = ReadFailure(NotDone::Stopping);
+            let why = NotDone::Stopping;
             self.actions.push_back(Action::ReadFailed { waiter, why });
         }
     }

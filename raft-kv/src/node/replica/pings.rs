@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use raft_core::{Index, MemberId, Membership};
 
 use super::{Action, Replica};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::config::millis;
 use crate::wire::PingMessage;
 
@@ -51,7 +51,7 @@ impl Pings {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// A member counts as silent after this time, in which it was sent four pings.
     pub(super) fn silent_after_ms(&self) -> u64 {
         2 * millis(self.election_timeout_ticks().into())

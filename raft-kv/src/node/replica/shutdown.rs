@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_core::RoleName;
 
 use super::Replica;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::config::tick_times;
 
 /// How long open requests may still be answered.
@@ -20,7 +20,7 @@ pub(super) struct Shutdown {
     transfers: bool,
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Begins the shutdown. From now on, new requests are refused. `now` is as in
     /// [`Replica::advance`].
     pub fn begin_shutdown(&mut self, now: Duration) {

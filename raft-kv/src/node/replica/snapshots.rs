@@ -6,9 +6,9 @@ use raft_core::{Index, LogId, Membership, NodeId, Snapshot};
 use raft_log::writer::SnapshotMark;
 
 use super::snapshot_transfer::{Receiving, Sending};
-use super::{Action, Fatal, Phase, Replica, SnapshotAction, SnapshotJob, WriteFailure};
+use super::{Action, Fatal, Phase, Replica, SnapshotAction, WorkerJob, WriteFailure};
 use crate::api::Revision;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::wire::{SnapshotFile, SnapshotHead};
 
 /// The number of snapshots to remember: the newest one in the log, the next one, and one that is
@@ -33,7 +33,7 @@ pub(super) struct Snapshots {
     /// Snapshots that are durable, but that the log does not refer to yet, by their last entries.
     pub(super) unrecorded: BTreeMap<LogId, SnapshotMark>,
     /// The job that takes a snapshot, while the history before this revision is not yet in files.
-    pub(super) waiting: Option<(Revision, SnapshotJob)>,
+    pub(super) waiting: Option<(Revision, WorkerJob)>,
     /// The last file that was received completely.
     pub(super) received: Option<(SnapshotFile, SnapshotHead)>,
     /// Transfers to followers.
@@ -94,7 +94,7 @@ impl Snapshots {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The core wants a snapshot of the present state.
     pub(super) fn on_take_snapshot(&mut self, snapshot: Snapshot) {
         assert!(
@@ -119,10 +119,10 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         // Only a cheap copy. Another thread encodes it.
         let image = self.machine.snapshot();
         let head = Box::new(head);
-        let job = SnapshotJob::Take { head, image };
+        let job = WorkerJob::Take { head, image };
         self.data.unsaved_bytes = Some(0);
         // The snapshot lacks the older changes, and the log that has them is compacted after it.
-        let ready = match self.machine.as_store() {
+        let ready = match self.machine.store_mut() {
             Some(store) => {
                 let before = store.history().replicated();
                 let earlier = self.snapshots.waiting.replace((before, job));
@@ -131,7 +131,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             None => Some(job),
         };
         if let Some(job) = ready {
-            self.do_snapshot_job(job);
+            self.start_job(job);
         }
     }
 
@@ -143,14 +143,14 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             if self.snapshots.has(file) {
                 // It replaces a damaged file, which may still be open.
                 self.snapshots.verified = None;
-                self.do_snapshot_job(SnapshotJob::Close { file });
+                self.start_job(WorkerJob::Close { file });
             }
             self.snapshots.remember(file);
         }
         if self.is_restoring() {
             return self.on_restored_state_written(last, file.is_some());
         }
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             let answer = match file {
                 Some(_) => core.snapshot_taken(last),
                 None => core.snapshot_failed(last),
@@ -167,17 +167,20 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         let factor = file.bytes / 2 / (policy.bytes_max as u64).max(1);
         // A checkpoint is small, but visits all keys.
-        let keys = self.machine.as_store().map_or(0, |store| store.key_count());
+        let keys = self
+            .machine
+            .store_mut()
+            .map_or(0, |store| store.key_count());
         let factor = factor.max(keys.div_ceil(KEYS_PER_INTERVAL) as u64);
         let factor = u32::try_from(factor.clamp(1, INTERVAL_FACTOR_MAX)).unwrap_or(1);
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             core.set_snapshot_interval_factor(factor);
         }
     }
 
     /// The file of a snapshot was checked. If it is damaged, the core requests a new one.
     pub fn snapshot_verified(&mut self, file: SnapshotFile, sound: bool) {
-        if !sound && let Some(core) = self.core() {
+        if !sound && let Some(core) = self.raft_mut() {
             core.snapshot_damaged(file.last);
         }
     }
@@ -226,7 +229,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     #[must_use = "a large state takes long to be dropped"]
     pub fn snapshot_restored(&mut self, last: LogId, machine: S) -> S {
         // The replica has stopped meanwhile.
-        if self.core().is_none() {
+        if self.raft_mut().is_none() {
             return machine;
         }
         if let Some(file) = self.snapshots.file(last) {
@@ -242,14 +245,14 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         }
         let ready = self.reads.applied(self.applied);
         self.admit_reads(ready);
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             let answer = core.snapshot_installed(last);
             self.check_completion(answer);
         }
         before
     }
 
-    pub(super) fn do_snapshot_job(&mut self, job: SnapshotJob) {
+    pub(super) fn start_job(&mut self, job: WorkerJob) {
         self.order(SnapshotAction::Do(job));
     }
 

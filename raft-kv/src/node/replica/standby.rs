@@ -28,7 +28,7 @@ use raft_core::{
 use super::upgrade::is_settled;
 use super::{Action, Notice, Replica};
 use crate::convert;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::config::millis;
 use crate::wire::{Countdown, MemberContext};
 
@@ -76,7 +76,7 @@ enum Obstacle {
     Upgrade,
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Sends the pings that are due. A leader then makes the change that is due, if there is one.
     pub(super) fn tick_standbys(&mut self, elapsed_ticks: u32) {
         if !self.tick_pings(elapsed_ticks) {

@@ -11,9 +11,9 @@ use super::{
     Action, Backlog, Data, LearnedAddresses, Member, Observations, Phase, Pings, Reads,
     RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade, Writes, address_discovery,
 };
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
-use crate::node::config::{REPLACE_AFTER, TICK};
+use crate::node::config::{REPLACE_AFTER, TICK, ticks_in};
 use crate::node::data::{DataConfig, VALUE_MEMORY_BYTES};
 use crate::node::history::{HISTORY_BYTES_MAX, HistoryConfig, Keeper};
 use crate::wire::{RestoredState, SnapshotFile};
@@ -65,7 +65,7 @@ impl ReplicaConfig {
             reads_max: 1 << 16,
             backlog_bytes_max: 16 << 20,
             read_wait_ticks,
-            replace_after_ticks: (REPLACE_AFTER.as_millis() / TICK.as_millis()) as u64,
+            replace_after_ticks: ticks_in(REPLACE_AFTER),
             snapshot_chunk_bytes: 256 << 10,
             snapshot_window_bytes: 2 << 20,
             snapshot_bytes_per_tick: (32 << 20) * TICK.as_millis() as u64 / 1000,
@@ -163,7 +163,7 @@ pub enum ReplicaError {
     Recover(#[from] RecoverError),
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Starts a replica. `machine` must be empty, or hold the state of the snapshot in `start`.
     ///
     /// # Errors

@@ -32,7 +32,7 @@
 use raft_core::{Envelope, Index, Message, NodeId};
 
 use super::{Phase, Replica};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 
 /// After this number of election timeouts without a leader, a node listens to nodes that it does
 /// not know. Members that know the leader would have announced it by then.
@@ -54,7 +54,7 @@ pub(super) struct CatchingUp {
     heard_at: u64,
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Whether the messages of a node count.
     #[must_use]
     pub fn listens_to(&self, node: NodeId) -> bool {

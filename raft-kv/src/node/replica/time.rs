@@ -5,21 +5,21 @@ use std::time::Duration;
 use raft_core::RoleName;
 
 use super::{Action, NotDone, Phase, Replica};
-use crate::node::StateMachine;
-use crate::node::config::{TICK, tick_times};
+use crate::node::ReplicaState;
+use crate::node::config::{TICK, tick_times, ticks_in};
 
 /// Limit on the time between two rounds, in ticks: 0.1 seconds. `/livez` relies on regular rounds.
 /// A pause counts as at most twice this time for leases, which is much less than the shortest one.
 const SLEEP_TICKS_MAX: u32 = 10;
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Passes the time since the node started, and returns how many ticks have passed since the
     /// last call.
     ///
     /// Pass everything that has arrived first: after a pause, a node must hear its leader before it
     /// decides that there is none.
     pub fn advance(&mut self, now: Duration) -> u32 {
-        let ticks = u64::try_from(now.as_millis() / TICK.as_millis()).unwrap_or(u64::MAX);
+        let ticks = ticks_in(now);
         let elapsed = ticks.saturating_sub(self.ticks);
         let elapsed = u32::try_from(elapsed).unwrap_or(u32::MAX);
         if elapsed > 0 {
@@ -75,7 +75,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         for waiter in self.reads.tick(elapsed_ticks) {
             self.actions.push_back(Action::ReadFailed {
                 waiter,
-                why: NotDone::Failed.into(),
+                why: NotDone::Failed,
             });
         }
     }
@@ -98,7 +98,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let leads = self.role() == RoleName::Leader && self.applied_term == term;
         let elapsed_ms = elapsed_ticks.saturating_mul(TICK.as_millis() as u32);
         let commands = self.machine.tick(leads.then_some(term), elapsed_ms);
-        if let Some(core) = self.core()
+        if let Some(core) = self.raft_mut()
             && !commands.is_empty()
         {
             // The state machine returns a command again if it was refused.

@@ -19,7 +19,7 @@ use raft_core::{
 };
 
 use super::{Action, NotDone, Notice, Phase, Replica};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::release::Release;
 
 /// The number of nodes whose release is remembered: all possible members, and some others.
@@ -65,7 +65,7 @@ impl Upgrade {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The release of this node.
     #[must_use]
     pub fn release(&self) -> &Release {
@@ -171,7 +171,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if version <= self.machine.version() {
             return;
         }
-        let (command, core) = (self.machine.upgrade_command(version), self.core());
+        let (command, core) = (self.machine.upgrade_command(version), self.raft_mut());
         if let (Some(command), Some(core)) = (command, core)
             && let Ok(ids) = core.propose(vec![command])
         {

@@ -14,7 +14,7 @@
 use raft_core::{LogId, Membership, NodeId};
 
 use super::{Replica, addresses};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::bootstrap::{Formed, NodeAddresses};
 
 /// For how many election timeouts a statement counts. A node with a reason to doubt asks again in
@@ -42,7 +42,7 @@ impl Statement {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Keeps the announcement of another node, even of a stranger.
     pub(super) fn note_statement(&mut self, from: NodeId, formed: &Formed) {
         self.statements.remove(&from);

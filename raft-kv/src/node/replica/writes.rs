@@ -7,15 +7,18 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, Outcome, ProposalId, ProposalIds, ProposeError};
 
 use super::{Action, NotDone, Phase, Replica, WriteFailure};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Passes commands to replicate, in order, each with its waiter.
     pub fn write(&mut self, mut batch: Vec<(Bytes, W)>) {
         if let Some(why) = self.refusal() {
             return self.refuse_writes(batch, &why);
         }
-        if self.lost_value().is_some() {
+        if let Some(problem) = self.lost_value_problem() {
+            if self.is_blocked() {
+                return self.refuse_writes(batch, &NotDone::NotNow(problem));
+            }
             batch = self.refuse_readers_of_lost_values(batch);
         }
         let capacity = self.config.writes_max.saturating_sub(self.writes.len());

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::membership_change::{FoundNode, MemberCommand, NewRole};
-use super::requests::{ChangeOutcome, Request, RequestQueue};
+use super::requests::{ChangeOutcome, LoopRequest, RequestQueue};
 use super::response::not_done;
 use super::{ClientRead, ClientWrite, Service};
 use crate::access::Caller;
@@ -40,7 +40,7 @@ pub(super) async fn run(
     // The command has waited for its turn, and a new leader may know old rights.
     let user = caller.clone();
     read(inbox, Freshness::Linearizable, move |machine| {
-        check(machine, &user)
+        authorize_admin(machine, &user)
     })
     .await??;
     let command = admin.clone();
@@ -145,16 +145,16 @@ pub(super) async fn read<T: Send + 'static>(
         min_applied: Index::ZERO,
         waiter: ClientRead::Process(Box::new(move |state| drop(answer.send(state.map(look))))),
     };
-    let batch = Request::Batch {
+    let batch = LoopRequest::Batch {
         writes: Vec::new(),
         reads: vec![read],
     };
     let looked = ask(inbox, batch, looked).await?;
-    looked.map_err(|why| not_done(why.0))
+    looked.map_err(not_done)
 }
 
 /// Checks whether a client may administer the cluster, according to this state.
-pub(crate) fn check(machine: &NodeMachine, caller: &Caller) -> Result<(), RequestError> {
+pub(crate) fn authorize_admin(machine: &NodeMachine, caller: &Caller) -> Result<(), RequestError> {
     // Admission has checked the clients of other state machines.
     if let Some(store) = machine.store() {
         store.rules().admit(caller)?;
@@ -236,7 +236,7 @@ async fn change_members(
         let (answer, changed) = oneshot::channel();
         // Each attempt is planned again, on the membership that is in force then.
         let change = change.clone();
-        match ask(inbox, Request::Change { change, answer }, changed).await? {
+        match ask(inbox, LoopRequest::Change { change, answer }, changed).await? {
             ChangeOutcome::Done { changed, status } => {
                 return Ok(AdminReply::Members {
                     changed,
@@ -261,7 +261,7 @@ async fn change_members(
 async fn transfer_leadership(inbox: &RequestQueue, to: u64) -> Result<AdminReply, RequestError> {
     let (answer, begun) = oneshot::channel();
     let to = (to != 0).then_some(NodeId(to));
-    match ask(inbox, Request::Transfer { to, answer }, begun).await? {
+    match ask(inbox, LoopRequest::Transfer { to, answer }, begun).await? {
         Ok(NodeId(to)) => Ok(AdminReply::Transferring { to }),
         Err(why) => Err(not_done(why)),
     }
@@ -274,7 +274,7 @@ async fn hash_state(inbox: &RequestQueue, caller: &Caller) -> Result<AdminReply,
         principal: caller.user.clone(),
         ..Command::hash_state()
     });
-    let batch = Request::Batch {
+    let batch = LoopRequest::Batch {
         writes: vec![(command, ClientWrite::Process(answer))],
         reads: Vec::new(),
     };
@@ -288,7 +288,7 @@ async fn hash_state(inbox: &RequestQueue, caller: &Caller) -> Result<AdminReply,
 /// Sends a request to the node loop and waits for the answer.
 pub(super) async fn ask<T>(
     inbox: &RequestQueue,
-    request: Request,
+    request: LoopRequest,
     answer: oneshot::Receiver<T>,
 ) -> Result<T, RequestError> {
     let stopping = || not_done(NotDone::Stopping);

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use raft_core::Index;
 
 use super::backup::CHUNK_BYTES;
-use super::response::{REPLY_BYTES_MAX, StoreRead};
+use super::reads::StoreRead;
+use super::response::REPLY_BYTES_MAX;
 use crate::access::need::{self, Need};
 use crate::access::{Caller, Rules};
 use crate::api::{Admin, Command, Header, Operation, Request, RequestError, Revision, Watch};
@@ -15,7 +16,7 @@ use crate::node::StateMachine;
 use crate::node::config::COMMAND_BYTES_MAX;
 use crate::node::replica::Freshness;
 use crate::store::{
-    Limits, Store, at_most, validate_command, validate_numbers, validate_query, validate_range,
+    Store, at_most, validate_command, validate_numbers, validate_query, validate_range,
 };
 use crate::wire::{self, DecodeError};
 
@@ -110,11 +111,10 @@ impl Admission<'_> {
     pub fn admit(&self, encoded: Bytes, request: Request) -> Result<Admitted, RequestError> {
         // First, so that a user without the right learns nothing from other errors.
         self.authorize(&request)?;
-        let limits = &Limits::default();
         match request {
             Request::Write(command) => {
                 let in_force = self.observed.cluster_version;
-                check_command(self.machine, limits, in_force, &encoded, &command)?;
+                check_command(self.machine, in_force, &encoded, &command)?;
                 Ok(Admitted::Write(encoded))
             }
             Request::Read {
@@ -126,7 +126,7 @@ impl Admission<'_> {
                 if !query.count_only {
                     needs_store(self.machine)?;
                 }
-                validate_query(&query, limits)?;
+                validate_query(&query)?;
                 let freshness = if stale {
                     Freshness::Stale
                 } else {
@@ -145,7 +145,7 @@ impl Admission<'_> {
             Request::Access => self.linearizable(StoreRead::Access),
             Request::Watch(watch) => {
                 needs_store(self.machine)?;
-                validate_range(&watch.keys, limits)?;
+                validate_range(&watch.keys)?;
                 Ok(Admitted::Watch(watch))
             }
             Request::Unwatch { request } => Ok(Admitted::Unwatch { request }),
@@ -266,7 +266,6 @@ fn needs_store(machine: MachineKind) -> Result<(), RequestError> {
 /// Checks a command. `payload` is its encoded form.
 fn check_command(
     machine: MachineKind,
-    limits: &Limits,
     in_force: u16,
     payload: &Bytes,
     command: &Command,
@@ -290,7 +289,7 @@ fn check_command(
         }
         (Some(_), _) => {
             needs_store(machine)?;
-            validate_command(command, limits)
+            validate_command(command)
         }
         (None, _) => validate_numbers(command),
     }

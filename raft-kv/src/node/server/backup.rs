@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::admin::{ask, read};
-use super::requests::{Request, RequestQueue};
+use super::requests::{LoopRequest, RequestQueue};
 use super::response::not_done;
 use crate::access::Caller;
 use crate::api::{BackupChunk, RequestError, Revision};
@@ -133,7 +133,7 @@ async fn state(
     read(inbox, Freshness::Linearizable, |_| ()).await?;
     let (answer, copied) = oneshot::channel();
     // There is no state while a snapshot replaces it.
-    let state = ask(inbox, Request::Backup { caller, answer }, copied).await??;
+    let state = ask(inbox, LoopRequest::Backup { caller, answer }, copied).await??;
     state.ok_or_else(|| not_done(NotDone::Failed))
 }
 

@@ -15,14 +15,13 @@ use tokio::time::{Instant, sleep, timeout};
 use super::admission::{Admission, Admitted, has_no_user};
 use super::metrics::{Asked, Kind};
 use super::quota::{ConnectionQuota, Permit};
-use super::requests::{Request, RequestQueue};
-use super::response::{PreparedResponse, StoreRead};
+use super::reads::StoreRead;
+use super::requests::{LoopRequest, RequestQueue};
+use super::response::PreparedResponse;
 use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
 use super::{ClientRead, ClientWrite, Service, StoreQuestion, admin};
 use crate::access::{Caller, Rules, may_monitor};
-use crate::api::{
-    Admin, CommandReply, Header, Reply, Request as ClientRequest, RequestError, Response,
-};
+use crate::api::{Admin, CommandReply, Header, Reply, Request, RequestError, Response};
 use crate::node::replica::ReadRequest;
 use crate::node::server::admission::MachineKind;
 use crate::node::status::Inspection;
@@ -140,7 +139,7 @@ struct Batch {
 /// A request that has arrived.
 pub(super) struct Arrived {
     pub(super) request_id: u64,
-    pub(super) request: Result<ClientRequest, RequestError>,
+    pub(super) request: Result<Request, RequestError>,
     /// The command as the log will hold it, if the request has one.
     pub(super) command: Bytes,
     /// The size of the request, in bytes.
@@ -472,7 +471,7 @@ impl Connection {
     /// client take effect in order.
     async fn pass_watch(&self, change: WatchChange) -> Result<(), Closed> {
         let watches = self.watcher.handle();
-        let request = Request::Watch(WatchRequest { watches, change });
+        let request = LoopRequest::Watch(WatchRequest { watches, change });
         self.inbox.send(request).await.map_err(|_| Closed)
     }
 
@@ -514,12 +513,12 @@ impl Connection {
             statuses,
         } = batch;
         if !writes.is_empty() || !reads.is_empty() {
-            let request = Request::Batch { writes, reads };
+            let request = LoopRequest::Batch { writes, reads };
             self.inbox.send(request).await.map_err(|_| Closed)?;
         }
         if !statuses.is_empty() {
             // Measured here, because the node loop must not wait for the disk.
-            let request = Request::Status(StatusRequest {
+            let request = LoopRequest::Status(StatusRequest {
                 user: self.user(),
                 disk_bytes: self.service.disk_use.bytes().await,
                 answers: statuses,
@@ -620,7 +619,7 @@ pub(super) mod tests {
         let caller = Some(Caller::default());
         let connection = Connection::open(Arc::new(service), inbox, caller, outgoing).await;
         let connection = connection.unwrap();
-        let progress = ClientRequest::WatchProgress {
+        let progress = Request::WatchProgress {
             request: 1,
             revision: 0,
         };

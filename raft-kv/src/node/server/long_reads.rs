@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use super::StoreQuestion;
 use super::fair_queue::FairQueue;
 use crate::node::history::Archive;
-use crate::node::replica::{NotDone, ReadFailure, View};
+use crate::node::replica::{NotDone, View};
 use crate::store::Store;
 
 /// Copying the store takes about a millisecond for a million keys. The node loop spends at most one
@@ -82,7 +82,7 @@ impl LongReads {
             // In a statement of its own, which unlocks the queue before the read is answered.
             let next = self.waiting().reads.pop();
             let Some((_, (_, read))) = next else { return };
-            let stopping = Err(ReadFailure(NotDone::Stopping));
+            let stopping = Err(NotDone::Stopping);
             read.answer(&view, Some(store), &Archive::default(), stopping);
         }
     }
@@ -137,7 +137,8 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::super::connection::tests::responder;
-    use super::super::response::{PreparedResponse, StoreRead};
+    use super::super::reads::StoreRead;
+    use super::super::response::PreparedResponse;
     use super::*;
     use crate::api::{KeyRange, Operation, Put, Query, Reply};
     use crate::store::Settings;

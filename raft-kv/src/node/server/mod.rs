@@ -24,6 +24,7 @@ mod long_writes;
 mod membership_change;
 pub(crate) mod metrics;
 mod quota;
+pub(crate) mod reads;
 pub(crate) mod requests;
 pub(crate) mod response;
 mod socket;
@@ -41,7 +42,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-use super::config::TICK;
+use super::config::{TICK, ticks_in};
 use super::disk_use::DiskUse;
 use super::network::client_connections_max;
 use super::peers::Dialer;
@@ -52,7 +53,7 @@ use super::{NodeConfig, NodeMachine, StateMachine, status};
 use crate::access::{Caller, Rules};
 use crate::api::{Header, MemberAddresses, Reply, Request, RequestError};
 use crate::store::{CLOCK_STEP_MS, Store};
-pub(super) use admin::check;
+pub(super) use admin::authorize_admin;
 use admission::{Admission, MachineKind, Observed};
 use backup::Backups;
 pub(super) use in_process::LocalClients;
@@ -121,10 +122,7 @@ impl Service {
             state_max: config.state_max,
             quota: Arc::new(Quota::new(client_connections_max(config))),
             disk_use: DiskUse::new(config.data_dir.clone()),
-            unreachable_after_ticks: u64::try_from(
-                unreachable_after.as_millis() / TICK.as_millis(),
-            )
-            .unwrap_or(u64::MAX),
+            unreachable_after_ticks: ticks_in(unreachable_after),
             dialer: OnceLock::new(),
             backups: Arc::default(),
             operator: tokio::sync::Mutex::new(()),
@@ -165,7 +163,7 @@ impl Service {
                 () = self.long_reads.ready() => {}
             }
             // An empty request starts a round.
-            if inbox.send(requests::Request::Wake).await.is_err() {
+            if inbox.send(requests::LoopRequest::Wake).await.is_err() {
                 return;
             }
         }

@@ -7,20 +7,21 @@ use tokio::sync::{mpsc, oneshot};
 use super::connection::{Responder, StatusRequest};
 use super::long_writes;
 use super::membership_change::MemberCommand;
-use super::response::{self, StoreRead};
+use super::reads::{self, StoreRead};
+use super::response;
 use super::watch_streams::WatchRequest;
 use crate::access::Caller;
 use crate::api::{Reply, RequestError};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::history::Archive;
-use crate::node::replica::{NotDone, ReadFailure, ReadRequest, Replica, View, WriteFailure};
+use crate::node::replica::{NotDone, ReadRequest, Replica, View, WriteFailure};
 use crate::node::{EntryReply, NodeMachine, StateSnapshot, status};
 use crate::store::large_value::without_evicted;
 use crate::store::{Item, Store};
 use crate::wire::SnapshotHead;
 
 /// The queue of the node loop for requests.
-pub(crate) type RequestQueue = mpsc::Sender<Request>;
+pub(crate) type RequestQueue = mpsc::Sender<LoopRequest>;
 
 /// The node as an answer sees it. The answer to a read may change what the state machine keeps
 /// besides the replicated state.
@@ -31,7 +32,7 @@ pub struct Context<'a, S> {
     pub archive: &'a Archive,
 }
 
-impl<'a, S: StateMachine> Context<'a, S> {
+impl<'a, S: ReplicaState> Context<'a, S> {
     pub(crate) fn of<W, R>(replica: &'a mut Replica<S, W, R>) -> Self {
         let view = replica.view();
         let (machine, archive) = replica.machine_with_archive();
@@ -43,8 +44,8 @@ impl<'a, S: StateMachine> Context<'a, S> {
     }
 }
 
-/// A request of a client or an operator.
-pub(crate) enum Request {
+/// What the node loop has to do for clients or operators.
+pub(crate) enum LoopRequest {
     /// Apply commands, and read.
     Batch {
         writes: Vec<(Bytes, ClientWrite)>,
@@ -72,7 +73,7 @@ pub(crate) enum Request {
     Wake,
 }
 
-impl Request {
+impl LoopRequest {
     /// The number of requests in it.
     pub(crate) fn count(&self) -> usize {
         match self {
@@ -107,7 +108,7 @@ pub(crate) enum ClientWrite {
 }
 
 /// A function that gets the state, or the reason why it cannot be read.
-pub(crate) type Look = Box<dyn FnOnce(Result<&NodeMachine, ReadFailure>) + Send>;
+pub(crate) type Look = Box<dyn FnOnce(Result<&NodeMachine, NotDone>) + Send>;
 
 /// Someone who waits for a read.
 #[allow(
@@ -139,7 +140,7 @@ impl StoreQuestion {
         archive: &Archive,
     ) -> (Result<Reply, RequestError>, Vec<Item>) {
         without_evicted(|fetch| {
-            response::read_store_with(term, store, archive, &self.user, &self.asking, fetch)
+            reads::read_store_with(term, store, archive, &self.user, &self.asking, fetch)
         })
     }
 
@@ -149,10 +150,10 @@ impl StoreQuestion {
         view: &View,
         mut store: Option<&mut Store>,
         archive: &Archive,
-        result: Result<(), ReadFailure>,
+        result: Result<(), NotDone>,
     ) {
         let (term, user) = (view.term, &self.user);
-        let body = response::read_store(
+        let body = reads::read_store(
             term,
             store.as_deref_mut(),
             archive,
@@ -201,18 +202,14 @@ impl ClientWrite {
 
 impl ClientRead {
     /// A waiter that only reports whether the read succeeds.
-    pub(crate) fn notify(whether: oneshot::Sender<Result<(), ReadFailure>>) -> Self {
+    pub(crate) fn notify(whether: oneshot::Sender<Result<(), NotDone>>) -> Self {
         Self::Process(Box::new(move |state| {
             drop(whether.send(state.map(|_| ())));
         }))
     }
 
     /// Answers from the state machine, or passes the error on.
-    pub(crate) fn done(
-        self,
-        context: &mut Context<'_, NodeMachine>,
-        result: Result<(), ReadFailure>,
-    ) {
+    pub(crate) fn done(self, context: &mut Context<'_, NodeMachine>, result: Result<(), NotDone>) {
         match self {
             Self::Client(question) => {
                 question.answer(

@@ -3,8 +3,7 @@
 //! These functions may wait for the disk, so [`worker`] runs them on separate threads. The
 //! [`replica`](super::replica) decides when to take, send and install a snapshot.
 
-mod repair;
-pub(crate) mod worker;
+pub(super) mod repair;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,7 +18,7 @@ use crate::convert::snapshot_id;
 use crate::node::data::{Catalog, DataFiles, ItemReceiver, ItemSender};
 use crate::node::replica::events::Written;
 use crate::node::replica::{Chunk, panic_message};
-use crate::node::{StateMachine, StateSnapshot};
+use crate::node::{ReplicaState, StateSnapshot};
 use crate::wire::{self, ItemIds, SnapshotFile, SnapshotHead};
 
 /// Writes a snapshot. It is durable when this returns, but the log does not refer to it yet. Ends
@@ -319,7 +318,7 @@ fn catch_panic<T>(run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 }
 
 /// Restores a snapshot into a state machine that has applied nothing. This verifies the whole file.
-pub fn restore<F: Files, S: StateMachine>(
+pub fn restore<F: Files, S: ReplicaState>(
     snapshots: &Snapshots<F>,
     data: &DataFiles<F>,
     file: SnapshotFile,
@@ -332,7 +331,7 @@ pub fn restore<F: Files, S: StateMachine>(
     let (head, ids) = wire::read_head_and_ids(&mut reader)?;
     check_head(head, file)?;
     // Another state machine refuses the snapshot below.
-    if let (Some(ids), Some(store)) = (ids, machine.as_store()) {
+    if let (Some(ids), Some(store)) = (ids, machine.store_mut()) {
         store.supply_items(data.load(&ids, is_cancelled)?);
     }
     let watched = Cancellable {

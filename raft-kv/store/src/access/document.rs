@@ -8,9 +8,9 @@ use raft_net_tcp::is_user_name;
 use serde::{Deserialize, Serialize};
 
 use super::{ADMIN, TokenHash};
-use crate::api::{KEY_BYTES_MAX, KeyRange, RequestError};
+use crate::api::{KeyRange, RequestError};
+use crate::validate_range;
 use crate::wire::{DecodeError, packed};
-use crate::{Limits, validate_range};
 
 /// The largest encoded document, in bytes. Each change writes the whole document to the log.
 pub const ACCESS_BYTES_MAX: usize = 1 << 20;
@@ -206,12 +206,6 @@ impl Access {
                 ));
             }
         }
-        // The same limit on every node, because a snapshot with the document must be valid
-        // everywhere.
-        let limits = Limits {
-            key_bytes_max: KEY_BYTES_MAX,
-            ..Limits::default()
-        };
         let users = self.users.values();
         let users = users.map(|user| (&user.grants, user.data_percent));
         let roles = self.roles.values();
@@ -223,7 +217,7 @@ impl Access {
                 ));
             }
             let mut grants = grants.iter();
-            grants.try_for_each(|grant| validate_range(&grant.keys, &limits))
+            grants.try_for_each(|grant| validate_range(&grant.keys))
         })
     }
 

@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{CommandReply, Execute, Operation, Origin, Refusal};
+use crate::Store;
 use crate::api::RequestError;
-use crate::{Limits, Store};
 
 /// The most alarms at a time: one of each kind for each member.
 pub(crate) const ALARMS_MAX: usize = 2 * crate::wire::MEMBERS_MAX;
@@ -57,7 +57,7 @@ impl Execute for SetAlarm {
         "set_alarm"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         Ok(())
     }
 

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::{CommandReply, Execute, Origin};
+use crate::Store;
 use crate::api::RequestError;
 use crate::limits::invalid;
 use crate::release;
-use crate::{Limits, Store};
 
 /// Raises the cluster version in a rolling upgrade. It never lowers it. Only a leader proposes it,
 /// because only the leader knows whether every member supports the version.
@@ -24,7 +24,7 @@ impl Execute for SetClusterVersion {
         "set_cluster_version"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         // If clients could send it, they could stop all nodes of an older release.
         invalid(
             "only the leader can raise the cluster version, when every member supports the next one",

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::{CommandReply, Execute, Origin, Refusal};
+use crate::Store;
 use crate::api::{RequestError, Revision};
 use crate::limits::invalid;
-use crate::{Limits, Store};
 
 /// Discards the history before a revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ impl Execute for Compact {
         "compact"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         match self.revision {
             0 => invalid("revisions start at 1"),
             _ => Ok(()),

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::transaction::VISITED_MAX;
+use crate::Store;
 use crate::api::{Hidden, KeyRange, LeaseId, RequestError, Revision};
 use crate::item::{Item, Metadata};
 use crate::large_value::Fetch;
-use crate::limits::{at_most, count_at_most, validate_range};
+use crate::limits::{VALUE_BYTES_MAX, at_most, count_at_most, validate_range};
 use crate::wire::packed;
-use crate::{Limits, Store};
 
 /// The most conditions of a command. Each nested transaction has the same limit.
 pub const CONDITIONS_MAX: usize = 256;
@@ -120,14 +120,12 @@ impl fmt::Debug for Field {
 }
 
 /// Checks the number of conditions, and the lengths of their keys and values.
-pub(super) fn validate(conditions: &[Condition], limits: &Limits) -> Result<(), RequestError> {
+pub(super) fn validate(conditions: &[Condition]) -> Result<(), RequestError> {
     count_at_most("conditions", conditions.len(), CONDITIONS_MAX)?;
     conditions.iter().try_for_each(|condition| {
-        validate_range(&condition.keys, limits)?;
+        validate_range(&condition.keys)?;
         match &condition.field {
-            Field::Value(value) => {
-                at_most("a condition's value", value.len(), limits.value_bytes_max)
-            }
+            Field::Value(value) => at_most("a condition's value", value.len(), VALUE_BYTES_MAX),
             _ => Ok(()),
         }
     })

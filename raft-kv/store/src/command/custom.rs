@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{CommandReply, Execute, Origin, Refusal};
+use crate::Store;
 use crate::api::RequestError;
-use crate::{Limits, Store};
 
 /// A command that a program has defined for [its own state machine](crate::StateMachine). The
 /// store refuses it.
@@ -23,7 +23,7 @@ impl Execute for Custom {
         "custom"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         Err(RequestError::Invalid(Refusal::NotForStore.to_string()))
     }
 

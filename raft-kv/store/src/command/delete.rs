@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use super::transaction::Run;
 use super::{CommandReply, Execute, Origin};
+use crate::Store;
 use crate::api::{KeyRange, KeyValue, RequestError, Revision};
 use crate::large_value::{Fetch, fetch_or_panic};
 use crate::limits::validate_range;
 use crate::wire::packed;
-use crate::{Limits, Store};
 
 /// Deletes keys.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,8 +41,8 @@ impl Execute for Delete {
         Some(self.keys.clone())
     }
 
-    fn validate(&self, limits: &Limits) -> Result<(), RequestError> {
-        validate_range(&self.keys, limits)
+    fn validate(&self) -> Result<(), RequestError> {
+        validate_range(&self.keys)
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{CommandReply, Execute, Origin, Refusal};
+use crate::Store;
 use crate::api::{KeyRange, LeaseId, RequestError, Revision};
 use crate::leases::Lease;
 use crate::limits::invalid;
 use crate::wire::packed;
-use crate::{Limits, Store};
 
 /// The shortest time to live of a lease, in milliseconds.
 pub const TTL_MS_MIN: u64 = 1_000;
@@ -83,7 +83,7 @@ impl Execute for Grant {
         "grant"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         match self.ttl_ms {
             TTL_MS_MIN..=TTL_MS_MAX => Ok(()),
             ttl_ms => invalid(&format!(
@@ -116,7 +116,7 @@ impl Execute for Revoke {
         "revoke"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         match self.lease {
             0 => invalid("there is no lease 0"),
             _ => Ok(()),
@@ -136,7 +136,7 @@ impl Execute for Expire {
         "expire"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         invalid("only the leader can expire a lease; revoke it instead")
     }
 
@@ -152,7 +152,7 @@ impl Execute for LeaseCheckpoint {
         "lease_checkpoint"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         invalid("only the leader can record the remaining times of leases")
     }
 

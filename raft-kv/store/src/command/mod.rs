@@ -1,4 +1,4 @@
-//! The commands. Each has a file with its fields, limits, effect and reply.
+//! The commands. Each has a file with its fields, effect and reply.
 //!
 //! To add a command, write its file, and add it to [`Operation`] and to `Operation::parts`.
 
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use raft_core::Index;
 use serde::{Deserialize, Serialize};
 
-use super::{Limits, Store};
+use super::Store;
 use crate::access::{Denied, DeniedAction};
 use crate::api::{KeyRange, KeyValue, RequestError, Revision};
 use crate::large_value::{Fetch, fetch_or_panic};
@@ -251,7 +251,7 @@ trait Execute {
     }
 
     /// Checks the limits of the fields, before the command is proposed.
-    fn validate(&self, limits: &Limits) -> Result<(), RequestError>;
+    fn validate(&self) -> Result<(), RequestError>;
 
     /// Executes the command. All changes get one revision. A command that is refused must not
     /// change anything.
@@ -323,14 +323,14 @@ impl Operation {
 
     /// Checks everything that does not depend on the state. Clients check it as well, because a
     /// node cannot even decode a command with far too many parts.
-    pub fn validate(&self, limits: &Limits) -> Result<(), RequestError> {
+    pub fn validate(&self) -> Result<(), RequestError> {
         let (command, conditions) = self.parts();
-        condition::validate(conditions, limits)?;
+        condition::validate(conditions)?;
         // Only transactions have a limit on the keys that they visit.
         if !conditions.iter().all(Condition::is_for_one_key) {
             return invalid("only the conditions of a transaction can be for a range of keys");
         }
-        command.validate(limits)
+        command.validate()
     }
 
     /// Executes the command, if all conditions are true.

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{CommandReply, Execute, Origin, Refusal};
+use crate::Store;
 use crate::api::{Hidden, KeyRange, KeyValue, LeaseId, RequestError, Revision};
 use crate::history::KeyChange;
 use crate::item::{Item, ItemId};
 use crate::large_value::{Fetch, fetch_or_panic};
 use crate::leases::Leases;
-use crate::limits::{DELETED_MAX, at_most, validate_key};
+use crate::limits::{DELETED_MAX, VALUE_BYTES_MAX, at_most, validate_key};
 use crate::wire::packed;
-use crate::{Limits, Store};
 
 /// Sets a key.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -107,9 +107,9 @@ impl Execute for Put {
         Some(KeyRange::Key(self.key.clone()))
     }
 
-    fn validate(&self, limits: &Limits) -> Result<(), RequestError> {
-        validate_key(&self.key, limits)?;
-        at_most("the value", self.value.len(), limits.value_bytes_max)
+    fn validate(&self) -> Result<(), RequestError> {
+        validate_key(&self.key)?;
+        at_most("the value", self.value.len(), VALUE_BYTES_MAX)
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {

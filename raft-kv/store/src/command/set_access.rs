@@ -6,10 +6,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{CommandReply, Execute, Origin, Refusal};
+use crate::Store;
 use crate::access::{Access, Rules};
 use crate::api::RequestError;
 use crate::wire::{DecodeError, packed};
-use crate::{Limits, Store};
 
 /// Replaces the access document. Only admins may do that, also while access is open.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ impl Execute for SetAccess {
         "set_access"
     }
 
-    fn validate(&self, _: &Limits) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError> {
         match self.access() {
             Ok(access) => access.validate(),
             Err(error) => Err(RequestError::Invalid(error.to_string())),

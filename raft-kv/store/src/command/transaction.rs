@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::draft::Draft;
 use super::{CommandReply, Condition, Delete, Execute, Origin, Put, Refusal, condition};
+use crate::Store;
 use crate::api::{KeyRange, KeyValue, Query, QueryReply, RequestError, Revision};
 use crate::item::{Item, ItemId};
 use crate::keys::KEY_VALUE_OVERHEAD_BYTES;
@@ -13,7 +14,6 @@ use crate::large_value::{Fetch, fetch_or_panic};
 use crate::limits::{DELETED_MAX, count_at_most, invalid, validate_query};
 use crate::query::sorts_values;
 use crate::wire::{LIST_MAX, packed};
-use crate::{Limits, Store};
 
 /// The most steps in each branch of a transaction.
 pub const STEPS_MAX: usize = 128;
@@ -134,21 +134,21 @@ impl Transaction {
         self.conditions.len() + self.then.len() + self.otherwise.len() + nested.sum::<usize>()
     }
 
-    fn validate_at(&self, depth: usize, limits: &Limits) -> Result<(), RequestError> {
+    fn validate_at(&self, depth: usize) -> Result<(), RequestError> {
         // First, because this limit ends the recursion.
         count_at_most("transactions in each other", depth, DEPTH_MAX)?;
         for branch in [&self.then, &self.otherwise] {
             count_at_most("steps in a branch", branch.len(), STEPS_MAX)?;
         }
-        condition::validate(&self.conditions, limits)?;
+        condition::validate(&self.conditions)?;
         self.steps().try_for_each(|step| match step {
-            Step::Put(put) => put.validate(limits),
-            Step::Delete(delete) => delete.validate(limits),
+            Step::Put(put) => put.validate(),
+            Step::Delete(delete) => delete.validate(),
             Step::Get(query) if query.revision != 0 => {
                 invalid("a transaction cannot read older revisions")
             }
-            Step::Get(query) => validate_query(query, limits),
-            Step::Transaction(nested) => nested.validate_at(depth + 1, limits),
+            Step::Get(query) => validate_query(query),
+            Step::Transaction(nested) => nested.validate_at(depth + 1),
         })
     }
 }
@@ -158,8 +158,8 @@ impl Execute for Transaction {
         "transaction"
     }
 
-    fn validate(&self, limits: &Limits) -> Result<(), RequestError> {
-        self.validate_at(1, limits)?;
+    fn validate(&self) -> Result<(), RequestError> {
+        self.validate_at(1)?;
         // The decoder accepts no more list elements in one message.
         count_at_most("conditions and steps", self.part_count(), LIST_MAX)
     }

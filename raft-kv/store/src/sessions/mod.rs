@@ -437,10 +437,6 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
         })
     }
 
-    fn as_store(&mut self) -> Option<&mut crate::Store> {
-        self.machine.as_store()
-    }
-
     fn empty(&self) -> Self {
         let machine = (self.empty)(&self.machine);
         Self::boxed(machine, self.table.settings(), self.empty)

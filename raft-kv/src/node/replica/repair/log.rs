@@ -12,7 +12,7 @@ use raft_log::writer::SnapshotMark;
 
 use super::route::{Inventories, Route};
 use super::{NotFound, PATIENCE_TIMEOUTS, RepairJob, Search};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::replica::events::Written;
 use crate::node::replica::{Chunk, Replica};
 use crate::wire::{self, Inventory, RepairContent, RepairRequest, SnapshotHead, StoredPayload};
@@ -57,7 +57,7 @@ struct Attempt {
     obstacle: Option<String>,
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// What the last attempt to repair the log could not find. None while there is a leader.
     #[must_use]
     pub fn not_found(&self) -> Option<&NotFound> {
@@ -306,7 +306,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         };
         let prev = std::mem::replace(&mut route.prev, last);
         match self
-            .core()
+            .raft_mut()
             .is_some_and(|core| core.repair_entries(prev, entries.into()))
         {
             true => self.fetch_entries(attempt, route, search.nodes),
@@ -363,7 +363,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     fn install_repaired(&mut self, head: SnapshotHead, finished: FinishedSnapshot) -> bool {
         let snapshot = head.snapshot.clone();
         if !self
-            .core()
+            .raft_mut()
             .is_some_and(|core| core.repair_snapshot(snapshot))
         {
             return false;

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, MemberId, Membership, NodeId, Raft};
 
 use super::events::RepairResult;
-use super::{Chunk, Replica, SnapshotAction, SnapshotJob};
-use crate::node::StateMachine;
+use super::{Chunk, Replica, SnapshotAction, WorkerJob};
+use crate::node::ReplicaState;
 use crate::store::Store;
 use crate::wire::{RepairContent, RepairMessage, RepairRequest, SnapshotFile};
 use log::LogRepair;
@@ -120,7 +120,7 @@ impl Search {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The newest committed membership, while damage has removed it from the log.
     pub(super) fn lost_membership(&self) -> Option<&Membership> {
         let (raft, (at, recorded)) = (self.raft()?, self.repair.recorded_members.as_ref()?);
@@ -175,7 +175,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             return;
         }
         // Only a request for items reads the store, so the others avoid the copy.
-        let store = self.machine.as_store().filter(|_| is_for_items);
+        let store = self.machine.store_mut().filter(|_| is_for_items);
         let store = store.map(|store| Box::new(store.clone()));
         self.do_repair_job(RepairJob::Respond {
             to,
@@ -251,7 +251,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     }
 
     pub(super) fn do_repair_job(&mut self, job: RepairJob) {
-        self.do_snapshot_job(SnapshotJob::Repair(job));
+        self.start_job(WorkerJob::Repair(job));
     }
 
     /// The time after this number of election timeouts, in ticks since the start.

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use raft_core::{Index, NodeId};
 
 use super::Search;
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::node::data::{WANTED_MAX, take_item};
 use crate::node::replica::{Action, Notice, Replica};
 use crate::store::Item;
@@ -36,7 +36,7 @@ impl ValueRepair {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Begins to fetch these values, whose ids must ascend. Does nothing while others are being
     /// fetched: the checkpoint or the command that needs them tries again.
     pub(in super::super) fn fetch_values(&mut self, lost: Vec<Item>) {

@@ -30,7 +30,7 @@ mod tests;
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName};
 
 use super::{Replica, SnapshotAction};
-use crate::node::StateMachine;
+use crate::node::ReplicaState;
 use crate::wire::Transfer;
 pub(super) use receive::Receiving;
 use send::Ended;
@@ -40,14 +40,14 @@ pub(super) use send::Sending;
 /// be busy with syncing a large file.
 const STUCK_MAX: u32 = 15;
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Passes a message about a snapshot's file. `from` is the node that the handshake of the
     /// connection named.
     pub fn receive_transfer(&mut self, from: MemberId, message: Transfer) {
         if self.ignores(from.node) {
             return;
         }
-        let Some(core) = self.core() else { return };
+        let Some(core) = self.raft_mut() else { return };
         let (commit, term) = (core.commit(), core.term());
         let to = from.node;
         match message {

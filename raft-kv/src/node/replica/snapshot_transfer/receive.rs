@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use raft_core::{NodeId, Term};
 
-use crate::node::StateMachine;
-use crate::node::replica::{Chunk, Replica, SnapshotAction, SnapshotJob};
+use crate::node::ReplicaState;
+use crate::node::replica::{Chunk, Replica, SnapshotAction, WorkerJob};
 use crate::wire::{ItemIds, SnapshotFile, SnapshotHead, Transfer};
 
 /// A file that is being received.
@@ -99,7 +99,7 @@ impl Receiving {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// A file is offered that this node needs. Returns the answer.
     pub(super) fn offered(
         &mut self,
@@ -136,7 +136,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let run = receiving.run;
         if receiving.on_chunk(from, offset, bytes.len(), window) {
             let chunk = self.chunk(file, offset, bytes);
-            self.do_snapshot_job(SnapshotJob::Write { run, chunk });
+            self.start_job(WorkerJob::Write { run, chunk });
         }
     }
 
@@ -148,7 +148,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         bytes: Bytes,
     ) -> Chunk {
         let is_last = offset + bytes.len() as u64 >= file.bytes;
-        let store = self.machine.as_store().filter(|_| is_last);
+        let store = self.machine.store_mut().filter(|_| is_last);
         Chunk {
             cluster: self.identity.cluster,
             file,
@@ -206,7 +206,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             .is_some()
         {
             let run = receiving.run;
-            self.do_snapshot_job(SnapshotJob::WriteItems { file, run, bytes });
+            self.start_job(WorkerJob::WriteItems { file, run, bytes });
         }
     }
 
@@ -235,7 +235,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
     pub(super) fn end_receiving(&mut self) {
         if let Some(receiving) = self.snapshots.receiving.take() {
             let file = receiving.file;
-            self.do_snapshot_job(SnapshotJob::Discard { file });
+            self.start_job(WorkerJob::Discard { file });
         }
     }
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use raft_core::{Envelope, Message, NodeId};
 
-use crate::node::StateMachine;
-use crate::node::replica::{Action, Notice, Replica, SnapshotAction, SnapshotJob};
+use crate::node::ReplicaState;
+use crate::node::replica::{Action, Notice, Replica, SnapshotAction, WorkerJob};
 use crate::wire::{ItemIds, SnapshotFile, Transfer};
 
 /// Limit on the interval between offers, as a multiple of the first one. The interval doubles while
@@ -240,7 +240,7 @@ impl Sending {
     }
 }
 
-impl<S: StateMachine, W, R> Replica<S, W, R> {
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The core wants a follower to install the newest snapshot. The file must arrive before this
     /// message.
     pub(in super::super) fn on_send_snapshot(&mut self, envelope: Envelope) {
@@ -251,7 +251,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let (id, last) = (*id, snapshot.last);
         let Some(file) = self.snapshots.file(last) else {
             // A newer snapshot has replaced this one. The core tries again with that.
-            if let Some(core) = self.core() {
+            if let Some(core) = self.raft_mut() {
                 core.snapshot_transfer_ended(id, false);
             }
             return;
@@ -261,7 +261,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let sending = Sending::new(envelope, file, delay, self.offer_ticks());
         self.snapshots.sending.insert(to, sending);
         // Opens the file before a newer one replaces it. Most followers need the first chunk.
-        self.do_snapshot_job(SnapshotJob::Read {
+        self.start_job(WorkerJob::Read {
             to,
             file,
             offset: 0,
@@ -289,7 +289,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             self.order(SnapshotAction::Send { to, message });
         }
         if let Some(offset) = wanted {
-            self.do_snapshot_job(SnapshotJob::Read {
+            self.start_job(WorkerJob::Read {
                 to,
                 file,
                 offset,
@@ -299,7 +299,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         if let Some((missing, ids)) = items {
             // Only one answer is under way at a time.
             let bytes_max = (window / 2) as usize;
-            self.do_snapshot_job(SnapshotJob::ReadItems {
+            self.start_job(WorkerJob::ReadItems {
                 to,
                 file,
                 missing,
@@ -369,7 +369,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
         let unused = others.all(|other| other.file != file);
         self.order(SnapshotAction::TransferEnded { to });
         if unused {
-            self.do_snapshot_job(SnapshotJob::Close { file });
+            self.start_job(WorkerJob::Close { file });
         }
         let Message::SnapshotRequest { id, .. } = sending.envelope.message else {
             return;
@@ -391,7 +391,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
                 // The follower checks what it receives, so the file may be damaged here. But often
                 // its disk is just full.
                 if self.snapshots.is_suspect(file) {
-                    self.do_snapshot_job(SnapshotJob::Verify { file });
+                    self.start_job(WorkerJob::Verify { file });
                 }
             }
             Ended::Silent(why) => {
@@ -400,7 +400,7 @@ impl<S: StateMachine, W, R> Replica<S, W, R> {
             }
             Ended::Replaced => {}
         }
-        if let Some(core) = self.core() {
+        if let Some(core) = self.raft_mut() {
             core.snapshot_transfer_ended(id, how == Ended::Complete);
         }
     }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use raft_core::{ClusterId, LogId, NodeId, RoleName, Term};
 
 use super::admission::{Admission, Admitted, Observed, decode};
-use super::response::read_store;
+use super::reads::read_store;
 use super::watchers::Watchers;
 use crate::access::{ADMIN, Access, Caller, Denied, DeniedAction, KeyGrant, Role, User};
 use crate::api::*;

@@ -1,5 +1,5 @@
-//! Runs tasks on snapshots and history files, one after another. The node has five threads for
-//! them, and the simulator calls [`Worker::run`] directly.
+//! Runs the tasks that wait for the disk: on snapshots, data files and history files, and repairs.
+//! The node has five threads for them, and the simulator calls [`Worker::run`] directly.
 
 use std::io;
 use std::path::Path;
@@ -12,22 +12,22 @@ use raft_log::{Files, OsFiles, SnapshotReader, Snapshots};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
-use super::repair::RepairWorker;
-use super::{Receiver, Sender};
+use super::snapshot::repair::RepairWorker;
+use super::snapshot::{Receiver, Sender};
 use crate::convert;
 use crate::node::data::{DataFiles, LostValues, MissingItems};
 use crate::node::history::{HistoryTask, HistoryWorker};
 use crate::node::inbox::LocalEvent;
-use crate::node::replica::SnapshotJob;
-use crate::node::replica::events::{DiskEvent, SnapshotResult, Written};
+use crate::node::replica::WorkerJob;
+use crate::node::replica::events::{DiskEvent, WorkerResult, Written};
 use crate::node::replica::repair::RepairJob;
-use crate::node::{NodeMachine, StateMachine, StateSnapshot, snapshot};
+use crate::node::{NodeMachine, ReplicaState, StateSnapshot, snapshot};
 use crate::store::Item;
 use crate::wire::{SnapshotFile, SnapshotHead};
 
-/// Work on snapshots and history files.
+/// Work for one of the threads.
 pub enum Task<S> {
-    Job(SnapshotJob),
+    Job(WorkerJob),
     Restore {
         file: SnapshotFile,
         machine: S,
@@ -51,24 +51,20 @@ impl<S> Task<S> {
     pub fn lane(&self) -> Lane {
         match self {
             Self::Job(
-                SnapshotJob::Take { .. }
-                | SnapshotJob::Verify { .. }
-                | SnapshotJob::RemoveRetired { .. },
+                WorkerJob::Take { .. } | WorkerJob::Verify { .. } | WorkerJob::RemoveRetired { .. },
             ) => Lane::Take,
             Self::Job(
-                SnapshotJob::Read { .. }
-                | SnapshotJob::ReadItems { .. }
-                | SnapshotJob::Close { .. }
-                | SnapshotJob::Repair(RepairJob::Respond { .. }),
+                WorkerJob::Read { .. }
+                | WorkerJob::ReadItems { .. }
+                | WorkerJob::Close { .. }
+                | WorkerJob::Repair(RepairJob::Respond { .. }),
             ) => Lane::Send,
-            Self::Job(SnapshotJob::LoadValues { .. } | SnapshotJob::GiveUpValues { .. }) => {
-                Lane::Load
-            }
+            Self::Job(WorkerJob::LoadValues { .. } | WorkerJob::GiveUpValues { .. }) => Lane::Load,
             Self::Job(
-                SnapshotJob::Write { .. }
-                | SnapshotJob::WriteItems { .. }
-                | SnapshotJob::Discard { .. }
-                | SnapshotJob::Repair(_),
+                WorkerJob::Write { .. }
+                | WorkerJob::WriteItems { .. }
+                | WorkerJob::Discard { .. }
+                | WorkerJob::Repair(_),
             )
             | Self::Restore { .. }
             | Self::Forget(_)
@@ -104,11 +100,11 @@ impl<F: Files> Worker<F> {
 
     /// Runs a task. Returns none if the task has no result. If `is_cancelled` returns true, a long
     /// task ends early with an error.
-    pub fn run<S: StateMachine>(
+    pub fn run<S: ReplicaState>(
         &mut self,
         task: Task<S>,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Option<SnapshotResult<S>> {
+    ) -> Option<WorkerResult<S>> {
         let result = match task {
             Task::Job(job) => self.run_job(job, is_cancelled),
             Task::Restore { file, mut machine } => {
@@ -116,15 +112,15 @@ impl<F: Files> Worker<F> {
                 let restored =
                     snapshot::restore(&self.files, &self.data, file, &mut machine, is_cancelled);
                 Some(match restored {
-                    Ok(()) => SnapshotResult::Restored {
+                    Ok(()) => WorkerResult::Restored {
                         last: file.last,
                         machine,
                     },
                     // Unlike other failures, this one is repaired by the next start.
                     Err(error) if MissingItems::in_error(&error).is_some() => {
-                        SnapshotResult::ItemsLost(error.to_string())
+                        WorkerResult::ItemsLost(error.to_string())
                     }
-                    Err(error) => SnapshotResult::NotRestored(error.to_string()),
+                    Err(error) => WorkerResult::NotRestored(error.to_string()),
                 })
             }
             Task::Forget(machine) => {
@@ -133,11 +129,11 @@ impl<F: Files> Worker<F> {
             }
             Task::History(task) => {
                 let result = self.history.run(task, is_cancelled);
-                result.map(SnapshotResult::History)
+                result.map(WorkerResult::History)
             }
         };
         // The node stops because of this result. If marking fails, it finds the damage again.
-        if let Some(SnapshotResult::ItemsLost(_)) = result {
+        if let Some(WorkerResult::ItemsLost(_)) = result {
             let _ = self.data.mark_damaged();
         }
         result
@@ -148,17 +144,17 @@ impl<F: Files> Worker<F> {
         head: &SnapshotHead,
         image: StateSnapshot,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> SnapshotResult<S> {
+    ) -> WorkerResult<S> {
         let last = head.snapshot.last;
         let taken = snapshot::take(&self.files, &self.data, head, image, is_cancelled);
         // Lost values get their own result, because the replica can fetch them from other nodes.
         match taken.map_err(io::Error::downcast::<LostValues>) {
-            Ok(finished) => SnapshotResult::Taken {
+            Ok(finished) => WorkerResult::Taken {
                 last,
                 finished: Ok(finished),
             },
-            Err(Ok(lost)) => SnapshotResult::LacksValues { last, lost },
-            Err(Err(error)) => SnapshotResult::Taken {
+            Err(Ok(lost)) => WorkerResult::LacksValues { last, lost },
+            Err(Err(error)) => WorkerResult::Taken {
                 last,
                 finished: Err(error.to_string()),
             },
@@ -167,40 +163,40 @@ impl<F: Files> Worker<F> {
 
     fn run_job<S>(
         &mut self,
-        job: SnapshotJob,
+        job: WorkerJob,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Option<SnapshotResult<S>> {
+    ) -> Option<WorkerResult<S>> {
         let text = |error: io::Error| error.to_string();
         Some(match job {
-            SnapshotJob::Take { head, image } => self.take(&head, image, is_cancelled),
-            SnapshotJob::RemoveRetired { recorded } => {
+            WorkerJob::Take { head, image } => self.take(&head, image, is_cancelled),
+            WorkerJob::RemoveRetired { recorded } => {
                 self.data.remove_retired(recorded);
                 return None;
             }
-            SnapshotJob::LoadValues { items } => {
+            WorkerJob::LoadValues { items } => {
                 let loaded = items.iter().try_for_each(Item::load_value);
                 // Loading stops at the first failure. The result names the other unreadable values
                 // too, so that one repair fetches them together.
-                SnapshotResult::ValuesLoaded(
+                WorkerResult::ValuesLoaded(
                     loaded.map_err(|error| self.data.lost_values(&items, &error)),
                 )
             }
-            SnapshotJob::GiveUpValues { why } => SnapshotResult::ItemsLost(why),
-            SnapshotJob::Read {
+            WorkerJob::GiveUpValues { why } => WorkerResult::ItemsLost(why),
+            WorkerJob::Read {
                 to,
                 file,
                 offset,
                 bytes_max,
             } => {
                 let bytes = self.sender.read(file, offset, bytes_max).map_err(text);
-                SnapshotResult::Read {
+                WorkerResult::Read {
                     to,
                     file,
                     offset,
                     bytes,
                 }
             }
-            SnapshotJob::ReadItems {
+            WorkerJob::ReadItems {
                 to,
                 file,
                 missing,
@@ -208,34 +204,34 @@ impl<F: Files> Worker<F> {
                 bytes_max,
             } => {
                 let bytes = self.sender.read_items(file, &ids, bytes_max).map_err(text);
-                SnapshotResult::ItemsRead {
+                WorkerResult::ItemsRead {
                     to,
                     file,
                     missing,
                     bytes,
                 }
             }
-            SnapshotJob::Verify { file } => {
+            WorkerJob::Verify { file } => {
                 let reader = self.files.open(&convert::snapshot_id(file));
                 let sound = reader.and_then(SnapshotReader::verify);
                 let sound = sound.map_err(|error| error.to_string());
-                SnapshotResult::Verified { file, sound }
+                WorkerResult::Verified { file, sound }
             }
-            SnapshotJob::Close { file } => {
+            WorkerJob::Close { file } => {
                 self.sender.close(file);
                 return None;
             }
-            SnapshotJob::Write { run, chunk } => {
+            WorkerJob::Write { run, chunk } => {
                 let (file, written) = (chunk.file, self.receiver.write(&chunk, is_cancelled));
                 // `run` lets the replica ignore the result of a transfer that it has given up.
-                SnapshotResult::Written { file, run, written }
+                WorkerResult::Written { file, run, written }
             }
-            SnapshotJob::Repair(job) => SnapshotResult::Repair(self.repair.run(job, is_cancelled)?),
-            SnapshotJob::WriteItems { file, run, bytes } => {
+            WorkerJob::Repair(job) => WorkerResult::Repair(self.repair.run(job, is_cancelled)?),
+            WorkerJob::WriteItems { file, run, bytes } => {
                 let written = self.receiver.write_items(&bytes, is_cancelled);
-                SnapshotResult::Written { file, run, written }
+                WorkerResult::Written { file, run, written }
             }
-            SnapshotJob::Discard { file } => {
+            WorkerJob::Discard { file } => {
                 self.receiver.discard(file, is_cancelled);
                 return None;
             }
@@ -247,15 +243,15 @@ impl<F: Files> Worker<F> {
 #[cfg(target_os = "linux")]
 const NICENESS: i32 = 10;
 
-/// The threads for snapshots, as the node loop sees them. Their queues need no limit: the node
+/// The threads, as the node loop sees them. Their queues need no limit: the node
 /// writes one file of each kind at a time, and a transfer has a limited number of chunks in flight.
-pub(crate) struct SnapshotThreads {
+pub(crate) struct Workers {
     lanes: [mpsc::Sender<Task<NodeMachine>>; 5],
     stopping: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl SnapshotThreads {
+impl Workers {
     pub(crate) fn spawn(
         snapshots: &Snapshots,
         data: &DataFiles<OsFiles>,
@@ -324,7 +320,7 @@ impl SnapshotThreads {
     }
 }
 
-impl Drop for SnapshotThreads {
+impl Drop for Workers {
     /// Makes the threads end even if the node ends without calling `stop`.
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Relaxed);
@@ -366,10 +362,10 @@ fn lower_priority() {
 }
 
 /// Logs results that an operator may want to know.
-fn log_result(answer: &SnapshotResult<NodeMachine>, begun: Instant) {
+fn log_result(answer: &WorkerResult<NodeMachine>, begun: Instant) {
     let took_ms = || u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     match answer {
-        SnapshotResult::Taken { last, finished } => match finished {
+        WorkerResult::Taken { last, finished } => match finished {
             Ok(file) => {
                 info!(%last, bytes = file.id().bytes, took_ms = took_ms(), "snapshot taken");
             }
@@ -377,24 +373,24 @@ fn log_result(answer: &SnapshotResult<NodeMachine>, begun: Instant) {
                 warn!(%last, %error, "cannot take a snapshot; the log grows until this works again");
             }
         },
-        SnapshotResult::LacksValues { last, lost } => {
+        WorkerResult::LacksValues { last, lost } => {
             warn!(%last, values = lost.items.len(), "a snapshot needs damaged values; asking the other nodes for them: {lost}");
         }
         // Each chunk would be a line, so only failures are logged.
-        SnapshotResult::Read {
+        WorkerResult::Read {
             to,
             bytes: Err(error),
             ..
         }
-        | SnapshotResult::ItemsRead {
+        | WorkerResult::ItemsRead {
             to,
             bytes: Err(error),
             ..
         } => warn!(%to, %error, "cannot read a snapshot to send it to a follower"),
-        SnapshotResult::Verified {
+        WorkerResult::Verified {
             sound: Err(error), ..
         } => warn!(%error, "a snapshot is damaged; taking a new one"),
-        SnapshotResult::Written { file, written, .. } => match written {
+        WorkerResult::Written { file, written, .. } => match written {
             Written::Part(_) | Written::Lacks { .. } => {}
             Written::Whole(..) => {
                 info!(last = %file.last, bytes = file.bytes, "snapshot received");
@@ -403,7 +399,7 @@ fn log_result(answer: &SnapshotResult<NodeMachine>, begun: Instant) {
                 warn!(last = %file.last, %error, "cannot receive a snapshot");
             }
         },
-        SnapshotResult::Restored { last, .. } => {
+        WorkerResult::Restored { last, .. } => {
             info!(%last, took_ms = took_ms(), "snapshot installed");
         }
         _ => {}

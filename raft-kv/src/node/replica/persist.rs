@@ -1,0 +1,99 @@
+//! Passes the writes of the core to the log, and tells the core when they are durable.
+
+use raft_core::{ClusterId, HardState, Identity, Index, JobId, Membership, Payload, PersistJob};
+use raft_log::writer::OwnedBatch;
+
+use super::{Action, Fatal, Notice, Phase, Replica};
+use crate::convert;
+use crate::node::ReplicaState;
+use crate::wire::{self, Fallback, Metadata};
+
+impl<S: ReplicaState, W, R> Replica<S, W, R> {
+    pub(super) fn on_persist(&mut self, job: PersistJob) {
+        // Truncating an entry undoes its membership (thesis §4.1).
+        let membership_changed = job.truncate_from.is_some()
+            || job.snapshot.is_some()
+            || job
+                .entries
+                .iter()
+                .any(|entry| matches!(entry.payload, Payload::Membership(_)));
+        // A node that was added receives the first membership with the log.
+        if let Phase::Formed(member) = &mut self.phase
+            && member.initial_membership.is_none()
+        {
+            member.initial_membership = initial_membership(&job);
+        }
+        self.backlog.add(&job);
+        self.actions.push_back(Action::Persist(job));
+        if membership_changed {
+            self.on_membership_appended();
+        }
+    }
+
+    /// Encodes a job for the log.
+    pub fn log_batch(&mut self, job: PersistJob) -> OwnedBatch {
+        let mark = job.snapshot.as_ref().and_then(|snapshot| {
+            let unrecorded = &mut self.snapshots.unrecorded;
+            let mark = unrecorded.remove(&snapshot.last);
+            // Older ones are no longer needed.
+            unrecorded.retain(|last, _| last.index > snapshot.last.index);
+            mark
+        });
+        let Identity {
+            cluster, member, ..
+        } = self.identity;
+        let is_only_voter =
+            (self.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
+        let state = job.hard_state;
+        OwnedBatch {
+            fallback: state.map(|state| encode_fallback(cluster, state, is_only_voter)),
+            // While there is a claim, they may have the only copy of an entry.
+            remove_damaged_files: state.is_some_and(|state| state.claim.is_none()),
+            ..convert::batch(cluster, job, mark)
+        }
+    }
+
+    /// All jobs up to this one are durable.
+    pub fn persisted(&mut self, job: JobId) {
+        self.backlog.durable(job);
+        let Some(core) = self.raft_mut() else { return };
+        if let Err(error) = core.persisted(job) {
+            return self.fail(Fatal::Completion(error));
+        }
+        // The first job records that the node belongs to the cluster.
+        if let Phase::Formed(member) = &mut self.phase
+            && !member.durable
+        {
+            member.durable = true;
+            let cluster = self.identity.cluster;
+            self.actions
+                .push_back(Action::Notice(Notice::Formed { cluster }));
+        }
+    }
+}
+
+/// The first membership of the cluster, if this job contains it.
+fn initial_membership(job: &PersistJob) -> Option<Membership> {
+    let first = job.entries.iter().next()?;
+    match &first.payload {
+        Payload::Membership(membership) if first.id.index == Index(1) => Some(membership.clone()),
+        _ => None,
+    }
+}
+
+/// The fallback that the log has to store before this hard state.
+pub(crate) fn encode_fallback(
+    cluster: ClusterId,
+    hard_state: HardState,
+    is_only_voter: bool,
+) -> Box<[u8]> {
+    let hard_state = hard_state.fallback();
+    let bytes = wire::encode_fallback(&Fallback {
+        metadata: Metadata {
+            cluster,
+            hard_state,
+        },
+        is_only_voter,
+    });
+    bytes[..].into()
+}

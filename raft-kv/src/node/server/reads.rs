@@ -1,0 +1,279 @@
+//! Answers reads from the store: queries, questions about leases, and the access document. A
+//! renewal of a lease is a read too, because it is not logged.
+
+use raft_core::Term;
+
+use super::response::{REPLY_BYTES_MAX, not_done};
+use crate::access::need;
+use crate::api::{
+    AccessReply, KeyRange, LeaseReply, LeaseRequest, Query, QueryReply, Reply, RequestError,
+};
+use crate::node::history::{Archive, read_with_evicted};
+use crate::node::replica::NotDone;
+use crate::store::Store;
+use crate::store::large_value::Fetch;
+
+/// Limit on the number of leases in one reply.
+const LEASES_MAX: usize = 50_000;
+
+/// The most keys, changes or leases that the node loop visits for a read, which takes up to about
+/// 0.1 ms. A thread answers the longer reads.
+const VISITED_MAX: usize = 1000;
+/// The same, if the round has no time left. A few neighbouring keys count as up to this number.
+const VISITED_LATE_MAX: usize = 128;
+
+/// A request that reads from the store.
+#[derive(Clone, Debug)]
+pub enum StoreRead {
+    Query(Query),
+    Lease(LeaseRequest),
+    Access,
+}
+
+impl StoreRead {
+    /// Whether the reply may take much memory.
+    pub fn has_large_reply(&self) -> bool {
+        match self {
+            Self::Query(query) => {
+                let one = matches!(query.keys, KeyRange::Key(_)) && query.revision == 0;
+                !one && !query.count_only
+            }
+            Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => false,
+            Self::Lease(_) => true,
+        }
+    }
+
+    /// Whether the answer takes too long for the node loop. `has_time` tells whether the round has
+    /// time left.
+    pub(super) fn is_long(&self, store: &Store, has_time: impl FnOnce() -> bool) -> bool {
+        let visited = match self {
+            // Sorting several values counts as many visits, so that can wait for evicted ones.
+            Self::Query(query) => store.visited_by(query),
+            Self::Lease(LeaseRequest::Info { lease, .. }) => store.lease_key_count(*lease),
+            Self::Lease(LeaseRequest::List { .. }) => store.lease_count(),
+            Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => 1,
+        };
+        visited > VISITED_MAX || visited > VISITED_LATE_MAX && !has_time()
+    }
+}
+
+/// Answers the read of a user from the current state of the store, or passes the error on. Waits
+/// for the disk if it needs an old revision or an evicted value.
+pub fn read_store(
+    term: Term,
+    store: Option<&mut Store>,
+    archive: &Archive,
+    user: &[u8],
+    asking: &StoreRead,
+    result: Result<(), NotDone>,
+) -> Result<Reply, RequestError> {
+    result.map_err(not_done)?;
+    read_with_evicted(|fetch| read_store_with(term, store, archive, user, asking, fetch))
+}
+
+/// Like [`read_store`], but lets the caller supply evicted values.
+pub(super) fn read_store_with(
+    term: Term,
+    store: Option<&mut Store>,
+    archive: &Archive,
+    user: &[u8],
+    asking: &StoreRead,
+    fetch: Fetch<'_>,
+) -> Result<Reply, RequestError> {
+    let Some(store) = store else {
+        // Other state machines have no keys.
+        return Ok(Reply::Query(QueryReply::default()));
+    };
+    match (authorize(store, user, asking), asking) {
+        // The lease of another user looks as if it did not exist.
+        (Err(RequestError::NoSuchLease), StoreRead::Lease(LeaseRequest::Info { .. })) => {
+            return Ok(Reply::Lease(LeaseReply::Info(None)));
+        }
+        (allowed, _) => allowed?,
+    }
+    match asking {
+        StoreRead::Query(query) => archive
+            .query(store, query, REPLY_BYTES_MAX, fetch)
+            .map(Reply::Query),
+        StoreRead::Lease(question) => {
+            answer_lease_request(store, user, term, question).map(Reply::Lease)
+        }
+        StoreRead::Access => Ok(Reply::Access(AccessReply::of(store))),
+    }
+}
+
+/// Checks whether a user may read this, in the same state that answers.
+fn authorize(store: &Store, user: &[u8], asking: &StoreRead) -> Result<(), RequestError> {
+    if store.rules().is_idle() {
+        return Ok(());
+    }
+    store.authorize(user, |check| match asking {
+        StoreRead::Query(query) => need::of_query(query, check),
+        StoreRead::Lease(question) => need::of_lease_request(question, check),
+        StoreRead::Access => check(need::Need::Admin),
+    })?;
+    Ok(())
+}
+
+fn answer_lease_request(
+    store: &mut Store,
+    user: &[u8],
+    term: Term,
+    question: &LeaseRequest,
+) -> Result<LeaseReply, RequestError> {
+    Ok(match question {
+        LeaseRequest::Info { lease, after } => {
+            LeaseReply::Info(store.lease_for(user, *lease, after, REPLY_BYTES_MAX))
+        }
+        LeaseRequest::List { after, limit } => {
+            let limit = at_most(*limit, LEASES_MAX);
+            let leases = store.leases_for(user, *after);
+            // One more shows whether there are others.
+            let mut leases: Vec<_> = leases.take(limit + 1).collect();
+            let more = leases.len() > limit;
+            leases.truncate(limit);
+            LeaseReply::List { leases, more }
+        }
+        LeaseRequest::KeepAlive { lease } => LeaseReply::KeptAlive {
+            ttl_ms: store.keep_alive(*lease, term)?,
+        },
+    })
+}
+
+/// Applies the client's limit, where 0 means no limit, and the maximum for one reply.
+fn at_most(limit: u64, max: usize) -> usize {
+    match usize::try_from(limit) {
+        Ok(0) | Err(_) => max,
+        Ok(limit) => limit.min(max),
+    }
+}
+#[cfg(test)]
+mod tests {
+    use raft_core::Index;
+
+    use super::*;
+    use crate::api::{Operation, Put, SortBy};
+    use crate::store::{Settings, with_sessions};
+
+    fn put_key(store: &mut Store, number: u64) {
+        let put = Put::new(format!("k{number:06}"), "");
+        store.execute(Index(number), &Operation::Put(put, vec![]));
+    }
+
+    fn ask(machine: &mut Store, query: Query) -> Result<QueryReply, RequestError> {
+        match read_store(
+            Term(1),
+            Some(machine),
+            &Archive::default(),
+            &[],
+            &StoreRead::Query(query),
+            Ok(()),
+        )? {
+            Reply::Query(found) => Ok(found),
+            reply => panic!("{reply:?}"),
+        }
+    }
+
+    #[test]
+    fn a_read_cannot_sort_or_filter_more_than_100_000_keys() {
+        let mut store = with_sessions(Settings::default());
+        for number in 1..=100_000 {
+            put_key(&mut store, number);
+        }
+        let all = Query {
+            limit: 1,
+            ..Query::new(KeyRange::Prefix("k".into()))
+        };
+        let newest = Query {
+            sort_by: SortBy::ModRevision,
+            reverse: true,
+            ..all.clone()
+        };
+        // The first key has revision 2.
+        let after_fifth = Query {
+            min_create_revision: 7,
+            ..all.clone()
+        };
+        for (query, key) in [(&newest, "k100000"), (&after_fifth, "k000006")] {
+            let found = ask(&mut store, query.clone()).unwrap();
+            assert_eq!(found.kvs[0].key, key);
+        }
+
+        put_key(&mut store, 100_001);
+        for query in [&newest, &after_fifth] {
+            let refused = ask(&mut store, query.clone());
+            assert!(
+                matches!(refused, Err(RequestError::Invalid(_))),
+                "{refused:?}"
+            );
+        }
+        let smaller = Query {
+            keys: KeyRange::Prefix("k1".into()),
+            ..newest.clone()
+        };
+        let count = Query {
+            count_only: true,
+            ..newest
+        };
+        for (query, count) in [(all, 100_001), (smaller, 2), (count, 100_001)] {
+            assert_eq!(ask(&mut store, query).unwrap().count, count);
+        }
+    }
+
+    /// The node loop answers all others itself, any number of them in one round.
+    #[test]
+    fn reads_that_visit_many_keys_or_changes_are_long() {
+        let mut store = Store::new(Settings::default());
+        for number in 1..=20_000 {
+            put_key(&mut store, number);
+        }
+        let key = Query::new(KeyRange::Key("k000001".into()));
+        let all = Query::new(KeyRange::Prefix("k".into()));
+        let few = Query::new(KeyRange::Prefix("k00001".into()));
+        let page = Query {
+            limit: 500,
+            ..all.clone()
+        };
+        let count = Query {
+            count_only: true,
+            ..all.clone()
+        };
+        let is_long_in = |query: &Query, has_time: bool| {
+            StoreRead::Query(query.clone()).is_long(&store, || has_time)
+        };
+        let is_long = |query: &Query| is_long_in(query, true);
+        for short in [&key, &few, &page, &count] {
+            assert!(!is_long(short), "{short:?}");
+            let past = Query {
+                revision: 5,
+                ..short.clone()
+            };
+            assert!(is_long(&past), "{past:?}");
+            // Even an empty range may need the tables of the history files.
+            let keys = KeyRange::Range("z".into(), Some("a".into()));
+            assert!(is_long(&Query { keys, ..past }));
+        }
+        let sorted = Query {
+            sort_by: SortBy::Value,
+            ..page.clone()
+        };
+        let filtered = Query {
+            min_mod_revision: 7,
+            ..page.clone()
+        };
+        // Two values can be equal for a megabyte.
+        let few_sorted = Query {
+            sort_by: SortBy::Value,
+            ..few.clone()
+        };
+        for long in [&all, &sorted, &filtered, &few_sorted] {
+            assert!(is_long(long), "{long:?}");
+        }
+        let leases = LeaseRequest::List { after: 0, limit: 1 };
+        assert!(!StoreRead::Lease(leases).is_long(&store, || true));
+        // The round has worked long enough for others.
+        assert!(is_long_in(&page, false) && !is_long_in(&few, false));
+        let renewal = StoreRead::Lease(LeaseRequest::KeepAlive { lease: 1 });
+        assert!(!renewal.is_long(&store, || false));
+    }
+}
