@@ -12,8 +12,9 @@
 //! little-endian, of the file's name, the block's offset (8 bytes, little-endian) and its content.
 //! So a block is valid only at its place.
 //!
-//! The content of a *compressed* block is its original length and its compressed length (4 bytes
-//! each, little-endian), an LZ4 block, and zeros up to an eighth of the original length.
+//! The content of a *compressed* block is an LZ4 block, zeros up to an eighth of the original
+//! length, the original length and the compressed length (4 bytes each, little-endian). If the
+//! compressed length is 0, the original takes the place of the LZ4 block.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -32,6 +33,9 @@ const CHECKSUM_BYTES: u64 = 4;
 const LAST_BLOCK_BYTES: u64 = 8 + CHECKSUM_BYTES;
 /// Limits on the size of files also limit the memory for them, so a block may not shrink further.
 const COMPRESSION_MAX: usize = 8;
+/// Compression must save this part of a block. If it does not, it is not tried for some blocks.
+const SAVING_MIN: usize = 8;
+const PLAIN_BLOCKS: u32 = 15;
 /// Limits on the original length of a compressed block, and on the number of elements in any block.
 /// Files from other nodes must not fill the memory. A block ends after about 16 KiB, so only its
 /// last element can be large.
@@ -79,6 +83,8 @@ pub(super) struct BlockWriter<'a> {
     written: u64,
     /// Where the unfinished block begins in the buffer.
     block_start: usize,
+    /// How many more blocks are written without an attempt to compress them.
+    plain_blocks: u32,
     is_cancelled: &'a dyn Fn() -> bool,
 }
 
@@ -95,6 +101,7 @@ impl<'a> BlockWriter<'a> {
             buffer: Vec::with_capacity(2 * WRITE_BYTES),
             written: 0,
             block_start: 0,
+            plain_blocks: 0,
             is_cancelled,
         }
     }
@@ -116,16 +123,26 @@ impl<'a> BlockWriter<'a> {
         self.end_block()
     }
 
-    /// Compresses the unfinished block, and ends it.
+    /// Ends the unfinished block, and compresses it if that pays.
     pub(super) fn end_compressed_block(&mut self) -> io::Result<Block> {
         let original = self.buffer.get(self.block_start..).unwrap_or_default();
-        let (length, compressed) = (original.len(), lz4_flex::block::compress(original));
-        self.buffer.truncate(self.block_start);
+        let length = original.len();
+        let compressed = (self.plain_blocks == 0).then(|| lz4_flex::block::compress(original));
+        let mut compressed_length = 0;
+        match compressed {
+            Some(compressed) if compressed.len() <= length - length / SAVING_MIN => {
+                compressed_length = compressed.len();
+                self.buffer.truncate(self.block_start);
+                self.buffer.extend(compressed);
+                let end = self.block_start + length.div_ceil(COMPRESSION_MAX);
+                self.buffer.resize(self.buffer.len().max(end), 0);
+            }
+            // The values are probably encrypted or compressed, and so are those of the next blocks.
+            Some(_) => self.plain_blocks = PLAIN_BLOCKS,
+            None => self.plain_blocks -= 1,
+        }
         self.buffer.extend((length as u32).to_le_bytes());
-        self.buffer.extend((compressed.len() as u32).to_le_bytes());
-        self.buffer.extend(compressed);
-        let end = self.block_start + length.div_ceil(COMPRESSION_MAX);
-        self.buffer.resize(self.buffer.len().max(end), 0);
+        self.buffer.extend((compressed_length as u32).to_le_bytes());
         self.end_block()
     }
 
@@ -247,17 +264,22 @@ impl BlockFile {
 
     /// Reads the original content of a compressed block.
     pub(super) fn read_compressed(&self, block: Block) -> io::Result<Vec<u8>> {
-        let content = self.read(block)?;
-        let decompress = |mut rest: &[u8]| {
-            let length = rest.try_get_u32_le().ok()? as usize;
-            let compressed = rest.try_get_u32_le().ok()? as usize;
-            // The file may come from another node.
-            if length > ORIGINAL_BYTES_MAX.min(content.len() * COMPRESSION_MAX) {
-                return None;
-            }
-            lz4_flex::block::decompress(rest.get(..compressed)?, length).ok()
-        };
-        decompress(&content).ok_or_else(|| self.damaged("a block cannot be decompressed"))
+        let mut content = self.read(block)?;
+        let wrong = || self.damaged("a block cannot be decompressed");
+        let (rest, lengths) = content.split_last_chunk::<8>().ok_or_else(wrong)?;
+        let mut lengths = &lengths[..];
+        let (length, compressed) = (lengths.get_u32_le() as usize, lengths.get_u32_le() as usize);
+        if compressed == 0 && length == rest.len() {
+            content.truncate(length);
+            return Ok(content);
+        }
+        // The file may come from another node.
+        let is_limited = length <= ORIGINAL_BYTES_MAX.min(rest.len() * COMPRESSION_MAX);
+        let compressed = rest
+            .get(..compressed)
+            .filter(|_| is_limited)
+            .ok_or_else(wrong)?;
+        lz4_flex::block::decompress(compressed, length).map_err(|_| wrong())
     }
 
     /// Decodes the content of a block.
@@ -330,11 +352,10 @@ mod tests {
 
     /// The content of a compressed block of zeros, which claims an original length.
     fn zeros(length: usize, claimed: usize, padded: usize) -> Vec<u8> {
-        let compressed = lz4_flex::block::compress(&vec![0; length]);
+        let mut compressed = lz4_flex::block::compress(&vec![0; length]);
         let lengths = [claimed, compressed.len()].map(|it| (it as u32).to_le_bytes());
-        let mut content = [lengths.concat(), compressed].concat();
-        content.resize(content.len().max(padded), 0);
-        content
+        compressed.resize(compressed.len().max(padded), 0);
+        [compressed, lengths.concat()].concat()
     }
 
     #[test]

@@ -52,6 +52,11 @@ impl KeyChange {
             .finish()
     }
 
+    /// The old item and the new one, as far as they exist.
+    pub fn items(&self) -> impl Iterator<Item = &Item> {
+        self.before.iter().chain(&self.after)
+    }
+
     /// The new item, or the old one if the key was deleted.
     pub(super) fn item(&self) -> Option<&Item> {
         self.after.as_ref().or(self.before.as_ref())

@@ -22,6 +22,10 @@ use crate::large_value::{
 /// the history is, so all nodes must use the same number, whatever the real overhead is.
 const COUNTED_OVERHEAD_BYTES: u64 = 160;
 
+/// The number of elements whose items are prefetched together.
+const PREFETCHED: usize = 32;
+const CACHE_LINE_BYTES: usize = 64;
+
 /// The layout: the hash and the mod revision, 8 bytes each; the lengths of the owner's name and of
 /// the key, 4 bytes together; then three numbers that are usually small: mod revision minus create
 /// revision, version, and lease. They have 4 bytes each. If one of them needs more, or the step is
@@ -473,6 +477,24 @@ impl Item {
     pub(super) fn prefetch<'a>(items: impl Iterator<Item = &'a Self>) {
         let read = |item: &Self| item.read() ^ item.large_value().map_or(0, |large| large.hash.0);
         black_box(items.map(read).fold(0, u64::wrapping_add));
+    }
+
+    /// Passes elements on, and first loads the items of the next ones into the processor's caches,
+    /// with their small values. Items that are written to a file are all over the memory, and
+    /// waiting for one at a time would take longer than all the rest.
+    pub fn prefetching<'a, T, I: IntoIterator<Item = &'a Self>>(
+        mut elements: impl Iterator<Item = T>,
+        items_of: impl Fn(&T) -> I,
+    ) -> impl Iterator<Item = T> {
+        let batches = iter::from_fn(move || {
+            let batch: Vec<T> = elements.by_ref().take(PREFETCHED).collect();
+            let fields = batch.iter().flat_map(&items_of).map(Self::fields);
+            let lines =
+                fields.flat_map(|all| all.iter().step_by(CACHE_LINE_BYTES).chain(all.last()));
+            black_box(lines.fold(0, |sum, byte| sum ^ byte));
+            (!batch.is_empty()).then_some(batch)
+        });
+        batches.flatten()
     }
 
     /// The approximate memory of the item in bytes, as all nodes count it.

@@ -154,29 +154,37 @@ pub(super) fn write(
     // With files of 8 MiB, these are 16 KiB of records, and 128 index entries.
     let (block_bytes, block_entries) = (file_bytes / 512, (file_bytes >> 16).max(4));
     let (mut out, mut table) = (BlockWriter::new(file, name, is_cancelled), Table::default());
-    let (mut index, mut first) = (Vec::new(), None);
+    let (mut keys, mut places, mut first) = (Vec::new(), Vec::new(), None);
     let revisions = history.iter_from(span.first);
-    for (revision, changes) in revisions.take_while(|(revision, _)| *revision <= span.last) {
-        for (nth, change) in changes.iter().enumerate() {
-            let (position, key) = (Position { revision, nth }, change.key().unwrap_or_default());
-            add_record(&mut out, position, change)?;
-            index.push(IndexEntry {
-                key,
-                revision,
-                block: table.records.len(),
-                added: i8::from(change.after.is_some()) - i8::from(change.before.is_some()),
-            });
-            let start = *first.get_or_insert(position);
-            if out.block_bytes() >= block_bytes {
-                table.records.push((out.end_compressed_block()?, start));
-                first = None;
-            }
+    let revisions = revisions.take_while(|(revision, _)| *revision <= span.last);
+    let changes = revisions.flat_map(|(revision, changes)| {
+        let position = move |nth| Position { revision, nth };
+        (0..).map(position).zip(changes)
+    });
+    for (position, change) in Item::prefetching(changes, |(_, change)| change.items()) {
+        add_record(&mut out, position, change)?;
+        // Copies next to each other are sorted much faster than the keys in their items.
+        let key = change.key().unwrap_or_default();
+        keys.extend_from_slice(key);
+        let added = i8::from(change.after.is_some()) - i8::from(change.before.is_some());
+        places.push((key.len(), position.revision, table.records.len(), added));
+        let start = *first.get_or_insert(position);
+        if out.block_bytes() >= block_bytes {
+            table.records.push((out.end_compressed_block()?, start));
+            first = None;
         }
     }
-    // The last block is not full, so the loop has not ended it.
     if let Some(start) = first {
         table.records.push((out.end_compressed_block()?, start));
     }
+    let mut keys = &keys[..];
+    let entry = |(length, revision, block, added)| IndexEntry {
+        key: keys.split_off(..length).unwrap_or_default(),
+        revision,
+        block,
+        added,
+    };
+    let mut index: Vec<_> = places.into_iter().map(entry).collect();
     // The sort is stable, so the changes of a key stay in their order.
     index.sort_by_key(|entry| entry.key);
     for entries in index.chunks(block_entries as usize) {

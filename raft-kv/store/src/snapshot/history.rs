@@ -26,7 +26,7 @@ const REFERENCE: u8 = 2;
 
 pub(super) fn write(out: &mut FieldWriter<'_>, history: &History, form: Form) -> io::Result<()> {
     let mut is_current = current_values(history).into_iter();
-    for (_, events) in history.iter() {
+    for (_, events) in Item::prefetching(history.iter(), |(_, events)| first_items(events)) {
         out.u64(events.len() as u64)?;
         for (change, is_current) in events.iter().zip(&mut is_current) {
             let items = encodings(history, change, is_current);
@@ -41,6 +41,11 @@ pub(super) fn write(out: &mut FieldWriter<'_>, history: &History, form: Form) ->
         }
     }
     Ok(())
+}
+
+/// The items of the first change of a revision, which usually is the only one.
+fn first_items(events: &[KeyChange]) -> impl Iterator<Item = &Item> {
+    events.iter().take(1).flat_map(KeyChange::items)
 }
 
 /// The items that only the history has, each once.

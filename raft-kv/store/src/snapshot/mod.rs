@@ -98,7 +98,8 @@ impl Store {
             incremental::write(&mut out, self, base)?;
         }
         match form {
-            Form::Whole => self.keys.iter().try_for_each(|item| out.item(item))?,
+            Form::Whole => Item::prefetching(self.keys.iter(), |item| [*item])
+                .try_for_each(|item| out.item(item))?,
             Form::Checkpoint | Form::Incremental(_) => {
                 let past: BTreeSet<_> = history::past_items(&self.history).map(Item::id).collect();
                 out.counted(ItemIds::from_iter(past).encoded())?;
