@@ -229,7 +229,7 @@ impl Helper for Completions {}
 
 /// Completes the last word of a line. Returns where the word starts, and the candidates.
 fn complete(line: &str) -> (usize, Vec<String>) {
-    let start = line.rfind(char::is_whitespace).map_or(0, |space| space + 1);
+    let start = line.trim_end_matches(|it: char| !it.is_whitespace()).len();
     let word = line.get(start..).unwrap_or_default();
     let shell = ShellLine::command();
     // The first word of the line is the command.

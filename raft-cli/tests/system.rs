@@ -150,6 +150,18 @@ fn standard_output_has_only_the_backup() {
         assert!(status.unwrap().success());
         assert_eq!(verified(), Some(1));
     }
+
+    let changes = home.path().join("changes.snap");
+    let (base, changes) = (file.to_str().unwrap(), changes.to_str().unwrap());
+    let status = |arguments: &[&str]| run(&mut cli(arguments), "").status;
+    assert_eq!(status(&["snapshot", "save", changes, "--base", base]), 0);
+    assert_eq!(status(&["snapshot", "verify", changes, "--base", base]), 0);
+    assert_eq!(status(&["snapshot", "verify", changes]), 2);
+    assert_eq!(
+        status(&["snapshot", "save", base, "--base", base, "--force"]),
+        2
+    );
+    assert_eq!(verified(), Some(1));
     server.stop();
     runtime.block_on(server.ended());
 }

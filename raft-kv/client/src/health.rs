@@ -161,9 +161,10 @@ impl Overview {
         // The checks below need a leader. `health` reports a missing one.
         let leader = leader?;
         let Some(status) = itself else {
+            let standby = if member.standby { " --standby" } else { "" };
             return problem(
                 format!("node {id} has another data directory than before"),
-                format!("raft-cli member add {id} {address}"),
+                format!("raft-cli member add {id} {address}{standby}"),
             );
         };
         let follows = status

@@ -627,19 +627,20 @@ fn reads_and_quiet_watches_do_not_walk_all_changes() {
 fn the_formats_do_not_change() {
     let hex = |bytes: &[u8]| -> String { bytes.iter().map(|byte| format!("{byte:02x}")).collect() };
     let mut cluster = Cluster::new(1, SMALL);
-    cluster.apply(&put("k", "a"));
+    cluster.apply(&put("k", "aaaaaaaaaaaaaaaa"));
     cluster.apply(&put("k", "b"));
     cluster.apply(&Operation::Delete(delete(all()), vec![]));
     cluster.settle();
     let name = "history-07070707-00000000000000000001-00000000000000000004";
     let file = cluster.nodes[0].disk.content(&dir().join(name));
-    // Two blocks of records, the index, the table, and its offset.
+    // Two compressed blocks of records and a plain one, the index, the table, and its offset.
     let blocks = [
-        "210000001e000000f4020200016b0001020201000001610300016b0c00800102030200000162f634173e",
-        "0d0000000e000000d00400016b0102030200000162004a30b33b",
-        "016b020001016b030000016b0401ff5a6b931b",
-        "0102002a02002a1a0400014413016b016b0010886c0a",
-        "5700000000000000b56067df",
+        "d50200016b0001020201000010610100606161616161611c00000017000000df7558c3",
+        "cb0300016b0102020100001061010080010203020000016223000000180000003d252d2c",
+        "0400016b0102030200000162000d000000000000004ee4a6dd",
+        "016b020001016b030100016b0402ffb4dfa01c",
+        "0103002302002324030047190400016013016b016b004cf6fcab",
+        "73000000000000003b319f36",
     ];
     assert_eq!(hex(&file.unwrap()), blocks.concat());
     let chunk = HistoryMessage::Chunk {

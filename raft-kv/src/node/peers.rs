@@ -317,6 +317,7 @@ impl Peers {
         &self,
         matters: impl Fn(NodeId) -> bool,
         expected: impl Fn(NodeId) -> Option<Incarnation>,
+        is_standby: impl Fn(NodeId) -> bool,
     ) -> Vec<String> {
         let mut problems = Vec::new();
         let mut unreached = BTreeMap::<String, Vec<String>>::new();
@@ -325,7 +326,7 @@ impl Peers {
             if let (Some(here), Some(expected)) = (connected_identity(peer), expected(*node))
                 && here.incarnation != expected
             {
-                problems.push(self.describe_wiped(*node));
+                problems.push(self.describe_wiped(*node, is_standby(*node)));
             } else if let Some(moved) = self
                 .describe_moved(*node, peer)
                 .filter(|_| expected(*node).is_some())
@@ -384,11 +385,16 @@ impl Peers {
     }
 
     /// Describes a member that returned with a new data directory.
-    pub(crate) fn describe_wiped(&self, node: NodeId) -> String {
+    pub(crate) fn describe_wiped(&self, node: NodeId, is_standby: bool) -> String {
         let address = self.addresses.get(&node).map_or("HOST:PORT", |at| at);
-        format!(
-            "node {node} has a new data directory, so its votes are ignored; once it runs with --join, add it: `raft-cli member add {node} {address}`"
-        )
+        match is_standby {
+            true => format!(
+                "standby {node} has a new data directory; once it runs with --join, the leader adds it again after --replace-after, unless replacements are paused"
+            ),
+            false => format!(
+                "node {node} has a new data directory, so its votes are ignored; once it runs with --join, add it: `raft-cli member add {node} {address}`"
+            ),
+        }
     }
 }
 

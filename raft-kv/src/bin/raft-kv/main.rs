@@ -29,7 +29,7 @@ use flags::{Cli, LogVerb, Verb};
 use settings::Settings;
 
 // Every put allocates and frees memory. With many clients, mimalloc is 11 % faster than the
-// allocator of glibc, and needs as much memory. See docs/performance.md.
+// allocator of glibc, and needs as much memory. See docs/decisions.md.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -25,7 +25,7 @@ use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, stderr};
 /// Runs a node until it is told to stop.
 pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
     start_log(&settings)?;
-    // With huge pages, the store needs up to 50 % more memory and is not faster. If an old kernel
+    // With huge pages, the store needs up to 40 % more memory and is not faster. If an old kernel
     // refuses, it only costs memory.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);

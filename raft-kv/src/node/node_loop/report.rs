@@ -10,7 +10,7 @@ use crate::node::config::tick_times;
 use crate::node::monitoring::{
     HistoryMetrics, MonitorRequest, NodeMetrics, NodeState, PeerMetrics,
 };
-use crate::node::replica::{Freshness, ReadRequest};
+use crate::node::replica::{Freshness, ReadRequest, standbys};
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::status::Inspection;
 use crate::node::{NodeMachine, StateMachine, status};
@@ -224,7 +224,11 @@ impl NodeLoop {
         let known_members = |raft: &Raft| raft.membership().members().count();
         let members = replica.raft().map_or(0, known_members);
         let matters = |node| members == 0 || known(node).is_some();
-        let mut problems = self.parts.peers.problems(matters, known);
+        let is_standby = |node| {
+            let raft = replica.raft();
+            raft.is_some_and(|raft| standbys(raft.membership()).any(|it| it.node == node))
+        };
+        let mut problems = self.parts.peers.problems(matters, known, is_standby);
         if members > 1 && self.parts.peers.connected_member(|_| true).is_none() {
             let me = replica.identity().member.node;
             problems.push(format!(
@@ -246,7 +250,10 @@ impl NodeLoop {
         let contradictions = self.problems.contradictions_at(replica.ticks());
         problems.extend(contradictions.cloned());
         for now in replica.wiped() {
-            let trouble = self.parts.peers.describe_wiped(now.node);
+            let trouble = self
+                .parts
+                .peers
+                .describe_wiped(now.node, is_standby(now.node));
             // If the member itself is connected, a second node was started with its id.
             let is_there = known(now.node).is_some_and(|incarnation| {
                 let node = now.node;

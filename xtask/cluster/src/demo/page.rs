@@ -210,7 +210,8 @@ fn read_request(stream: &TcpStream) -> Result<Request> {
         .get("content-length")
         .map_or(Ok(0), |length| length.parse())?;
     let mut body = String::new();
-    reader.take(length).read_to_string(&mut body)?;
+    let received = reader.take(length).read_to_string(&mut body)?;
+    anyhow::ensure!(received as u64 == length, "the body ends too early");
     Ok(Request {
         method: method.to_owned(),
         target: target.to_owned(),
