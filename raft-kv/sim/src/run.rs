@@ -158,7 +158,8 @@ impl<A: App> World<A> {
             let archive = process.replica.history().archive();
             let memory = A::store(&process.replica.machine().inner).map(Store::history);
             memory.is_none_or(|memory| match may_be_lost {
-                true => !archive.is_fetching(memory),
+                // A removed node has no leader, and asks nobody.
+                true => !archive.is_fetching(memory) || !process.replica.view().hears_leader,
                 false => archive.oldest(memory) == memory.compacted(),
             })
         };

@@ -310,8 +310,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             .is_some_and(|core| core.repair_entries(prev, entries.into()))
         {
             true => self.fetch_entries(attempt, route, search.nodes),
-            // The core also refuses the entries if a leader has appeared. In that case, no reason is
-            // shown.
+            // The core also refuses the entries if a leader has appeared. In that case, no reason
+            // is shown.
             false => {
                 let obstacle = Some(
                     "it cannot append the copies of the other nodes; its disk may be full".into(),
