@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use raft_kv::api::{Event, KeyRange, SortBy};
 use raft_kv::backup::{REVISION_JUMP, RestoreOptions, recover, restore};
-use raft_kv::client::Client;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
+use raft_kv::client::{Client, WriteError};
 use raft_kv::node::{Exit, NodeConfig, Server};
 
 use crate::nodes::{Nodes, client_of, soon, until};
@@ -20,6 +20,13 @@ fn evicting(config: NodeConfig) -> NodeConfig {
         snapshot_every: 10,
         snapshot_tail: 0,
         ..config
+    }
+}
+
+fn loading(config: NodeConfig) -> NodeConfig {
+    NodeConfig {
+        value_memory: 64 << 20,
+        ..evicting(config)
     }
 }
 
@@ -166,6 +173,12 @@ async fn running_nodes_fetch_their_damaged_values_from_each_other() {
     nodes.stop_all().await;
 }
 
+/// Reads a key in a transaction, if another one has its first value.
+async fn get_if_unchanged(client: &Client, other: u8, read: u8) -> Result<(), WriteError> {
+    let unchanged = client.transaction().if_value(key(other), value(other));
+    unchanged.then_get(key(read)).await.map(drop)
+}
+
 /// Waits until a node shows a problem with these words.
 async fn shows(address: &str, words: &str) {
     let client = client_of(address);
@@ -186,10 +199,6 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
     // This one has a copy, and comes later in the search.
     files.push(damage(&nodes.config(1).data_dir, 1));
     // With memory for all values, a start finds the damage.
-    let loading = |config| NodeConfig {
-        value_memory: 1 << 20,
-        ..evicting(config)
-    };
     nodes.start_all(loading).await;
     evict(&client).await;
     let lost = "the value of \"k00\" is damaged, and no node that answers has a copy";
@@ -201,6 +210,9 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
     let read = client.get(key(0)).await.unwrap_err();
     let compared = client.put(key(0), "").if_value(value(0)).await.unwrap_err();
     assert!(read.to_string().contains(lost) && compared.to_string().contains(lost));
+    // Only another evicted value shows that this one would read it.
+    let indirect = get_if_unchanged(&client, 2, 0).await.unwrap_err();
+    assert!(indirect.to_string().contains(lost), "{indirect}");
 
     let revision = client.put(key(0), value(0)).await.unwrap().revision;
     client.compact(revision).await.unwrap();
@@ -235,11 +247,11 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
         };
         tokio::select! {
             () = blocked() => {}
-            result = client.put(key(0), "").if_value(value(0)).send() => panic!("{result:?}"),
+            result = get_if_unchanged(&client, 1, 0) => panic!("{result:?}"),
         }
-        // A restart gives up nothing.
+        // A restart gives up nothing, even if all other values fit into the memory.
         nodes.stop_all().await;
-        nodes.start_all(evicting).await;
+        nodes.start_all(loading).await;
         shows(&nodes.cluster[&1], "`raft-kv recover`").await;
         nodes.stop_all().await;
         let recovered = recover(&dirs, &nodes.home.path().join("backup"), false).unwrap();

@@ -517,4 +517,10 @@ fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
             assert_eq!(matches!(action, Some(Action::Snapshot(_))), from == member);
         }
     }
+    // A node that has a leader vouches for the members instead, which may include one that was
+    // added again.
+    let (from, message) = (member, RepairMessage::Request(RepairRequest::Inventory));
+    PeerEvent::Repair { from, message }.pass_to(world.replica_mut(1));
+    let action = world.replica_mut(1).next_action();
+    assert!(matches!(action, Some(Action::SendBootstrap { to, .. }) if to == member.node));
 }

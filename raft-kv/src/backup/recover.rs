@@ -23,7 +23,7 @@ use crate::node::data::{self, DataFiles};
 use crate::node::disk::repair::{safe_metadata, salvaged};
 use crate::node::replica::FormedDisk;
 use crate::node::{DiskError, NodeMachine, SessionSettings, Sessions, StateMachine};
-use crate::store::{Settings, Store};
+use crate::store::{Item, Settings, Store};
 use crate::wire::{self, Encoded, ItemIds, Metadata, SnapshotHead};
 
 /// The most bytes of entries that are read at once.
@@ -146,6 +146,13 @@ struct VerifiedDirectory {
     _lock: Box<dyn Any>,
 }
 
+impl VerifiedDirectory {
+    fn snapshot_index(&self) -> Index {
+        let snapshot = self.disk.snapshot.as_ref();
+        snapshot.map_or(Index::ZERO, |(file, _)| file.last.index)
+    }
+}
+
 /// Creates the backup `out` from the directory with the newest log: restores its snapshot and
 /// applies all entries after it. The directories are locked meanwhile, and not changed.
 ///
@@ -185,9 +192,13 @@ pub fn recover_state<M: StateMachine<Output = Encoded>>(
         .collect();
     // `max_by_key` returns the last of equal elements. In reverse order, that is the first one
     // given.
-    let newest = candidates.iter().enumerate().rev();
-    // The same order decides who may win an election (Raft paper §5.4.1).
-    let newest = newest.max_by_key(|(_, one)| (one.last.term, one.last.index));
+    let newest = verified_dirs.iter().enumerate().rev();
+    // The same order decides who may win an election (Raft paper §5.4.1). With a newer snapshot,
+    // fewer entries can need a lost value.
+    let newest = newest.max_by_key(|(_, one)| {
+        let LogId { term, index } = one.candidate.last;
+        (term, index, one.snapshot_index())
+    });
     let taken = newest.map(|(at, _)| at).ok_or(RecoverError::None)?;
     let VerifiedDirectory {
         candidate,
@@ -210,6 +221,13 @@ pub fn recover_state<M: StateMachine<Output = Encoded>>(
     let (mut machine, applied) = rebuild(machine, &dir, &reader, snapshot, last.index)?;
     let unapplied = (applied.index < last.index).then(|| applied.index.next());
     let last = unapplied.map_or(last, |_| applied);
+    let is_past = |one: &&VerifiedDirectory| unapplied.is_some_and(|at| one.snapshot_index() >= at);
+    if let Some(other) = verified_dirs.iter().find(is_past) {
+        let other = other.candidate.dir.display();
+        return Err(content(&dir)(format!(
+            "an entry needs a damaged value, but {other} has applied it; leave this directory out"
+        )));
+    }
     let lost_keys = machine
         .store_mut()
         .map(Store::remove_unreadable)
@@ -435,15 +453,11 @@ fn rebuild<F: Files>(
             match &entry.payload {
                 Payload::Command(command) => {
                     // Without a damaged value, its result is unknown.
-                    let evicted = machine.store().map(|store| store.evicted_for(command));
-                    if evicted
-                        .iter()
-                        .flatten()
-                        .any(|item| item.read_value().is_err())
-                    {
+                    let Some(loaded) = load_values(&machine, command) else {
                         return Ok((machine, at));
-                    }
+                    };
                     machine.apply(entry.id, command).map_err(content(dir))?;
+                    loaded.iter().for_each(Item::evict_value);
                 }
                 // The sessions count every entry, and accept no gap.
                 Payload::Noop | Payload::Membership(_) => machine.skip(entry.id),
@@ -452,6 +466,21 @@ fn rebuild<F: Files>(
         }
     }
     Ok((machine, at))
+}
+
+/// Loads the evicted values that a command reads, and returns their items. None if one is lost.
+fn load_values(machine: &NodeMachine, command: &Bytes) -> Option<Vec<Item>> {
+    let mut loaded = Vec::new();
+    loop {
+        let evicted = machine.store().map(|store| store.evicted_for(command));
+        let evicted = evicted.unwrap_or_default();
+        // Only the first one is certainly read. Its value may decide about the others.
+        match evicted.first() {
+            Some(first) => first.load_value().ok()?,
+            None => return Some(loaded),
+        }
+        loaded.extend(evicted.into_iter().filter(|item| item.load_value().is_ok()));
+    }
 }
 
 /// The header of the backup. None if the node never learned the first membership of its cluster.

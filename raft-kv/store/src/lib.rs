@@ -57,7 +57,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 
-use access::need::Need;
+use access::need::{self, Need};
 use access::{ADMIN, Rules};
 use api::{
     Alarm, Command, CommandReply, Expire, KeyRange, LeaseId, LeaseInfo, Operation, Query,
@@ -67,7 +67,7 @@ use command::Origin;
 use hash::{ItemHash, Kind};
 use history::{History, KeyChange, KeyChanges, Released};
 use keys::Keys;
-use large_value::{Fetch, fetch_or_panic, without_evicted};
+use large_value::{Fetch, LostValue, fetch_or_panic, without_evicted};
 use leases::Leases;
 use lessor::Lessor;
 use range_ends::range_ends;
@@ -207,6 +207,12 @@ impl AnyStateMachine {
     pub fn store_mut(&mut self) -> Option<&mut Store> {
         (self as &mut dyn std::any::Any).downcast_mut()
     }
+}
+
+/// The operation of the command in a log entry, if it has a valid one.
+fn operation_of(command: &Bytes) -> Option<Operation> {
+    let (_, operation) = wire::split_command(command).ok()?;
+    packed::unpack("operation", &operation?, LIST_MAX).ok()
 }
 
 /// Tells the snapshots of the store from those of other state machines.
@@ -418,11 +424,7 @@ impl Store {
     /// The items whose evicted values the command in a log entry reads, in this order. Load the
     /// first ones and ask again, because they may decide which others it reads.
     pub fn evicted_for(&self, command: &Bytes) -> Vec<Item> {
-        let operation = wire::split_command(command)
-            .ok()
-            .and_then(|(_, operation)| {
-                packed::unpack::<Operation>("operation", &operation?, LIST_MAX).ok()
-            });
+        let operation = operation_of(command);
         let fetch_values =
             |operation: Operation| without_evicted(|fetch| operation.fetch_values(self, fetch)).1;
         let (mut items, mut seen) = (
@@ -431,6 +433,25 @@ impl Store {
         );
         items.retain(|item| seen.insert(item.id()));
         items
+    }
+
+    /// The first of these keys whose value is [lost](Item::lost_value), and which the command in a
+    /// log entry may read. Both branches of a transaction count, because the commands before it may
+    /// decide which one runs.
+    pub fn lost_value_for(&self, command: &Bytes, keys: &BTreeSet<Bytes>) -> Option<LostValue> {
+        let (operation, mut lost) = (operation_of(command)?, None);
+        let lost_value = |key: &Bytes| self.keys.item(key)?.lost_value();
+        // A command needs the right to read every value that it may read.
+        let _ = need::of_operation(&operation, &mut |need| {
+            if let (Need::Read(read), None) = (need, &lost) {
+                let range = read.to_range();
+                let from = range.bounds().map(|(from, _)| from).unwrap_or_default();
+                let mut within = keys.range(from..).take_while(|key| range.contains(key));
+                lost = within.find_map(lost_value);
+            }
+            Ok(())
+        });
+        lost
     }
 
     /// Removes the keys whose evicted values cannot be read, and returns them. If any value is

@@ -191,6 +191,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     fn learn_addresses(&mut self, from: MemberId, formed: &Formed) {
         let announced = addresses(&formed.current);
+        let was_removed = self.lost_removal(from.node).is_some();
         let learned = &mut self.learned_addresses;
         match &self.phase {
             Phase::Formed(member) if member.core.leader() != Some(from.node) => {
@@ -204,7 +205,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 let is_later = formed.current_at > status.membership_at
                     && formed.current_at >= learned.at
                     // A node that was added again counts only while another one vouches for it.
-                    && !status.membership.removed().contains(&from.node);
+                    && !status.membership.removed().contains(&from.node)
+                    && !was_removed;
                 if is_later {
                     (learned.at, learned.by) = (formed.current_at, Some(from.node));
                 }

@@ -93,6 +93,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// the number of entries.
     fn apply_entries(&mut self, entries: &[Entry], is_over: impl Fn() -> bool) -> usize {
         let (version, mut count) = (self.machine.version(), 0);
+        self.prepare_entries();
         'time: for entries in entries.chunks(PREFETCHED) {
             let mut commands = entries.iter().filter_map(|entry| match &entry.payload {
                 Payload::Command(command) => Some(&command[..]),

@@ -1,6 +1,8 @@
 //! Connects the [data files](crate::node::data) of the key-value store to the replica: applying
 //! waits for evicted values and for slow checkpoints, and damaged files are replaced.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use raft_core::{Entry, Index, Payload, Raft};
 
@@ -8,8 +10,8 @@ use super::events::FoundDamage;
 use super::{Replica, WorkerJob};
 use crate::node::ReplicaState;
 use crate::node::data::{Catalog, LostValues, take};
-use crate::store::Item;
 use crate::store::large_value::LostValue;
+use crate::store::{Item, ItemId};
 
 /// About the most bytes of values that are loaded at a time.
 const LOADED_BYTES_MAX: u64 = 4 << 20;
@@ -27,14 +29,15 @@ const POLL_TICKS: u64 = 10;
 pub(super) struct Data {
     catalog: Catalog,
     poll_at: u64,
-    /// Whether the state has ever exceeded the memory for values.
+    /// Whether the state has ever exceeded the memory for values, or had a damaged file.
     may_have_evicted: bool,
     is_loading: bool,
     blocked: Option<Blocked>,
-    /// The first item that the last search for damaged values has not found.
-    lost: Option<Item>,
+    /// The damaged values that searches have not found, and their keys.
+    lost: BTreeMap<ItemId, Item>,
+    lost_keys: BTreeSet<Bytes>,
     /// The items whose values were loaded for the next entry.
-    loaded: Vec<Item>,
+    loaded: BTreeMap<ItemId, Item>,
     /// While a snapshot is taken: the size of the entries that were applied since.
     pub(super) unsaved_bytes: Option<u64>,
     /// The snapshot for which retired files were removed last.
@@ -76,6 +79,12 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             || self.data.may_have_evicted && self.data.unsaved_bytes > Some(unsaved_max)
     }
 
+    /// Call it before entries are applied. A damaged value is evicted, however small the state is.
+    pub(super) fn prepare_entries(&mut self) {
+        let data = &mut self.data;
+        data.may_have_evicted = data.may_have_evicted || data.catalog.damage().is_some();
+    }
+
     /// Returns whether an entry can be applied now. If not, begins to load the values that it
     /// reads.
     pub(super) fn prepare_entry(&mut self, entry: &Entry) -> bool {
@@ -97,7 +106,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return true;
         }
         self.data.is_loading = true;
-        self.data.loaded.extend_from_slice(&items);
+        let by_id = items.iter().map(|item| (item.id(), item.clone()));
+        self.data.loaded.extend(by_id);
         self.start_job(WorkerJob::LoadValues { items });
         false
     }
@@ -108,10 +118,9 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if let Some(bytes) = &mut self.data.unsaved_bytes {
             *bytes += entry.len_bytes() as u64;
         }
-        self.data
-            .loaded
-            .drain(..)
-            .for_each(|item| item.evict_value());
+        while let Some((_, item)) = self.data.loaded.pop_first() {
+            item.evict_value();
+        }
     }
 
     pub(super) fn on_values_loaded(&mut self, loaded: Result<(), LostValues>) {
@@ -128,17 +137,22 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The search for damaged values has ended. `applied_max` is the highest applied index of the
     /// nodes that had no copy of those that were `not_found`.
     pub(super) fn on_values_fetched(&mut self, not_found: Vec<Item>, applied_max: Index) {
-        for item in &not_found {
+        let has_all = not_found.is_empty();
+        self.data.lost.retain(|_, item| item.lost_value().is_some());
+        for item in not_found {
             item.set_value_lost(true);
+            self.data
+                .lost_keys
+                .insert(Bytes::copy_from_slice(item.key()));
+            self.data.lost.insert(item.id(), item);
         }
-        self.data.lost = not_found.into_iter().next();
         let Some(blocked) = &mut self.data.blocked else {
             return;
         };
-        blocked.retry_at = self.data.lost.as_ref().map(|_| self.ticks + RETRY_TICKS);
+        blocked.retry_at = (!has_all).then_some(self.ticks + RETRY_TICKS);
         // A node that is past this entry may have overwritten the value, and can send a snapshot
         // instead. Otherwise this node keeps its files, because they are as good as any.
-        if self.data.lost.is_some() && applied_max > self.applied {
+        if !has_all && applied_max > self.applied {
             blocked.overtaken += 1;
             if blocked.overtaken == OVERTAKEN_MAX {
                 let why = blocked.why.clone();
@@ -147,20 +161,22 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
     }
 
-    /// A damaged value that the last search has not found.
-    pub(super) fn lost_value(&self) -> Option<LostValue> {
-        self.data.lost.as_ref()?.lost_value()
+    /// The lost value that the next entry waits for.
+    fn blocking_value(&self) -> Option<LostValue> {
+        self.data.blocked.as_ref()?;
+        self.data.loaded.values().find_map(Item::lost_value)
     }
 
-    /// Whether the next entry cannot be applied without that value.
+    /// Whether the next entry waits for a value that no node has supplied.
     pub(super) fn is_blocked(&self) -> bool {
-        self.data.blocked.is_some() && self.lost_value().is_some()
+        self.blocking_value().is_some()
     }
 
-    /// Describes that value, and says what an operator can do.
+    /// Describes a lost value, and says what an operator can do.
     #[must_use]
     pub fn lost_value_problem(&self) -> Option<String> {
-        let lost = self.lost_value()?;
+        let any = || self.data.lost.values().find_map(Item::lost_value);
+        let lost = self.blocking_value().or_else(any)?;
         Some(match self.is_blocked() {
             false => format!(
                 "{lost}, and then run `raft-cli compact` with the new revision. Until then, this node takes no snapshots"
@@ -173,10 +189,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         })
     }
 
-    /// The lost value that a command would read. No node could apply the command.
+    /// A lost value that a command may read. Then no node could apply it.
     pub(super) fn lost_value_of(&mut self, command: &Bytes) -> Option<LostValue> {
-        let evicted = self.machine.store_mut()?.evicted_for(command);
-        evicted.iter().find_map(Item::lost_value)
+        let store = self.machine.store_mut()?;
+        store.lost_value_for(command, &self.data.lost_keys)
     }
 
     /// Removes the files that are no longer needed, and requests a checkpoint while one is damaged.
@@ -189,7 +205,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let (retired_at, damage) = (catalog.oldest_retirement(), catalog.damage());
         // A checkpoint has replaced the file, so the value is no longer needed.
         if damage.is_none() {
-            self.data.lost = None;
+            self.data.lost.clear();
+            self.data.lost_keys.clear();
         }
         if retired_at.is_none() && damage.is_none() {
             self.data.removed_for = Index::ZERO;

@@ -370,8 +370,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return self.next_action();
         }
         self.unapplied.end_round();
-        // The next round takes them before it passes the time.
-        self.took_requests |= self.takes_requests();
+        // The next round takes them before it passes the time. A blocked leader renews no lease.
+        self.took_requests |= self.takes_requests() && !self.is_blocked();
         None
     }
 

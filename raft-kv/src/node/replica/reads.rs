@@ -49,7 +49,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             .partition(|request| request.freshness == Freshness::Stale);
         // It is still empty after the repair, until the snapshot is restored.
         if let (Index::ZERO, Some(raft)) = (self.applied, self.raft()) {
-            let snapshot = raft.status().snapshot.index;
+            let status = raft.status();
+            let snapshot = status.installing.unwrap_or(status.snapshot).index;
             for request in &mut stale {
                 request.min_applied = request.min_applied.max(snapshot);
             }

@@ -45,7 +45,7 @@ pub enum Keys<'a> {
 }
 
 impl Keys<'_> {
-    pub(super) fn to_range(self) -> KeyRange {
+    pub(crate) fn to_range(self) -> KeyRange {
         match self {
             Self::One(key) => KeyRange::Key(key.clone()),
             Self::Range(keys) => keys.clone(),

@@ -170,8 +170,13 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let Some(raft) = self.raft() else { return };
         let last = (raft.last(), raft.status().durable);
         let is_for_items = matches!(request, RepairRequest::Items(_));
-        // The leader sends entries and snapshots, which disturbs the clients less.
-        if raft.leader().is_some() && !is_for_items || !self.repair.responding.insert(to) {
+        // The leader sends entries and snapshots, which disturbs the clients less. But the damaged
+        // node may take it for a removed member, until another member vouches for it.
+        if raft.leader().is_some() && !is_for_items {
+            let status = raft.status();
+            return self.announce_to(&status, std::iter::once(to));
+        }
+        if !self.repair.responding.insert(to) {
             return;
         }
         // Only a request for items reads the store, so the others avoid the copy.
