@@ -214,13 +214,12 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
     let indirect = get_if_unchanged(&client, 2, 0).await.unwrap_err();
     assert!(indirect.to_string().contains(lost), "{indirect}");
 
-    let revision = client.put(key(0), value(0)).await.unwrap().revision;
+    // Exactly what the messages say.
+    client.put(key(0), value(0)).await.unwrap();
+    shows(&nodes.cluster[&1], "put any other key").await;
+    let revision = client.put("other", "").await.unwrap().revision;
     client.compact(revision).await.unwrap();
-    until(async || {
-        evict(&client).await;
-        files.iter().all(|file| !file.exists())
-    })
-    .await;
+    until(async || files.iter().all(|file| !file.exists())).await;
     has_all_keys(&nodes.cluster[&1]).await;
     nodes.stop_all().await;
 }

@@ -177,19 +177,20 @@ impl Overview {
         if !leader.hears(member) {
             return problem(format!("node {id}: {}", member.silence()), ask_it());
         }
-        let behind = committed.saturating_sub(status.applied);
-        if behind > 0 {
-            return problem(
-                format!("node {id} is {} behind", counted(behind, "entry")),
-                "raft-cli status --watch".into(),
-            );
-        }
         // Otherwise, people might notice these only when the old certificate expires, or when the
         // log has filled the disk.
         let starts = [CERTIFICATES_UNUSED, DATA_FILE_DAMAGED];
         let is_serious = |line: &&str| starts.iter().any(|start| line.starts_with(start));
-        let line = status.error.lines().find(is_serious)?;
-        problem(format!("node {id}: {line}"), ask_it())
+        if let Some(line) = status.error.lines().find(is_serious) {
+            return problem(format!("node {id}: {line}"), ask_it());
+        }
+        match committed.saturating_sub(status.applied) {
+            0 => None,
+            behind => problem(
+                format!("node {id} is {} behind", counted(behind, "entry")),
+                "raft-cli status --watch".into(),
+            ),
+        }
     }
 
     #[doc(hidden)]

@@ -435,19 +435,22 @@ impl Store {
         items
     }
 
-    /// The first of these keys whose value is [lost](Item::lost_value), and which the command in a
-    /// log entry may read. Both branches of a transaction count, because the commands before it may
-    /// decide which one runs.
+    /// The error for a key whose present value is [lost](Item::lost_value).
+    pub fn lost_value(&self, key: &[u8]) -> Option<LostValue> {
+        self.keys.item(key)?.lost_value()
+    }
+
+    /// The first of these keys whose value is lost, and which the command in a log entry may read.
+    /// Both branches of a transaction count, because earlier commands may decide which one runs.
     pub fn lost_value_for(&self, command: &Bytes, keys: &BTreeSet<Bytes>) -> Option<LostValue> {
         let (operation, mut lost) = (operation_of(command)?, None);
-        let lost_value = |key: &Bytes| self.keys.item(key)?.lost_value();
         // A command needs the right to read every value that it may read.
         let _ = need::of_operation(&operation, &mut |need| {
             if let (Need::Read(read), None) = (need, &lost) {
                 let range = read.to_range();
                 let from = range.bounds().map(|(from, _)| from).unwrap_or_default();
                 let mut within = keys.range(from..).take_while(|key| range.contains(key));
-                lost = within.find_map(lost_value);
+                lost = within.find_map(|key| self.lost_value(key));
             }
             Ok(())
         });

@@ -259,7 +259,7 @@ pub enum BackupError {
         what: String,
     },
     /// The backup is incremental, and its base is missing or is not the right one.
-    #[error("{}: it has only the changes after revision {revision}; name the backup of that revision with --base, after its own bases", file.display())]
+    #[error("{}: it has only the changes after revision {revision}; name each backup up to that revision with --base, the oldest first", file.display())]
     NeedsBase {
         /// The file.
         file: PathBuf,

@@ -47,6 +47,11 @@ pub enum BackupWriteError {
         /// The error of the operating system.
         source: io::Error,
     },
+    /// The new backup does not fit its base.
+    #[error(
+        "nothing was saved, because --base is not an earlier backup of this cluster; a restored cluster needs a new full backup"
+    )]
+    WrongBase,
     /// The written file could not be verified.
     #[error("the new file could not be read back and was removed: {0}")]
     Verify(#[from] BackupError),
@@ -75,7 +80,7 @@ impl BackupWriteError {
                 | Self::Directory(_)
                 | Self::Unfit { .. }
                 | Self::NoDirectory { .. }
-                | Self::Verify(BackupError::NeedsBase { .. } | BackupError::OtherCluster { .. })
+                | Self::WrongBase
         )
     }
 }
@@ -164,7 +169,12 @@ impl BackupWriter {
         let synced = self.file.flush().and_then(|()| self.file.sync_all());
         synced.map_err(|source| failed("sync it", source))?;
         // Damage should be noticed now, and not when the backup is needed.
-        let backup = Backup::read_after(base, &self.part)?;
+        let backup = Backup::read_after(base, &self.part).map_err(|error| match error {
+            BackupError::NeedsBase { .. } | BackupError::OtherCluster { .. } => {
+                BackupWriteError::WrongBase
+            }
+            error => error.into(),
+        })?;
         if let Some(stream) = &mut self.stream {
             let part = File::open(&self.part);
             // Remove the file first: the process may be killed while nobody reads the pipe.

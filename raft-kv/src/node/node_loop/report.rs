@@ -41,7 +41,8 @@ impl NodeLoop {
         let replica = &self.parts.replica;
         self.problems
             .lost_entries(replica.raft(), replica.not_found(), ticks);
-        self.problems.lost_value(replica.lost_value_problem());
+        let lost_value = self.parts.replica.lost_value_problem();
+        self.problems.lost_value(lost_value);
         self.sample();
         let wake_up_micros = self.parts.wake_up_timer.delay_micros();
         self.parts.replica.set_wake_up_delay(wake_up_micros);

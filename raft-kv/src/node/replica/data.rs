@@ -172,19 +172,30 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.blocking_value().is_some()
     }
 
+    /// Whether some values may be lost.
+    pub(super) fn has_lost_values(&self) -> bool {
+        !self.data.lost.is_empty()
+    }
+
     /// Describes a lost value, and says what an operator can do.
-    #[must_use]
-    pub fn lost_value_problem(&self) -> Option<String> {
-        let any = || self.data.lost.values().find_map(Item::lost_value);
-        let lost = self.blocking_value().or_else(any)?;
-        Some(match self.is_blocked() {
-            false => format!(
-                "{lost}, and then run `raft-cli compact` with the new revision. Until then, this node takes no snapshots"
-            ),
-            true => format!(
-                "entry {} cannot be applied, because it reads the damaged value of \"{}\", and no node that answers has a copy. Start all nodes. If that does not help, stop them and give all their data directories to `raft-kv recover`",
+    pub fn lost_value_problem(&mut self) -> Option<String> {
+        const NO_COPY: &str = "and no node that answers has a copy";
+        if let Some(lost) = self.blocking_value() {
+            return Some(format!(
+                "entry {} cannot be applied, because it reads the damaged value of \"{}\", {NO_COPY}. Start all nodes. If that does not help, stop them and give all their data directories to `raft-kv recover`",
                 self.applied.next(),
                 lost.key.escape_ascii()
+            ));
+        }
+        let old = self.data.lost.values().find_map(Item::lost_value)?;
+        let store = self.machine.store_mut()?;
+        let mut keys = self.data.lost_keys.iter();
+        Some(match keys.find_map(|key| store.lost_value(key)) {
+            Some(lost) => format!("{lost}. Until then, backups fail and the log grows"),
+            // A compaction keeps the change at its revision, which includes the value before it.
+            None => format!(
+                "the history has a damaged value of \"{}\", {NO_COPY}; put any other key, and run `raft-cli compact` with the revision of that put. The damage is gone a minute later",
+                old.key.escape_ascii()
             ),
         })
     }

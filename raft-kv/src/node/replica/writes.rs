@@ -15,10 +15,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if let Some(why) = self.refusal() {
             return self.refuse_writes(batch, &why);
         }
-        if let Some(problem) = self.lost_value_problem() {
-            if self.is_blocked() {
-                return self.refuse_writes(batch, &NotDone::NotNow(problem));
-            }
+        if self.is_blocked() {
+            let why = NotDone::NotNow(self.lost_value_problem().unwrap_or_default());
+            return self.refuse_writes(batch, &why);
+        }
+        if self.has_lost_values() {
             batch = self.refuse_readers_of_lost_values(batch);
         }
         let capacity = self.config.writes_max.saturating_sub(self.writes.len());

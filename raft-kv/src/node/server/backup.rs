@@ -186,7 +186,7 @@ async fn serve(
                 let _ = answer.send(Ok(chunk));
             }
             Err(why) => {
-                let why = format!("cannot create the backup: {why}");
+                let why = format!("cannot create the backup: {why}; see `raft-cli status`");
                 let _ = answer.send(Err(RequestError::Invalid(why)));
                 break;
             }
