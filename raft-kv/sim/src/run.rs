@@ -23,6 +23,9 @@ use crate::world::{Checked, World};
 const ENOUGH: u64 = 200;
 /// An operation of a client ends within this time, also if it cannot succeed.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
+/// A checkpoint that began while the disk hung takes four times as long as the hang. A node applies
+/// only some entries meanwhile.
+const TASK_MAX: Duration = Duration::from_secs(16);
 /// A watcher receives the whole history of a run within this time.
 const WATCHERS_CATCH_UP: Duration = Duration::from_secs(10);
 
@@ -163,18 +166,14 @@ impl<A: App> World<A> {
                 false => archive.oldest(memory) == memory.compacted(),
             })
         };
-        let began = self.now();
         // A node that has asked in vain during the faults pauses for a long time.
         let invariant = "L8 every node has the history since the last compaction";
         self.wait_for(Duration::from_secs(240), invariant, |world| {
             let processes = good.iter().map(|&host| &world.hosts[host].process);
             processes.flatten().all(is_settled)
         })?;
-        // Watchers of old revisions have waited for the same thing, and go on now.
-        match self.now() > began {
-            true => self.run_until(self.now() + WATCHERS_CATCH_UP),
-            false => Ok(()),
-        }
+        // Watchers of old revisions may have waited for the same thing, and go on now.
+        self.run_until(self.now() + WATCHERS_CATCH_UP)
     }
 
     /// Checks liveness (L1 to L10). The faults end, and a majority of the nodes continues. The
@@ -213,7 +212,7 @@ impl<A: App> World<A> {
         })?;
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
-        self.wait_for(timeout * 20, "L3 all nodes catch up", |world| {
+        self.wait_for(timeout * 20 + TASK_MAX, "L3 all nodes catch up", |world| {
             world.have_caught_up(&core)
         })?;
         // The last membership change may complete only now, and change the leader.
