@@ -22,7 +22,7 @@ use crate::failure::{Exit, Failure, Outcome};
 /// `raft-kv restore` creates a new cluster from a backup.
 #[derive(Subcommand, Debug)]
 #[command(
-    after_help = "Examples:\n  raft-cli snapshot save backup.snap && raft-cli snapshot verify backup.snap\n  raft-cli snapshot save changes.snap --base backup.snap"
+    after_help = "Example:\n  raft-cli snapshot save backup.snap && raft-cli snapshot verify backup.snap\n  raft-cli snapshot save changes.snap --base backup.snap"
 )]
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the whole cluster to a file

@@ -55,6 +55,16 @@ struct Blocked {
     overtaken: u32,
 }
 
+impl Data {
+    /// Forgets the values of a state that a snapshot has replaced.
+    pub(super) fn forget_values(&mut self) {
+        self.blocked = None;
+        self.loaded.clear();
+        self.lost.clear();
+        self.lost_keys.clear();
+    }
+}
+
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Passes the list of the data files. Call it after the start.
     #[doc(hidden)]

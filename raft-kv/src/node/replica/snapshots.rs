@@ -237,6 +237,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
         let before = std::mem::replace(&mut self.machine, machine);
         self.keep_history();
+        self.data.forget_values();
         (self.applied, self.applied_term) = (last.index, last.term);
         // The results of these commands are not known here.
         for waiter in self.writes.covered(last.index) {
