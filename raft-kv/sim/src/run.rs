@@ -23,10 +23,11 @@ use crate::world::{Checked, World};
 const ENOUGH: u64 = 200;
 /// An operation of a client ends within this time, also if it cannot succeed.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
-/// A checkpoint that began while the disk hung takes four times as long as the hang. A node applies
-/// only some entries meanwhile.
+/// The longest simulated checkpoint. `schedule_task` multiplies the time of the disk by four, which
+/// includes a hang of up to 4 seconds. A node applies only some entries meanwhile.
 const TASK_MAX: Duration = Duration::from_secs(16);
-/// A watcher receives the whole history of a run within this time.
+/// How long watchers may read old revisions at the end. With very small history files and a long
+/// run, this can be too short.
 const WATCHERS_CATCH_UP: Duration = Duration::from_secs(10);
 
 /// The result of a run.

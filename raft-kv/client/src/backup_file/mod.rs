@@ -295,7 +295,7 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    /// Whether other files would help, because these are not damaged but wrongly named.
+    /// Whether the caller has named the wrong files, as opposed to damaged ones.
     #[must_use]
     pub fn is_misnamed(&self) -> bool {
         matches!(

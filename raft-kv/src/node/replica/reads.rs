@@ -47,7 +47,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let (mut stale, mut linearizable): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .partition(|request| request.freshness == Freshness::Stale);
-        // It is still empty after the repair, until the snapshot is restored.
+        // After a repair, the state stays empty until the snapshot is restored.
         if let (Index::ZERO, Some(raft)) = (self.applied, self.raft()) {
             let status = raft.status();
             let snapshot = status.installing.unwrap_or(status.snapshot).index;
