@@ -1,9 +1,92 @@
 //! Runs the scripts in `tests/golden`. Each shows one behaviour: inputs above a line, and their
 //! effects below.
 //!
-//! After an intended change, `UPDATE_GOLDENFILES=1 cargo test -p raft-core --test all golden::`
-//! writes the new effects. It does not change the `expect` lines. `tests/golden/README.md` explains
-//! the commands.
+//! `tests/golden/README.md` explains how to read and update the scripts.
+//!
+//! # Commands
+//!
+//! `N`, `M`, `FROM` and `TO` are node numbers.
+//!
+//! | command | effect |
+//! | --- | --- |
+//! | `cluster nodes=3` | start nodes with empty logs and a given membership |
+//! | `cluster logs="1,1;1,2;" terms="2;2;2"` | the same with these logs and current terms; a log is a list of terms from index 1 on |
+//! | `bootstrap nodes=3` | bootstrap a cluster, with its membership in entry 1@1 |
+//! | `campaign N` | let time pass on N until it starts an election |
+//! | `elect N` | repeat this, and deliver all messages, until N is the leader |
+//! | `tick N [TICKS]` | let time pass on N, one tick after the other (default: 1) |
+//! | `pause N [TICKS]` | the same in one step, as after a pause of the process (default: 1000) |
+//! | `run TICKS` | let time pass on all nodes, and deliver all messages after each tick |
+//! | `leader-dead N [TICKS]` | tell N that its leader is presumed dead; N starts an election after TICKS or slightly later |
+//! | `broadcast-commit N` | let leader N send its commit index now, if a follower does not know it |
+//! | `propose N VALUE…`, `read N` | propose commands, or request a linearizable read |
+//! | `deliver [from=N] [to=M]` | deliver the messages that are in flight now |
+//! | `settle` | deliver messages until none is in flight |
+//! | `drop [from=N] [to=M]` | lose the messages that are in flight now |
+//! | `keep [from=N] [to=M]`, `replay` | set them aside, and deliver them later |
+//! | `isolate N`, `disconnect FROM TO`, `heal` | disconnect N, or one direction of a link; reconnect all |
+//! | `hold N`, `save N [COUNT]` | delay the disk writes of N; complete the oldest ones, or all and end the delay |
+//! | `crash N [kept=COUNT]`, `restart N` | stop N, after the first COUNT delayed writes reached the disk; start it again |
+//! | `lose N after=INDEX [end=unknown]` | while N is down, damage destroys its entries after INDEX; with `end=unknown`, it has only its fallback |
+//! | `repair N from=M index=INDEX` | offer N this entry from the disk of M, or the snapshot that covers it |
+//! | `disk-full N`, `has-space N` | the disk of N has no space for commands; it has space again |
+//! | `unusable N`, `usable N` | clients cannot connect to N; they can again |
+//! | `delays N… [sync=1] [wake-up=0]` | these nodes wait for their disks and processors for this many milliseconds |
+//! | `slow N`, `snapshot-work N [fails=yes]` | delay the snapshot work of N; take or install one snapshot, or fail to take it |
+//! | `snapshot-interval N TIMES` | multiply the snapshot interval of N by TIMES |
+//! | `damaged N`, `log-damaged N INDEX` | report that the newest snapshot file of N is damaged, or its log up to INDEX |
+//! | `join N [INCARNATION]` | start a new, empty node |
+//! | `wipe N INCARNATION` | N loses its disk and returns empty, as a new member |
+//! | `change N STEP… [at=ID]` | let N change the membership, if it is still the one in entry ID |
+//! | `transfer N [TO]` | let N transfer leadership |
+//! | `inject KIND from=N to=M term=T …` | deliver a message that is written by hand |
+//! | `messages`, `status`, `log N` | show the messages in flight, all nodes, or the log on the disk of N |
+//! | `expect N KEY=VALUE…` | fail if a value differs |
+//!
+//! ## Settings
+//!
+//! `cluster` and `bootstrap` accept these settings:
+//!
+//! | setting | meaning |
+//! | --- | --- |
+//! | `T=`, `H=`, `stall=` | election timeout, heartbeat interval, and time until a disk counts as stalled, in ticks |
+//! | `snapshots=ENTRIES/TAIL/BYTES/TAIL-BYTES` | take a snapshot after this many entries or bytes, and keep at most this much of the log before it; BYTES and TAIL-BYTES are optional |
+//! | `batch=`, `tail=`, `window=`, `uncommitted=` | limits in bytes: one append, entries in memory, entries in flight to a peer, uncommitted proposals |
+//! | `machine=memory` | the state machines are in memory, so they do not wait for the disk |
+//! | `inflight=` | how many appends may be in flight to a peer |
+//!
+//! ## Steps of a membership change
+//!
+//! | step | effect |
+//! | --- | --- |
+//! | `voter=4`, `learner=4`, `promotable=4` | add a node; the last one becomes a voter when it has caught up |
+//! | `vote=4`, `demote=4`, `promote=4` | make a member a voter, a learner, or a learner that will be promoted |
+//! | `remove=4` | remove a member |
+//! | `context=4:text`, `priority=4:2` | change its context or its election priority |
+//!
+//! Write a member as `node` or `node/incarnation`.
+//!
+//! ## Messages written by hand
+//!
+//! KIND is a name from `harness/handwritten.rs`, such as `append`, `heartbeat`, `vote`, `prevote`,
+//! `read`, `snapshot`, `timeout-now` and `not-a-member`. The names of responses end in
+//! `-response`. For `not-a-member`, `last` is the entry of the committed membership.
+//!
+//! - `prev`, `last`, `hint`, `commit` and `match_index` default to 0, `boot` and `id` to 1.
+//! - `incarnation` is decimal and defaults to the number of the sender.
+//! - `granted=no` refuses a vote. `transfer=yes` marks a vote request as part of a leadership
+//!   transfer.
+//!
+//! ## Expected values
+//!
+//! A KEY is one of these:
+//!
+//! - a field of the status, such as `role`, `term`, `commit` or `config`;
+//! - `member_role`: the role of the node in its membership (`voter`, `learner`, `promotable` or
+//!   `none`);
+//! - the name of an event, such as `Removed`. The value is how often the event occurred.
+//!
+//! `Script::expect` has the complete list.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
