@@ -5,6 +5,15 @@
    applies nothing that it has lost, and a leader refills it like a slow follower. But it may have
    helped to commit the lost entries. So it remembers where its log ended: its claim.
 
+   - It claims its old last entry, or a bound. More damage never lowers the claim (`LastEntry`,
+     `Bound`, `Later`).
+   - It judges candidates by its claim, acknowledges only what it can read, and does not campaign
+     (`RespectsClaim`, `MayCampaign`).
+   - After losing its vote or the end of its log, it starts in a new term (`MayStartIn`).
+   - Without a leader, it takes entries and snapshots from any node (`RepairEntry`,
+     `RepairSnapshot`).
+   - The claim ends when the log on the disk reaches it (`EndClaim`).
+
    `Model` combines these steps with those of `Raft`. *)
 EXTENDS Raft
 
