@@ -6,17 +6,51 @@
 //!   removes old records.
 //! - [`Recovery`] describes what [`Log::open`] found.
 //! - [`Reader`] reads durable records from any thread.
-//! - [`writer::Writer`] commits from a thread of its own, with one sync for many batches.
-//! - [`Snapshots`] writes, receives and reads snapshot files. [`Batch::snapshot`] marks a snapshot
-//!   of this log, and [`Batch::install_snapshot`] one that replaces it.
-//! - [`inspect::Inspection`] verifies and reads a log without changing it.
-//! - [`Salvage`] reads what is left of a damaged log, and repairs it. [`Remains`] reads the parts
-//!   between the damage too, so that damaged logs can complete each other.
+//! - [`writer::Writer`] is a thread that commits batches from a bounded queue. All waiting batches
+//!   share one sync (group commit), and a callback receives the highest durable job number.
+//! - [`inspect::Inspection`] verifies and reads a log that is not open, without changing it. So do
+//!   the commands `raft-kv log verify` and `raft-kv log dump`.
 //! - [`Files`] is the interface to the file system. The package `raft-log-sim` implements it with a
 //!   simulated disk, for tests.
 //!
 //! Each operation has its own error type. A message says what happened, in which file, and what to
-//! do.
+//! do. The modules [`log_format`] and [`snapshot_format`] specify the files.
+//!
+//! # Snapshots
+//!
+//! A snapshot is a file that replaces all records up to an index. [`Log::snapshots`] returns a
+//! handle for any thread. [`Snapshots::create`] writes a snapshot as a stream, and
+//! [`Snapshots::open`] reads one and returns only verified data. [`Snapshots::receive`] takes one
+//! from another node in chunks. An interrupted transfer can continue, even from a different node.
+//!
+//! `finish` makes the file durable. Then commit a batch that marks it: with [`Batch::snapshot`] for
+//! a snapshot of this log, or [`Batch::install_snapshot`] for one from another node. The latter
+//! **removes all records** if the log does not contain the snapshot's last one. When the mark is
+//! durable, older snapshot files are removed, but open readers keep working. A failed snapshot does
+//! not affect the log.
+//!
+//! To write and read snapshot files outside a log, such as backups, use [`SnapshotEncoder`] and
+//! [`SnapshotReader::open_file`].
+//!
+//! # Full disk
+//!
+//! A full disk is not a failure. When [`Log::space`] returns [`Space::Full`], there is no room for
+//! the next segment. Stop accepting new records, and free space or call [`Log::compact`]. The
+//! current segment still accepts what fits. After that, a batch with records returns
+//! [`WriteError::Full`], and nothing was written: keep the batch and commit it again later.
+//!
+//! Batches without records, such as votes and truncations, can use a reserve. The module [`writer`]
+//! says what a program with a `Writer` should do.
+//!
+//! # Repair
+//!
+//! If opening reports damage or a bad sector, [`Salvage::open`] reads what is left: the newest
+//! intact snapshot, and the records after it up to the first lost one. [`Salvage::repair`] makes a
+//! new log of it. [`Remains`] reads all other entries and snapshot blocks that are left, so that
+//! several damaged logs can complete each other.
+//!
+//! [`Reader::check`] finds damage while the log is open. Then call [`Log::retire_segments`], and
+//! compact up to the index that it returns.
 
 pub mod files;
 pub mod inspect;

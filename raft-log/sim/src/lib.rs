@@ -1,4 +1,21 @@
 #![doc = include_str!("../README.md")]
+//!
+//! # Faults
+//!
+//! | fault | function |
+//! | --- | --- |
+//! | power failure, between or during operations | `SimDisk::restart`, `Fault::PowerLoss` |
+//! | end of the process | `SimDisk::kill` |
+//! | `EIO` and `ENOSPC` | `Fault::Io`, `Fault::NoSpace`, `SimDisk::fail_read`, `SimDisk::set_capacity` |
+//! | a failed sync drops pages, and the next one succeeds | `Fault::Io`; the page cache shows them until `SimDisk::evict` |
+//! | a sync or write reports success without doing anything | `Fault::Lie`, `SimDisk::lie_from`, `SimDisk::set_lying` |
+//! | a write or read at the wrong place | `SimDisk::misdirect_write`, `SimDisk::misdirect_read` |
+//! | damaged, lost and exchanged files | `SimDisk::rot`, `SimDisk::break_sector`, `SimDisk::lose` |
+//! | an operation that hangs | `SimDisk::hold`, for tests with threads |
+//! | a slow disk | `SimDisk::set_latency`, `Fault::Slow`, in virtual time |
+//!
+//! Faults name the operation that they affect. Operations that change something are numbered
+//! from 1. All others (read, list, open, length, lock) have their own numbers.
 
 mod files;
 mod hold;
