@@ -121,6 +121,9 @@ pub trait State: Default + Serialize + DeserializeOwned + Send + 'static {
     /// # Panics
     /// A panic ends every node before this command. The corrected program applies it, so do not
     /// send it again. Correct all nodes in the same way, without a new [`VERSION`](Self::VERSION).
+    ///
+    /// [`Replicated::apply`] and `ended` return the log entry and the message of the panic. With
+    /// `panic = "abort"`, the process ends at once instead, and everything else is the same.
     fn apply(&mut self, command: Self::Command) -> Self::Output;
 
     /// The first version that knows this command. The default is [`VERSION`](Self::VERSION), so all
