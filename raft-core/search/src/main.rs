@@ -18,6 +18,20 @@
 //! result, so each combination is computed once (`tables.rs`). The search is breadth-first, so the
 //! path to a violation is short (`explore.rs`).
 //!
+//! # Results
+//!
+//! These searches completed without a violation. Any message may be lost. Logs hold at most two
+//! entries, except in the third row.
+//!
+//! | start | terms | messages in flight | crashes | duplicates | states |
+//! | --- | --- | --- | --- | --- | --- |
+//! | three empty nodes | 3 | 3 | 0 | 0 | 5,144,199 |
+//! | three empty nodes | 2 | 3 | 1 | 1 | 6,870,270 |
+//! | two voters, and a learner that becomes a voter | 2 | 2 | 1 | 0 | 1,801,755 |
+//! | three empty nodes, `--bound combined` | 3 | 3 | 1 | 1 | 110,714,398 |
+//!
+//! The first three take ten minutes and 565 MiB on two cores, the last one an hour and 9 GiB.
+//!
 //! # What the model simplifies
 //!
 //! - **Time.** Timeouts can come at any moment, and disks may be arbitrarily slow. To start an

@@ -9,6 +9,11 @@
 //! - [`linearizability`] checks the history of any system.
 //! - [`shrink`] makes a failing run smaller. [`trace_json`] and [`html`] show it.
 //! - [`trace_tla`] writes a run for the TLA+ specification of the core.
+//!
+//! In a run of the key-value store, three to six clients read and write single keys. In half of the
+//! runs, up to eight more clients use transactions, leases, locks and watches. For single keys, the
+//! checker searches for an order of the operations. For all others, it takes the order from the
+//! log.
 
 #![allow(
     clippy::indexing_slicing,
