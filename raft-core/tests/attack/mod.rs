@@ -2,7 +2,13 @@
 //! property test in `hostile.rs` and the fuzzer in `raft-core/fuzz` use this module.
 //!
 //! The driver writes what it reports as written. Otherwise it is unreliable: it answers late,
-//! partially or without a request, and crashes at any time. Peers send anything.
+//! partially or without a request, and crashes at any time. Peers send anything. The checks are:
+//!
+//! - nothing panics;
+//! - the driver can carry out every effect;
+//! - each entry is applied once, and each proposal and read ends once;
+//! - the node can recover from what is on its disk;
+//! - the same inputs produce the same effects.
 
 #![allow(unreachable_pub)] // Each user needs only a part.
 

@@ -1,5 +1,23 @@
 #![doc = include_str!("../README.md")]
 //!
+//! # Model
+//!
+//! Each file has two contents: what a reader sees (the page cache), and what is durable. Changes
+//! that are not yet durable are *pending*: writes, changes of length, and created, renamed and
+//! removed names. A sync makes the pending changes of one file, or the names of one directory,
+//! durable.
+//!
+//! A power failure makes any subset of the pending changes durable, and drops the rest. It can tear
+//! a write at sectors of 512 bytes or at any byte. Lost parts read as the old content or as zeros.
+//!
+//! This is stricter than Linux:
+//!
+//! - A length is durable only after `sync_all`, and a name only after `sync_dir`.
+//! - A later change can survive without an earlier one to the same file.
+//!
+//! Two things are taken for granted: a write does not change the bytes beside it, and writing the
+//! same bytes again to a sector keeps them.
+//!
 //! # Faults
 //!
 //! | fault | function |
