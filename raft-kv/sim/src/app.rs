@@ -170,6 +170,11 @@ pub(crate) trait App: Sized {
     /// Returns the number of open operations.
     fn open(&self) -> usize;
 
+    /// Returns the sum of the revisions that all watches have reached.
+    fn watched_revisions(&self) -> u64 {
+        0
+    }
+
     /// A local request was not accepted, because the node does not run.
     fn call_failed(&mut self, call: LocalRequest<Self>) {
         let _ = call;

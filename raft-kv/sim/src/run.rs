@@ -23,12 +23,8 @@ use crate::world::{Checked, World};
 const ENOUGH: u64 = 200;
 /// An operation of a client ends within this time, also if it cannot succeed.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
-/// The longest simulated checkpoint. `schedule_task` multiplies the time of the disk by four, which
-/// includes a hang of up to 4 seconds. A node applies only some entries meanwhile.
-const TASK_MAX: Duration = Duration::from_secs(16);
-/// How long watchers may read old revisions at the end. With very small history files and a long
-/// run, this can be too short.
-const WATCHERS_CATCH_UP: Duration = Duration::from_secs(10);
+/// A watcher that gets no further for this long is stuck, or has all revisions.
+const WATCHER_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -172,9 +168,19 @@ impl<A: App> World<A> {
         self.wait_for(Duration::from_secs(240), invariant, |world| {
             let processes = good.iter().map(|&host| &world.hosts[host].process);
             processes.flatten().all(is_settled)
-        })?;
-        // Watchers of old revisions may have waited for the same thing, and go on now.
-        self.run_until(self.now() + WATCHERS_CATCH_UP)
+        })
+    }
+
+    /// Runs as long as watchers get further. They may have waited for the history, and read it
+    /// slowly if its files are very small.
+    fn wait_for_watchers(&mut self) -> Checked {
+        loop {
+            let before = self.app.watched_revisions();
+            self.run_until(self.now() + WATCHER_PAUSE_MAX)?;
+            if self.app.watched_revisions() <= before {
+                return Ok(());
+            }
+        }
     }
 
     /// Checks liveness (L1 to L10). The faults end, and a majority of the nodes continues. The
@@ -213,7 +219,7 @@ impl<A: App> World<A> {
         })?;
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
-        self.wait_for(timeout * 20 + TASK_MAX, "L3 all nodes catch up", |world| {
+        self.wait_for(timeout * 20, "L3 all nodes catch up", |world| {
             world.have_caught_up(&core)
         })?;
         // The last membership change may complete only now, and change the leader.
@@ -249,6 +255,7 @@ impl<A: App> World<A> {
         self.check_dead_voters(&good)?;
         self.check_slow_nodes()?;
         self.wait_for_history(&good)?;
+        self.wait_for_watchers()?;
         Ok(good)
     }
 

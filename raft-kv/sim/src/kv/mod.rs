@@ -53,6 +53,7 @@ use raft_kv::store::{Settings, Store};
 use raft_kv::wire;
 use server::{Watching, header};
 use user::User;
+use watcher::Stream;
 
 /// Simulates a cluster of the key-value store. With `whole_trace`, the report has all trace
 /// records.
@@ -350,6 +351,11 @@ impl App for Kv {
 
     fn open(&self) -> usize {
         self.open
+    }
+
+    fn watched_revisions(&self) -> u64 {
+        let streams = self.clients.iter().flat_map(|client| client.user.streams());
+        streams.map(Stream::reached).sum()
     }
 
     fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult {

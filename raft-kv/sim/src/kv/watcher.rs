@@ -154,9 +154,9 @@ impl Watcher {
         if self.rng.u8(0..3) == 0 && !self.streams.is_empty() {
             let which = self.rng.usize(0..self.streams.len());
             let before = &self.streams[which];
-            if let Some(from) = before.next() {
+            if !before.has_failed() {
                 return Watch {
-                    from,
+                    from: before.reached(),
                     ..before.watch.clone()
                 };
             }
@@ -198,22 +198,21 @@ impl Stream {
         }
     }
 
-    /// Returns the revision from which a watch can continue, or `None` if it has failed.
-    fn next(&self) -> Option<Revision> {
-        let mut next = self.watch.from;
-        for (_, message) in &self.messages {
-            match message {
-                WatchMessage::Changes {
-                    changes,
-                    unfinished,
-                } => {
-                    let last = changes.last()?.revision;
-                    next = last + u64::from(!unfinished);
-                }
-                WatchMessage::Progress { revision } => next = revision + 1,
-                WatchMessage::Ended(_) => return None,
-            }
-        }
-        Some(next)
+    /// Returns the first revision that the watch has not received completely.
+    pub(super) fn reached(&self) -> Revision {
+        let mut messages = self.messages.iter().rev();
+        let reached = messages.find_map(|(_, message)| match message {
+            WatchMessage::Changes {
+                changes,
+                unfinished,
+            } => Some(changes.last()?.revision + u64::from(!unfinished)),
+            WatchMessage::Progress { revision } => Some(revision + 1),
+            WatchMessage::Ended(_) => None,
+        });
+        reached.unwrap_or(self.watch.from)
+    }
+
+    fn has_failed(&self) -> bool {
+        matches!(self.messages.last(), Some((_, WatchMessage::Ended(_))))
     }
 }

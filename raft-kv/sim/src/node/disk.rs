@@ -36,10 +36,15 @@ impl<A: App> Process<A> {
 impl<A: App> World<A> {
     /// Draws the duration of a disk operation.
     pub(crate) fn disk_time(&mut self, host: usize) -> Duration {
+        self.disk_time_of(host, 1)
+    }
+
+    /// Draws the duration of several disk operations. Only the first waits for a disk that hangs.
+    pub(crate) fn disk_time_of(&mut self, host: usize, operations: u32) -> Duration {
         let (least, most) = self.setup.tuning.write;
         let machine = &self.hosts[host];
         let wait = machine.stalled_until.saturating_sub(self.events.now());
-        wait + between(&mut self.rngs.disk, least, most) * machine.slow
+        wait + between(&mut self.rngs.disk, least, most) * machine.slow * operations
     }
 
     /// Starts to write everything that waits, if the disk is idle.

@@ -2,7 +2,6 @@
 //! Their tasks are the production code.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use raft_core::LogId;
 use raft_log::Log;
@@ -141,12 +140,12 @@ impl<A: App> World<A> {
 
     fn schedule_task(&mut self, host: usize, lane: Lane) {
         let epoch = self.hosts[host].epoch;
-        let pace = match lane {
+        let operations = match lane {
             // These write a whole file and sync several times.
             Lane::Take | Lane::History => 4,
             Lane::Send | Lane::Receive | Lane::Load => 1,
         };
-        let delay: Duration = self.disk_time(host) * pace;
+        let delay = self.disk_time_of(host, operations);
         self.events
             .schedule_in(delay, Event::SnapshotTask { host, epoch, lane });
     }
