@@ -138,13 +138,10 @@ impl<F: Files> Preparer<F> {
         &mut self,
         compacted: impl IntoIterator<Item = (u64, Option<u32>)>,
     ) -> Result<(), Failure> {
-        let mut removed = Vec::new();
-        for (number, size) in compacted {
-            // A file of another size cannot be reused, nor one that a reader still needs.
-            if size != Some(self.size) || !self.spares.keep(number) {
-                removed.push(number);
-            }
-        }
+        // A file of another size cannot be reused, nor one that a reader still needs.
+        let with_use = |(number, size)| (number, size == Some(self.size));
+        let released = compacted.into_iter().map(with_use).collect();
+        let removed = self.spares.keep(released, self.full);
         self.segment_dir.remove(removed)
     }
 

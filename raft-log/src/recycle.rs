@@ -10,49 +10,68 @@ use crate::files::Files;
 use crate::segment::SegmentDir;
 use crate::superblock::SuperblockFacts;
 
-/// How many files of compacted segments are kept. Each filled segment needs one new file, so this
-/// covers the time between compactions: a log that is compacted every one or two segments never
-/// writes zeros again.
-pub(crate) const SPARES_MAX: usize = 2;
+/// This many files of compacted segments are always kept, also when the log is opened.
+const SPARES_MIN: usize = 2;
 
-/// The numbers in the names of the spare files.
+/// The spare files.
 #[derive(Debug, Default)]
-pub(crate) struct SpareSegments(VecDeque<u64>);
+pub(crate) struct SpareSegments {
+    /// The numbers in their names.
+    numbers: VecDeque<u64>,
+    /// How many segments the last compaction released.
+    last_released: usize,
+}
 
 impl SpareSegments {
-    /// Keeps a file, unless there are enough. Returns whether it was kept.
-    pub(crate) fn keep(&mut self, number: u64) -> bool {
-        let fits = self.0.len() < SPARES_MAX;
-        if fits {
-            self.0.push_back(number);
+    /// Keeps files of compacted segments, and returns the others. Each comes with whether it can be
+    /// reused.
+    ///
+    /// The log will probably fill as many segments before the next compaction as before the last
+    /// one. Without a spare file for each, it would write them twice: zeros, then records.
+    pub(crate) fn keep(&mut self, released: Vec<(u64, bool)>, is_disk_full: bool) -> Vec<u64> {
+        // The previous compaction sets the limit, so a log that has grown once returns its space.
+        // The factor allows for compactions at uneven intervals.
+        let limit = match is_disk_full {
+            true => SPARES_MIN,
+            false => SPARES_MIN.max(2 * self.last_released),
+        };
+        if !released.is_empty() {
+            self.last_released = released.len();
         }
-        fits
+        let mut removed = Vec::new();
+        for (number, is_reusable) in released {
+            match is_reusable && self.numbers.len() < limit {
+                true => self.numbers.push_back(number),
+                false => removed.push(number),
+            }
+        }
+        removed
     }
 
     /// Keeps a file that has the name of the next segment. It does not count towards the limit.
     pub(crate) fn keep_next(&mut self, number: u64) {
-        self.0.push_front(number);
+        self.numbers.push_front(number);
     }
 
     /// Takes the file that becomes segment `number`. A file that already has this name comes first,
     /// because another one could not be renamed to it.
     pub(crate) fn take(&mut self, number: u64) -> Option<u64> {
-        let nth = self.0.iter().position(|&spare| spare == number);
+        let nth = self.numbers.iter().position(|&spare| spare == number);
         // Any other file can be renamed. The oldest is as good as the newest.
-        let taken = self.0.remove(nth.unwrap_or(0));
+        let taken = self.numbers.remove(nth.unwrap_or(0));
         assert!(
-            self.0.iter().all(|&spare| spare < number),
+            self.numbers.iter().all(|&spare| spare < number),
             "a spare file has the name of a compacted segment"
         );
         taken
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.numbers.is_empty()
     }
 
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = u64> {
-        std::mem::take(&mut self.0).into_iter()
+        std::mem::take(&mut self.numbers).into_iter()
     }
 }
 
@@ -79,10 +98,12 @@ pub(crate) fn choose_spares<F: Files>(
         let usable = number <= next && is_reusable(segment_dir, number, size);
         if usable && number == next {
             spares.keep_next(number);
-        } else if !usable || spares.0.iter().filter(|&&spare| spare < next).count() >= SPARES_MAX {
+        } else if !usable
+            || spares.numbers.iter().filter(|&&spare| spare < next).count() >= SPARES_MIN
+        {
             removed.push(number);
         } else {
-            spares.0.push_back(number);
+            spares.numbers.push_back(number);
         }
     }
     removed.reverse();

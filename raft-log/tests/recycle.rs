@@ -37,12 +37,29 @@ fn a_compacted_file_becomes_the_next_segment() {
     );
     rotate(&mut log, 20);
     log.compact(log.last_index()).unwrap();
-    assert!(numbers(&disk).len() <= 4, "in use, ready, two spare");
+    assert_eq!(
+        numbers(&disk).len(),
+        6,
+        "in use, ready, and twice two spare"
+    );
     let (first, last) = (log.first_index(), log.last_index());
     drop(log);
     let (log, recovery) = recover(&disk);
     assert_eq!((recovery.first_index, recovery.last_index), (first, last));
     drop(log);
+}
+
+/// New files are filled with zeros, which would double the written data.
+#[test]
+fn a_log_that_is_compacted_regularly_needs_no_new_files() {
+    let disk = SimDisk::new();
+    let mut log = open(&disk);
+    for (round, segments) in [12, 12, 8, 12, 7, 11].into_iter().enumerate() {
+        let files = numbers(&disk).len();
+        rotate(&mut log, segments);
+        assert!(round < 2 || numbers(&disk).len() == files, "round {round}");
+        log.compact(log.last_index()).unwrap();
+    }
 }
 
 /// In larger segments, the bytes after the first page stay. Clearing them would double the written
