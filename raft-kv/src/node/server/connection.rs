@@ -151,7 +151,7 @@ pub(crate) struct StatusRequest {
     user: Bytes,
     /// The size of the data directory, in bytes.
     disk_bytes: u64,
-    answers: Vec<Responder>,
+    responders: Vec<Responder>,
 }
 
 impl Service {
@@ -176,8 +176,8 @@ impl Service {
         if is_secret && !is_admin && !may_monitor(&request.user) {
             node.hide_sizes();
         }
-        for answer in request.answers {
-            answer.send(header, Ok(Reply::Status(Box::new(node.clone()))));
+        for responder in request.responders {
+            responder.send(header, Ok(Reply::Status(Box::new(node.clone()))));
         }
     }
 }
@@ -347,7 +347,7 @@ impl Connection {
                 }
             };
             let busy = permit.is_busy();
-            let answer = Responder {
+            let responder = Responder {
                 request_id,
                 outgoing: self.outgoing.clone(),
                 permit,
@@ -356,14 +356,14 @@ impl Connection {
             match admitted {
                 // Answer once, then close. Who may do nothing must not keep the node busy.
                 Err(error) if error.is_about_stranger() => {
-                    answer.send(self.service.observed().header, Err(error));
+                    responder.send(self.service.observed().header, Err(error));
                     self.forward(batch).await?;
                     return Err(Closed);
                 }
                 _ if busy => {
-                    answer.send(self.service.observed().header, Err(RequestError::Busy));
+                    responder.send(self.service.observed().header, Err(RequestError::Busy));
                 }
-                admitted => self.pass_on(admitted, answer, &mut batch).await?,
+                admitted => self.pass_on(admitted, responder, &mut batch).await?,
             }
         }
         self.forward(batch).await
@@ -373,12 +373,12 @@ impl Connection {
     async fn pass_on(
         &self,
         admitted: Result<Admitted, RequestError>,
-        answer: Responder,
+        responder: Responder,
         batch: &mut Batch,
     ) -> Result<(), Closed> {
         match admitted {
             Ok(Admitted::Write(payload)) => {
-                batch.writes.push((payload, ClientWrite::Client(answer)));
+                batch.writes.push((payload, ClientWrite::Client(responder)));
             }
             Ok(Admitted::Read {
                 asking,
@@ -387,23 +387,23 @@ impl Connection {
             }) => batch.reads.push(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: self.reader(asking, answer),
+                waiter: self.reader(asking, responder),
             }),
-            Ok(Admitted::Status) => batch.statuses.push(answer),
+            Ok(Admitted::Status) => batch.statuses.push(responder),
             // These two may take long. They run in other tasks, so the connection keeps serving
             // requests.
-            Ok(Admitted::Admin(admin)) => self.administer(admin, answer),
-            Ok(Admitted::Backup { id, offset, base }) => self.back_up(id, offset, base, answer),
+            Ok(Admitted::Admin(admin)) => self.administer(admin, responder),
+            Ok(Admitted::Backup { id, offset, base }) => self.back_up(id, offset, base, responder),
             Ok(Admitted::Watch(watch)) => {
                 self.service.traffic.watched();
                 // It is counted now, and not when it is answered.
                 let asked = None;
-                let answer = Responder { asked, ..answer };
+                let responder = Responder { asked, ..responder };
                 let caller = self.caller();
                 let begin = WatchChange::Begin {
                     caller,
                     watch,
-                    answer,
+                    responder,
                 };
                 self.pass_watch(begin).await?;
             }
@@ -412,22 +412,26 @@ impl Connection {
                 let last = Responder {
                     request_id: request,
                     asked: None,
-                    ..answer
+                    ..responder
                 };
-                self.pass_watch(WatchChange::End { answer: last }).await?;
+                self.pass_watch(WatchChange::End { responder: last })
+                    .await?;
             }
             Ok(Admitted::WatchProgress { request, revision }) => {
                 // Progress is a message of the watch, so it has the id of that request.
-                let answer = Responder {
+                let responder = Responder {
                     request_id: request,
-                    ..answer
+                    ..responder
                 };
-                let progress = WatchChange::Progress { answer, revision };
+                let progress = WatchChange::Progress {
+                    responder,
+                    revision,
+                };
                 self.pass_watch(progress).await?;
             }
             Err(error) => {
                 let header = self.service.observed().header;
-                answer.send(header, Err(error));
+                responder.send(header, Err(error));
             }
         }
         Ok(())
@@ -448,11 +452,11 @@ impl Connection {
         })
     }
 
-    fn reader(&self, asking: StoreRead, answer: Responder) -> ClientRead {
+    fn reader(&self, asking: StoreRead, responder: Responder) -> ClientRead {
         ClientRead::Client(StoreQuestion {
             asking,
             user: self.user(),
-            answer,
+            responder,
         })
     }
 
@@ -476,7 +480,7 @@ impl Connection {
     }
 
     /// Runs a command of an operator in a separate task, because it may take long.
-    fn administer(&self, admin: Admin, answer: Responder) {
+    fn administer(&self, admin: Admin, responder: Responder) {
         let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
         tokio::spawn(async move {
             // Each command depends on the members that the one before has left.
@@ -484,13 +488,13 @@ impl Connection {
             let done = admin::run(&service, &inbox, &caller, admin).await;
             drop(turn);
             let header = service.observed().header;
-            answer.send(header, done.map(Reply::Admin));
+            responder.send(header, done.map(Reply::Admin));
         });
     }
 
     /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
     /// yet.
-    fn back_up(&self, id: u64, offset: u64, base: u64, answer: Responder) {
+    fn back_up(&self, id: u64, offset: u64, base: u64, responder: Responder) {
         let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
         tokio::spawn(async move {
             let chunk = service
@@ -501,7 +505,7 @@ impl Connection {
                 service.traffic.backed_up();
             }
             let header = service.observed().header;
-            answer.send(header, chunk.map(Reply::Backup));
+            responder.send(header, chunk.map(Reply::Backup));
         });
     }
 
@@ -521,7 +525,7 @@ impl Connection {
             let request = LoopRequest::Status(StatusRequest {
                 user: self.user(),
                 disk_bytes: self.service.disk_use.bytes().await,
-                answers: statuses,
+                responders: statuses,
             });
             self.inbox.send(request).await.map_err(|_| Closed)?;
         }
@@ -560,16 +564,16 @@ pub(super) mod tests {
     #[test]
     fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
         let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), "eve".into());
-        let (outgoing, mut answers) = mpsc::unbounded_channel();
+        let (outgoing, mut responses) = mpsc::unbounded_channel();
         let (header, value) = (Header::default(), Bytes::from(vec![0; 1 << 20]));
         let ask = |response| {
-            let answer = Responder {
+            let responder = Responder {
                 request_id: 7,
                 outgoing: outgoing.clone(),
                 permit: quota.try_take(0).unwrap(),
                 asked: None,
             };
-            answer.respond(response);
+            responder.respond(response);
         };
         for _ in 0..100 {
             ask(PreparedResponse::Applied(header, value.clone().into()));
@@ -588,7 +592,7 @@ pub(super) mod tests {
             let body = Ok(reply);
             ask(PreparedResponse::Response(Response { header, body }));
         }
-        let unread: Vec<Outgoing> = std::iter::from_fn(|| answers.try_recv().ok()).collect();
+        let unread: Vec<Outgoing> = std::iter::from_fn(|| responses.try_recv().ok()).collect();
         let errors: Vec<_> = unread
             .iter()
             .filter_map(|all| all.response.error())
@@ -599,7 +603,7 @@ pub(super) mod tests {
 
         drop(unread);
         ask(PreparedResponse::Applied(header, value.into()));
-        assert_eq!(answers.try_recv().unwrap().response.error(), None);
+        assert_eq!(responses.try_recv().unwrap().response.error(), None);
     }
 
     /// Otherwise, a client could send them faster than the node loop processes them.
@@ -615,7 +619,7 @@ pub(super) mod tests {
         );
         service.rules.send_replace(Some(Arc::default()));
         let (inbox, mut arrivals) = mpsc::channel(1);
-        let (outgoing, _answers) = mpsc::unbounded_channel();
+        let (outgoing, _responses) = mpsc::unbounded_channel();
         let caller = Some(Caller::default());
         let connection = Connection::open(Arc::new(service), inbox, caller, outgoing).await;
         let connection = connection.unwrap();
@@ -641,8 +645,8 @@ pub(super) mod tests {
     fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
         let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), Bytes::new());
         let is_free = || quota.try_take(1 << 30).is_some();
-        let (outgoing, mut answers) = mpsc::unbounded_channel();
-        let answer = || Responder {
+        let (outgoing, mut responses) = mpsc::unbounded_channel();
+        let responder = || Responder {
             request_id: 7,
             outgoing: outgoing.clone(),
             permit: quota.try_take(0).unwrap(),
@@ -657,7 +661,7 @@ pub(super) mod tests {
                 from: 0,
                 want_previous: false,
             };
-            handle.begin(answer(), caller, watch, &store, header);
+            handle.begin(responder(), caller, watch, &store, header);
         };
 
         let revoked = Caller {
@@ -667,18 +671,18 @@ pub(super) mod tests {
         };
         begin(&revoked);
         assert!(!is_free());
-        let refusal = answers.try_recv().unwrap();
+        let refusal = responses.try_recv().unwrap();
         assert!(refusal.response.error().is_some());
         drop(refusal);
         assert!(is_free());
 
         // A watch that has started gets no answer, only changes.
         begin(&Caller::default());
-        assert!(is_free() && answers.try_recv().is_err());
+        assert!(is_free() && responses.try_recv().is_err());
         assert_eq!(streams.count(), 1);
-        handle.end(answer(), header);
+        handle.end(responder(), header);
         assert!(!is_free());
-        assert_eq!(answers.try_recv().unwrap().request_id, 7);
+        assert_eq!(responses.try_recv().unwrap().request_id, 7);
         assert!(is_free());
         assert_eq!(streams.count(), 0);
     }

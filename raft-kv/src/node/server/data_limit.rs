@@ -30,8 +30,8 @@ impl Service {
                 batch.push((command, waiter));
                 continue;
             };
-            let answer = match waiter.into_client() {
-                Ok(answer) => answer,
+            let responder = match waiter.into_client() {
+                Ok(responder) => responder,
                 // Commands of the node itself are never refused.
                 Err(process) => {
                     batch.push((command, process));
@@ -41,8 +41,8 @@ impl Service {
             // If it is a retry and was applied before, the client gets the first reply.
             let sender = wire::split_command(&command).map(|(sender, _)| sender);
             match sender.ok().and_then(|sender| machine.known(sender)) {
-                Some(outcome) => answer.respond(response::for_applied(header, outcome)),
-                None => answer.send(header, Err(error)),
+                Some(outcome) => responder.respond(response::for_applied(header, outcome)),
+                None => responder.send(header, Err(error)),
             }
         }
     }

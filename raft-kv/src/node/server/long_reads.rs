@@ -98,7 +98,7 @@ impl Running {
         while now < stop
             && let Some((user, read)) = self.next()
         {
-            if !read.answer.is_closed() {
+            if !read.responder.is_closed() {
                 read.answer(&view, Some(&mut copy), archive, Ok(()));
             }
             let work = now.elapsed().as_micros();
@@ -162,7 +162,7 @@ mod tests {
             reads.add(StoreQuestion {
                 asking: StoreRead::Query(Query::new(KeyRange::Prefix("k".into()))),
                 user: "web".into(),
-                answer: responder(number, &outgoing),
+                responder: responder(number, &outgoing),
             });
             // The thread may still be busy with earlier reads.
             reads.begin(&store, &Archive::default(), view);
@@ -188,7 +188,7 @@ mod tests {
         reads.add(StoreQuestion {
             asking: StoreRead::Access,
             user: "web".into(),
-            answer: responder(11, &outgoing),
+            responder: responder(11, &outgoing),
         });
         reads.stop(&mut store, view);
         assert!(answers.recv().await.unwrap().response.error().is_some());

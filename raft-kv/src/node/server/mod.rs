@@ -269,7 +269,7 @@ impl Service {
                             evicted,
                         });
                     }
-                    body => question.answer.send(header, body),
+                    body => question.responder.send(header, body),
                 }
             }
             (read, _) => read.done(context, Ok(())),

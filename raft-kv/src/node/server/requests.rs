@@ -128,7 +128,7 @@ pub(crate) struct StoreQuestion {
     pub(super) asking: StoreRead,
     /// Who asks.
     pub(super) user: Bytes,
-    pub(super) answer: Responder,
+    pub(super) responder: Responder,
 }
 
 impl StoreQuestion {
@@ -161,7 +161,7 @@ impl StoreQuestion {
             &self.asking,
             result,
         );
-        self.answer
+        self.responder
             .send(status::header(view, store.as_deref()), body);
     }
 }

@@ -63,7 +63,7 @@ impl ValueReads {
 
 impl ValueRead {
     fn answer(mut self) {
-        if self.question.answer.is_closed() {
+        if self.question.responder.is_closed() {
             return;
         }
         let mut kvs = self.reply.kvs.iter_mut();
@@ -78,6 +78,6 @@ impl ValueRead {
             Ok(())
         });
         let body = added.map(|()| Reply::Query(self.reply));
-        self.question.answer.send(self.header, body);
+        self.question.responder.send(self.header, body);
     }
 }

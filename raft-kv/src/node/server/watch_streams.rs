@@ -245,14 +245,14 @@ pub(super) enum WatchChange {
     Begin {
         caller: Caller,
         watch: Watch,
-        answer: Responder,
+        responder: Responder,
     },
     /// The answer is the last message of the watch.
-    End { answer: Responder },
+    End { responder: Responder },
     /// Report the progress of the watch. The request gets no answer of its own, but holds its share
     /// of the quotas until it is processed.
     Progress {
-        answer: Responder,
+        responder: Responder,
         revision: Revision,
     },
 }
@@ -265,26 +265,29 @@ impl Service {
         replica: &Replica<NodeMachine, ClientWrite, ClientRead>,
     ) {
         let header = self.observed().header;
-        let (caller, watch, answer) = match change {
+        let (caller, watch, responder) = match change {
             WatchChange::Begin {
                 caller,
                 watch,
-                answer,
-            } => (caller, watch, answer),
-            WatchChange::End { answer } => return watches.end(answer, header),
-            WatchChange::Progress { answer, revision } => {
-                return watches.request_progress(answer.request_id, revision);
+                responder,
+            } => (caller, watch, responder),
+            WatchChange::End { responder } => return watches.end(responder, header),
+            WatchChange::Progress {
+                responder,
+                revision,
+            } => {
+                return watches.request_progress(responder.request_id, revision);
             }
         };
         // The state may be that of a backup, and the client still that of the old cluster.
         if let Some(why) = replica.waits_for() {
-            return answer.send(header, Err(RequestError::NotFormed(why)));
+            return responder.send(header, Err(RequestError::NotFormed(why)));
         }
         let cluster = replica.view().cluster.0;
         let header = Header { cluster, ..header };
         // Admission refuses watches of other state machines.
         if let Some(store) = replica.machine().store() {
-            watches.begin(answer, &caller, watch, store, header);
+            watches.begin(responder, &caller, watch, store, header);
         }
     }
 }
@@ -293,13 +296,13 @@ impl WatchHandle {
     /// Starts a watch. Answers the request only if that fails.
     pub(super) fn begin(
         &self,
-        answer: Responder,
+        responder: Responder,
         caller: &Caller,
         watch: Watch,
         store: &Store,
         header: Header,
     ) {
-        let id = (self.connection, answer.request_id);
+        let id = (self.connection, responder.request_id);
         let mut shared = lock(&self.shared);
         let failure = if shared.stopping {
             Some(Ok(ENDED))
@@ -313,7 +316,7 @@ impl WatchHandle {
         // With the answer, the channel may be dropped. The messages in it lock again.
         drop(shared);
         if let Some(body) = failure {
-            answer.send(header, body);
+            responder.send(header, body);
         }
     }
 
@@ -325,10 +328,10 @@ impl WatchHandle {
 
     /// Ends the watch that the answer is for, and confirms that to the client even if the watch
     /// does not exist.
-    pub(super) fn end(&self, answer: Responder, header: Header) {
-        let id = (self.connection, answer.request_id);
+    pub(super) fn end(&self, responder: Responder, header: Header) {
+        let id = (self.connection, responder.request_id);
         lock(&self.shared).watches.end(id);
-        answer.send(header, Ok(ENDED));
+        responder.send(header, Ok(ENDED));
     }
 }
 
