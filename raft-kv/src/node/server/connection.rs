@@ -12,21 +12,17 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admission::{Admission, Admitted, has_no_user};
+use super::admission::{Admission, Admitted, MachineKind, has_no_user};
 use super::metrics::{Asked, Kind};
 use super::quota::{ConnectionQuota, Permit};
 use super::reads::StoreRead;
-use super::requests::{LoopRequest, RequestQueue};
+use super::requests::{LoopRequest, RequestQueue, StatusRequest};
 use super::response::PreparedResponse;
 use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
 use super::{ClientRead, ClientWrite, Service, StoreQuestion, admin};
-use crate::access::{Caller, Rules, may_monitor};
+use crate::access::{Caller, Rules};
 use crate::api::{Admin, CommandReply, Header, Reply, Request, RequestError, Response};
 use crate::node::replica::ReadRequest;
-use crate::node::server::admission::MachineKind;
-use crate::node::status::Inspection;
-use crate::node::{NodeMachine, status};
-use crate::store::Store;
 
 /// How often the end of a token is checked, while its client sends nothing.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -144,42 +140,6 @@ pub(super) struct Arrived {
     pub(super) command: Bytes,
     /// The size of the request, in bytes.
     pub(super) bytes: usize,
-}
-
-/// Requests of one client for the status of the node.
-pub(crate) struct StatusRequest {
-    user: Bytes,
-    /// The size of the data directory, in bytes.
-    disk_bytes: u64,
-    responders: Vec<Responder>,
-}
-
-impl Service {
-    /// Answers requests for the status.
-    pub(in crate::node) fn report_status(
-        &self,
-        request: StatusRequest,
-        inspection: &Inspection<'_, NodeMachine, ClientWrite, ClientRead>,
-    ) {
-        let machine = inspection.replica.machine();
-        let (store, disk_bytes) = (machine.store(), request.disk_bytes);
-        let (header, mut node) =
-            status::of_machine(inspection, machine, store, disk_bytes, self.state_max);
-        let has_caught_up = self.observed().has_caught_up;
-        // With a hash of the whole state, a user could check a guess of a secret value.
-        let is_secret = |store: &Store| store.rules().is_closed() || !has_caught_up;
-        let is_secret = store.is_some_and(is_secret);
-        let is_admin = store.is_some_and(|store| store.rules().is_admin(&request.user));
-        if is_secret && !is_admin {
-            node.hashes.clear();
-        }
-        if is_secret && !is_admin && !may_monitor(&request.user) {
-            node.hide_sizes();
-        }
-        for responder in request.responders {
-            responder.send(header, Ok(Reply::Status(Box::new(node.clone()))));
-        }
-    }
 }
 
 /// Where the requests of a connection come from.
@@ -545,7 +505,7 @@ pub(super) mod tests {
     use crate::access::Token;
     use crate::api::{KeyRange, KeyValue, QueryReply, Watch};
     use crate::node::NodeConfig;
-    use crate::store::Settings;
+    use crate::store::{Settings, Store};
 
     pub(in super::super) fn responder(
         request_id: u64,

@@ -48,9 +48,9 @@ use super::network::client_connections_max;
 use super::peers::Dialer;
 use super::replica::Freshness;
 use super::security::was_closed;
-use super::status::access_state;
+use super::status::{Inspection, access_state};
 use super::{NodeConfig, NodeMachine, StateMachine, status};
-use crate::access::{Caller, Rules};
+use crate::access::{Caller, Rules, may_monitor};
 use crate::api::{Header, MemberAddresses, Reply, Request, RequestError};
 use crate::store::{CLOCK_STEP_MS, Store};
 pub(super) use admin::authorize_admin;
@@ -63,7 +63,7 @@ pub(super) use membership_change::MemberCommand;
 use metrics::{StoreMetrics, Traffic};
 use quota::Quota;
 pub(super) use requests::{ClientRead, ClientWrite};
-use requests::{Context, RequestQueue, StoreQuestion};
+use requests::{Context, RequestQueue, StatusRequest, StoreQuestion};
 pub(super) use socket::serve;
 use value_reads::{ValueRead, ValueReads};
 use watch_streams::WatchStreams;
@@ -275,6 +275,32 @@ impl Service {
             (read, _) => read.done(context, Ok(())),
         }
         None
+    }
+
+    /// Answers requests for the status.
+    pub(super) fn report_status(
+        &self,
+        request: StatusRequest,
+        inspection: &Inspection<'_, NodeMachine, ClientWrite, ClientRead>,
+    ) {
+        let machine = inspection.replica.machine();
+        let (store, disk_bytes) = (machine.store(), request.disk_bytes);
+        let (header, mut node) =
+            status::of_machine(inspection, machine, store, disk_bytes, self.state_max);
+        let has_caught_up = self.observed().has_caught_up;
+        // With a hash of the whole state, a user could check a guess of a secret value.
+        let is_secret = |store: &Store| store.rules().is_closed() || !has_caught_up;
+        let is_secret = store.is_some_and(is_secret);
+        let is_admin = store.is_some_and(|store| store.rules().is_admin(&request.user));
+        if is_secret && !is_admin {
+            node.hashes.clear();
+        }
+        if is_secret && !is_admin && !may_monitor(&request.user) {
+            node.hide_sizes();
+        }
+        for responder in request.responders {
+            responder.send(header, Ok(Reply::Status(Box::new(node.clone()))));
+        }
     }
 
     /// Sends the addresses of the members to the clients. Called after a membership change is

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft_core::{LogId, NodeId, Status, Term};
 use tokio::sync::{mpsc, oneshot};
 
-use super::connection::{Responder, StatusRequest};
+use super::connection::Responder;
 use super::long_writes;
 use super::membership_change::MemberCommand;
 use super::reads::{self, StoreRead};
@@ -81,6 +81,14 @@ impl LoopRequest {
             _ => 1,
         }
     }
+}
+
+/// Requests of one client for the status of the node.
+pub(crate) struct StatusRequest {
+    pub(super) user: Bytes,
+    /// The size of the data directory, in bytes.
+    pub(super) disk_bytes: u64,
+    pub(super) responders: Vec<Responder>,
 }
 
 /// The outcome of a membership change.
