@@ -232,8 +232,8 @@ impl FakeCluster {
     }
 
     /// Reads the store.
-    pub fn store<T>(&self, look: impl FnOnce(&Sessions<Store>) -> T) -> T {
-        look(&lock(&self.shared).store)
+    pub fn store<T>(&self, inspect: impl FnOnce(&Sessions<Store>) -> T) -> T {
+        inspect(&lock(&self.shared).store)
     }
 
     /// The number of connections that were opened, at all nodes.
@@ -347,7 +347,7 @@ fn answer(
         }
         request => return shared.answer(node, sender, frame.request_id, request),
     }
-    shared.tell();
+    shared.notify_watchers();
     true
 }
 
@@ -370,7 +370,7 @@ impl FakeState {
         let sent = sender
             .try_send(wire::kind::RESPONSE, request_id, chunks)
             .is_ok();
-        self.tell();
+        self.notify_watchers();
         sent
     }
 
@@ -400,7 +400,7 @@ impl FakeState {
                 })
             }
             Request::Lease(_) if !leads => Fate::answer(Err(self.not_leader())),
-            Request::Lease(question) => Fate::answer(self.question(&question)),
+            Request::Lease(request) => Fate::answer(self.lease_request(&request)),
             Request::Watch(_) | Request::Unwatch { .. } | Request::WatchProgress { .. } => {
                 Fate::Silence
             }
@@ -580,7 +580,7 @@ async fn pass_time(shared: Arc<Mutex<FakeState>>) {
         for operation in shared.store.tick(leading, elapsed) {
             shared.apply(&leaders(operation));
         }
-        shared.tell();
+        shared.notify_watchers();
     }
 }
 
@@ -596,13 +596,13 @@ fn leaders(operation: Operation) -> Command {
 
 impl FakeState {
     /// Answers a request about leases, as the leader.
-    fn question(&mut self, question: &LeaseRequest) -> Result<Reply, RequestError> {
+    fn lease_request(&mut self, request: &LeaseRequest) -> Result<Reply, RequestError> {
         let listed = |limit: u64| match usize::try_from(limit) {
             Ok(0) | Err(_) => LISTED_MAX,
             Ok(limit) => limit.min(LISTED_MAX),
         };
         let store = &mut self.store;
-        Ok(Reply::Lease(match question {
+        Ok(Reply::Lease(match request {
             LeaseRequest::Info { lease, after } => {
                 LeaseReply::Info(store.lease(*lease, after, 1 << 20))
             }
@@ -638,7 +638,7 @@ impl FakeState {
     }
 
     /// Sends new changes to the watchers.
-    fn tell(&mut self) {
+    fn notify_watchers(&mut self) {
         loop {
             let now = self.watchers.begun.elapsed().as_millis();
             let now = u64::try_from(now).unwrap_or(u64::MAX);

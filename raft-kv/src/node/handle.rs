@@ -269,7 +269,7 @@ impl<M: StateMachine> NodeHandle<M> {
         Err(NodeError::NotDone(why))
     }
 
-    /// Reads the state. The read is linearizable: `look` sees all commands that were acknowledged
+    /// Reads the state. The read is linearizable: `inspect` sees all commands that were acknowledged
     /// on any node before this call. It runs in the node loop, so it should take less than a
     /// millisecond.
     ///
@@ -277,14 +277,14 @@ impl<M: StateMachine> NodeHandle<M> {
     /// See [`NodeError`].
     ///
     /// # Panics
-    /// If `look` panics. The node continues.
-    pub async fn read<T, L>(&self, look: L) -> Result<T, NodeError>
+    /// If `inspect` panics. The node continues.
+    pub async fn read<T, F>(&self, inspect: F) -> Result<T, NodeError>
     where
         T: Send + 'static,
-        L: FnOnce(&M) -> T + Send + 'static,
+        F: FnOnce(&M) -> T + Send + 'static,
     {
-        let look = |machine: &NodeMachine| look(state_of(machine));
-        self.look(Freshness::LinearizableHere, look).await
+        let inspect = |machine: &NodeMachine| inspect(state_of(machine));
+        self.read_with(Freshness::LinearizableHere, inspect).await
     }
 
     /// Reads the state that this node has now. It may lack the newest commands. This asks no other
@@ -294,14 +294,14 @@ impl<M: StateMachine> NodeHandle<M> {
     /// See [`NodeError`].
     ///
     /// # Panics
-    /// If `look` panics. The node continues.
-    pub async fn read_local<T, L>(&self, look: L) -> Result<T, NodeError>
+    /// If `inspect` panics. The node continues.
+    pub async fn read_local<T, F>(&self, inspect: F) -> Result<T, NodeError>
     where
         T: Send + 'static,
-        L: FnOnce(&M) -> T + Send + 'static,
+        F: FnOnce(&M) -> T + Send + 'static,
     {
-        let look = |machine: &NodeMachine| look(state_of(machine));
-        self.look(Freshness::Stale, look).await
+        let inspect = |machine: &NodeMachine| inspect(state_of(machine));
+        self.read_with(Freshness::Stale, inspect).await
     }
 
     /// Reads the state of this node like [`read`](Self::read), and returns it with all commands
@@ -312,28 +312,28 @@ impl<M: StateMachine> NodeHandle<M> {
     /// See [`NodeError`].
     ///
     /// # Panics
-    /// If `look` panics. The node continues.
-    pub async fn follow<T, L>(&self, look: L) -> Result<(T, Changes), NodeError>
+    /// If `inspect` panics. The node continues.
+    pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), NodeError>
     where
         T: Send + 'static,
-        L: FnOnce(&M) -> T + Send + 'static,
+        F: FnOnce(&M) -> T + Send + 'static,
     {
-        let look = |machine: &NodeMachine| {
+        let inspect = |machine: &NodeMachine| {
             let changes = Changes(Some(machine.follow()));
-            (look(state_of(machine)), changes)
+            (inspect(state_of(machine)), changes)
         };
-        self.look(Freshness::LinearizableHere, look).await
+        self.read_with(Freshness::LinearizableHere, inspect).await
     }
 
     /// Reads, and tries again until it succeeds or the time is over.
-    async fn look<T, L>(&self, freshness: Freshness, mut look: L) -> Result<T, NodeError>
+    async fn read_with<T, F>(&self, freshness: Freshness, mut inspect: F) -> Result<T, NodeError>
     where
         T: Send + 'static,
-        L: FnOnce(&NodeMachine) -> T + Send + 'static,
+        F: FnOnce(&NodeMachine) -> T + Send + 'static,
     {
         let deadline = Instant::now() + self.timeout;
         loop {
-            let answer = timeout_at(deadline, self.try_look(freshness, look)).await;
+            let answer = timeout_at(deadline, self.try_read(freshness, inspect)).await;
             match answer {
                 Ok(Ok(value)) => return Ok(value),
                 Ok(Err(Some((unused, why)))) => {
@@ -342,7 +342,7 @@ impl<M: StateMachine> NodeHandle<M> {
                     if Instant::now() + PAUSE >= deadline {
                         return Err(NodeError::NotDone(why.to_string()));
                     }
-                    look = unused;
+                    inspect = unused;
                     sleep(PAUSE).await;
                 }
                 Ok(Err(None)) => return Err(NodeError::Stopped(self.ended().await)),
@@ -351,18 +351,22 @@ impl<M: StateMachine> NodeHandle<M> {
         }
     }
 
-    /// One attempt. On failure, returns `look` and the reason, or none if the node has stopped.
-    async fn try_look<T, L>(&self, freshness: Freshness, look: L) -> Result<T, Option<(L, NotDone)>>
+    /// One attempt. On failure, returns `inspect` and the reason, or none if the node has stopped.
+    async fn try_read<T, F>(
+        &self,
+        freshness: Freshness,
+        inspect: F,
+    ) -> Result<T, Option<(F, NotDone)>>
     where
         T: Send + 'static,
-        L: FnOnce(&NodeMachine) -> T + Send + 'static,
+        F: FnOnce(&NodeMachine) -> T + Send + 'static,
     {
         let (sender, answer) = oneshot::channel();
         let waiter = ClientRead::Process(Box::new(move |machine| {
-            // A panic in `look` belongs to the caller, and must not end the node.
+            // A panic in `inspect` belongs to the caller, and must not end the node.
             let _ = sender.send(match machine {
-                Ok(machine) => Ok(catch_unwind(AssertUnwindSafe(|| look(machine)))),
-                Err(why) => Err((look, why)),
+                Ok(machine) => Ok(catch_unwind(AssertUnwindSafe(|| inspect(machine)))),
+                Err(why) => Err((inspect, why)),
             });
         }));
         let batch = LoopRequest::Batch {
@@ -375,9 +379,9 @@ impl<M: StateMachine> NodeHandle<M> {
         };
         let requests = &self.node.inbox.requests;
         requests.send(batch).await.map_err(|_| None)?;
-        let looked: Result<Result<T, Box<dyn Any + Send>>, (L, NotDone)> =
+        let result: Result<Result<T, Box<dyn Any + Send>>, (F, NotDone)> =
             answer.await.map_err(|_| None)?;
-        match looked {
+        match result {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(panic)) => resume_unwind(panic),
             Err((_, NotDone::Stopping)) => Err(None),
@@ -461,10 +465,10 @@ impl<M: StateMachine> NodeHandle<M> {
 
     /// The state of the node in a few words, such as `follows node 2`. None if it has stopped.
     pub async fn summary(&self) -> Option<String> {
-        let (answer, look) = oneshot::channel();
+        let (answer, state) = oneshot::channel();
         let ask = LocalEvent::Monitor(MonitorRequest::State(answer));
         self.node.inbox.local.send(ask).ok()?;
-        let NodeState { node, .. } = look.await.ok()?;
+        let NodeState { node, .. } = state.await.ok()?;
         Some(match (node.role.as_str(), node.leader) {
             ("forming", _) => node.error,
             ("leader", _) => format!("leader in term {}", node.term),

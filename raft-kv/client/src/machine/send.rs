@@ -105,7 +105,7 @@ impl Machine {
                 stale: false,
                 min_applied: 0,
             },
-            Ask::Lease(question) => Request::Lease(question.clone()),
+            Ask::Lease(request) => Request::Lease(request.clone()),
             Ask::Access => Request::Access,
             // `ask_endpoint` sends these.
             Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {

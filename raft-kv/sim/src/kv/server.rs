@@ -165,13 +165,13 @@ impl Kv {
         match request.and_then(|request| admission.admit(wire::command_in(&body), request)) {
             Ok(Admitted::Write(payload)) => ClientRequest::Write(payload, waiter),
             Ok(Admitted::Read {
-                asking,
+                request,
                 freshness,
                 min_applied,
             }) => ClientRequest::Read(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: (waiter, caller.user, asking),
+                waiter: (waiter, caller.user, request),
             }),
             Ok(Admitted::Status) => ClientRequest::Status(waiter),
             // No simulated client sends these.

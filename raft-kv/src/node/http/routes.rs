@@ -393,9 +393,9 @@ impl Site {
 
     /// Asks the node's loop. None if the node has stopped, or the loop does not answer in
     /// time.
-    async fn ask<T>(&self, question: fn(oneshot::Sender<T>) -> MonitorRequest) -> Option<T> {
+    async fn ask<T>(&self, request: fn(oneshot::Sender<T>) -> MonitorRequest) -> Option<T> {
         let (sender, answer) = oneshot::channel();
-        (self.send)(question(sender));
+        (self.send)(request(sender));
         timeout(RESPONSE_TIMEOUT, answer).await.ok()?.ok()
     }
 }

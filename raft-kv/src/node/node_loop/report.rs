@@ -118,7 +118,7 @@ impl NodeLoop {
             MonitorRequest::State(answer) if answer.is_closed() => {}
             MonitorRequest::Metrics(answer) if answer.is_closed() => {}
             MonitorRequest::Read(answer) if answer.is_closed() => {}
-            MonitorRequest::State(answer) => drop(answer.send(self.look())),
+            MonitorRequest::State(answer) => drop(answer.send(self.node_state())),
             MonitorRequest::Metrics(answer) => drop(answer.send(self.metrics())),
             MonitorRequest::Read(answer) => self.parts.replica.read(vec![ReadRequest {
                 freshness: Freshness::LinearizableHere,
@@ -129,7 +129,7 @@ impl NodeLoop {
     }
 
     /// The node's state for health checks and `/status.json`.
-    fn look(&self) -> NodeState {
+    fn node_state(&self) -> NodeState {
         let replica = &self.parts.replica;
         let mut node = status::of_node(&self.inspection());
         let machine = replica.machine();

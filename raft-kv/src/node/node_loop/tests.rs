@@ -12,7 +12,7 @@ use crate::api::RequestError;
 use crate::node::launch::launch;
 use crate::node::monitoring::MonitorRequest;
 use crate::node::replica::{Freshness, NotDone, ReadRequest};
-use crate::node::server::requests::Look;
+use crate::node::server::requests::ReadCallback;
 use crate::node::{
     ApplyError, NodeConfig, NodeMachine, SessionSettings, Sessions, StateMachine, StateSnapshot,
 };
@@ -47,16 +47,16 @@ impl StateMachine for Nothing {
 
 type BackupState = Result<Option<(SnapshotHead, StateSnapshot)>, RequestError>;
 
-/// A read that calls `look` when it is answered.
-fn read(look: impl FnOnce(Result<&NodeMachine, NotDone>) + Send + 'static) -> LoopRequest {
-    batch(vec![Box::new(look)])
+/// A read that calls `callback` when it is answered.
+fn read(callback: impl FnOnce(Result<&NodeMachine, NotDone>) + Send + 'static) -> LoopRequest {
+    batch(vec![Box::new(callback)])
 }
 
-fn batch(looks: Vec<Look>) -> LoopRequest {
-    let reads = looks.into_iter().map(|look| ReadRequest {
+fn batch(callbacks: Vec<ReadCallback>) -> LoopRequest {
+    let reads = callbacks.into_iter().map(|callback| ReadRequest {
         freshness: Freshness::Stale,
         min_applied: Index::ZERO,
-        waiter: ClientRead::Process(look),
+        waiter: ClientRead::Process(callback),
     });
     LoopRequest::Batch {
         writes: Vec::new(),
@@ -120,7 +120,7 @@ async fn gives_turns(requests: impl IntoIterator<Item = LoopRequest>) -> bool {
 /// Otherwise, other events would wait until all requests are carried out.
 #[tokio::test]
 async fn a_round_takes_a_limited_number_of_requests() {
-    let nothing = |_| -> Look { Box::new(|_| {}) };
+    let nothing = |_| -> ReadCallback { Box::new(|_| {}) };
     let many = batch((0..REQUESTS_MAX).map(nothing).collect());
     assert!(gives_turns([many]).await);
 }

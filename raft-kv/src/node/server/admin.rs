@@ -137,20 +137,20 @@ async fn carry_out(
 pub(super) async fn read<T: Send + 'static>(
     inbox: &RequestQueue,
     freshness: Freshness,
-    look: impl FnOnce(&NodeMachine) -> T + Send + 'static,
+    inspect: impl FnOnce(&NodeMachine) -> T + Send + 'static,
 ) -> Result<T, RequestError> {
-    let (answer, looked) = oneshot::channel();
+    let (answer, result) = oneshot::channel();
     let read = ReadRequest {
         freshness,
         min_applied: Index::ZERO,
-        waiter: ClientRead::Process(Box::new(move |state| drop(answer.send(state.map(look))))),
+        waiter: ClientRead::Process(Box::new(move |state| drop(answer.send(state.map(inspect))))),
     };
     let batch = LoopRequest::Batch {
         writes: Vec::new(),
         reads: vec![read],
     };
-    let looked = ask(inbox, batch, looked).await?;
-    looked.map_err(not_done)
+    let result = ask(inbox, batch, result).await?;
+    result.map_err(not_done)
 }
 
 /// Checks whether a client may administer the cluster, according to this state.

@@ -35,7 +35,7 @@ const STATUS_BYTES: usize = 4 << 10;
 pub enum Admitted {
     Write(Bytes),
     Read {
-        asking: StoreRead,
+        request: StoreRead,
         freshness: Freshness,
         min_applied: Index,
     },
@@ -61,7 +61,7 @@ impl Admitted {
     /// large replies is counted when they exist: those to commands, and the value of a single key.
     pub fn reply_bytes(&self) -> usize {
         match self {
-            Self::Read { asking, .. } if asking.has_large_reply() => RANGE_REPLY_BYTES,
+            Self::Read { request, .. } if request.has_large_reply() => RANGE_REPLY_BYTES,
             Self::Read { min_applied, .. } if *min_applied > Index::ZERO => WAITING_READ_BYTES,
             Self::Backup { .. } => CHUNK_BYTES,
             Self::Status => STATUS_BYTES,
@@ -133,7 +133,7 @@ impl Admission<'_> {
                     Freshness::Linearizable
                 };
                 Ok(Admitted::Read {
-                    asking: StoreRead::Query(query),
+                    request: StoreRead::Query(query),
                     freshness,
                     min_applied: Index(min_applied),
                 })
@@ -141,7 +141,7 @@ impl Admission<'_> {
             Request::Status => Ok(Admitted::Status),
             Request::Admin(admin) => Ok(Admitted::Admin(admin)),
             Request::Backup { id, offset, base } => Ok(Admitted::Backup { id, offset, base }),
-            Request::Lease(question) => self.linearizable(StoreRead::Lease(question)),
+            Request::Lease(request) => self.linearizable(StoreRead::Lease(request)),
             Request::Access => self.linearizable(StoreRead::Access),
             Request::Watch(watch) => {
                 needs_store(self.machine)?;
@@ -225,10 +225,10 @@ impl Admission<'_> {
         }
     }
 
-    fn linearizable(&self, asking: StoreRead) -> Result<Admitted, RequestError> {
+    fn linearizable(&self, request: StoreRead) -> Result<Admitted, RequestError> {
         needs_store(self.machine)?;
         Ok(Admitted::Read {
-            asking,
+            request,
             freshness: Freshness::Linearizable,
             min_applied: Index::ZERO,
         })

@@ -13,13 +13,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, Admitted, MachineKind, has_no_user};
-use super::metrics::{Asked, Kind};
+use super::metrics::{Kind, RequestStart};
 use super::quota::{ConnectionQuota, Permit};
 use super::reads::StoreRead;
 use super::requests::{LoopRequest, RequestQueue, StatusRequest};
 use super::response::PreparedResponse;
 use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
-use super::{ClientRead, ClientWrite, Service, StoreQuestion, admin};
+use super::{ClientRead, ClientWrite, PendingRead, Service, admin};
 use crate::access::{Caller, Rules};
 use crate::api::{Admin, CommandReply, Header, Reply, Request, RequestError, Response};
 use crate::node::replica::ReadRequest;
@@ -44,7 +44,7 @@ pub(super) struct Outgoing {
 #[allow(dead_code, reason = "held to be dropped")]
 pub(super) enum Held {
     /// The request's share of the quotas, and its data for the metrics.
-    Request(Permit, Option<Asked>),
+    Request(Permit, Option<RequestStart>),
     /// The size of a message to a watcher.
     Watch(InFlight),
     /// Nothing, because the response is small and sent only once.
@@ -58,7 +58,7 @@ pub(crate) struct Responder {
     outgoing: mpsc::UnboundedSender<Outgoing>,
     permit: Permit,
     /// Data for the metrics. None if the request could not be decoded, or was counted before.
-    asked: Option<Asked>,
+    start: Option<RequestStart>,
 }
 
 impl Responder {
@@ -79,7 +79,7 @@ impl Responder {
             request_id,
             outgoing,
             mut permit,
-            asked,
+            start,
         } = self;
         let response = match permit.grow_to(content_bytes(&response)) {
             true => response,
@@ -88,7 +88,7 @@ impl Responder {
         let _ = outgoing.send(Outgoing {
             request_id,
             response,
-            held: Held::Request(permit, asked),
+            held: Held::Request(permit, start),
         });
     }
 }
@@ -311,10 +311,10 @@ impl Connection {
                 request_id,
                 outgoing: self.outgoing.clone(),
                 permit,
-                asked: kind.map(|kind| Asked { kind, at: now }),
+                start: kind.map(|kind| RequestStart { kind, at: now }),
             };
             match admitted {
-                // Answer once, then close. Who may do nothing must not keep the node busy.
+                // Answer once, then close. A stranger must not keep the node busy.
                 Err(error) if error.is_about_stranger() => {
                     responder.send(self.service.observed().header, Err(error));
                     self.forward(batch).await?;
@@ -341,13 +341,13 @@ impl Connection {
                 batch.writes.push((payload, ClientWrite::Client(responder)));
             }
             Ok(Admitted::Read {
-                asking,
+                request,
                 freshness,
                 min_applied,
             }) => batch.reads.push(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: self.reader(asking, responder),
+                waiter: self.reader(request, responder),
             }),
             Ok(Admitted::Status) => batch.statuses.push(responder),
             // These two may take long. They run in other tasks, so the connection keeps serving
@@ -357,8 +357,10 @@ impl Connection {
             Ok(Admitted::Watch(watch)) => {
                 self.service.traffic.watched();
                 // It is counted now, and not when it is answered.
-                let asked = None;
-                let responder = Responder { asked, ..responder };
+                let responder = Responder {
+                    start: None,
+                    ..responder
+                };
                 let caller = self.caller();
                 let begin = WatchChange::Begin {
                     caller,
@@ -371,7 +373,7 @@ impl Connection {
                 // The answer is the last message of the watch.
                 let last = Responder {
                     request_id: request,
-                    asked: None,
+                    start: None,
                     ..responder
                 };
                 self.pass_watch(WatchChange::End { responder: last })
@@ -412,9 +414,9 @@ impl Connection {
         })
     }
 
-    fn reader(&self, asking: StoreRead, responder: Responder) -> ClientRead {
-        ClientRead::Client(StoreQuestion {
-            asking,
+    fn reader(&self, request: StoreRead, responder: Responder) -> ClientRead {
+        ClientRead::Client(PendingRead {
+            request,
             user: self.user(),
             responder,
         })
@@ -516,7 +518,7 @@ pub(super) mod tests {
             request_id,
             outgoing: outgoing.clone(),
             permit: quota.try_take(0).unwrap(),
-            asked: None,
+            start: None,
         }
     }
 
@@ -531,7 +533,7 @@ pub(super) mod tests {
                 request_id: 7,
                 outgoing: outgoing.clone(),
                 permit: quota.try_take(0).unwrap(),
-                asked: None,
+                start: None,
             };
             responder.respond(response);
         };
@@ -610,7 +612,7 @@ pub(super) mod tests {
             request_id: 7,
             outgoing: outgoing.clone(),
             permit: quota.try_take(0).unwrap(),
-            asked: None,
+            start: None,
         };
         let (streams, header) = (WatchStreams::new(Duration::from_secs(5)), Header::default());
         let watcher = streams.connect(header, outgoing.clone(), None, false);

@@ -172,8 +172,8 @@ async fn pass_on(
     while responses.recv_many(&mut batch, RESPONSES_MAX).await > 0 {
         let now = Instant::now();
         let ready = |outgoing: Outgoing| {
-            if let Held::Request(_, Some(asked)) = &outgoing.held {
-                traffic.answered(*asked, &outgoing.response, now);
+            if let Held::Request(_, Some(start)) = &outgoing.held {
+                traffic.answered(*start, &outgoing.response, now);
             }
             (outgoing.request_id, outgoing.response.decoded())
         };

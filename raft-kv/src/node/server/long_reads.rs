@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
-use super::StoreQuestion;
+use super::PendingRead;
 use super::fair_queue::FairQueue;
 use crate::node::history::Archive;
 use crate::node::replica::{NotDone, View};
@@ -34,7 +34,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Waiting {
     /// Each with the number of copies before it. Only a later copy contains all that it must see.
-    reads: FairQueue<(u64, StoreQuestion)>,
+    reads: FairQueue<(u64, PendingRead)>,
     copies: u64,
     is_answering: bool,
 }
@@ -47,7 +47,7 @@ impl LongReads {
     }
 
     /// Adds a read that can be answered from the current state.
-    pub(super) fn add(&self, read: StoreQuestion) {
+    pub(super) fn add(&self, read: PendingRead) {
         let waiting = &mut *self.waiting();
         let user = read.user.clone();
         waiting.reads.push(&user, (waiting.copies, read));
@@ -113,7 +113,7 @@ impl Running {
 
     /// Takes the read whose turn it is. None if it needs a newer copy. So reads of other users do
     /// not wait until all old ones are answered.
-    fn next(&self) -> Option<(Bytes, StoreQuestion)> {
+    fn next(&self) -> Option<(Bytes, PendingRead)> {
         let waiting = &mut *self.0.waiting();
         let (copies_before, _) = waiting.reads.next()?;
         if *copies_before == waiting.copies {
@@ -159,8 +159,8 @@ mod tests {
         for number in 1..=10 {
             let put = Put::new(format!("k{number}"), "");
             store.execute(Index(number), &Operation::Put(put, vec![]));
-            reads.add(StoreQuestion {
-                asking: StoreRead::Query(Query::new(KeyRange::Prefix("k".into()))),
+            reads.add(PendingRead {
+                request: StoreRead::Query(Query::new(KeyRange::Prefix("k".into()))),
                 user: "web".into(),
                 responder: responder(number, &outgoing),
             });
@@ -185,8 +185,8 @@ mod tests {
             assert_eq!(response.header.revision, found.count + 1);
         }
 
-        reads.add(StoreQuestion {
-            asking: StoreRead::Access,
+        reads.add(PendingRead {
+            request: StoreRead::Access,
             user: "web".into(),
             responder: responder(11, &outgoing),
         });

@@ -59,9 +59,9 @@ impl Kind {
     }
 }
 
-/// A request that is counted when its answer is sent.
+/// The kind of a request and the time of its arrival. It is counted when its response is sent.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
+pub(super) struct RequestStart {
     pub(super) kind: Kind,
     pub(super) at: Instant,
 }
@@ -152,8 +152,8 @@ impl Traffic {
     }
 
     /// Counts an answered request, and the time that it took.
-    pub(super) fn answered(&self, asked: Asked, response: &PreparedResponse, now: Instant) {
-        let requests = self.of(asked.kind);
+    pub(super) fn answered(&self, start: RequestStart, response: &PreparedResponse, now: Instant) {
+        let requests = self.of(start.kind);
         let result = match response.error() {
             None if response.is_refusal() => &requests.refused,
             None => &requests.ok,
@@ -172,7 +172,7 @@ impl Traffic {
         result.fetch_add(1, Ordering::Relaxed);
         requests
             .times
-            .record(now.saturating_duration_since(asked.at));
+            .record(now.saturating_duration_since(start.at));
     }
 
     /// Counts a new watch. Its duration is not recorded, because a watch has no final answer.
@@ -225,7 +225,7 @@ mod tests {
             body: Err(RequestError::NotNow("the rights have changed".into())),
         });
         let kind = Kind::Read;
-        traffic.answered(Asked { kind, at }, &response, at);
+        traffic.answered(RequestStart { kind, at }, &response, at);
         let results = traffic.metrics().requests[0].results;
         assert!(results.contains(&("unavailable", 1)), "{results:?}");
     }

@@ -63,7 +63,7 @@ pub(super) use membership_change::MemberCommand;
 use metrics::{StoreMetrics, Traffic};
 use quota::Quota;
 pub(super) use requests::{ClientRead, ClientWrite};
-use requests::{Context, RequestQueue, StatusRequest, StoreQuestion};
+use requests::{Context, PendingRead, RequestQueue, StatusRequest};
 pub(super) use socket::serve;
 use value_reads::{ValueRead, ValueReads};
 use watch_streams::WatchStreams;
@@ -232,7 +232,7 @@ impl Service {
         if store.rules().is_closed() && !context.view.hears_leader {
             self.watch_streams.end_all(header);
         }
-        self.watch_streams.tell(store, context.archive, header)
+        self.watch_streams.notify(store, context.archive, header)
     }
 
     /// Answers a read from the current state, or has it answered by a thread. `has_time` tells
@@ -247,29 +247,28 @@ impl Service {
         has_time: impl FnOnce() -> bool,
     ) -> Option<ClientRead> {
         match (read, context.machine.store()) {
-            (ClientRead::Client(question), Some(store))
-                if question.asking.is_long(store, has_time) =>
+            (ClientRead::Client(pending), Some(store))
+                if pending.request.is_long(store, has_time) =>
             {
-                self.long_reads.add(question);
+                self.long_reads.add(pending);
             }
-            (ClientRead::Client(question), _) => {
+            (ClientRead::Client(pending), _) => {
                 let (view, machine) = (&context.view, &mut *context.machine);
-                let (body, evicted) =
-                    question.read(view.term, machine.store_mut(), context.archive);
+                let (body, evicted) = pending.read(view.term, machine.store_mut(), context.archive);
                 let header = status::header(view, machine.store());
                 match body {
                     // Only the renewal of a long lease is busy here. It is tried again after the
                     // next entry.
-                    Err(RequestError::Busy) => return Some(ClientRead::Client(question)),
+                    Err(RequestError::Busy) => return Some(ClientRead::Client(pending)),
                     Ok(Reply::Query(reply)) if !evicted.is_empty() => {
                         self.value_reads.add(ValueRead {
-                            question,
+                            pending,
                             header,
                             reply,
                             evicted,
                         });
                     }
-                    body => question.responder.send(header, body),
+                    body => pending.responder.send(header, body),
                 }
             }
             (read, _) => read.done(context, Ok(())),

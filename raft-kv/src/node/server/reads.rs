@@ -64,11 +64,11 @@ pub fn read_store(
     store: Option<&mut Store>,
     archive: &Archive,
     user: &[u8],
-    asking: &StoreRead,
+    request: &StoreRead,
     result: Result<(), NotDone>,
 ) -> Result<Reply, RequestError> {
     result.map_err(not_done)?;
-    read_with_evicted(|fetch| read_store_with(term, store, archive, user, asking, fetch))
+    read_with_evicted(|fetch| read_store_with(term, store, archive, user, request, fetch))
 }
 
 /// Like [`read_store`], but lets the caller supply evicted values.
@@ -77,39 +77,39 @@ pub(super) fn read_store_with(
     store: Option<&mut Store>,
     archive: &Archive,
     user: &[u8],
-    asking: &StoreRead,
+    request: &StoreRead,
     fetch: Fetch<'_>,
 ) -> Result<Reply, RequestError> {
     let Some(store) = store else {
         // Other state machines have no keys.
         return Ok(Reply::Query(QueryReply::default()));
     };
-    match (authorize(store, user, asking), asking) {
+    match (authorize(store, user, request), request) {
         // The lease of another user looks as if it did not exist.
         (Err(RequestError::NoSuchLease), StoreRead::Lease(LeaseRequest::Info { .. })) => {
             return Ok(Reply::Lease(LeaseReply::Info(None)));
         }
         (allowed, _) => allowed?,
     }
-    match asking {
+    match request {
         StoreRead::Query(query) => archive
             .query(store, query, REPLY_BYTES_MAX, fetch)
             .map(Reply::Query),
-        StoreRead::Lease(question) => {
-            answer_lease_request(store, user, term, question).map(Reply::Lease)
+        StoreRead::Lease(request) => {
+            answer_lease_request(store, user, term, request).map(Reply::Lease)
         }
         StoreRead::Access => Ok(Reply::Access(AccessReply::of(store))),
     }
 }
 
 /// Checks whether a user may read this, in the same state that answers.
-fn authorize(store: &Store, user: &[u8], asking: &StoreRead) -> Result<(), RequestError> {
+fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), RequestError> {
     if store.rules().is_idle() {
         return Ok(());
     }
-    store.authorize(user, |check| match asking {
+    store.authorize(user, |check| match request {
         StoreRead::Query(query) => need::of_query(query, check),
-        StoreRead::Lease(question) => need::of_lease_request(question, check),
+        StoreRead::Lease(request) => need::of_lease_request(request, check),
         StoreRead::Access => check(need::Need::Admin),
     })?;
     Ok(())
@@ -119,9 +119,9 @@ fn answer_lease_request(
     store: &mut Store,
     user: &[u8],
     term: Term,
-    question: &LeaseRequest,
+    request: &LeaseRequest,
 ) -> Result<LeaseReply, RequestError> {
-    Ok(match question {
+    Ok(match request {
         LeaseRequest::Info { lease, after } => {
             LeaseReply::Info(store.lease_for(user, *lease, after, REPLY_BYTES_MAX))
         }

@@ -116,7 +116,7 @@ pub(crate) enum ClientWrite {
 }
 
 /// A function that gets the state, or the reason why it cannot be read.
-pub(crate) type Look = Box<dyn FnOnce(Result<&NodeMachine, NotDone>) + Send>;
+pub(crate) type ReadCallback = Box<dyn FnOnce(Result<&NodeMachine, NotDone>) + Send>;
 
 /// Someone who waits for a read.
 #[allow(
@@ -125,21 +125,20 @@ pub(crate) type Look = Box<dyn FnOnce(Result<&NodeMachine, NotDone>) + Send>;
 )]
 pub(crate) enum ClientRead {
     /// A client that waits for the answer from the store.
-    Client(StoreQuestion),
+    Client(PendingRead),
     /// A function of this process.
-    Process(Look),
+    Process(ReadCallback),
 }
 
-/// What a client asks the store.
+/// The read of a client, until it is answered.
 #[derive(Debug)]
-pub(crate) struct StoreQuestion {
-    pub(super) asking: StoreRead,
-    /// Who asks.
+pub(crate) struct PendingRead {
+    pub(super) request: StoreRead,
     pub(super) user: Bytes,
     pub(super) responder: Responder,
 }
 
-impl StoreQuestion {
+impl PendingRead {
     /// Reads without waiting for the disk. Returns the items whose values the reply lacks, too.
     pub(super) fn read(
         &self,
@@ -148,7 +147,7 @@ impl StoreQuestion {
         archive: &Archive,
     ) -> (Result<Reply, RequestError>, Vec<Item>) {
         without_evicted(|fetch| {
-            reads::read_store_with(term, store, archive, &self.user, &self.asking, fetch)
+            reads::read_store_with(term, store, archive, &self.user, &self.request, fetch)
         })
     }
 
@@ -166,7 +165,7 @@ impl StoreQuestion {
             store.as_deref_mut(),
             archive,
             user,
-            &self.asking,
+            &self.request,
             result,
         );
         self.responder
@@ -219,15 +218,15 @@ impl ClientRead {
     /// Answers from the state machine, or passes the error on.
     pub(crate) fn done(self, context: &mut Context<'_, NodeMachine>, result: Result<(), NotDone>) {
         match self {
-            Self::Client(question) => {
-                question.answer(
+            Self::Client(pending) => {
+                pending.answer(
                     &context.view,
                     context.machine.store_mut(),
                     context.archive,
                     result,
                 );
             }
-            Self::Process(look) => look(result.map(|()| &*context.machine)),
+            Self::Process(inspect) => inspect(result.map(|()| &*context.machine)),
         }
     }
 }

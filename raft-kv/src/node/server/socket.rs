@@ -201,8 +201,8 @@ async fn try_send_responses(
             held,
         } in batch.drain(..)
         {
-            if let Held::Request(_, Some(asked)) = &held {
-                traffic.answered(*asked, &response, now);
+            if let Held::Request(_, Some(start)) = &held {
+                traffic.answered(*start, &response, now);
             }
             let mut body = response.encode();
             bytes += HEADER_BYTES + body.iter().map(Bytes::len).sum::<usize>();

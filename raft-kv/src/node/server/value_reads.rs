@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
-use super::StoreQuestion;
+use super::PendingRead;
 use super::fair_queue::FairQueue;
 use crate::api::{Header, QueryReply, Reply, RequestError};
 use crate::store::Item;
@@ -17,7 +17,7 @@ const THREADS_MAX: usize = 8;
 /// A reply that lacks values.
 #[derive(Debug)]
 pub(super) struct ValueRead {
-    pub(super) question: StoreQuestion,
+    pub(super) pending: PendingRead,
     pub(super) header: Header,
     pub(super) reply: QueryReply,
     /// The items of the missing values, in the order of the reply.
@@ -40,7 +40,7 @@ impl ValueReads {
     }
 
     pub(super) fn add(&self, read: ValueRead) {
-        let (mut waiting, user): (_, Bytes) = (self.waiting(), read.question.user.clone());
+        let (mut waiting, user): (_, Bytes) = (self.waiting(), read.pending.user.clone());
         waiting.reads.push(&user, read);
         if waiting.threads < THREADS_MAX {
             waiting.threads += 1;
@@ -63,7 +63,7 @@ impl ValueReads {
 
 impl ValueRead {
     fn answer(mut self) {
-        if self.question.responder.is_closed() {
+        if self.pending.responder.is_closed() {
             return;
         }
         let mut kvs = self.reply.kvs.iter_mut();
@@ -78,6 +78,6 @@ impl ValueRead {
             Ok(())
         });
         let body = added.map(|()| Reply::Query(self.reply));
-        self.question.responder.send(self.header, body);
+        self.pending.responder.send(self.header, body);
     }
 }

@@ -147,7 +147,7 @@ impl WatchStreams {
 
     /// Sends new changes to the watchers. Returns whether there is more than one round has time
     /// for.
-    pub(super) fn tell(&self, store: &Store, archive: &Archive, header: Header) -> bool {
+    pub(super) fn notify(&self, store: &Store, archive: &Archive, header: Header) -> bool {
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut shared = lock(&self.shared);
         let (notifications, more) = shared.watches.poll(store, archive, now_ms);

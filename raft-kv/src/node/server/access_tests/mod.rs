@@ -190,14 +190,14 @@ impl Node {
                 }
                 reply => Ok(Some(Reply::Command(reply))),
             },
-            Admitted::Read { asking, .. } => {
+            Admitted::Read { request, .. } => {
                 let (term, user) = (self.view().term, caller.unwrap().user.clone());
                 read_store(
                     term,
                     Some(&mut self.machine),
                     &Default::default(),
                     &user,
-                    &asking,
+                    &request,
                     Ok(()),
                 )
                 .map(Some)
