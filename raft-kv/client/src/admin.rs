@@ -69,7 +69,7 @@ impl Client {
                 // One node that does not answer must not use up the whole time.
                 let look = self.until(deadline.min(started + LOOK_MAX));
                 let answer = match look.status(&address).await {
-                    Ok(status) if status.role == "leader" => {
+                    Ok(status) if status.is_leader() => {
                         // Only the leader gets the request, because the others would refuse it.
                         match self.attempt(deadline, ask(address.clone())).await? {
                             Ok(reply) => return Ok((address, reply)),

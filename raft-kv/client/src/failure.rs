@@ -103,10 +103,12 @@ pub enum EndpointState {
 
 impl From<&NodeStatus> for EndpointState {
     fn from(status: &NodeStatus) -> Self {
-        match status.role.as_str() {
-            "leader" => Self::Leads,
-            "forming" => Self::Error(RequestError::NotFormed(status.error.clone())),
-            _ => Self::Follows(status.leader.clone()),
+        if status.is_leader() {
+            Self::Leads
+        } else if status.is_forming() {
+            Self::Error(RequestError::NotFormed(status.error.clone()))
+        } else {
+            Self::Follows(status.leader.clone())
         }
     }
 }

@@ -75,7 +75,7 @@ impl Member {
     pub fn role(&self) -> &str {
         let is_standby = self.seen.as_ref().is_some_and(|seen| seen.standby);
         match &self.status {
-            Ok(status) if is_standby && status.role == "learner" => "standby",
+            Ok(status) if is_standby && status.is_learner() => "standby",
             Ok(status) => &status.role,
             Err(_) => "unreachable",
         }
@@ -146,8 +146,7 @@ impl Overview {
 
     /// The leader. If several nodes claim to lead, the one with the highest term.
     pub fn leader(&self) -> Option<&NodeStatus> {
-        let leads =
-            |member: &'_ Member| matches!(&member.status, Ok(status) if status.role == "leader");
+        let leads = |member: &'_ Member| matches!(&member.status, Ok(status) if status.is_leader());
         let statuses = self
             .members
             .iter()
@@ -178,7 +177,7 @@ impl Overview {
 
     /// The nodes that answered and do not belong to a cluster yet.
     pub fn forming(&self) -> impl Iterator<Item = &NodeStatus> {
-        self.answered().filter(|status| status.role == "forming")
+        self.answered().filter(|status| status.is_forming())
     }
 
     /// The node that knows the membership best: the leader, or else the one with the highest commit
@@ -342,10 +341,9 @@ fn merge(answers: Vec<(String, Result<NodeStatus, EndpointState>)>) -> Vec<Membe
         .filter_map(|(_, status)| status.as_ref().ok())
         .collect();
     // Prefer the membership of the leader, then the newest one.
-    statuses.sort_by_key(|status| {
-        std::cmp::Reverse((status.role == "leader", status.term, status.commit))
-    });
-    let leader = statuses.first().filter(|status| status.role == "leader");
+    statuses
+        .sort_by_key(|status| std::cmp::Reverse((status.is_leader(), status.term, status.commit)));
+    let leader = statuses.first().filter(|status| status.is_leader());
     for member in statuses.iter().flat_map(|status| &status.members) {
         if !known.iter().any(|k| k.id == member.id) {
             known.push(member.clone());

@@ -469,11 +469,11 @@ impl<M: StateMachine> NodeHandle<M> {
         let ask = LocalEvent::Monitor(MonitorRequest::State(answer));
         self.node.inbox.local.send(ask).ok()?;
         let NodeState { node, .. } = state.await.ok()?;
-        Some(match (node.role.as_str(), node.leader) {
-            ("forming", _) => node.error,
-            ("leader", _) => format!("leader in term {}", node.term),
-            (_, Some(leader)) => format!("follows node {}", leader.node),
-            (_, None) => format!("no leader in term {}", node.term),
+        Some(match &node.leader {
+            _ if node.is_forming() => node.error,
+            _ if node.is_leader() => format!("leader in term {}", node.term),
+            Some(leader) => format!("follows node {}", leader.node),
+            None => format!("no leader in term {}", node.term),
         })
     }
 }

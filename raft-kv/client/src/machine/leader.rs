@@ -137,7 +137,7 @@ impl Machine {
     ) {
         // This node accepts the user.
         self.denials = 0;
-        let leads = status.role == "leader";
+        let leads = status.is_leader();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             let knows = leads || status.leader.is_some();
             // A partitioned node either does not know a leader or does not apply new entries.

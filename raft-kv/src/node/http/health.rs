@@ -79,7 +79,7 @@ pub(super) fn readyz(state: Option<&NodeState>, liveness: &Liveness) -> Report {
         Some(entry) => {
             report.add(true, format!("member of the cluster (log entry {entry})"));
         }
-        None if state.node.role == "forming" => report.add(false, state.node.error.clone()),
+        None if state.node.is_forming() => report.add(false, state.node.error.clone()),
         None => report.add(false, "not a member of the cluster".into()),
     }
     let since = words(state.same_leader_for);

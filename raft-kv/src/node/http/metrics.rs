@@ -93,12 +93,12 @@ const METRICS: &[Metric] = &[
     gauge(
         &["raft_kv_is_leader", "etcd_server_is_leader"],
         "1 if this node leads",
-        |all| one(u64::from(all.node.node.role == "leader")),
+        |all| one(u64::from(all.node.node.is_leader())),
     ),
     gauge(
         &["raft_kv_is_learner", "etcd_server_is_learner"],
         "1 if this node is a member that does not vote",
-        |all| one(u64::from(all.node.node.role == "learner")),
+        |all| one(u64::from(all.node.node.is_learner())),
     ),
     counter(
         &[
@@ -322,7 +322,7 @@ const METRICS: &[Metric] = &[
         "On the leader: how long a member waits for its disk or its processor if it is much slower than a majority, otherwise 0",
         |all| {
             let node = &all.node.node;
-            let members = node.members.iter().filter(|_| node.role == "leader");
+            let members = node.members.iter().filter(|_| node.is_leader());
             members
                 .flat_map(|member| slow_member(all, member.id))
                 .collect()

@@ -106,6 +106,24 @@ pub struct Activity {
 }
 
 impl NodeStatus {
+    /// Whether the node is the leader.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.role == "leader"
+    }
+
+    /// Whether the node is a member without a vote.
+    #[must_use]
+    pub fn is_learner(&self) -> bool {
+        self.role == "learner"
+    }
+
+    /// Whether the node belongs to no cluster yet.
+    #[must_use]
+    pub fn is_forming(&self) -> bool {
+        self.role == "forming"
+    }
+
     /// Whether this node leads and has heard from the member within an election timeout. Only such
     /// members count towards a majority.
     #[must_use]
