@@ -1,90 +1,52 @@
-//! Metrics in the text format of Prometheus.
+//! The list of all metrics.
 //!
-//! [`METRICS`] lists them all. A value that dashboards and alerts for etcd use has its etcd name as
-//! well. Labels contain node ids and fixed words, never keys or addresses.
+//! A value that dashboards and alerts for etcd use has its etcd name as well. Labels contain node
+//! ids and fixed words, never keys or addresses.
 //!
 //! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test -p raft-kv --lib documented` writes
 //! the table in `docs/metrics.md`.
 
-use std::fmt::Write;
-use std::fs;
 use std::time::Duration;
 
-use crate::node::disk_use::DiskSpace;
+use super::{All, Sample, Value};
 use crate::node::histogram::Histogram;
 use crate::node::monitoring::{NodeMetrics, PeerMetrics};
 use crate::node::server::metrics::StoreMetrics;
 
-/// The content type of the text format.
-pub(super) const TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-
-/// The values of all metrics.
-pub(super) struct All {
-    pub(super) node: NodeMetrics,
-    pub(super) disk: DiskSpace,
-    pub(super) process: Process,
-}
-
 /// A metric, and how to read its samples. A metric without samples is left out.
-struct Metric {
-    /// Our name, then the names in etcd.
-    names: &'static [&'static str],
-    kind: &'static str,
-    help: &'static str,
-    read: fn(&All) -> Vec<Sample>,
+pub(super) struct Metric {
+    pub(super) kind: &'static str,
+    pub(super) names: Names,
+    pub(super) help: &'static str,
+    pub(super) read: Read,
 }
 
-struct Sample {
-    /// Such as `To="2"`; may be empty.
-    labels: String,
-    value: Value,
-}
+/// Our name, then the names in etcd.
+type Names = &'static [&'static str];
+type Read = fn(&All) -> Vec<Sample>;
 
-enum Value {
-    Number(f64),
-    Times(Histogram),
-}
-
-const fn gauge(
-    names: &'static [&'static str],
-    help: &'static str,
-    read: fn(&All) -> Vec<Sample>,
-) -> Metric {
+const fn metric(kind: &'static str, names: Names, help: &'static str, read: Read) -> Metric {
     Metric {
+        kind,
         names,
-        kind: "gauge",
         help,
         read,
     }
 }
 
-const fn counter(
-    names: &'static [&'static str],
-    help: &'static str,
-    read: fn(&All) -> Vec<Sample>,
-) -> Metric {
-    Metric {
-        names,
-        kind: "counter",
-        help,
-        read,
-    }
+const fn gauge(names: Names, help: &'static str, read: Read) -> Metric {
+    metric("gauge", names, help, read)
 }
 
-const fn histogram(
-    names: &'static [&'static str],
-    help: &'static str,
-    read: fn(&All) -> Vec<Sample>,
-) -> Metric {
-    Metric {
-        names,
-        kind: "histogram",
-        help,
-        read,
-    }
+const fn counter(names: Names, help: &'static str, read: Read) -> Metric {
+    metric("counter", names, help, read)
 }
 
-const METRICS: &[Metric] = &[
+const fn histogram(names: Names, help: &'static str, read: Read) -> Metric {
+    metric("histogram", names, help, read)
+}
+
+pub(super) const METRICS: &[Metric] = &[
     gauge(
         &["raft_kv_has_leader", "etcd_server_has_leader"],
         "1 if this node knows a leader",
@@ -446,24 +408,6 @@ const METRICS: &[Metric] = &[
     ),
 ];
 
-impl Sample {
-    /// A time in seconds.
-    fn micros(labels: String, micros: u32) -> Self {
-        let value = Value::Number(f64::from(micros) / 1e6);
-        Self { labels, value }
-    }
-
-    fn number(labels: String, value: u64) -> Self {
-        let value = Value::Number(value as f64);
-        Self { labels, value }
-    }
-
-    fn times(labels: String, value: Histogram) -> Self {
-        let value = Value::Times(value);
-        Self { labels, value }
-    }
-}
-
 fn one(value: u64) -> Vec<Sample> {
     some(Some(value as f64))
 }
@@ -506,261 +450,4 @@ fn escaped(value: &str) -> String {
         .replace('\\', "\\\\")
         .replace('"', "\\\"")
         .replace('\n', "\\n")
-}
-
-/// Writes all metrics in the text format.
-pub(super) fn render(all: &All) -> String {
-    let mut text = String::new();
-    for metric in METRICS {
-        let samples = (metric.read)(all);
-        if samples.is_empty() {
-            continue;
-        }
-        for name in metric.names {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "# HELP {name} {}", metric.help);
-            let _ = writeln!(text, "# TYPE {name} {}", metric.kind);
-            for sample in &samples {
-                write_sample(&mut text, name, sample);
-            }
-        }
-    }
-    text
-}
-
-fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample) {
-    let in_brackets = |labels: &str| match labels {
-        "" => String::new(),
-        labels => format!("{{{labels}}}"),
-    };
-    let histogram = match value {
-        Value::Number(value) => {
-            let _ = writeln!(text, "{name}{} {value}", in_brackets(labels));
-            return;
-        }
-        Value::Times(histogram) => histogram,
-    };
-    let comma = if labels.is_empty() { "" } else { "," };
-    let (mut end, mut count) = (histogram.first, 0);
-    for (range, more) in histogram.counts.iter().enumerate() {
-        // In Prometheus, each bucket includes all smaller ones.
-        count += more;
-        let end_seconds = match range + 1 == histogram.counts.len() {
-            true => "+Inf".to_owned(),
-            // One division rounds correctly. `as_secs_f64` would print 1.6383999999999999.
-            false => (end.as_micros() as f64 / 1e6).to_string(),
-        };
-        let _ = writeln!(
-            text,
-            "{name}_bucket{{{labels}{comma}le=\"{end_seconds}\"}} {count}"
-        );
-        end *= 2;
-    }
-    let (labels, total) = (in_brackets(labels), histogram.total.as_secs_f64());
-    let _ = writeln!(
-        text,
-        "{name}_sum{labels} {total}\n{name}_count{labels} {count}"
-    );
-}
-
-/// Resources of this process. A field is none if the operating system does not report it.
-#[derive(Debug, Default)]
-pub(super) struct Process {
-    pub(super) resident_bytes: Option<u64>,
-    pub(super) cpu: Option<Duration>,
-    pub(super) open_files: Option<u64>,
-    pub(super) open_files_max: Option<u64>,
-    /// Unix time.
-    pub(super) started: Option<Duration>,
-}
-
-impl Process {
-    /// Reads `/proc`, see proc(5).
-    pub(super) fn read() -> Self {
-        let text = |path| fs::read_to_string(path).unwrap_or_default();
-        let (stat, limits) = (text("/proc/self/stat"), text("/proc/self/limits"));
-        // The second field is the name in parentheses. It may contain spaces, so start after it.
-        let fields: Vec<u64> = stat.rsplit_once(") ").map_or_else(Vec::new, |(_, fields)| {
-            let fields = fields.split(' ');
-            fields.map(|field| field.parse().unwrap_or(0)).collect()
-        });
-        // proc(5) numbers the fields from 1, and the first two were skipped.
-        let field = |number: usize| fields.get(number - 3).copied();
-        let ticks = |ticks| {
-            Duration::from_secs(ticks)
-                / u32::try_from(rustix::param::clock_ticks_per_second()).unwrap_or(100)
-        };
-        let system = text("/proc/stat");
-        let value = |text: &str, name| {
-            let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-            line.split_whitespace().next()?.parse::<u64>().ok()
-        };
-        let booted = value(&system, "btime ").map(Duration::from_secs);
-        Self {
-            resident_bytes: field(24).map(|pages| pages * rustix::param::page_size() as u64),
-            cpu: field(14)
-                .zip(field(15))
-                .map(|(user, system)| ticks(user + system)),
-            open_files: fs::read_dir("/proc/self/fd")
-                .ok()
-                .map(|files| files.count() as u64),
-            open_files_max: value(&limits, "Max open files "),
-            started: booted
-                .zip(field(22))
-                .map(|(booted, since)| booted + ticks(since)),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_core::ClusterId;
-    use raft_log::Counters;
-
-    use super::*;
-    use crate::api::{MemberStatus, NodeStatus};
-    use crate::node::histogram::AtomicHistogram;
-    use crate::node::server::metrics::Traffic;
-
-    fn all(peers: u64) -> All {
-        let peer = |node| PeerMetrics {
-            node,
-            sent_bytes: 1 << 50,
-            dropped_frames: 1 << 50,
-            received_bytes: 1 << 50,
-            round_trips: Some(AtomicHistogram::default().histogram()),
-            lag: Some(1 << 50),
-        };
-        All {
-            node: NodeMetrics {
-                data_files: (0, 0),
-                node: NodeStatus {
-                    version: "0.1.0 \"x\"\\".into(),
-                    role: "leader".into(),
-                    members: vec![MemberStatus::default(); 1 + peers as usize],
-                    ..NodeStatus::default()
-                },
-                cluster: ClusterId([255; 16]),
-                leader_changes: 1 << 50,
-                proposals_failed: 1 << 50,
-                proposals_pending: 1 << 50,
-                replacements: 1 << 50,
-                ready_standbys: Some(64),
-                log: Counters::default(),
-                peers: (2..2 + peers).map(peer).collect(),
-                connections: [("client", 1), ("peer", 2), ("bulk", 3)],
-                plain_connections: 6,
-                certificate_ends: Some(1 << 50),
-                certificates_failed: false,
-                unusable: false,
-                repaired: false,
-                lacks_entries: false,
-                slow_members: Vec::new(),
-                wake_up_micros: 100,
-                history: crate::node::monitoring::HistoryMetrics {
-                    bytes: 1 << 50,
-                    bytes_max: 1 << 50,
-                    oldest_revision: 1 << 50,
-                    compacted_revision: 1 << 50,
-                },
-                store: StoreMetrics {
-                    revision: 7,
-                    keys: 1 << 50,
-                    state_bytes: 1 << 50,
-                    state_max: 1 << 50,
-                    share_percent: 100,
-                    leases: 1 << 50,
-                    sessions: 1 << 50,
-                    watches: 1 << 50,
-                    traffic: Traffic::default().metrics(),
-                },
-            },
-            disk: DiskSpace::default(),
-            process: Process::read(),
-        }
-    }
-
-    #[test]
-    fn a_cluster_of_nine_nodes_fits_into_64_kib() {
-        let text = render(&all(8));
-        assert!(text.len() < 64 << 10, "{} bytes", text.len());
-        assert!(
-            text.contains(r#"{version="0.1.0 \"x\"\\",cluster="ffff"#),
-            "{text}"
-        );
-    }
-
-    /// The table in the documentation. The labels are those of a leader with a follower.
-    fn table() -> String {
-        let all = all(1);
-        let mut table =
-            String::from("| name | type | also as | meaning |\n| --- | --- | --- | --- |\n");
-        for metric in METRICS {
-            let samples = (metric.read)(&all);
-            let labels = samples[0]
-                .labels
-                .split(',')
-                .filter_map(|label| label.split_once('='));
-            let labels: Vec<&str> = labels.map(|(name, _)| name).collect();
-            let labels = match labels.is_empty() {
-                true => String::new(),
-                false => format!("{{{}}}", labels.join(",")),
-            };
-            let in_etcd: Vec<String> = metric.names[1..]
-                .iter()
-                .map(|name| format!("`{name}`"))
-                .collect();
-            let in_etcd = in_etcd.join(", ");
-            let (name, kind, help) = (metric.names[0], metric.kind, metric.help);
-            writeln!(table, "| `{name}{labels}` | {kind} | {in_etcd} | {help} |").unwrap();
-        }
-        table
-    }
-
-    #[test]
-    fn all_metrics_are_documented() {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
-        let text = fs::read_to_string(file).unwrap();
-        let (before, rest) = text.split_once("| name |").unwrap();
-        let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
-        let expected = format!("{before}{}\n{after}", table());
-        if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-            fs::write(file, &expected).unwrap();
-        } else {
-            assert_eq!(text, expected, "run this test with UPDATE_GOLDENFILES=1");
-        }
-    }
-
-    #[test]
-    fn the_ranges_of_a_histogram_add_up() {
-        let times = AtomicHistogram::default();
-        for micros in [50, 150, 10_000_000] {
-            times.record(Duration::from_micros(micros));
-        }
-        let mut text = String::new();
-        write_sample(
-            &mut text,
-            "x",
-            &Sample::times("a=\"b\"".into(), times.histogram()),
-        );
-        let lines: Vec<&str> = text.lines().collect();
-        let long = lines.iter().find(|line| line.len() > 30);
-        assert_eq!(long, None, "a bound is not rounded");
-        assert_eq!(
-            lines[..2],
-            [
-                "x_bucket{a=\"b\",le=\"0.0001\"} 1",
-                "x_bucket{a=\"b\",le=\"0.0002\"} 2"
-            ]
-        );
-        assert_eq!(
-            lines[15..],
-            [
-                "x_bucket{a=\"b\",le=\"3.2768\"} 2",
-                "x_bucket{a=\"b\",le=\"+Inf\"} 3",
-                "x_sum{a=\"b\"} 10.0002",
-                "x_count{a=\"b\"} 3",
-            ]
-        );
-    }
 }

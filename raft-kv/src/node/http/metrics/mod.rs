@@ -1,0 +1,263 @@
+//! Metrics in the text format of Prometheus.
+
+mod list;
+mod process;
+
+use std::fmt::Write;
+
+use crate::node::disk_use::DiskSpace;
+use crate::node::histogram::Histogram;
+use crate::node::monitoring::NodeMetrics;
+use list::METRICS;
+pub(super) use process::Process;
+
+/// The content type of the text format.
+pub(super) const TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// The values of all metrics.
+pub(super) struct All {
+    pub(super) node: NodeMetrics,
+    pub(super) disk: DiskSpace,
+    pub(super) process: Process,
+}
+
+struct Sample {
+    /// Such as `To="2"`; may be empty.
+    labels: String,
+    value: Value,
+}
+
+enum Value {
+    Number(f64),
+    Times(Histogram),
+}
+
+impl Sample {
+    /// A time in seconds.
+    fn micros(labels: String, micros: u32) -> Self {
+        let value = Value::Number(f64::from(micros) / 1e6);
+        Self { labels, value }
+    }
+
+    fn number(labels: String, value: u64) -> Self {
+        let value = Value::Number(value as f64);
+        Self { labels, value }
+    }
+
+    fn times(labels: String, value: Histogram) -> Self {
+        let value = Value::Times(value);
+        Self { labels, value }
+    }
+}
+
+/// Writes all metrics in the text format.
+pub(super) fn render(all: &All) -> String {
+    let mut text = String::new();
+    for metric in METRICS {
+        let samples = (metric.read)(all);
+        if samples.is_empty() {
+            continue;
+        }
+        for name in metric.names {
+            // Writing to a string cannot fail.
+            let _ = writeln!(text, "# HELP {name} {}", metric.help);
+            let _ = writeln!(text, "# TYPE {name} {}", metric.kind);
+            for sample in &samples {
+                write_sample(&mut text, name, sample);
+            }
+        }
+    }
+    text
+}
+
+fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample) {
+    let in_brackets = |labels: &str| match labels {
+        "" => String::new(),
+        labels => format!("{{{labels}}}"),
+    };
+    let histogram = match value {
+        Value::Number(value) => {
+            let _ = writeln!(text, "{name}{} {value}", in_brackets(labels));
+            return;
+        }
+        Value::Times(histogram) => histogram,
+    };
+    let comma = if labels.is_empty() { "" } else { "," };
+    let (mut end, mut count) = (histogram.first, 0);
+    for (range, more) in histogram.counts.iter().enumerate() {
+        // In Prometheus, each bucket includes all smaller ones.
+        count += more;
+        let end_seconds = match range + 1 == histogram.counts.len() {
+            true => "+Inf".to_owned(),
+            // One division rounds correctly. `as_secs_f64` would print 1.6383999999999999.
+            false => (end.as_micros() as f64 / 1e6).to_string(),
+        };
+        let _ = writeln!(
+            text,
+            "{name}_bucket{{{labels}{comma}le=\"{end_seconds}\"}} {count}"
+        );
+        end *= 2;
+    }
+    let (labels, total) = (in_brackets(labels), histogram.total.as_secs_f64());
+    let _ = writeln!(
+        text,
+        "{name}_sum{labels} {total}\n{name}_count{labels} {count}"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::time::Duration;
+
+    use raft_core::ClusterId;
+    use raft_log::Counters;
+
+    use super::*;
+    use crate::api::{MemberStatus, NodeStatus};
+    use crate::node::histogram::AtomicHistogram;
+    use crate::node::monitoring::{HistoryMetrics, PeerMetrics};
+    use crate::node::server::metrics::{StoreMetrics, Traffic};
+
+    fn all(peers: u64) -> All {
+        let peer = |node| PeerMetrics {
+            node,
+            sent_bytes: 1 << 50,
+            dropped_frames: 1 << 50,
+            received_bytes: 1 << 50,
+            round_trips: Some(AtomicHistogram::default().histogram()),
+            lag: Some(1 << 50),
+        };
+        All {
+            node: NodeMetrics {
+                data_files: (0, 0),
+                node: NodeStatus {
+                    version: "0.1.0 \"x\"\\".into(),
+                    role: "leader".into(),
+                    members: vec![MemberStatus::default(); 1 + peers as usize],
+                    ..NodeStatus::default()
+                },
+                cluster: ClusterId([255; 16]),
+                leader_changes: 1 << 50,
+                proposals_failed: 1 << 50,
+                proposals_pending: 1 << 50,
+                replacements: 1 << 50,
+                ready_standbys: Some(64),
+                log: Counters::default(),
+                peers: (2..2 + peers).map(peer).collect(),
+                connections: [("client", 1), ("peer", 2), ("bulk", 3)],
+                plain_connections: 6,
+                certificate_ends: Some(1 << 50),
+                certificates_failed: false,
+                unusable: false,
+                repaired: false,
+                lacks_entries: false,
+                slow_members: Vec::new(),
+                wake_up_micros: 100,
+                history: HistoryMetrics {
+                    bytes: 1 << 50,
+                    bytes_max: 1 << 50,
+                    oldest_revision: 1 << 50,
+                    compacted_revision: 1 << 50,
+                },
+                store: StoreMetrics {
+                    revision: 7,
+                    keys: 1 << 50,
+                    state_bytes: 1 << 50,
+                    state_max: 1 << 50,
+                    share_percent: 100,
+                    leases: 1 << 50,
+                    sessions: 1 << 50,
+                    watches: 1 << 50,
+                    traffic: Traffic::default().metrics(),
+                },
+            },
+            disk: DiskSpace::default(),
+            process: Process::read(),
+        }
+    }
+
+    #[test]
+    fn a_cluster_of_nine_nodes_fits_into_64_kib() {
+        let text = render(&all(8));
+        assert!(text.len() < 64 << 10, "{} bytes", text.len());
+        assert!(
+            text.contains(r#"{version="0.1.0 \"x\"\\",cluster="ffff"#),
+            "{text}"
+        );
+    }
+
+    /// The table in the documentation. The labels are those of a leader with a follower.
+    fn table() -> String {
+        let all = all(1);
+        let mut table =
+            String::from("| name | type | also as | meaning |\n| --- | --- | --- | --- |\n");
+        for metric in METRICS {
+            let samples = (metric.read)(&all);
+            let labels = samples[0]
+                .labels
+                .split(',')
+                .filter_map(|label| label.split_once('='));
+            let labels: Vec<&str> = labels.map(|(name, _)| name).collect();
+            let labels = match labels.is_empty() {
+                true => String::new(),
+                false => format!("{{{}}}", labels.join(",")),
+            };
+            let in_etcd: Vec<String> = metric.names[1..]
+                .iter()
+                .map(|name| format!("`{name}`"))
+                .collect();
+            let in_etcd = in_etcd.join(", ");
+            let (name, kind, help) = (metric.names[0], metric.kind, metric.help);
+            writeln!(table, "| `{name}{labels}` | {kind} | {in_etcd} | {help} |").unwrap();
+        }
+        table
+    }
+
+    #[test]
+    fn all_metrics_are_documented() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+        let text = fs::read_to_string(file).unwrap();
+        let (before, rest) = text.split_once("| name |").unwrap();
+        let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
+        let expected = format!("{before}{}\n{after}", table());
+        if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+            fs::write(file, &expected).unwrap();
+        } else {
+            assert_eq!(text, expected, "run this test with UPDATE_GOLDENFILES=1");
+        }
+    }
+
+    #[test]
+    fn the_ranges_of_a_histogram_add_up() {
+        let times = AtomicHistogram::default();
+        for micros in [50, 150, 10_000_000] {
+            times.record(Duration::from_micros(micros));
+        }
+        let mut text = String::new();
+        write_sample(
+            &mut text,
+            "x",
+            &Sample::times("a=\"b\"".into(), times.histogram()),
+        );
+        let lines: Vec<&str> = text.lines().collect();
+        let long = lines.iter().find(|line| line.len() > 30);
+        assert_eq!(long, None, "a bound is not rounded");
+        assert_eq!(
+            lines[..2],
+            [
+                "x_bucket{a=\"b\",le=\"0.0001\"} 1",
+                "x_bucket{a=\"b\",le=\"0.0002\"} 2"
+            ]
+        );
+        assert_eq!(
+            lines[15..],
+            [
+                "x_bucket{a=\"b\",le=\"3.2768\"} 2",
+                "x_bucket{a=\"b\",le=\"+Inf\"} 3",
+                "x_sum{a=\"b\"} 10.0002",
+                "x_count{a=\"b\"} 3",
+            ]
+        );
+    }
+}
