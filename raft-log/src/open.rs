@@ -21,7 +21,7 @@ use crate::recovery::{Recovered, TrimmedTail, read_checkpoint, recover};
 use crate::recycle;
 use crate::salvage::interrupted_repair;
 use crate::segment::{SegmentDir, segment_number};
-use crate::shared::{Shared, View};
+use crate::shared::Shared;
 use crate::snapshot::{self, Registry, SnapshotId, Snapshots};
 use crate::superblock::{SUPERBLOCK, SUPERBLOCK_NEW, Superblock, SuperblockFacts};
 use crate::tail::repair_tail;
@@ -481,7 +481,7 @@ pub(crate) fn assemble<F: Files>(
     mut recovered: Recovered<F>,
     (files, dir, lock): (F, &Path, Arc<F::Lock>),
 ) -> Log<F> {
-    let Some(active) = recovered.active else {
+    let Some(active) = recovered.active.take() else {
         unreachable!("recovery ends in the last segment that it read")
     };
     assert_eq!(
@@ -500,15 +500,9 @@ pub(crate) fn assemble<F: Files>(
         &lock,
         Arc::clone(&registry),
     );
-    let view = View {
-        index: recovered.index,
-        segments: recovered.segments,
-        end: recovered.end,
-    };
     Log {
         files,
         dir: dir.to_path_buf(),
-        shared: Arc::new(Shared::new(open_files, dir.to_path_buf(), view)),
         preparer,
         options,
         retired_below: 0,
@@ -519,7 +513,12 @@ pub(crate) fn assemble<F: Files>(
         chain: recovered.chain,
         // The boot record follows, so the watermark would be outdated at once.
         is_watermark_current: false,
-        metadata: recovered.metadata,
+        metadata: recovered.metadata.take(),
+        shared: Arc::new(Shared::new(
+            open_files,
+            dir.to_path_buf(),
+            recovered.into_view(),
+        )),
         buf: Vec::new(),
         poison: None,
         snapshots,

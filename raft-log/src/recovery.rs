@@ -23,6 +23,7 @@ use crate::open_files::SegmentInfo;
 use crate::position::{Position, RecordId};
 use crate::read_ahead::ReadAhead;
 use crate::segment::{Segment, SegmentDir, Window};
+use crate::shared::View;
 use crate::superblock::SuperblockFacts;
 
 /// An incomplete write at the end of the log, which the opening removed. It was in progress when
@@ -66,6 +67,21 @@ impl<F: Files> Recovered<F> {
     /// Whether the log ends exactly at the watermark of the superblock.
     pub(crate) fn is_clean(&self, watermark: Position) -> bool {
         self.end == watermark && self.trimmed.is_none()
+    }
+
+    /// The total size of the segments in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        let segments = self.segments.values();
+        segments.map(|segment| u64::from(segment.header.size)).sum()
+    }
+
+    /// The part that readers need.
+    pub(crate) fn into_view(self) -> View {
+        View {
+            index: self.index,
+            segments: self.segments,
+            end: self.end,
+        }
     }
 
     pub(crate) fn empty() -> Self {
@@ -198,13 +214,12 @@ impl<F: Files> Scan<F> {
     ) -> Result<(), OpenError> {
         let failed = |source| Failure::new("read the segment", &segment.path, source);
         let next = self.state.index.last + 1;
+        let damaged_checkpoint = || {
+            let offset = HEADER_BYTES.into();
+            OpenError::corrupt(&segment.path, offset, Some(next), Damage::Checkpoint)
+        };
         let Some((header, checkpoint)) = read_checkpoint(window).map_err(failed)? else {
-            return Err(OpenError::corrupt(
-                &segment.path,
-                HEADER_BYTES.into(),
-                Some(next),
-                Damage::Checkpoint,
-            ));
+            return Err(damaged_checkpoint());
         };
         if first {
             // The records up to here are in no segment any more. At the end, `check_base` verifies
@@ -241,12 +256,7 @@ impl<F: Files> Scan<F> {
         {
             // The checkpoint repeats what follows from the records before it. If both differ,
             // records are missing or damaged.
-            return Err(OpenError::corrupt(
-                &segment.path,
-                HEADER_BYTES.into(),
-                Some(next),
-                Damage::Checkpoint,
-            ));
+            return Err(damaged_checkpoint());
         }
         self.state.durable = self.state.durable.max(header.watermark);
         self.state.chain = header.crc;

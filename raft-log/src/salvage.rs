@@ -18,7 +18,7 @@ use crate::open_files::OpenFiles;
 use crate::position::RecordId;
 use crate::reader::Reader;
 use crate::segment::{SegmentDir, segment_name};
-use crate::shared::{Shared, View};
+use crate::shared::Shared;
 use crate::snapshot::{self, SnapshotReader};
 use crate::superblock::{SUPERBLOCK, Superblock, read_full};
 pub use remains::{Remains, Run};
@@ -154,13 +154,7 @@ impl<F: Files> Salvage<F> {
         };
         // Skip one boot number, because a lost copy of the superblock may have recorded it.
         let recovery = describe(&recovered, recovered.boot + 2, false, false);
-        let sizes = recovered.segments.values();
-        let bytes = sizes.map(|segment| u64::from(segment.header.size)).sum();
-        let view = View {
-            index: recovered.index,
-            segments: recovered.segments,
-            end: recovered.end,
-        };
+        let (bytes, view) = (recovered.bytes(), recovered.into_view());
         let shared = Shared::new(OpenFiles::new(segment_dir), dir.to_path_buf(), view);
         let snapshot = id.map(|id| snapshot::open(&read_only, dir, &id));
         Ok(Salvage {

@@ -12,7 +12,7 @@ use crate::position::Position;
 use crate::reader::Reader;
 use crate::recovery::Recovered;
 use crate::segment::SegmentDir;
-use crate::shared::{Shared, View};
+use crate::shared::Shared;
 use crate::snapshot::{self, SnapshotReader};
 use crate::superblock::{SUPERBLOCK, Superblock};
 
@@ -81,23 +81,21 @@ impl<F: Files> Inspection<F> {
             .snapshot
             .map(|id| snapshot::open(&self.files, &self.dir, &id))
             .transpose()?;
-        let sizes = recovered.segments.values();
-        let bytes = sizes.map(|segment| u64::from(segment.header.size)).sum();
-        let open_files = OpenFiles::new(segment_dir);
-        let view = View {
-            index: recovered.index,
-            segments: recovered.segments,
-            end: recovered.end,
-        };
+        let (bytes, end, durable) = (recovered.bytes(), recovered.end, recovered.durable);
+        let shared = Shared::new(
+            OpenFiles::new(segment_dir),
+            self.dir.clone(),
+            recovered.into_view(),
+        );
         Ok(Verified {
             recovery,
             identity: facts.identity.clone(),
             superblock_copies: if superblock.one_copy { 1 } else { 2 },
             segments: facts.segment_first..=facts.segment_last,
             bytes,
-            end: recovered.end,
-            durable: recovered.durable,
-            reader: Reader::new(Arc::new(Shared::new(open_files, self.dir.clone(), view))),
+            end,
+            durable,
+            reader: Reader::new(Arc::new(shared)),
             snapshot,
         })
     }
