@@ -126,8 +126,8 @@ impl Failure {
     /// endpoints answered.
     pub(crate) fn unavailable(failure: &ClientFailure) -> Failure {
         let any = |is: fn(&EndpointState) -> bool| {
-            let mut answers = failure.endpoints.iter().map(|report| &report.answer);
-            answers.any(is)
+            let mut states = failure.endpoints.iter().map(|report| &report.state);
+            states.any(is)
         };
         let hint = if failure.cause == Cause::OtherCluster {
             Some(OTHER_CLUSTER_HINT)
@@ -155,8 +155,8 @@ impl Failure {
                 "start enough members for a majority and check their network, see `raft-cli status`, which also reports damaged files; if a majority is lost permanently, see `raft-kv recover --help`",
             )
         } else {
-            let answers = failure.endpoints.iter().map(|report| &report.answer);
-            Some(no_answer_hint(answers))
+            let states = failure.endpoints.iter().map(|report| &report.state);
+            Some(no_answer_hint(states))
         };
         Failure {
             hint: hint.map(Cow::Borrowed),
@@ -407,29 +407,29 @@ fn denied_hint(denied: &Denied) -> String {
 }
 
 /// Whether this endpoint knows a leader.
-fn knows_leader(answer: &EndpointState) -> bool {
+fn knows_leader(state: &EndpointState) -> bool {
     matches!(
-        answer,
+        state,
         EndpointState::Leads | EndpointState::Follows(Some(_))
     )
 }
 
-fn is_forming(answer: &EndpointState) -> bool {
-    matches!(answer, EndpointState::Error(RequestError::NotFormed(_)))
+fn is_forming(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::Error(RequestError::NotFormed(_)))
 }
 
-fn is_disk_full(answer: &EndpointState) -> bool {
-    matches!(answer, EndpointState::Error(RequestError::DiskFull))
+fn is_disk_full(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::Error(RequestError::DiskFull))
 }
 
-fn is_about_tls(answer: &EndpointState) -> bool {
-    matches!(answer, EndpointState::TlsMismatch(_))
+fn is_about_tls(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::TlsMismatch(_))
 }
 
 /// Whether this endpoint knows anything about the cluster.
-fn has_answered(answer: &EndpointState) -> bool {
+fn has_answered(state: &EndpointState) -> bool {
     !matches!(
-        answer,
+        state,
         EndpointState::Unreachable(_)
             | EndpointState::TlsMismatch(_)
             | EndpointState::Unidentified(_)
@@ -441,12 +441,12 @@ fn has_answered(answer: &EndpointState) -> bool {
 }
 
 /// What to do if no endpoint has answered. It depends on how the attempts to reach them ended.
-pub(crate) fn no_answer_hint<'a>(answers: impl Iterator<Item = &'a EndpointState>) -> &'static str {
+pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>) -> &'static str {
     let (mut is_silent, mut is_connecting) = (false, false);
     let (mut is_unknown, mut has_tls_problem) = (false, false);
     let mut is_other_cluster = false;
-    for answer in answers {
-        match answer {
+    for state in states {
+        match state {
             EndpointState::Unidentified(_)
             | EndpointState::Error(RequestError::Unauthenticated) => is_unknown = true,
             EndpointState::TlsMismatch(_) => has_tls_problem = true,
@@ -620,12 +620,12 @@ mod tests {
             (EndpointState::Silent, "may be paused"),
             (EndpointState::Connecting, "no node answered in time"),
         ];
-        for (answer, hint) in cases {
-            let endpoints = [EndpointState::Unreachable(String::new()), answer]
+        for (state, hint) in cases {
+            let endpoints = [EndpointState::Unreachable(String::new()), state]
                 .into_iter()
-                .map(|answer| EndpointReport {
+                .map(|state| EndpointReport {
                     address: "a:1".to_owned(),
-                    answer,
+                    state,
                 })
                 .collect();
             let failure = ClientFailure {

@@ -599,7 +599,7 @@ fn a_node_of_another_cluster_is_disconnected() {
     assert_eq!(script.disconnects, [stranger]);
     assert!(script.sent.is_empty());
     assert_eq!(
-        script.machine.endpoints()[1].answer,
+        script.machine.endpoints()[1].state,
         EndpointState::OtherCluster
     );
 }

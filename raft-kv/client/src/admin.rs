@@ -11,7 +11,7 @@ use super::machine::{Ask, End};
 use crate::api::{Admin, AdminReply, Reply, RequestError};
 
 /// The longest wait for the status of one node, while the client looks for the leader.
-const LOOK_MAX: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the client asks all nodes again.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -67,8 +67,8 @@ impl Client {
                 visited.push(address.clone());
                 let started = Instant::now();
                 // One node that does not answer must not use up the whole time.
-                let look = self.until(deadline.min(started + LOOK_MAX));
-                let answer = match look.status(&address).await {
+                let client = self.until(deadline.min(started + STATUS_TIMEOUT));
+                let state = match client.status(&address).await {
                     Ok(status) if status.is_leader() => {
                         // Only the leader gets the request, because the others would refuse it.
                         match self.attempt(deadline, ask(address.clone())).await? {
@@ -84,13 +84,13 @@ impl Client {
                                 hint = Some(address);
                                 break;
                             }
-                            Err(answer) => answer,
+                            Err(state) => state,
                         }
                     }
                     Ok(status) => (&status).into(),
-                    Err(answer) => answer,
+                    Err(state) => state,
                 };
-                if let EndpointState::Follows(Some(leader)) = &answer
+                if let EndpointState::Follows(Some(leader)) = &state
                     && !leader.address.is_empty()
                 {
                     to_ask.push_front(leader.address.clone());
@@ -100,7 +100,7 @@ impl Client {
                 let is_known = reports.iter().any(|report| report.address == address);
                 if !is_known || Instant::now() < deadline {
                     reports.retain(|report| report.address != address);
-                    reports.push(EndpointReport { address, answer });
+                    reports.push(EndpointReport { address, state });
                 }
             }
             // Waiting does not help a user whom all nodes refuse.
@@ -141,7 +141,7 @@ impl Client {
                     | RequestError::Unauthenticated
                     | RequestError::Forbidden(_)),
                 )) => Err(AdminError::Refused(error)),
-                Cause::Endpoint(answer) => Ok(Err(answer)),
+                Cause::Endpoint(state) => Ok(Err(state)),
                 _ => Err(AdminError::NotApplied(failure)),
             },
         }
@@ -152,7 +152,7 @@ impl Client {
 fn denied_by_all(reports: &[EndpointReport]) -> Option<RequestError> {
     let mut denial = None;
     for report in reports {
-        match &report.answer {
+        match &report.state {
             EndpointState::Error(error) if error.is_denial() => denial = Some(error.clone()),
             EndpointState::Follows(_) | EndpointState::Leads | EndpointState::Error(_) => {
                 return None;

@@ -68,7 +68,7 @@ pub struct EndpointReport {
     /// The address of the endpoint.
     pub address: String,
     /// Its last answer.
-    pub answer: EndpointState,
+    pub state: EndpointState,
 }
 
 /// The last answer of an endpoint.
@@ -148,9 +148,9 @@ impl fmt::Display for Failure {
         ) {
             return Ok(());
         }
-        for (position, EndpointReport { address, answer }) in self.endpoints.iter().enumerate() {
+        for (position, EndpointReport { address, state }) in self.endpoints.iter().enumerate() {
             let separator = if position == 0 { " (" } else { "; " };
-            write!(f, "{separator}{address}: {answer}")?;
+            write!(f, "{separator}{address}: {state}")?;
         }
         if self.endpoints.is_empty() {
             Ok(())

@@ -164,7 +164,7 @@ impl Lease {
     }
 
     /// Marks the lease as lost and revokes it.
-    pub(super) async fn forsake(&self) {
+    pub(super) async fn end_and_revoke(&self) {
         self.clock.end();
         // If this fails, the lease expires, because it is no longer renewed.
         let _ = self.client.revoke(self.id).await;

@@ -617,7 +617,7 @@ impl Lock {
         let changed = put.if_lock(self).await.map_err(LockError::from);
         // The lease may still live, but without its key it is of no use.
         if matches!(changed, Err(LockError::Lost)) {
-            self.lease.forsake().await;
+            self.lease.end_and_revoke().await;
         }
         changed.map(drop)
     }

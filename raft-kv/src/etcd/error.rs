@@ -146,7 +146,7 @@ pub(super) const UNEXPECTED: Status = TIMED_OUT;
 /// The error of a request that was not applied.
 fn not_applied(failure: Failure) -> Status {
     let has_full_disk = |report: &crate::client::EndpointReport| {
-        report.answer == EndpointState::Error(RequestError::DiskFull)
+        report.state == EndpointState::Error(RequestError::DiskFull)
     };
     match failure.cause {
         Cause::Refused(error) => error.into(),

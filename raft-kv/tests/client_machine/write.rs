@@ -98,7 +98,7 @@ fn a_write_that_every_node_refused_is_not_applied() {
     script.answer(a, id, not_leader(None));
     script.advance(300);
     let failure = script.not_applied(key);
-    assert_eq!(failure.endpoints[0].answer, EndpointState::Follows(None));
+    assert_eq!(failure.endpoints[0].state, EndpointState::Follows(None));
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub(super) struct Endpoint {
     /// Whether it is the address of a current member.
     member: bool,
     pub(super) link: Link,
-    pub(super) answer: EndpointState,
+    pub(super) state: EndpointState,
     /// The request id of the open status request, if there is one.
     pub(super) probe: Option<u64>,
     /// The number of requests in flight, without status requests.
@@ -59,7 +59,7 @@ impl Endpoint {
             given: false,
             member: false,
             link: Link::Down,
-            answer: EndpointState::NotAsked,
+            state: EndpointState::NotAsked,
             probe: None,
             in_flight: 0,
             used_at: Time::ZERO,
@@ -232,7 +232,7 @@ impl Endpoints {
     pub(super) fn report(&self) -> Vec<EndpointReport> {
         let report = |endpoint: &Endpoint| EndpointReport {
             address: endpoint.address.clone(),
-            answer: endpoint.answer.clone(),
+            state: endpoint.state.clone(),
         };
         self.iter().map(report).collect()
     }

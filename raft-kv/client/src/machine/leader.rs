@@ -49,8 +49,8 @@ impl Machine {
         }
         endpoint.link = Link::Connecting(connection);
         // An earlier answer says more than that the client is connecting.
-        if matches!(endpoint.answer, EndpointState::NotAsked) {
-            endpoint.answer = EndpointState::Connecting;
+        if matches!(endpoint.state, EndpointState::NotAsked) {
+            endpoint.state = EndpointState::Connecting;
         }
         let address = endpoint.address.clone();
         self.outputs.push_back(Output::Connect {
@@ -144,7 +144,7 @@ impl Machine {
             if knows && status.applied >= endpoint.wanted_applied {
                 endpoint.proved_at = now;
             }
-            endpoint.answer = status.into();
+            endpoint.state = status.into();
         }
         // A term has only one leader, but a node may be known under several addresses. The present
         // connection to it stays, because all requests on it would have to be sent again.
@@ -221,10 +221,10 @@ impl Machine {
         now: Time,
         index: EndpointIndex,
         connection: ConnectionId,
-        answer: EndpointState,
+        state: EndpointState,
     ) {
         self.outputs.push_back(Output::Disconnect { connection });
-        self.drop_connection(now, index, connection, answer);
+        self.drop_connection(now, index, connection, state);
     }
 
     /// Removes a connection, and handles all requests in flight on it.
@@ -233,14 +233,14 @@ impl Machine {
         now: Time,
         index: EndpointIndex,
         connection: ConnectionId,
-        answer: EndpointState,
+        state: EndpointState,
     ) {
         let mut waiting = Vec::new();
         let mut was_up = false;
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             was_up = endpoint.connection().is_some();
             endpoint.link = Link::Down;
-            endpoint.answer = answer.clone();
+            endpoint.state = state.clone();
             endpoint.used_at = now;
             waiting = std::mem::take(&mut endpoint.waiting);
         }
@@ -264,9 +264,9 @@ impl Machine {
         }
         // These requests were only for this endpoint. All others are sent again.
         for key in waiting {
-            self.fail(key, Cause::Endpoint(answer.clone()));
+            self.fail(key, Cause::Endpoint(state.clone()));
         }
-        self.note_unreachable(now, &answer);
+        self.note_unreachable(now, &state);
         self.endpoints.remove_unused(index);
         // If the connection was never open, `stay_in_contact` has planned the next attempt.
         if was_up {
@@ -324,8 +324,8 @@ impl Machine {
             if self.may_close_when_idle(now, endpoint)
                 && now >= endpoint.used_at + self.config.idle_close
             {
-                let answer = endpoint.answer.clone();
-                self.disconnect(now, index, connection, answer);
+                let state = endpoint.state.clone();
+                self.disconnect(now, index, connection, state);
             }
         }
     }

@@ -284,7 +284,7 @@ impl Machine {
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.link = Link::Up(connection);
             // Until it answers the first request.
-            endpoint.answer = EndpointState::Silent;
+            endpoint.state = EndpointState::Silent;
             endpoint.used_at = now;
             waiting = std::mem::take(&mut endpoint.waiting);
         }
@@ -303,19 +303,19 @@ impl Machine {
     pub fn disconnected(&mut self, now: Time, connection: ConnectionId, reason: &str) {
         let index = self.endpoints.by_connection(connection);
         let endpoint = index.and_then(|index| self.endpoints.get(index));
-        let answer = match endpoint.and_then(Endpoint::connection) {
+        let state = match endpoint.and_then(Endpoint::connection) {
             Some(_) => EndpointState::Lost(reason.to_owned()),
             None => EndpointState::Unreachable(reason.to_owned()),
         };
-        self.not_connected(now, connection, answer);
+        self.not_connected(now, connection, state);
     }
 
-    /// Reports a connection that could not be opened. `answer` says why.
-    pub fn not_connected(&mut self, now: Time, connection: ConnectionId, answer: EndpointState) {
+    /// Reports a connection that could not be opened. `state` says why.
+    pub fn not_connected(&mut self, now: Time, connection: ConnectionId, state: EndpointState) {
         let Some(index) = self.endpoints.by_connection(connection) else {
             return;
         };
-        self.drop_connection(now, index, connection, answer);
+        self.drop_connection(now, index, connection, state);
         self.advance(now);
     }
 
@@ -345,8 +345,8 @@ impl Machine {
                 Some(error) => self.fail(key, Cause::Refused(error)),
                 // A queue that is full would refuse it again at once.
                 None if self.is_for_one_endpoint(key) => {
-                    let answer = EndpointState::Lost("the request was not sent".to_owned());
-                    self.fail(key, Cause::Endpoint(answer));
+                    let state = EndpointState::Lost("the request was not sent".to_owned());
+                    self.fail(key, Cause::Endpoint(state));
                 }
                 None => self.requeue(key, false),
             }
@@ -481,11 +481,11 @@ impl Machine {
                     .endpoints
                     .iter()
                     .find(|endpoint| endpoint.address == address);
-                let answer = match endpoint.map(|endpoint| endpoint.link) {
+                let state = match endpoint.map(|endpoint| endpoint.link) {
                     Some(Link::Up(_)) => EndpointState::Silent,
                     _ => EndpointState::Connecting,
                 };
-                Cause::Endpoint(answer)
+                Cause::Endpoint(state)
             }
             None => Cause::Deadline,
         }

@@ -35,8 +35,8 @@ impl Machine {
         }
         // Checked for each response, because the node may have joined its cluster only now.
         if self.is_foreign(response.header.cluster) {
-            let answer = EndpointState::OtherCluster;
-            self.disconnect(now, attempt.endpoint, connection, answer);
+            let state = EndpointState::OtherCluster;
+            self.disconnect(now, attempt.endpoint, connection, state);
             return self.advance(now);
         }
         if let Purpose::Watch(_) | Purpose::Unwatch = attempt.purpose {
@@ -81,8 +81,8 @@ impl Machine {
     }
 
     pub(super) fn on_unexpected_response(&mut self, now: Time, attempt: Attempt) {
-        let answer = EndpointState::Lost("its answer did not match the request".to_owned());
-        self.disconnect(now, attempt.endpoint, attempt.connection, answer);
+        let state = EndpointState::Lost("its answer did not match the request".to_owned());
+        self.disconnect(now, attempt.endpoint, attempt.connection, state);
     }
 
     fn on_reply(
@@ -251,7 +251,7 @@ impl Machine {
         self.unset_leader(index);
         let is_denial = error.is_denial();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
-            endpoint.answer = EndpointState::Error(error.clone());
+            endpoint.state = EndpointState::Error(error.clone());
         }
         if is_denial {
             self.on_denial(&error);
@@ -263,7 +263,7 @@ impl Machine {
     fn on_denial(&mut self, error: &RequestError) {
         self.denials += 1;
         let connected = self.endpoints.iter().filter(|e| e.connection().is_some());
-        let denies = |endpoint: &Endpoint| matches!(&endpoint.answer, EndpointState::Error(error) if error.is_denial());
+        let denies = |endpoint: &Endpoint| matches!(&endpoint.state, EndpointState::Error(error) if error.is_denial());
         let (all, denying) = connected.fold((0, 0), |(all, denying), endpoint| {
             (all + 1, denying + usize::from(denies(endpoint)))
         });
@@ -370,7 +370,7 @@ impl Machine {
     }
 
     fn note_error(&mut self, index: EndpointIndex, error: &RequestError) {
-        let answer = match error {
+        let state = match error {
             RequestError::NotLeader { leader } => {
                 self.follow_hint(leader.as_ref());
                 EndpointState::Follows(leader.clone())
@@ -378,7 +378,7 @@ impl Machine {
             error => EndpointState::Error(error.clone()),
         };
         if let Some(endpoint) = self.endpoints.get_mut(index) {
-            endpoint.answer = answer;
+            endpoint.state = state;
         }
     }
 }

@@ -29,11 +29,11 @@ impl Machine {
     /// right then, and a running program should wait until the cluster accepts them again.
     fn is_refused(&self) -> bool {
         use EndpointState::{TlsMismatch, Unidentified, Unreachable};
-        let answers = || self.endpoints.iter().map(|endpoint| &endpoint.answer);
+        let states = || self.endpoints.iter().map(|endpoint| &endpoint.state);
         !self.was_connected
             // Without such an answer, the nodes may just not run yet.
-            && answers().any(|answer| matches!(answer, TlsMismatch(_)))
-            && answers().all(|a| matches!(a, TlsMismatch(_) | Unidentified(_) | Unreachable(_)))
+            && states().any(|state| matches!(state, TlsMismatch(_)))
+            && states().all(|state| matches!(state, TlsMismatch(_) | Unidentified(_) | Unreachable(_)))
     }
 
     /// Whether another cluster runs at the endpoints now, such as one that was restored from a
@@ -43,7 +43,7 @@ impl Machine {
         let mut endpoints = self.endpoints.iter();
         since.is_some_and(|since| now >= since + REPLACED_AFTER)
             && !self.endpoints.any_up()
-            && endpoints.any(|endpoint| endpoint.answer == EndpointState::OtherCluster)
+            && endpoints.any(|endpoint| endpoint.state == EndpointState::OtherCluster)
     }
 
     /// Whether a node belongs to another cluster than the first one that answered. `cluster` is
@@ -66,9 +66,9 @@ impl Machine {
 
     /// An attempt to connect has failed, or a connection was closed. Ends everything that waits if
     /// that is no use any more. A request for one endpoint ends with the answer of that endpoint.
-    pub(super) fn note_unreachable(&mut self, now: Time, answer: &EndpointState) {
+    pub(super) fn note_unreachable(&mut self, now: Time, state: &EndpointState) {
         // Other clusters do not matter while a node of this one is connected.
-        if *answer == EndpointState::OtherCluster && !self.endpoints.any_up() {
+        if *state == EndpointState::OtherCluster && !self.endpoints.any_up() {
             self.only_others_since.get_or_insert(now);
         }
         let Some(cause) = self.reason_to_stop_at(now) else {
