@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::failure::EndpointState;
 use super::status::{Member, Overview, is_same};
 use crate::api::{
-    CERTIFICATES_UNUSED, DATA_FILE_DAMAGED, MemberStatus, NodeStatus, counted, ends_in,
+    CERTIFICATES_UNUSED, DATA_FILE_DAMAGED, MemberStatus, NodeStatus, counted, ends_in, host_of,
 };
 
 /// Whether a cluster works, as its members have answered.
@@ -371,8 +371,7 @@ fn names(members: &[&Member]) -> String {
 /// The command that starts the service of the package on another machine. With `raft-kv serve`,
 /// root would create files that the service cannot open.
 fn start_service(address: &str) -> String {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let host = shell_word(host.trim_matches(['[', ']']));
+    let host = shell_word(host_of(address));
     format!("ssh root@{host} systemctl start raft-kv")
 }
 

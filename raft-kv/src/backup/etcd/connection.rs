@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::MoveError;
+use crate::api::host_of;
 use crate::etcd::proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use crate::etcd::{HEAD_BYTES, frame};
 
@@ -67,7 +68,7 @@ impl Connection {
             )));
         };
         // A URL has an IPv6 address in brackets, which neither the resolver nor TLS accepts.
-        let host = host.trim_matches(['[', ']']);
+        let host = host_of(host);
         let connect = async {
             let stream = TcpStream::connect((host, port)).await?;
             stream.set_nodelay(true)?;

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 
 use raft_core::MemberId;
-use raft_kv::api::counted;
+use raft_kv::api::{counted, host_of};
 use raft_kv::backup::{
     Candidate, RecoverError, Recovered, RestoreError, RestoreOptions, Restored, recover, restore,
 };
@@ -94,9 +94,8 @@ fn restored_text(
 
 /// Whether only programs on the same machine can reach an address.
 fn is_local(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
+    let host = host_of(address);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {

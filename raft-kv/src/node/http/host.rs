@@ -7,6 +7,7 @@ use hyper::Uri;
 use hyper::header::{self, HeaderMap};
 use hyper::http::uri::Authority;
 
+use crate::api::host_of;
 use crate::node::handshake::HandshakePolicy;
 use crate::node::security::NodeSecurity;
 
@@ -29,9 +30,8 @@ impl KnownHosts {
             return false;
         };
         let host = authority.host();
-        let address = host.trim_start_matches('[').trim_end_matches(']');
         // DNS rebinding needs a name that the attacker controls, so every IP address is safe.
-        address.parse::<IpAddr>().is_ok()
+        host_of(host).parse::<IpAddr>().is_ok()
             || host.eq_ignore_ascii_case("localhost")
             || self.handshake.knows_host(host)
             || self.security.is_named(host)

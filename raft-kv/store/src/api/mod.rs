@@ -37,7 +37,7 @@ pub use status::{
     Activity, CERTIFICATES_UNUSED, DATA_FILE_DAMAGED, DISK_IS_FULL, MemberAddresses, MemberStatus,
     NodeStatus, days_until, ends_in, state_percent,
 };
-pub use text::{bytes_text, counted, escape, escape_json};
+pub use text::{bytes_text, counted, escape, escape_json, host_of};
 
 /// The number of a change to the store. An empty store has revision 1. Each command that changes
 /// something raises it by one.

@@ -76,6 +76,16 @@ pub fn bytes_text(bytes: u64) -> String {
     }
 }
 
+/// The host in `host` or `host:port`, without the brackets of an IPv6 address.
+#[must_use]
+pub fn host_of(address: &str) -> &str {
+    let host = match address.rsplit_once(':') {
+        Some((host, _port)) if !address.ends_with(']') => host,
+        _ => address,
+    };
+    host.trim_matches(['[', ']'])
+}
+
 fn push_escaped(text: &mut String, bytes: &[u8]) {
     for byte in bytes {
         // Writing to a string cannot fail.
