@@ -74,12 +74,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if let Some(commit) = commit() {
         command.env("RAFT_COMMIT", commit);
     }
-    let status = command.status().context("cannot run the simulator")?;
-    ensure!(
-        status.success(),
-        "the simulator ended with {status}; see above"
-    );
-    Ok(())
+    simulate(&mut command)
 }
 
 /// Simulates the seeds of CI, which must cover all coverage marks.
@@ -88,13 +83,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// `sim` and `replay` share one build.
 pub(crate) fn ci() -> Result<()> {
     let mut command = Command::new(bugs::programs()?.simulator);
-    command.args(["--seeds", &CI_SEEDS.to_string(), "--marks"]);
-    let status = command.status().context("cannot run the simulator")?;
-    ensure!(
-        status.success(),
-        "the simulator ended with {status}; see above"
-    );
-    Ok(())
+    simulate(command.args(["--seeds", &CI_SEEDS.to_string(), "--marks"]))
 }
 
 /// Checks that a seed is the same run in every build. The comparison with the program of `test`
@@ -113,6 +102,15 @@ pub(crate) fn replay() -> Result<()> {
         "a seed is another run in another build: optimized\n{optimized}again\n{again}not optimized\n{plain}"
     );
     println!("   the same runs twice, and without optimization");
+    Ok(())
+}
+
+fn simulate(command: &mut Command) -> Result<()> {
+    let status = command.status().context("cannot run the simulator")?;
+    ensure!(
+        status.success(),
+        "the simulator ended with {status}; see above"
+    );
     Ok(())
 }
 

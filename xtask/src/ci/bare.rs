@@ -35,32 +35,12 @@ pub(super) fn check() -> Result<()> {
     );
     // `CARGO_ENCODED_RUSTFLAGS` separates arguments with 0x1f, so the path may contain spaces.
     let flags = format!("--sysroot\x1f{}", sysroot.display());
-    super::cargo_passes(
-        &[
-            "check",
-            "--package",
-            "raft-core",
-            "--lib",
-            "--locked",
-            "--target",
-            &host,
-        ],
-        &[("CARGO_ENCODED_RUSTFLAGS", &flags)],
-    )?;
+    let core = ["--package", "raft-core", "--lib", "--locked", "--target"];
+    let check = [&["check"], &core[..], &[host.as_str()]].concat();
+    super::cargo_passes(&check, &[("CARGO_ENCODED_RUSTFLAGS", &flags)])?;
     let installed = |target: &&&str| libraries(target).is_ok_and(|folder| folder.is_dir());
     match BARE.iter().find(installed) {
-        Some(target) => super::cargo_passes(
-            &[
-                "build",
-                "--package",
-                "raft-core",
-                "--lib",
-                "--locked",
-                "--target",
-                target,
-            ],
-            &[],
-        ),
+        Some(target) => super::cargo_passes(&[&["build"], &core[..], &[*target]].concat(), &[]),
         None => {
             println!(
                 "   no bare target is installed; `rustup target add {}` has the core built for it too",

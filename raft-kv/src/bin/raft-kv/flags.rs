@@ -330,6 +330,12 @@ impl FromStr for Addresses {
     }
 }
 
+/// Splits a text such as `250ms`.
+fn number_and_unit(text: &str) -> Option<(u64, &str)> {
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
+    Some((text.strip_suffix(unit)?.parse().ok()?, unit.trim()))
+}
+
 /// A number of bytes: `4096`, `512KiB`, `64MiB` or `1GiB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Size(pub(crate) u64);
@@ -347,12 +353,8 @@ impl FromStr for Size {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || format!("{text:?} is not a size; use 4096, 512KiB, 64MiB or 1GiB");
-        let digits = text
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| wrong())?;
-        let known = UNITS.iter().find(|(name, _)| *name == unit.trim());
+        let (number, unit) = number_and_unit(text).ok_or_else(wrong)?;
+        let known = UNITS.iter().find(|(name, _)| *name == unit);
         let bytes = known.and_then(|(_, each)| number.checked_mul(*each));
         bytes.map(Self).ok_or_else(wrong)
     }
@@ -375,12 +377,8 @@ impl FromStr for Time {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || format!("{text:?} is not a duration; use 250ms, 2s, 15m or 1h");
-        let digits = text
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| wrong())?;
-        let unit_ms = match unit.trim() {
+        let (number, unit) = number_and_unit(text).ok_or_else(wrong)?;
+        let unit_ms = match unit {
             "ms" => 1,
             "s" => 1000,
             "m" => 60_000,
