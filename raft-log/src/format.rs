@@ -13,7 +13,7 @@ pub(crate) const VERSION: u32 = 1;
 pub(crate) const HEADER_BYTES: u32 = 512;
 pub(crate) const RECORD_HEADER_BYTES: usize = 48;
 pub(crate) const CHECKPOINT_FIXED_BYTES: usize = 80;
-pub(crate) const SEGMENT_MAGIC: &[u8; 8] = b"RLOG-SEG";
+const SEGMENT_MAGIC: &[u8; 8] = b"RLOG-SEG";
 const FLAG_END: u8 = 1;
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// The highest valid index, boot number, segment number and sequence number. They count up from 1,
@@ -23,7 +23,7 @@ pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 1;
 const TERMINATOR_BYTES_MIN: u64 = 512;
 
 /// `len`, rounded up to the alignment of records.
-pub(crate) fn aligned(len: u64) -> u64 {
+fn aligned(len: u64) -> u64 {
     len.next_multiple_of(8)
 }
 
@@ -63,7 +63,7 @@ impl<'a> Fields<'a> {
 
 /// The CRC of a 512-byte block, without its bytes 12 to 15, which contain the CRC. Magic, version
 /// and CRC have the same place in all versions, so an unknown version can be told from damage.
-pub(crate) fn block_crc(block: &[u8]) -> Option<u32> {
+fn block_crc(block: &[u8]) -> Option<u32> {
     Some(crc32c::crc32c_append(
         crc32c::crc32c(block.get(..12)?),
         block.get(16..512)?,
@@ -255,7 +255,7 @@ pub(crate) fn record_seed(salt: u32, offset: u32) -> u32 {
 }
 
 /// The part of the header that its CRC covers.
-pub(crate) const COVERED: std::ops::Range<usize> = 8..RECORD_HEADER_BYTES;
+const COVERED: std::ops::Range<usize> = 8..RECORD_HEADER_BYTES;
 
 impl RecordHeader {
     /// Decodes a header with a valid CRC. Does not check the payload.

@@ -259,7 +259,7 @@ impl Staged {
     }
 
     /// Whether the snapshot mark at this offset replaces everything before it.
-    pub(crate) fn replaces_log_at(&self, offset: u32) -> bool {
+    fn replaces_log_at(&self, offset: u32) -> bool {
         self.replacements.contains(&offset)
     }
 

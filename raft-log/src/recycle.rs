@@ -13,7 +13,7 @@ use crate::superblock::SuperblockFacts;
 /// How many files of compacted segments are kept. Each filled segment needs one new file, so this
 /// covers the time between compactions: a log that is compacted every one or two segments never
 /// writes zeros again.
-pub(crate) const SPARES_MAX: usize = 2;
+const SPARES_MAX: usize = 2;
 
 /// The numbers in the names of the spare files.
 #[derive(Debug, Default)]

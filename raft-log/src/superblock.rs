@@ -19,7 +19,7 @@ pub const SUPERBLOCK: &str = "superblock";
 /// The name of the file while it is created. Opening ignores it.
 pub(crate) const SUPERBLOCK_NEW: &str = "superblock.new";
 pub(crate) const MAGIC: &[u8; 8] = b"RLOG-SUP";
-pub(crate) const COPY_BYTES: usize = 512;
+const COPY_BYTES: usize = 512;
 pub(crate) const COPY_DISTANCE: u64 = 4096;
 
 /// The content of a superblock copy.

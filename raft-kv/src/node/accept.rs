@@ -343,7 +343,7 @@ impl Connections {
     }
 
     /// The counter for bytes received from a node.
-    pub(crate) fn received_from(&self, node: u64) -> Arc<AtomicU64> {
+    fn received_from(&self, node: u64) -> Arc<AtomicU64> {
         let mut received = self.received();
         match received.len() < NODES_MAX {
             true => received.entry(node).or_default().clone(),

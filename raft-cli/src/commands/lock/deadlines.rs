@@ -38,7 +38,7 @@ impl Moment {
         Moment(self.0.saturating_add(millis))
     }
 
-    pub(super) fn minus(self, time: Duration) -> Moment {
+    fn minus(self, time: Duration) -> Moment {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Moment(self.0.saturating_sub(millis))
     }
@@ -78,7 +78,7 @@ impl Deadlines {
     }
 
     /// How long a command may take to end after SIGTERM.
-    pub(super) fn grace_period(&self) -> Duration {
+    fn grace_period(&self) -> Duration {
         self.kill.since(self.terminate)
     }
 

@@ -331,7 +331,7 @@ impl BackupError {
     }
 
     /// Converts an error of reading the header: damage, or an error of the decoder.
-    pub(super) fn of_read(path: &Path, error: io::Error) -> Self {
+    fn of_read(path: &Path, error: io::Error) -> Self {
         let file = path.to_path_buf();
         if error.kind() == io::ErrorKind::UnexpectedEof {
             let what = "it ends inside its header".into();
@@ -356,7 +356,7 @@ impl BackupError {
     }
 
     /// Converts an error of restoring the state.
-    pub(super) fn of_state(path: &Path, error: io::Error) -> Self {
+    fn of_state(path: &Path, error: io::Error) -> Self {
         let file = path.to_path_buf();
         let error = match error.downcast::<StoreSnapshotError>() {
             Ok(error) => error,

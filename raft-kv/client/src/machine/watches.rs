@@ -495,7 +495,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn hold_watches(&mut self, now: Time) {
+    fn hold_watches(&mut self, now: Time) {
         if now >= self.watches.hold_until {
             self.watches.hold_until = now + self.watches.backoff.next(&mut self.rng);
         }

@@ -262,7 +262,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     /// An answer that the core does not accept is a mistake of the node loop.
-    pub(super) fn check_completion(&mut self, answer: Result<(), raft_core::CompletionError>) {
+    fn check_completion(&mut self, answer: Result<(), raft_core::CompletionError>) {
         if let Err(error) = answer {
             self.fail(Fatal::Completion(error));
         }

@@ -15,7 +15,7 @@ use crate::wire::{self, Encoded};
 pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// Limit on the reply of a state machine other than the store, in bytes.
-pub(crate) const CUSTOM_REPLY_BYTES_MAX: usize = 2 << 20;
+const CUSTOM_REPLY_BYTES_MAX: usize = 2 << 20;
 
 /// A response that waits to be encoded.
 #[derive(Debug)]

@@ -39,7 +39,7 @@ pub use old::OldRead;
 use old::OldWatchers;
 
 /// The most watchers of a node.
-pub(crate) const WATCHERS_MAX: usize = 50_000;
+const WATCHERS_MAX: usize = 50_000;
 /// The most watchers of ranges. Each change is compared with all of them.
 const RANGE_WATCHERS_MAX: usize = 2000;
 /// Longer prefixes count as ranges. Each change is looked up once for each length.
