@@ -269,9 +269,9 @@ impl<M: StateMachine> NodeHandle<M> {
         Err(NodeError::NotDone(why))
     }
 
-    /// Reads the state. The read is linearizable: `inspect` sees all commands that were acknowledged
-    /// on any node before this call. It runs in the node loop, so it should take less than a
-    /// millisecond.
+    /// Reads the state. The read is linearizable: `inspect` sees all commands that were
+    /// acknowledged on any node before this call. It runs in the node loop, so it should take less
+    /// than a millisecond.
     ///
     /// # Errors
     /// See [`NodeError`].

@@ -122,7 +122,7 @@ impl Store {
         })
     }
 
-    /// How much of its share of the data the user has who has used most of it, in percent.
+    /// The highest percentage of its share of the data that any user has used.
     pub fn share_percent_max(&self, data_max: u64) -> u64 {
         if data_max == 0 {
             return 0;

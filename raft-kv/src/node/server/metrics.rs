@@ -120,7 +120,7 @@ pub(crate) struct StoreMetrics {
     pub(crate) state_bytes: u64,
     /// The limit on `state_bytes` while this node leads; 0 for none.
     pub(crate) state_max: u64,
-    /// How much of its share of the data the user has who has used most of it, in percent.
+    /// The highest percentage of its share of the data that any user has used.
     pub(crate) share_percent: u64,
     pub(crate) leases: usize,
     pub(crate) sessions: usize,

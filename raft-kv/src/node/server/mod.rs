@@ -348,8 +348,7 @@ impl Service {
         })
     }
 
-    /// How much of its share of the data the user has who has used most of it, in percent. This
-    /// visits all users.
+    /// The highest percentage of its share of the data that any user has used. Visits all users.
     pub(super) fn share_percent(&self, machine: &NodeMachine) -> u64 {
         let store = machine.store();
         store.map_or(0, |store| store.share_percent_max(self.state_max))

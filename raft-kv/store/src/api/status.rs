@@ -49,7 +49,7 @@ pub struct NodeStatus {
     pub state_bytes: u64,
     /// The limit on `state_bytes` while this node leads; 0 for none.
     pub state_max: u64,
-    /// How much of its share of the data the user has who has used most of it, in percent.
+    /// The highest percentage of its share of the data that any user has used.
     pub share_percent: u64,
     /// The hashes of its state after some recent entries, with their indexes, in ascending order.
     /// The last one is that of the current state. Replicas that applied the same entries have the

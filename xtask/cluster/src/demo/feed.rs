@@ -155,17 +155,17 @@ impl Feed {
             // this fails, the page's first write adds it.
             let _ = ask(&client, &mut shell, &format!("delete {ABSENT_KEY}"));
             for (key, value) in writes {
-                let tell = |write: &str, error: Option<&str>| {
+                let report = |write: &str, error: Option<&str>| {
                     feed.add(json!({"write": write, "key": key, "value": value, "error": error}));
                 };
                 match ask(&client, &mut shell, &format!("put {key} {value}")) {
                     Ok(()) => {
                         print_line(&format!("wrote {key} = {value}"));
-                        tell("done", None);
+                        report("done", None);
                     }
                     Err(error) => {
                         print_event(&format!("error: cannot write {key} = {value}: {error:#}"));
-                        tell("failed", Some(&format!("{error:#}")));
+                        report("failed", Some(&format!("{error:#}")));
                     }
                 }
             }

@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use crate::local::Client;
 
-/// How many times a second in a row there must be no leader before it is reported. Every election
-/// has a moment without one.
-const LOOKS_WITHOUT: u32 = 3;
+/// How many statuses in a row must lack a leader before that is reported. Every election has a
+/// moment without one.
+const LEADERLESS_POLLS_MIN: u32 = 3;
 
 /// A running `raft-cli status --watch`. Dropping it ends the process.
 pub(super) struct LeaderWatch {
@@ -37,13 +37,13 @@ impl LeaderWatch {
         let output = child.stdout.take().context("raft-cli has no output")?;
         let (sender, changes) = mpsc::channel();
         thread::spawn(move || {
-            let mut looks = Looks::new(leader);
+            let mut debounce = Debounce::new(leader);
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 let Ok(status) = serde_json::from_str::<Value>(&line) else {
                     continue;
                 };
                 let leader = status.get("leader").and_then(Value::as_u64);
-                if looks.is_news(leader) && sender.send(leader).is_err() {
+                if debounce.is_news(leader) && sender.send(leader).is_err() {
                     return;
                 }
             }
@@ -64,27 +64,27 @@ impl Drop for LeaderWatch {
     }
 }
 
-/// What was seen and reported until now.
-struct Looks {
+/// Decides which changes of the leader are reported.
+struct Debounce {
     reported: Option<u64>,
-    without: u32,
+    leaderless_polls: u32,
 }
 
-impl Looks {
-    fn new(leader: u64) -> Looks {
-        Looks {
+impl Debounce {
+    fn new(leader: u64) -> Debounce {
+        Debounce {
             reported: Some(leader),
-            without: 0,
+            leaderless_polls: 0,
         }
     }
 
     fn is_news(&mut self, leader: Option<u64>) -> bool {
-        self.without = if leader.is_none() {
-            self.without + 1
+        self.leaderless_polls = if leader.is_none() {
+            self.leaderless_polls + 1
         } else {
             0
         };
-        let is_settled = leader.is_some() || self.without >= LOOKS_WITHOUT;
+        let is_settled = leader.is_some() || self.leaderless_polls >= LEADERLESS_POLLS_MIN;
         let is_news = is_settled && leader != self.reported;
         if is_news {
             self.reported = leader;
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn a_change_is_reported_once_and_a_short_gap_never() {
-        let mut looks = Looks::new(1);
+        let mut debounce = Debounce::new(1);
         let seen = [
             Some(1),
             None,
@@ -111,7 +111,7 @@ mod tests {
             None,
             Some(2),
         ];
-        let news = seen.map(|leader| looks.is_news(leader));
+        let news = seen.map(|leader| debounce.is_news(leader));
         let expected = [false, false, true, false, false, false, true, false, true];
         assert_eq!(news, expected);
     }

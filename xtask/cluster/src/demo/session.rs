@@ -361,7 +361,7 @@ impl Session {
         print_event(&format!("waiting for a leader, up to {within} s"));
         loop {
             match outcome.recv_timeout(LOOK_EVERY) {
-                Ok(outcome) => return say_leader(outcome),
+                Ok(outcome) => return print_leader(outcome),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => {
                     bail!("internal error: the search for a leader stopped")
@@ -387,7 +387,7 @@ impl Session {
             }
         };
         self.waiting = None;
-        if let Err(error) = say_leader(outcome) {
+        if let Err(error) = print_leader(outcome) {
             print_event(&format!("error: {error:#}"));
         }
     }
@@ -465,7 +465,7 @@ fn seek_leader(client: Client) -> Receiver<Result<u8>> {
     found
 }
 
-fn say_leader(outcome: Result<u8>) -> Result<()> {
+fn print_leader(outcome: Result<u8>) -> Result<()> {
     print_line(&format!("n{} leads", outcome?));
     Ok(())
 }
