@@ -68,7 +68,7 @@ pub struct EndpointReport {
     /// The address of the endpoint.
     pub address: String,
     /// Its last answer.
-    pub answer: EndpointState,
+    pub state: EndpointState,
 }
 
 /// The last answer of an endpoint.
@@ -103,10 +103,12 @@ pub enum EndpointState {
 
 impl From<&NodeStatus> for EndpointState {
     fn from(status: &NodeStatus) -> Self {
-        match status.role.as_str() {
-            "leader" => Self::Leads,
-            "forming" => Self::Error(RequestError::NotFormed(status.error.clone())),
-            _ => Self::Follows(status.leader.clone()),
+        if status.is_leader() {
+            Self::Leads
+        } else if status.is_forming() {
+            Self::Error(RequestError::NotFormed(status.error.clone()))
+        } else {
+            Self::Follows(status.leader.clone())
         }
     }
 }
@@ -146,9 +148,9 @@ impl fmt::Display for Failure {
         ) {
             return Ok(());
         }
-        for (position, EndpointReport { address, answer }) in self.endpoints.iter().enumerate() {
+        for (position, EndpointReport { address, state }) in self.endpoints.iter().enumerate() {
             let separator = if position == 0 { " (" } else { "; " };
-            write!(f, "{separator}{address}: {answer}")?;
+            write!(f, "{separator}{address}: {state}")?;
         }
         if self.endpoints.is_empty() {
             Ok(())

@@ -12,21 +12,17 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admission::{Admission, Admitted, has_no_user};
-use super::metrics::{Asked, Kind};
+use super::admission::{Admission, Admitted, MachineKind, has_no_user};
+use super::metrics::{Kind, RequestStart};
 use super::quota::{ConnectionQuota, Permit};
 use super::reads::StoreRead;
-use super::requests::{LoopRequest, RequestQueue};
+use super::requests::{LoopRequest, RequestQueue, StatusRequest};
 use super::response::PreparedResponse;
 use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
-use super::{ClientRead, ClientWrite, Service, StoreQuestion, admin};
-use crate::access::{Caller, Rules, may_monitor};
+use super::{ClientRead, ClientWrite, PendingRead, Service, admin};
+use crate::access::{Caller, Rules};
 use crate::api::{Admin, CommandReply, Header, Reply, Request, RequestError, Response};
 use crate::node::replica::ReadRequest;
-use crate::node::server::admission::MachineKind;
-use crate::node::status::Inspection;
-use crate::node::{NodeMachine, status};
-use crate::store::Store;
 
 /// How often the end of a token is checked, while its client sends nothing.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,7 +44,7 @@ pub(super) struct Outgoing {
 #[allow(dead_code, reason = "held to be dropped")]
 pub(super) enum Held {
     /// The request's share of the quotas, and its data for the metrics.
-    Request(Permit, Option<Asked>),
+    Request(Permit, Option<RequestStart>),
     /// The size of a message to a watcher.
     Watch(InFlight),
     /// Nothing, because the response is small and sent only once.
@@ -62,7 +58,7 @@ pub(crate) struct Responder {
     outgoing: mpsc::UnboundedSender<Outgoing>,
     permit: Permit,
     /// Data for the metrics. None if the request could not be decoded, or was counted before.
-    asked: Option<Asked>,
+    start: Option<RequestStart>,
 }
 
 impl Responder {
@@ -83,7 +79,7 @@ impl Responder {
             request_id,
             outgoing,
             mut permit,
-            asked,
+            start,
         } = self;
         let response = match permit.grow_to(content_bytes(&response)) {
             true => response,
@@ -92,7 +88,7 @@ impl Responder {
         let _ = outgoing.send(Outgoing {
             request_id,
             response,
-            held: Held::Request(permit, asked),
+            held: Held::Request(permit, start),
         });
     }
 }
@@ -144,42 +140,6 @@ pub(super) struct Arrived {
     pub(super) command: Bytes,
     /// The size of the request, in bytes.
     pub(super) bytes: usize,
-}
-
-/// Requests of one client for the status of the node.
-pub(crate) struct StatusRequest {
-    user: Bytes,
-    /// The size of the data directory, in bytes.
-    disk_bytes: u64,
-    answers: Vec<Responder>,
-}
-
-impl Service {
-    /// Answers requests for the status.
-    pub(in crate::node) fn report_status(
-        &self,
-        request: StatusRequest,
-        inspection: &Inspection<'_, NodeMachine, ClientWrite, ClientRead>,
-    ) {
-        let machine = inspection.replica.machine();
-        let (store, disk_bytes) = (machine.store(), request.disk_bytes);
-        let (header, mut node) =
-            status::of_machine(inspection, machine, store, disk_bytes, self.state_max);
-        let has_caught_up = self.observed().has_caught_up;
-        // With a hash of the whole state, a user could check a guess of a secret value.
-        let is_secret = |store: &Store| store.rules().is_closed() || !has_caught_up;
-        let is_secret = store.is_some_and(is_secret);
-        let is_admin = store.is_some_and(|store| store.rules().is_admin(&request.user));
-        if is_secret && !is_admin {
-            node.hashes.clear();
-        }
-        if is_secret && !is_admin && !may_monitor(&request.user) {
-            node.hide_sizes();
-        }
-        for answer in request.answers {
-            answer.send(header, Ok(Reply::Status(Box::new(node.clone()))));
-        }
-    }
 }
 
 /// Where the requests of a connection come from.
@@ -347,23 +307,23 @@ impl Connection {
                 }
             };
             let busy = permit.is_busy();
-            let answer = Responder {
+            let responder = Responder {
                 request_id,
                 outgoing: self.outgoing.clone(),
                 permit,
-                asked: kind.map(|kind| Asked { kind, at: now }),
+                start: kind.map(|kind| RequestStart { kind, at: now }),
             };
             match admitted {
-                // Answer once, then close. Who may do nothing must not keep the node busy.
+                // Answer once, then close. A stranger must not keep the node busy.
                 Err(error) if error.is_about_stranger() => {
-                    answer.send(self.service.observed().header, Err(error));
+                    responder.send(self.service.observed().header, Err(error));
                     self.forward(batch).await?;
                     return Err(Closed);
                 }
                 _ if busy => {
-                    answer.send(self.service.observed().header, Err(RequestError::Busy));
+                    responder.send(self.service.observed().header, Err(RequestError::Busy));
                 }
-                admitted => self.pass_on(admitted, answer, &mut batch).await?,
+                admitted => self.pass_on(admitted, responder, &mut batch).await?,
             }
         }
         self.forward(batch).await
@@ -373,37 +333,39 @@ impl Connection {
     async fn pass_on(
         &self,
         admitted: Result<Admitted, RequestError>,
-        answer: Responder,
+        responder: Responder,
         batch: &mut Batch,
     ) -> Result<(), Closed> {
         match admitted {
             Ok(Admitted::Write(payload)) => {
-                batch.writes.push((payload, ClientWrite::Client(answer)));
+                batch.writes.push((payload, ClientWrite::Client(responder)));
             }
             Ok(Admitted::Read {
-                asking,
+                request,
                 freshness,
                 min_applied,
             }) => batch.reads.push(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: self.reader(asking, answer),
+                waiter: self.reader(request, responder),
             }),
-            Ok(Admitted::Status) => batch.statuses.push(answer),
+            Ok(Admitted::Status) => batch.statuses.push(responder),
             // These two may take long. They run in other tasks, so the connection keeps serving
             // requests.
-            Ok(Admitted::Admin(admin)) => self.administer(admin, answer),
-            Ok(Admitted::Backup { id, offset, base }) => self.back_up(id, offset, base, answer),
+            Ok(Admitted::Admin(admin)) => self.administer(admin, responder),
+            Ok(Admitted::Backup { id, offset, base }) => self.back_up(id, offset, base, responder),
             Ok(Admitted::Watch(watch)) => {
                 self.service.traffic.watched();
                 // It is counted now, and not when it is answered.
-                let asked = None;
-                let answer = Responder { asked, ..answer };
+                let responder = Responder {
+                    start: None,
+                    ..responder
+                };
                 let caller = self.caller();
                 let begin = WatchChange::Begin {
                     caller,
                     watch,
-                    answer,
+                    responder,
                 };
                 self.pass_watch(begin).await?;
             }
@@ -411,23 +373,27 @@ impl Connection {
                 // The answer is the last message of the watch.
                 let last = Responder {
                     request_id: request,
-                    asked: None,
-                    ..answer
+                    start: None,
+                    ..responder
                 };
-                self.pass_watch(WatchChange::End { answer: last }).await?;
+                self.pass_watch(WatchChange::End { responder: last })
+                    .await?;
             }
             Ok(Admitted::WatchProgress { request, revision }) => {
                 // Progress is a message of the watch, so it has the id of that request.
-                let answer = Responder {
+                let responder = Responder {
                     request_id: request,
-                    ..answer
+                    ..responder
                 };
-                let progress = WatchChange::Progress { answer, revision };
+                let progress = WatchChange::Progress {
+                    responder,
+                    revision,
+                };
                 self.pass_watch(progress).await?;
             }
             Err(error) => {
                 let header = self.service.observed().header;
-                answer.send(header, Err(error));
+                responder.send(header, Err(error));
             }
         }
         Ok(())
@@ -448,11 +414,11 @@ impl Connection {
         })
     }
 
-    fn reader(&self, asking: StoreRead, answer: Responder) -> ClientRead {
-        ClientRead::Client(StoreQuestion {
-            asking,
+    fn reader(&self, request: StoreRead, responder: Responder) -> ClientRead {
+        ClientRead::Client(PendingRead {
+            request,
             user: self.user(),
-            answer,
+            responder,
         })
     }
 
@@ -476,7 +442,7 @@ impl Connection {
     }
 
     /// Runs a command of an operator in a separate task, because it may take long.
-    fn administer(&self, admin: Admin, answer: Responder) {
+    fn administer(&self, admin: Admin, responder: Responder) {
         let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
         tokio::spawn(async move {
             // Each command depends on the members that the one before has left.
@@ -484,13 +450,13 @@ impl Connection {
             let done = admin::run(&service, &inbox, &caller, admin).await;
             drop(turn);
             let header = service.observed().header;
-            answer.send(header, done.map(Reply::Admin));
+            responder.send(header, done.map(Reply::Admin));
         });
     }
 
     /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
     /// yet.
-    fn back_up(&self, id: u64, offset: u64, base: u64, answer: Responder) {
+    fn back_up(&self, id: u64, offset: u64, base: u64, responder: Responder) {
         let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
         tokio::spawn(async move {
             let chunk = service
@@ -501,7 +467,7 @@ impl Connection {
                 service.traffic.backed_up();
             }
             let header = service.observed().header;
-            answer.send(header, chunk.map(Reply::Backup));
+            responder.send(header, chunk.map(Reply::Backup));
         });
     }
 
@@ -521,7 +487,7 @@ impl Connection {
             let request = LoopRequest::Status(StatusRequest {
                 user: self.user(),
                 disk_bytes: self.service.disk_use.bytes().await,
-                answers: statuses,
+                responders: statuses,
             });
             self.inbox.send(request).await.map_err(|_| Closed)?;
         }
@@ -541,7 +507,7 @@ pub(super) mod tests {
     use crate::access::Token;
     use crate::api::{KeyRange, KeyValue, QueryReply, Watch};
     use crate::node::NodeConfig;
-    use crate::store::Settings;
+    use crate::store::{Settings, Store};
 
     pub(in super::super) fn responder(
         request_id: u64,
@@ -552,7 +518,7 @@ pub(super) mod tests {
             request_id,
             outgoing: outgoing.clone(),
             permit: quota.try_take(0).unwrap(),
-            asked: None,
+            start: None,
         }
     }
 
@@ -560,16 +526,16 @@ pub(super) mod tests {
     #[test]
     fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
         let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), "eve".into());
-        let (outgoing, mut answers) = mpsc::unbounded_channel();
+        let (outgoing, mut responses) = mpsc::unbounded_channel();
         let (header, value) = (Header::default(), Bytes::from(vec![0; 1 << 20]));
         let ask = |response| {
-            let answer = Responder {
+            let responder = Responder {
                 request_id: 7,
                 outgoing: outgoing.clone(),
                 permit: quota.try_take(0).unwrap(),
-                asked: None,
+                start: None,
             };
-            answer.respond(response);
+            responder.respond(response);
         };
         for _ in 0..100 {
             ask(PreparedResponse::Applied(header, value.clone().into()));
@@ -588,7 +554,7 @@ pub(super) mod tests {
             let body = Ok(reply);
             ask(PreparedResponse::Response(Response { header, body }));
         }
-        let unread: Vec<Outgoing> = std::iter::from_fn(|| answers.try_recv().ok()).collect();
+        let unread: Vec<Outgoing> = std::iter::from_fn(|| responses.try_recv().ok()).collect();
         let errors: Vec<_> = unread
             .iter()
             .filter_map(|all| all.response.error())
@@ -599,7 +565,7 @@ pub(super) mod tests {
 
         drop(unread);
         ask(PreparedResponse::Applied(header, value.into()));
-        assert_eq!(answers.try_recv().unwrap().response.error(), None);
+        assert_eq!(responses.try_recv().unwrap().response.error(), None);
     }
 
     /// Otherwise, a client could send them faster than the node loop processes them.
@@ -615,7 +581,7 @@ pub(super) mod tests {
         );
         service.rules.send_replace(Some(Arc::default()));
         let (inbox, mut arrivals) = mpsc::channel(1);
-        let (outgoing, _answers) = mpsc::unbounded_channel();
+        let (outgoing, _responses) = mpsc::unbounded_channel();
         let caller = Some(Caller::default());
         let connection = Connection::open(Arc::new(service), inbox, caller, outgoing).await;
         let connection = connection.unwrap();
@@ -641,12 +607,12 @@ pub(super) mod tests {
     fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
         let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), Bytes::new());
         let is_free = || quota.try_take(1 << 30).is_some();
-        let (outgoing, mut answers) = mpsc::unbounded_channel();
-        let answer = || Responder {
+        let (outgoing, mut responses) = mpsc::unbounded_channel();
+        let responder = || Responder {
             request_id: 7,
             outgoing: outgoing.clone(),
             permit: quota.try_take(0).unwrap(),
-            asked: None,
+            start: None,
         };
         let (streams, header) = (WatchStreams::new(Duration::from_secs(5)), Header::default());
         let watcher = streams.connect(header, outgoing.clone(), None, false);
@@ -657,7 +623,7 @@ pub(super) mod tests {
                 from: 0,
                 want_previous: false,
             };
-            handle.begin(answer(), caller, watch, &store, header);
+            handle.begin(responder(), caller, watch, &store, header);
         };
 
         let revoked = Caller {
@@ -667,18 +633,18 @@ pub(super) mod tests {
         };
         begin(&revoked);
         assert!(!is_free());
-        let refusal = answers.try_recv().unwrap();
+        let refusal = responses.try_recv().unwrap();
         assert!(refusal.response.error().is_some());
         drop(refusal);
         assert!(is_free());
 
         // A watch that has started gets no answer, only changes.
         begin(&Caller::default());
-        assert!(is_free() && answers.try_recv().is_err());
+        assert!(is_free() && responses.try_recv().is_err());
         assert_eq!(streams.count(), 1);
-        handle.end(answer(), header);
+        handle.end(responder(), header);
         assert!(!is_free());
-        assert_eq!(answers.try_recv().unwrap().request_id, 7);
+        assert_eq!(responses.try_recv().unwrap().request_id, 7);
         assert!(is_free());
         assert_eq!(streams.count(), 0);
     }

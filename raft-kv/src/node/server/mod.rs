@@ -48,9 +48,9 @@ use super::network::client_connections_max;
 use super::peers::Dialer;
 use super::replica::Freshness;
 use super::security::was_closed;
-use super::status::access_state;
+use super::status::{Inspection, access_state};
 use super::{NodeConfig, NodeMachine, StateMachine, status};
-use crate::access::{Caller, Rules};
+use crate::access::{Caller, Rules, may_monitor};
 use crate::api::{Header, MemberAddresses, Reply, Request, RequestError};
 use crate::store::{CLOCK_STEP_MS, Store};
 pub(super) use admin::authorize_admin;
@@ -63,7 +63,7 @@ pub(super) use membership_change::MemberCommand;
 use metrics::{StoreMetrics, Traffic};
 use quota::Quota;
 pub(super) use requests::{ClientRead, ClientWrite};
-use requests::{Context, RequestQueue, StoreQuestion};
+use requests::{Context, PendingRead, RequestQueue, StatusRequest};
 pub(super) use socket::serve;
 use value_reads::{ValueRead, ValueReads};
 use watch_streams::WatchStreams;
@@ -232,7 +232,7 @@ impl Service {
         if store.rules().is_closed() && !context.view.hears_leader {
             self.watch_streams.end_all(header);
         }
-        self.watch_streams.tell(store, context.archive, header)
+        self.watch_streams.notify(store, context.archive, header)
     }
 
     /// Answers a read from the current state, or has it answered by a thread. `has_time` tells
@@ -247,34 +247,59 @@ impl Service {
         has_time: impl FnOnce() -> bool,
     ) -> Option<ClientRead> {
         match (read, context.machine.store()) {
-            (ClientRead::Client(question), Some(store))
-                if question.asking.is_long(store, has_time) =>
+            (ClientRead::Client(pending), Some(store))
+                if pending.request.is_long(store, has_time) =>
             {
-                self.long_reads.add(question);
+                self.long_reads.add(pending);
             }
-            (ClientRead::Client(question), _) => {
+            (ClientRead::Client(pending), _) => {
                 let (view, machine) = (&context.view, &mut *context.machine);
-                let (body, evicted) =
-                    question.read(view.term, machine.store_mut(), context.archive);
+                let (body, evicted) = pending.read(view.term, machine.store_mut(), context.archive);
                 let header = status::header(view, machine.store());
                 match body {
                     // Only the renewal of a long lease is busy here. It is tried again after the
                     // next entry.
-                    Err(RequestError::Busy) => return Some(ClientRead::Client(question)),
+                    Err(RequestError::Busy) => return Some(ClientRead::Client(pending)),
                     Ok(Reply::Query(reply)) if !evicted.is_empty() => {
                         self.value_reads.add(ValueRead {
-                            question,
+                            pending,
                             header,
                             reply,
                             evicted,
                         });
                     }
-                    body => question.answer.send(header, body),
+                    body => pending.responder.send(header, body),
                 }
             }
             (read, _) => read.done(context, Ok(())),
         }
         None
+    }
+
+    /// Answers requests for the status.
+    pub(super) fn report_status(
+        &self,
+        request: StatusRequest,
+        inspection: &Inspection<'_, NodeMachine, ClientWrite, ClientRead>,
+    ) {
+        let machine = inspection.replica.machine();
+        let (store, disk_bytes) = (machine.store(), request.disk_bytes);
+        let (header, mut node) =
+            status::of_machine(inspection, machine, store, disk_bytes, self.state_max);
+        let has_caught_up = self.observed().has_caught_up;
+        // With a hash of the whole state, a user could check a guess of a secret value.
+        let is_secret = |store: &Store| store.rules().is_closed() || !has_caught_up;
+        let is_secret = store.is_some_and(is_secret);
+        let is_admin = store.is_some_and(|store| store.rules().is_admin(&request.user));
+        if is_secret && !is_admin {
+            node.hashes.clear();
+        }
+        if is_secret && !is_admin && !may_monitor(&request.user) {
+            node.hide_sizes();
+        }
+        for responder in request.responders {
+            responder.send(header, Ok(Reply::Status(Box::new(node.clone()))));
+        }
     }
 
     /// Sends the addresses of the members to the clients. Called after a membership change is
@@ -323,8 +348,7 @@ impl Service {
         })
     }
 
-    /// How much of its share of the data the user has who has used most of it, in percent. This
-    /// visits all users.
+    /// The highest percentage of its share of the data that any user has used. Visits all users.
     pub(super) fn share_percent(&self, machine: &NodeMachine) -> u64 {
         let store = machine.store();
         store.map_or(0, |store| store.share_percent_max(self.state_max))

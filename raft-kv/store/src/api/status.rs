@@ -49,7 +49,7 @@ pub struct NodeStatus {
     pub state_bytes: u64,
     /// The limit on `state_bytes` while this node leads; 0 for none.
     pub state_max: u64,
-    /// How much of its share of the data the user has who has used most of it, in percent.
+    /// The highest percentage of its share of the data that any user has used.
     pub share_percent: u64,
     /// The hashes of its state after some recent entries, with their indexes, in ascending order.
     /// The last one is that of the current state. Replicas that applied the same entries have the
@@ -106,6 +106,24 @@ pub struct Activity {
 }
 
 impl NodeStatus {
+    /// Whether the node is the leader.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.role == "leader"
+    }
+
+    /// Whether the node is a member without a vote.
+    #[must_use]
+    pub fn is_learner(&self) -> bool {
+        self.role == "learner"
+    }
+
+    /// Whether the node belongs to no cluster yet.
+    #[must_use]
+    pub fn is_forming(&self) -> bool {
+        self.role == "forming"
+    }
+
     /// Whether this node leads and has heard from the member within an election timeout. Only such
     /// members count towards a majority.
     #[must_use]
