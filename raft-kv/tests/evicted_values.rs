@@ -10,6 +10,7 @@ use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, Backup
 use raft_kv::client::{Client, WriteError};
 use raft_kv::node::{Exit, NodeConfig, Server};
 
+use crate::binary::{refused, run};
 use crate::nodes::{Nodes, client_of, soon, until};
 
 const KEYS: u8 = 20;
@@ -148,6 +149,17 @@ async fn reads_commands_and_watches_get_evicted_values() {
             .eq([1, 2].into_iter().chain(10..20).map(value))
     );
     nodes.stop_all().await;
+}
+
+#[tokio::test]
+async fn verify_names_the_file_with_a_damaged_value() {
+    let (mut nodes, _client) = filled(1).await;
+    nodes.stop_all().await;
+    let dir = nodes.config(1).data_dir;
+    let verify = ["log", "verify", dir.to_str().unwrap()];
+    assert!(run(&verify).status.success());
+    let file = damage(&dir, 0);
+    refused(&verify, 3, &[file.to_str().unwrap()]);
 }
 
 #[tokio::test]

@@ -153,6 +153,12 @@ fn check_data_files(dir: &Path, (incarnation, ids): &Checkpoint) -> io::Result<(
     // Only the check matters, so do not keep large values in memory.
     data.config.value_memory = 0;
     data.verify(|_| true);
+    // Loading tolerates damaged values, because a running node can fetch them.
+    if let Some(damage) = data.catalog.damage() {
+        return Err(io::Error::other(format!(
+            "a data file is damaged: {damage}"
+        )));
+    }
     data.load(ids, &|| false).map(drop)
 }
 
