@@ -354,7 +354,10 @@ impl App for Kv {
     }
 
     fn watched_revisions(&self) -> u64 {
-        let streams = self.clients.iter().flat_map(|client| client.user.streams());
+        let streams = self
+            .clients
+            .iter()
+            .flat_map(|client| client.user().streams());
         streams.map(Stream::reached).sum()
     }
 
