@@ -2,11 +2,13 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use raft_kv::client::backup_file::Backup;
 use raft_kv::node::{NodeConfig, Server};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 
 use crate::common::full_pipe::full_pipe;
 use crate::common::{Running, World, command, run, wait_until};
@@ -119,8 +121,9 @@ fn signals_end_process_1() {
     }
 }
 
-#[test]
-fn standard_output_has_only_the_backup() {
+/// Runs a test against a real node that has one key, at revision 2. The test gets a directory, and
+/// a function that prepares commands.
+fn with_node(test: impl FnOnce(&Path, &dyn Fn(&[&str]) -> Command)) {
     let home = tempfile::tempdir().unwrap();
     let address = format!("127.0.0.1:{}", port());
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -132,36 +135,62 @@ fn standard_output_has_only_the_backup() {
         command.args(arguments);
         command
     };
-    assert_eq!(run(&mut cli(&["put", "a", "1"]), "").status, 0);
-    let file = home.path().join("backup.snap");
-    let verified = || Backup::read(&file).unwrap().summary().keys;
-
-    let saved = run(&mut cli(&["snapshot", "save", "-"]), "");
-    assert_eq!((saved.status, saved.err.as_str()), (0, ""));
-    std::fs::write(&file, saved.raw).unwrap();
-    assert_eq!(verified(), Some(1));
-    // As with `> backup.snap` in a shell: /dev/stdout is a link to an existing file.
-    for json in [false, true] {
-        let mut save = cli(&["snapshot", "save", "/dev/stdout", "--force"]);
-        if json {
-            save.args(["-o", "json"]);
-        }
-        let status = save.stdout(File::create(&file).unwrap()).status();
-        assert!(status.unwrap().success());
-        assert_eq!(verified(), Some(1));
-    }
-
-    let changes = home.path().join("changes.snap");
-    let (base, changes) = (file.to_str().unwrap(), changes.to_str().unwrap());
-    let status = |arguments: &[&str]| run(&mut cli(arguments), "").status;
-    assert_eq!(status(&["snapshot", "save", changes, "--base", base]), 0);
-    assert_eq!(status(&["snapshot", "verify", changes, "--base", base]), 0);
-    assert_eq!(status(&["snapshot", "verify", changes]), 2);
-    assert_eq!(
-        status(&["snapshot", "save", base, "--base", base, "--force"]),
-        2
-    );
-    assert_eq!(verified(), Some(1));
+    run(&mut cli(&["put", "a", "1"]), "").exits(0);
+    test(home.path(), &cli);
     server.stop();
     runtime.block_on(server.ended());
+}
+
+#[test]
+fn standard_output_has_only_the_backup() {
+    with_node(|home, cli| {
+        let file = home.join("backup.snap");
+        let verified = || Backup::read(&file).unwrap().summary().keys;
+
+        let saved = run(&mut cli(&["snapshot", "save", "-"]), "");
+        assert_eq!((saved.status, saved.err.as_str()), (0, ""));
+        std::fs::write(&file, saved.raw).unwrap();
+        assert_eq!(verified(), Some(1));
+        // As with `> backup.snap` in a shell: /dev/stdout is a link to an existing file.
+        for json in [false, true] {
+            let mut save = cli(&["snapshot", "save", "/dev/stdout", "--force"]);
+            if json {
+                save.args(["-o", "json"]);
+            }
+            let status = save.stdout(File::create(&file).unwrap()).status();
+            assert!(status.unwrap().success());
+            assert_eq!(verified(), Some(1));
+        }
+    });
+}
+
+#[test]
+fn save_and_verify_say_whether_a_backup_is_incremental() {
+    with_node(|home, cli| {
+        let files = ["full", "changes"].map(|name| home.join(name));
+        let [full, changes] = files.each_ref().map(|file| file.to_str().unwrap());
+        let snapshot = |arguments: &[&str]| run(cli(&["snapshot"]).args(arguments), "");
+        let check = |file: &[&str], kind: &str, base: Option<u64>| {
+            for verb in [&["save", "--force"][..], &["verify"]] {
+                let text = snapshot(&[verb, file].concat());
+                let line = format!("kind        {kind}\n");
+                assert!(text.exits(0).out.starts_with(&line), "{}", text.out);
+                let fields = &snapshot(&[verb, file, &["-o", "json"]].concat()).json()[0];
+                assert_eq!(fields["incremental"], base.is_some());
+                assert_eq!(fields["base_revision"], json!(base));
+            }
+        };
+        check(&[full], "full", None);
+        run(&mut cli(&["put", "b", "2"]), "").exits(0);
+        let kind = "incremental; needs a base at revision 2";
+        check(&[changes, "--base", full], kind, Some(2));
+
+        let alone = snapshot(&["verify", changes]);
+        alone.fails(2).says("is incremental").says("revision 2");
+        snapshot(&["save", full, "--base", full, "--force"]).fails(2);
+        // The file decides, not the flag.
+        let verified = snapshot(&["verify", full, "--base", full, "-o", "json"]);
+        let fields = &verified.json()[0];
+        assert!(fields["incremental"] == false && fields["keys"] == 1);
+    });
 }

@@ -196,6 +196,7 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
         cluster,
         last,
         revision,
+        base_revision,
         keys,
         bytes,
         checksum,
@@ -208,6 +209,8 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
             "index": last.index.0,
             "term": last.term.0,
             "revision": revision,
+            "incremental": base_revision.is_some(),
+            "base_revision": base_revision,
             "keys": keys,
             "bytes": bytes,
             "checksum": checksum,
@@ -215,7 +218,12 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
         }))?;
         return Ok(());
     }
+    let kind = match base_revision {
+        Some(base) => format!("incremental; needs a base at revision {base}"),
+        None => "full".to_owned(),
+    };
     let lines = [
+        ("kind", Some(kind)),
         ("cluster", Some(cluster.to_string())),
         ("last entry", Some(last.to_string())),
         // Only the key-value store has these two.

@@ -126,6 +126,8 @@ pub struct Store {
     is_proposer: bool,
     /// For the next restore. Not part of the state.
     key_source: KeySource,
+    /// Set if it was read from an incremental backup. Not part of the state.
+    base_revision: Option<Revision>,
 }
 
 impl fmt::Debug for Store {
@@ -338,6 +340,7 @@ impl Store {
             lessor: Lessor::new(settings.long_ttl_ms),
             is_proposer: false,
             key_source: KeySource::default(),
+            base_revision: None,
         }
     }
 

@@ -52,6 +52,8 @@ pub struct Summary {
     pub last: LogId,
     /// The revision of the store. None for another state machine.
     pub revision: Option<u64>,
+    /// The revision of the backup that an incremental one builds on. None for a full backup.
+    pub base_revision: Option<u64>,
     /// The number of keys. None for another state machine.
     pub keys: Option<u64>,
     /// The size of the file.
@@ -137,6 +139,7 @@ impl Backup {
             cluster: self.head.cluster,
             last: self.file.last,
             revision: store.map(|store| store.revision()),
+            base_revision: store.and_then(|store| store.base_revision()),
             keys: store.map(|store| store.key_count() as u64),
             bytes: self.file.bytes,
             checksum: self.file.checksum,
@@ -259,7 +262,7 @@ pub enum BackupError {
         what: String,
     },
     /// The backup is incremental, and its base is missing or is not the right one.
-    #[error("{}: it has only the changes after revision {revision}; name each backup up to that revision with --base, the oldest first", file.display())]
+    #[error("{}: it is incremental, and has only the changes after revision {revision}; name each backup up to that revision with --base, the oldest first", file.display())]
     NeedsBase {
         /// The file.
         file: PathBuf,

@@ -32,13 +32,13 @@ pub(super) fn write(out: &mut FieldWriter<'_>, store: &Store, base: Revision) ->
     new.iter().try_for_each(|item| out.item(item))
 }
 
-/// Reads what [`write()`] has written, and returns all items in the order of their ids. `base` has
-/// its items in the same order. `read_item` reads a new item.
+/// Reads what [`write()`] has written. Returns the revision of the base, and all items in the order
+/// of their ids. `base` has its items in the same order. `read_item` reads a new item.
 pub(super) fn read(
     from: &mut FieldReader<'_>,
     base: Option<Vec<Item>>,
     mut read_item: impl FnMut(&mut FieldReader<'_>) -> Result<Item, StoreSnapshotError>,
-) -> Result<Vec<Item>, StoreSnapshotError> {
+) -> Result<(Revision, Vec<Item>), StoreSnapshotError> {
     from.at("base", 0);
     let revision = from.u64()?;
     let needs_base = || StoreSnapshotError::NeedsBase { revision };
@@ -58,5 +58,5 @@ pub(super) fn read(
         from.check(ascends, "the ids do not ascend")?;
         items.push(item);
     }
-    Ok(items)
+    Ok((revision, items))
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::fields::FieldReader;
 use super::{StoreSnapshotError, incremental};
 use crate::Store;
+use crate::api::Revision;
 use crate::item::{Item, ItemId};
 use crate::large_value::{ValueAddress, ValueFile};
 use crate::wire::ItemIds;
@@ -84,6 +85,11 @@ impl Store {
     pub fn supply_base(&mut self, base: &Self) {
         self.key_source.base = Some(incremental::sorted_items(base));
     }
+
+    /// The revision of the base, if this store was read from an incremental backup.
+    pub fn base_revision(&self) -> Option<Revision> {
+        self.base_revision
+    }
 }
 
 /// Gets the items of a snapshot from their source.
@@ -123,19 +129,20 @@ impl ItemReader {
         }
     }
 
-    /// Reads the new items of an incremental backup. The rest of it is like a checkpoint.
+    /// Reads the new items of an incremental backup, and returns the revision of its base. The rest
+    /// of it is like a checkpoint.
     pub(super) fn add_to_base(
         &mut self,
         from: &mut FieldReader<'_>,
-    ) -> Result<(), StoreSnapshotError> {
+    ) -> Result<Revision, StoreSnapshotError> {
         let Self::Inline { file, base } = self else {
             return Err(from.malformed("a checkpoint cannot be incremental"));
         };
-        let items = incremental::read(from, base.take(), |from| {
+        let (revision, items) = incremental::read(from, base.take(), |from| {
             Ok(placed(from.item()?, file, from))
         })?;
         *self = Self::supplied(items);
-        Ok(())
+        Ok(revision)
     }
 
     /// Reads what a checkpoint has instead of its keys.

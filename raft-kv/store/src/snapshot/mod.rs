@@ -167,7 +167,7 @@ impl Store {
         read_alarms(&mut from, &mut store)?;
         read_leases(&mut from, &mut store, counts.leases)?;
         if is_incremental {
-            items.add_to_base(&mut from)?;
+            store.base_revision = Some(items.add_to_base(&mut from)?);
         }
         read_keys(&mut from, &mut store, counts.keys, &mut items)?;
         history::read(&mut from, &mut store, &mut items)?;
