@@ -1,10 +1,10 @@
-//! Leases, locks and watches of the client, against real nodes in this process that stop and
-//! restart.
+//! Leases, locks, watches and request options of the client, against real nodes in this process
+//! that stop and restart.
 
 use std::time::Duration;
 
 use raft_kv::api::{Event, KeyRange};
-use raft_kv::client::{Client, LockError, Watch, WatchError};
+use raft_kv::client::{Client, LockError, Range, Watch, WatchError};
 use tokio::time::sleep;
 
 use crate::nodes::{Nodes, found, soon, until};
@@ -172,5 +172,51 @@ async fn a_slow_watch_delays_no_request_and_misses_no_change() {
         if number % 50 == 0 {
             sleep(Duration::from_millis(20)).await;
         }
+    }
+}
+
+#[tokio::test]
+async fn a_put_keeps_the_lease_or_the_value_of_its_key() {
+    let (_nodes, client) = Nodes::working(1).await;
+    let lease = client.grant(Duration::from_secs(600)).await.unwrap();
+    let lease = lease.into_id();
+    let stored = async || {
+        let kv = client.get("k").await.unwrap().kv.unwrap();
+        (kv.value, kv.lease)
+    };
+    let bound = client.put("k", "ignored").lease(lease).keep_value();
+    bound.await.unwrap();
+    assert_eq!(stored().await, ("v".into(), lease));
+    client.put("k", "new").keep_lease().await.unwrap();
+    assert_eq!(stored().await, ("new".into(), lease));
+}
+
+#[tokio::test]
+async fn a_range_filters_by_the_revisions_of_creation_and_change() {
+    let nodes = Nodes::start(1).await;
+    let client = nodes.client();
+    // These are the revisions 2 to 5.
+    for key in ["a", "b", "c", "a"] {
+        client.put(key, "").await.unwrap();
+    }
+    let all = || client.range(KeyRange::Prefix("".into()));
+    let keys = async |range: Range| -> Vec<_> {
+        let kvs = range.await.unwrap().kvs;
+        kvs.into_iter().map(|kv| kv.key).collect()
+    };
+    assert_eq!(keys(all().created(3, 0)).await, ["b", "c"]);
+    assert_eq!(keys(all().created(0, 3)).await, ["a", "b"]);
+    assert_eq!(keys(all().modified(4, 0)).await, ["a", "c"]);
+    assert_eq!(keys(all().modified(0, 4)).await, ["b", "c"]);
+}
+
+#[tokio::test]
+async fn otherwise_delete_runs_only_if_a_condition_is_false() {
+    let (_nodes, client) = Nodes::working(1).await;
+    for (value, holds) in [("v", true), ("other", false)] {
+        let transaction = client.transaction().if_value("k", value);
+        let done = transaction.otherwise_delete("k").await.unwrap();
+        assert_eq!(done.succeeded, holds);
+        assert_eq!(client.get("k").await.unwrap().kv.is_some(), holds);
     }
 }
