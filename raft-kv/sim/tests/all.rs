@@ -21,6 +21,7 @@ mod linearizability_transactions;
 mod repair_routes;
 mod replica_bootstrap;
 mod replica_crash;
+mod replica_damage;
 mod replica_membership;
 mod replica_requests;
 mod replica_standby;

@@ -1,0 +1,297 @@
+//! A replica that has lost a value or its whole log. The tests play its disk and its leader, so
+//! they can stop between any two steps of a repair.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::{
+    Boot, Config, Entry, Envelope, HardState, Incarnation, Index, LogId, MemberId, Membership,
+    Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
+};
+use raft_kv::api::{Command, Condition, Grant, Operation, Put};
+use raft_kv::internals::config::tick_times;
+use raft_kv::internals::inbox::DiskEvent;
+use raft_kv::internals::snapshot::WorkerResult;
+use raft_kv::node::Sessions;
+use raft_kv::node::data::{DataConfig, LostValues};
+use raft_kv::node::replica::{
+    Action, FormedDisk, Freshness, Origin, ReadRequest, Replica, ReplicaConfig, SnapshotAction,
+    Start, WorkerJob,
+};
+use raft_kv::store::large_value::{LARGE_VALUE_BYTES, ValueAddress, ValueFile};
+use raft_kv::store::{self, Item, Settings, Store};
+use raft_kv::wire::{self, SnapshotFile, SnapshotHead, Transfer};
+
+use crate::replica_harness::ELECTION_TICKS;
+
+const VALUE: Bytes = Bytes::from_static(&[7; LARGE_VALUE_BYTES]);
+const TTL_TICKS: u32 = 500;
+/// The last entry of the node's own snapshot.
+const OWN: LogId = LogId::new(3, 1);
+/// The last entry of the leader's snapshot.
+const RECEIVED: LogId = LogId::new(9, 1);
+
+/// A data file with one value. None if it is damaged.
+struct File(Option<Bytes>);
+
+impl ValueFile for File {
+    fn read_value(&self, _: u64, _: usize) -> io::Result<Bytes> {
+        self.0.clone().ok_or(io::ErrorKind::InvalidData.into())
+    }
+}
+
+fn evict(store: &Store, file: File) {
+    let item = store.checkpoint_items().next().unwrap();
+    let (file, offset) = (Arc::new(file), 0);
+    item.set_value_address(ValueAddress { file, offset });
+    item.evict_value();
+}
+
+fn command(sequence: u64, operation: Operation) -> Command {
+    Command {
+        session: 1,
+        sequence,
+        first_outstanding: sequence,
+        principal: Bytes::new(),
+        operation: Some(operation),
+    }
+}
+
+/// The state at [`OWN`]: one lease and one large value.
+fn state() -> Sessions<Store> {
+    let mut store = store::with_sessions(Settings::default());
+    let ttl_ms = tick_times(TTL_TICKS.into()).as_millis();
+    let commands = [
+        Command::register_session(),
+        command(1, Operation::Grant(Grant::new(ttl_ms.try_into().unwrap()))),
+        command(2, Operation::Put(Put::new("k", VALUE), vec![])),
+    ];
+    for (index, command) in (1..).zip(&commands) {
+        store.apply_command(LogId::new(index, 1), command).unwrap();
+    }
+    store
+}
+
+/// A command that reads the large value.
+fn compare_and_swap() -> Bytes {
+    let put = Operation::Put(Put::new("k", ""), vec![Condition::value("k", VALUE)]);
+    wire::encode_command(&command(3, put))
+}
+
+fn member(node: u64) -> MemberId {
+    let (node, incarnation) = (NodeId(node), Incarnation(node));
+    MemberId { node, incarnation }
+}
+
+fn snapshot(last: LogId, membership: &Membership) -> (SnapshotFile, Snapshot) {
+    let file = SnapshotFile {
+        last,
+        bytes: 600,
+        checksum: 7,
+    };
+    let snapshot = Snapshot {
+        last,
+        membership: membership.clone(),
+        membership_at: LogId::new(1, 1),
+    };
+    (file, snapshot)
+}
+
+/// A directory with a snapshot at [`OWN`], and no later entries.
+fn disk(voters: u64) -> FormedDisk {
+    let voters = (1..=voters).map(|node| (member(node), format!("host{node}:1").into()));
+    let membership = Membership::of_voters(voters).unwrap();
+    FormedDisk {
+        cluster: wire::cluster_id(&membership),
+        snapshot: Some(snapshot(OWN, &membership)),
+        initial_membership: Some(membership),
+        base: OWN,
+        hard_state: HardState {
+            term: Term(1),
+            ..HardState::default()
+        },
+        term_starts: Vec::new(),
+        last: OWN.index,
+        memberships: Vec::new(),
+        recorded_members: None,
+    }
+}
+
+/// Node 1. No other node answers its messages.
+struct Node {
+    replica: Replica<Sessions<Store>, (), ()>,
+    membership: Membership,
+    /// For each read that has ended, whether it was answered.
+    reads: Vec<bool>,
+}
+
+impl Node {
+    fn start(disk: FormedDisk, machine: Sessions<Store>) -> Self {
+        let core = Config {
+            election_timeout_ticks: ELECTION_TICKS,
+            heartbeat_ticks: 3,
+            ..Config::new(7)
+        };
+        let config = ReplicaConfig {
+            data: DataConfig::new(0),
+            ..ReplicaConfig::new(core)
+        };
+        let membership = disk.initial_membership.clone().unwrap();
+        let start = Start {
+            member: member(1),
+            boot: Boot(2),
+            origin: Origin::Join,
+            disk: Some(disk),
+        };
+        Self {
+            replica: Replica::start(config, start, machine).unwrap(),
+            membership,
+            reads: Vec::new(),
+        }
+    }
+
+    fn with_damaged_value(voters: u64) -> Self {
+        let store = state();
+        evict(&store, File(None));
+        Self::start(disk(voters), store)
+    }
+
+    /// Lets time pass. Writes the log and loads values, but restores no snapshot.
+    fn run(&mut self, ticks: u32) {
+        let replica = &mut self.replica;
+        for _ in 0..ticks {
+            let now = tick_times(replica.ticks() + 1);
+            replica.advance(now);
+            while let Some(action) =
+                (replica.next_action()).or_else(|| replica.next_deferred_action(|| now))
+            {
+                match action {
+                    Action::Persist(job) => replica.persisted(job.id),
+                    Action::Snapshot(SnapshotAction::Do(WorkerJob::LoadValues { items })) => {
+                        let loaded = items.iter().try_for_each(Item::load_value);
+                        let loaded = loaded.map_err(|error| LostValues {
+                            items,
+                            why: error.to_string(),
+                        });
+                        let event = DiskEvent::Snapshot(WorkerResult::ValuesLoaded(loaded));
+                        event.pass_to(replica).unwrap();
+                    }
+                    Action::ReadReady(()) => self.reads.push(true),
+                    Action::ReadFailed { .. } => self.reads.push(false),
+                    Action::Fatal(why) => panic!("{why}"),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Passes a request of the leader, node 2.
+    fn receive(&mut self, message: impl FnOnce(RequestId) -> Message) {
+        let (boot, number) = (Boot(1), self.replica.ticks() + 1);
+        self.replica.receive(Envelope {
+            cluster: self.replica.identity().cluster,
+            from: Sender {
+                member: member(2),
+                boot,
+            },
+            to: member(1),
+            term: Term(1),
+            message: message(RequestId { boot, number }),
+        });
+    }
+
+    /// Receives the leader's snapshot. The log has not recorded it yet.
+    fn receive_snapshot(&mut self) {
+        let (file, snapshot) = snapshot(RECEIVED, &self.membership);
+        let (term, sent) = (Term(1), 0);
+        let offer = Transfer::Offer { file, term, sent };
+        self.replica.receive_transfer(member(2), offer);
+        let head = SnapshotHead {
+            cluster: self.replica.identity().cluster,
+            initial_membership: self.membership.clone(),
+            snapshot: snapshot.clone(),
+        };
+        self.replica.snapshot_received(1, Some(head));
+        self.receive(|id| Message::SnapshotRequest { id, snapshot });
+    }
+
+    fn read_stale(&mut self) {
+        self.replica.read(vec![ReadRequest {
+            freshness: Freshness::Stale,
+            min_applied: Index::ZERO,
+            waiter: (),
+        }]);
+    }
+
+    fn is_blocked(&mut self) -> bool {
+        let problem = self.replica.lost_value_problem();
+        problem.is_some_and(|problem| problem.contains("cannot be applied"))
+    }
+}
+
+#[test]
+fn a_node_that_has_lost_its_state_answers_no_stale_read_until_a_snapshot_is_restored() {
+    let intact = disk(2);
+    let damaged = FormedDisk {
+        snapshot: None,
+        base: LogId::ZERO,
+        last: Index::ZERO,
+        hard_state: intact.hard_state.after_damage(OWN),
+        ..intact
+    };
+    let mut node = Node::start(damaged, store::with_sessions(Settings::default()));
+    node.read_stale();
+    // The snapshot ends the claim at once, but the state is still empty.
+    node.receive_snapshot();
+    assert_eq!(node.replica.raft().unwrap().claim(), None);
+    node.read_stale();
+    node.run(3 * ELECTION_TICKS);
+    assert_eq!(node.reads, [false, false]);
+    // Now the log has recorded the snapshot.
+    node.read_stale();
+    node.run(1);
+    assert_eq!(node.reads, [false, false]);
+    drop(node.replica.snapshot_restored(RECEIVED, state()));
+    node.run(1);
+    assert_eq!(node.reads, [false, false, true]);
+}
+
+/// Clients cannot renew their leases during this time.
+#[test]
+fn no_lease_expires_while_the_leader_waits_for_a_lost_value() {
+    let mut node = Node::with_damaged_value(1);
+    node.run(3 * ELECTION_TICKS);
+    node.replica.write(vec![(compare_and_swap(), ())]);
+    node.run(3 * TTL_TICKS);
+    assert!(node.is_blocked());
+    evict(node.replica.machine(), File(Some(VALUE)));
+    node.run(TTL_TICKS / 2);
+    let status = node.replica.status().unwrap();
+    assert_eq!(status.applied, status.last.index);
+    assert_eq!(node.replica.machine().lease_count(), 1);
+    node.run(TTL_TICKS);
+    assert_eq!(node.replica.machine().lease_count(), 0);
+}
+
+#[test]
+fn a_snapshot_ends_the_wait_for_a_lost_value() {
+    let mut node = Node::with_damaged_value(2);
+    let entry = Entry {
+        id: LogId::new(4, 1),
+        payload: Payload::Command(compare_and_swap()),
+    };
+    node.receive(|id| Message::AppendRequest {
+        id,
+        prev: OWN,
+        commit: entry.id.index,
+        entries: vec![entry].into(),
+    });
+    node.run(4 * ELECTION_TICKS);
+    assert!(node.is_blocked());
+    node.receive_snapshot();
+    node.run(1);
+    drop(node.replica.snapshot_restored(RECEIVED, state()));
+    assert_eq!(node.replica.lost_value_problem(), None);
+    assert!(!node.replica.apply_waits_for_disk());
+}
