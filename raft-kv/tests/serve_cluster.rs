@@ -255,6 +255,32 @@ async fn a_wiped_node_that_stops_at_once_is_reported() {
     nodes.stop_all().await;
 }
 
+/// The advice for a voter would add it again as an ordinary learner.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
+    let (mut nodes, client) = Nodes::working(1).await;
+    let address = format!("127.0.0.1:{}", port());
+    nodes.cluster.insert(2, address.clone());
+    let joining = NodeConfig {
+        join: true,
+        ..without_list(nodes.config(2))
+    };
+    nodes.run(joining.clone()).await;
+    client.admin(add(2, &address, false, false)).await.unwrap();
+    let (id, standby) = (2, true);
+    let flag = Admin::SetStandby { id, standby };
+    client.admin(flag).await.unwrap();
+    nodes.stop(2).await;
+    std::fs::remove_dir_all(&joining.data_dir).unwrap();
+    nodes.run(joining).await;
+    until_it_says(&client, &nodes.cluster[&1], |error| {
+        assert!(!error.contains("member add"), "{error}");
+        error.contains("standby 2 has a new data directory")
+    })
+    .await;
+    nodes.stop_all().await;
+}
+
 /// The other members cannot report this, because they talk to the real member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_process_with_a_members_id_reports_why_it_waits() {

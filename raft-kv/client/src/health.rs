@@ -519,6 +519,16 @@ mod tests {
     }
 
     #[test]
+    fn the_command_for_a_wiped_standby_adds_it_as_a_standby() {
+        let mut overview = healthy();
+        status(&mut overview, 3).incarnation = 99;
+        let seen = &mut status(&mut overview, 1).members[2];
+        (seen.voter, seen.standby, seen.silent_ms) = (false, true, None);
+        let command = "raft-cli member add 3 n3:1 --standby";
+        assert_eq!(problems(&overview)[0].1, command);
+    }
+
+    #[test]
     fn a_renewal_that_failed_is_a_problem() {
         let mut overview = healthy();
         status(&mut overview, 3).error = format!("{CERTIFICATES_UNUSED}: tls.key is old");
