@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use raft_kv::api::{Event, KeyRange, SortBy};
 use raft_kv::backup::{REVISION_JUMP, RestoreOptions, recover, restore};
@@ -357,6 +358,47 @@ async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
     assert_eq!(recovered.lost_keys, [key(3)]);
     // The filler takes the place of the lost key.
     assert_eq!(recovered.backup.keys, Some(KEYS.into()));
+}
+
+#[tokio::test]
+async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() {
+    let (mut nodes, client) = filled(1).await;
+    let dirs = ["1", "copy"].map(|name| nodes.home.path().join(name));
+    // Each start adds the same no-op to the log of its directory.
+    let start = async |nodes: &mut Nodes, dir: usize, snapshot_every| {
+        let config = NodeConfig {
+            data_dir: dirs[dir].clone(),
+            snapshot_every,
+            ..evicting(nodes.config(1))
+        };
+        nodes.run(config).await;
+        client.get("other").await.unwrap();
+    };
+    start(&mut nodes, 0, 10_000).await;
+    let swapped = client.put(key(0), "small").if_value(value(0)).await;
+    let reader = swapped.unwrap().header.applied;
+    nodes.stop_all().await;
+    let copied = Command::new("cp").arg("-a").args(&dirs).status();
+    assert!(copied.unwrap().success());
+    start(&mut nodes, 1, 1).await;
+    until(async || client.status(&nodes.cluster[&1]).await.unwrap().first > reader).await;
+    start(&mut nodes, 0, 10_000).await;
+    nodes.stop_all().await;
+    for dir in &dirs {
+        damage(dir, 0);
+    }
+    let backup = nodes.home.path().join("backup");
+    let recovered = recover(&dirs, &backup, false).unwrap();
+    assert_eq!(recovered.candidates[0].last, recovered.candidates[1].last);
+    assert_eq!((recovered.taken, recovered.unapplied), (1, None));
+
+    // Now the first log is newer, but its backup would lack an acknowledged write.
+    let address = nodes.run(evicting(nodes.config(1))).await;
+    until(async || client.status(&address).await.unwrap().commit > recovered.backup.last.index.0)
+        .await;
+    nodes.stop_all().await;
+    let refused = recover(&dirs, &backup, true).unwrap_err().to_string();
+    assert!(refused.contains("copy has applied it"), "{refused}");
 }
 
 /// Saves a backup, which is incremental if it has bases.
