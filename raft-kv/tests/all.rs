@@ -43,12 +43,13 @@ mod serve_clients;
 mod serve_cluster;
 mod serve_stderr;
 mod store_admission;
-mod store_chosen_leases;
-mod store_coordination;
+mod store_history;
+mod store_leases;
 mod store_model;
 mod store_operations;
 mod store_sessions;
 mod store_snapshot;
+mod store_transactions;
 #[cfg(feature = "tls")]
 mod tls;
 #[cfg(feature = "tls")]

@@ -1,35 +1,10 @@
 //! Admission: invalid commands are refused before they are proposed.
 
-use crate::store_machine::{bytes, command, put, put_if, raise};
+use crate::store_machine::{bytes, command, delete, prefix, put, put_if, query, raise, range};
 use bytes::Bytes;
 use raft_kv::api::CONDITIONS_MAX;
 use raft_kv::api::*;
 use raft_kv::store::{validate_command, validate_query};
-
-fn query(keys: KeyRange, limit: u64) -> Query {
-    Query {
-        limit,
-        ..Query::new(keys)
-    }
-}
-
-fn delete(keys: KeyRange) -> Operation {
-    Operation::Delete(
-        Delete {
-            keys,
-            want_previous: true,
-        },
-        vec![],
-    )
-}
-
-fn range(from: &str, to: Option<&str>) -> KeyRange {
-    KeyRange::Range(bytes(from), to.map(bytes))
-}
-
-fn prefix(prefix: &[u8]) -> KeyRange {
-    KeyRange::Prefix(Bytes::copy_from_slice(prefix))
-}
 
 #[test]
 fn admission_accepts_only_valid_commands() {

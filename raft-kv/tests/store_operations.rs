@@ -1,6 +1,8 @@
 //! Commands and queries on keys, and entries that the store cannot apply.
 
-use crate::store_machine::{Client, Machine, bytes, command, put, put_if, raise};
+use crate::store_machine::{
+    Client, Machine, bytes, command, delete, prefix, put, put_if, query, raise, range,
+};
 use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_kv::api::*;
@@ -23,31 +25,6 @@ impl Client {
             .query(&query(keys, limit), usize::MAX)
             .unwrap()
     }
-}
-
-fn query(keys: KeyRange, limit: u64) -> Query {
-    Query {
-        limit,
-        ..Query::new(keys)
-    }
-}
-
-fn delete(keys: KeyRange) -> Operation {
-    Operation::Delete(
-        Delete {
-            keys,
-            want_previous: true,
-        },
-        vec![],
-    )
-}
-
-fn range(from: &str, to: Option<&str>) -> KeyRange {
-    KeyRange::Range(bytes(from), to.map(bytes))
-}
-
-fn prefix(prefix: &[u8]) -> KeyRange {
-    KeyRange::Prefix(Bytes::copy_from_slice(prefix))
 }
 
 fn names(kvs: &[KeyValue]) -> String {
@@ -371,18 +348,19 @@ fn a_query_returns_the_requested_keys_and_fields() {
     );
 }
 
+/// These are the revisions 2 to 7. Created: c 2, a 3, b 4, d 5. Changed: d 5, c 6, a 7.
+const WRITTEN: [(&str, &str); 6] = [
+    ("c", "1"),
+    ("a", "2"),
+    ("b", "0"),
+    ("d", "9"),
+    ("c", "5"),
+    ("a", "0"),
+];
+
 #[test]
 fn a_query_sorts_by_each_field() {
-    // These are the revisions 2 to 7. Created: c 2, a 3, b 4, d 5. Changed: d 5, c 6, a 7.
-    let written = [
-        ("c", "1"),
-        ("a", "2"),
-        ("b", "0"),
-        ("d", "9"),
-        ("c", "5"),
-        ("a", "0"),
-    ];
-    let client = Client::with(&written);
+    let client = Client::with(&WRITTEN);
     let all = query(prefix(b""), 0);
     for (sort_by, ascending, descending) in [
         (SortBy::Key, "a b c d", "d c b a"),
@@ -415,15 +393,7 @@ fn a_query_sorts_by_each_field() {
 
 #[test]
 fn a_query_filters_before_it_sorts_and_limits() {
-    let written = [
-        ("c", "1"),
-        ("a", "2"),
-        ("b", "0"),
-        ("d", "9"),
-        ("c", "5"),
-        ("a", "0"),
-    ];
-    let mut client = Client::with(&written);
+    let mut client = Client::with(&WRITTEN);
     // The query of a client that waits for a lock: the newest key that is older than its own.
     let before = |max_create_revision| Query {
         sort_by: SortBy::CreateRevision,

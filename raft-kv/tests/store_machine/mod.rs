@@ -100,6 +100,45 @@ impl Client {
         let command = command(self.session, self.sequence, self.sequence, operation);
         self.machine.apply(&command)
     }
+
+    pub(crate) fn store(&self) -> &Sessions<Store> {
+        &self.machine.store
+    }
+
+    pub(crate) fn lease(&mut self) -> LeaseId {
+        match self.run(Operation::Grant(Grant::new(5000))) {
+            CommandReply::Granted(GrantReply { lease }) => lease,
+            reply => panic!("{reply:?}"),
+        }
+    }
+
+    pub(crate) fn put_on(&mut self, key: &str, lease: LeaseId) -> CommandReply {
+        self.run(Operation::Put(
+            Put {
+                key: bytes(key),
+                value: bytes("v"),
+                lease,
+                want_previous: false,
+                ..Put::default()
+            },
+            vec![],
+        ))
+    }
+
+    /// Reads all keys and values at a revision.
+    pub(crate) fn at(&self, revision: Revision) -> Result<Vec<(Bytes, Bytes)>, RevisionError> {
+        let reply = self.store().query(&all_at(revision), usize::MAX)?;
+        assert_eq!(reply.count, reply.kvs.len() as u64);
+        Ok(reply.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect())
+    }
+
+    pub(crate) fn changes(&self, from: Revision) -> Vec<Change> {
+        let watched = KeyRange::Prefix(Bytes::new());
+        let found = changes_of(self.store(), from, &watched);
+        let (changes, next) = found.unwrap();
+        assert_eq!(next, self.store().revision() + 1);
+        changes
+    }
 }
 
 pub(crate) fn command(
@@ -144,4 +183,77 @@ pub(crate) fn put_if(key: &str, value: &str, conditions: Vec<Condition>) -> Oper
         },
         conditions,
     )
+}
+
+pub(crate) fn query(keys: KeyRange, limit: u64) -> Query {
+    Query {
+        limit,
+        ..Query::new(keys)
+    }
+}
+
+pub(crate) fn delete(keys: KeyRange) -> Operation {
+    Operation::Delete(
+        Delete {
+            keys,
+            want_previous: true,
+        },
+        vec![],
+    )
+}
+
+pub(crate) fn range(from: &str, to: Option<&str>) -> KeyRange {
+    KeyRange::Range(bytes(from), to.map(bytes))
+}
+
+pub(crate) fn prefix(prefix: &[u8]) -> KeyRange {
+    KeyRange::Prefix(Bytes::copy_from_slice(prefix))
+}
+
+/// All changes from a revision on, and the revision after them.
+pub(crate) fn changes_of(
+    store: &Store,
+    from: Revision,
+    keys: &KeyRange,
+) -> Result<(Vec<Change>, Revision), RevisionError> {
+    let found = store
+        .history()
+        .changes(from, Some(keys), true, u64::MAX, usize::MAX)?;
+    Ok((found.changes, found.next))
+}
+
+pub(crate) fn all_at(revision: Revision) -> Query {
+    Query {
+        revision,
+        ..Query::new(KeyRange::Prefix(Bytes::new()))
+    }
+}
+
+pub(crate) fn step_put(key: &str, value: &str) -> Step {
+    Step::Put(Put {
+        key: bytes(key),
+        value: bytes(value),
+        lease: 0,
+        want_previous: true,
+        ..Put::default()
+    })
+}
+
+pub(crate) fn step_delete(key: &str) -> Step {
+    Step::Delete(Delete {
+        keys: KeyRange::Prefix(bytes(key)),
+        want_previous: true,
+    })
+}
+
+pub(crate) fn transact(
+    conditions: Vec<Condition>,
+    then: Vec<Step>,
+    otherwise: Vec<Step>,
+) -> Operation {
+    Operation::Transaction(Transaction {
+        conditions,
+        then,
+        otherwise,
+    })
 }

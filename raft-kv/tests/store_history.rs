@@ -1,0 +1,209 @@
+//! The history in memory: old revisions, changes and compaction.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use raft_kv::api::*;
+use raft_kv::store::Settings;
+
+use crate::store_machine::{
+    Client, Machine, bytes, changes_of, delete, prefix, put, read, step_delete, step_put, transact,
+    write,
+};
+
+/// Keys with their values.
+type Pairs = Vec<(Bytes, Bytes)>;
+
+#[test]
+fn a_deletion_at_the_oldest_revision_can_be_watched() {
+    let mut client = Client::new(Settings::default());
+    client.run(put("a", "1"));
+    client.run(delete(prefix(b"a")));
+    client.run(Operation::Compact(Compact { revision: 3 }));
+    let changes = client.changes(3);
+    let [Event::Deleted { previous }] = &changes[0].events[..] else {
+        panic!("{changes:?}");
+    };
+    assert_eq!((&previous.value[..], changes[0].revision), (&b"1"[..], 3));
+}
+
+#[test]
+fn compacted_and_future_revisions_have_different_errors() {
+    let mut client = Client::new(Settings::default());
+    for value in ["1", "2", "3", "4"] {
+        client.run(put("a", value));
+    }
+    let compact = |revision| Operation::Compact(Compact { revision });
+    let future = client.run(compact(6));
+    assert_eq!(future, CommandReply::Refused(Refusal::FutureRevision));
+    // The oldest revision never decreases.
+    for (revision, compacted) in [(3, true), (3, false), (1, false)] {
+        let oldest = 3;
+        let done = CompactReply { oldest, compacted };
+        let reply = client.run(compact(revision));
+        assert_eq!(reply, CommandReply::Compacted(done));
+    }
+    assert_eq!(client.at(2), Err(RevisionError::Compacted { oldest: 3 }));
+    assert_eq!(client.at(3).unwrap(), [(bytes("a"), bytes("2"))]);
+    assert_eq!(client.at(6), Err(RevisionError::Future { newest: 5 }));
+    let watched = KeyRange::Key(bytes("a"));
+    let watch = |from| changes_of(client.store(), from, &watched);
+    assert_eq!(watch(2), Err(RevisionError::Compacted { oldest: 3 }));
+    let (changes, next) = watch(3).unwrap();
+    let revisions: Vec<_> = changes.iter().map(|change| change.revision).collect();
+    assert_eq!((revisions, next), (vec![3, 4, 5], 6));
+    // A future revision is not an error, because a watcher can wait for it.
+    assert_eq!(watch(9).unwrap(), (vec![], 9));
+}
+
+#[test]
+fn the_history_stays_within_its_limits_but_keeps_the_newest_revision() {
+    let mut client = Client::new(Settings {
+        history_revisions_max: 3,
+        ..Settings::default()
+    });
+    for number in 0..10 {
+        client.run(put("a", &number.to_string()));
+    }
+    assert_eq!(client.store().oldest_revision(), 9);
+    let mut client = Client::new(Settings {
+        history_bytes_max: 1000,
+        ..Settings::default()
+    });
+    for _ in 0..10 {
+        client.run(put("a", &"x".repeat(2000)));
+    }
+    assert_eq!(client.store().oldest_revision(), 11);
+    assert_eq!(client.changes(11).len(), 1);
+}
+
+#[derive(Clone, Debug)]
+enum Deed {
+    Put(u8, u8),
+    Delete(u8),
+    Both(u8, u8, u8),
+    Grant,
+    PutOn(u8, u8),
+    Revoke(u8),
+    Compact(u8),
+}
+
+fn deed() -> impl Strategy<Value = Deed> {
+    let n = || 0..6_u8;
+    prop_oneof![
+        4 => (n(), any::<u8>()).prop_map(|(key, value)| Deed::Put(key, value)),
+        2 => n().prop_map(Deed::Delete),
+        2 => (n(), n(), any::<u8>()).prop_map(|(a, b, value)| Deed::Both(a, b, value)),
+        1 => Just(Deed::Grant),
+        2 => (n(), n()).prop_map(|(key, lease)| Deed::PutOn(key, lease)),
+        1 => n().prop_map(Deed::Revoke),
+        1 => (0..4_u8).prop_map(Deed::Compact),
+    ]
+}
+
+fn name(number: u8) -> String {
+    // Some keys are prefixes of others.
+    ["a", "ab", "abc", "b", "ba", "c"][usize::from(number)].to_owned()
+}
+
+impl Client {
+    fn deed(&mut self, deed: &Deed, leases: &mut Vec<LeaseId>) {
+        let lease = |leases: &[LeaseId], number: u8| {
+            leases
+                .get(usize::from(number) % leases.len().max(1))
+                .copied()
+        };
+        match *deed {
+            Deed::Put(key, value) => drop(self.run(put(&name(key), &value.to_string()))),
+            Deed::Delete(key) => drop(self.run(delete(prefix(name(key).as_bytes())))),
+            Deed::Both(a, b, value) => {
+                let steps = vec![
+                    step_delete(&name(a)),
+                    step_put(&name(b), &value.to_string()),
+                    step_put(&name(a), "again"),
+                    step_delete(&name(b)),
+                ];
+                self.run(transact(vec![], steps, vec![]));
+            }
+            Deed::Grant => leases.push(self.lease()),
+            Deed::PutOn(key, number) => {
+                if let Some(lease) = lease(leases, number) {
+                    self.put_on(&name(key), lease);
+                }
+            }
+            Deed::Revoke(number) => {
+                if let Some(lease) = lease(leases, number) {
+                    self.run(Operation::Revoke(Revoke { lease }));
+                }
+            }
+            Deed::Compact(back) => {
+                let revision = self.store().revision().saturating_sub(back.into());
+                if revision > 0 {
+                    self.run(Operation::Compact(Compact { revision }));
+                }
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
+
+    /// Every available revision returns the same keys as before, and the changes lead from each to
+    /// the next. A snapshot restores all of them.
+    #[test]
+    fn old_revisions_do_not_change(deeds in prop::collection::vec(deed(), 1..60)) {
+        let mut client = Client::new(Settings { history_revisions_max: 20, ..Settings::default() });
+        let mut leases = Vec::new();
+        let mut states: BTreeMap<Revision, Pairs> = BTreeMap::from([(1, vec![])]);
+        for deed in &deeds {
+            client.deed(deed, &mut leases);
+            let now = client.at(0).unwrap();
+            let before = states.insert(client.store().revision(), now.clone());
+            // Without a new revision, nothing may change.
+            prop_assert!(before.is_none_or(|before| before == now));
+        }
+        let store = client.store();
+        let oldest = store.oldest_revision();
+        for (&revision, keys) in &states {
+            if revision >= oldest {
+                prop_assert_eq!(&client.at(revision).unwrap(), keys);
+            }
+        }
+        prop_assert!(store.revision() - oldest < 20);
+        let mut map: BTreeMap<Bytes, Bytes> = states[&oldest].iter().cloned().collect();
+        let all = KeyRange::Prefix(Bytes::new());
+        let (changes, _) = changes_of(store, oldest + 1, &all).unwrap();
+        for change in &changes {
+            for event in &change.events {
+                match event {
+                    Event::Put { kv, previous } => {
+                        let before = map.insert(kv.key.clone(), kv.value.clone());
+                        prop_assert_eq!(before, previous.as_ref().map(|kv| kv.value.clone()));
+                        prop_assert_eq!(kv.mod_revision, change.revision);
+                    }
+                    Event::Deleted { previous } => {
+                        let before = map.remove(&previous.key);
+                        prop_assert_eq!(before.as_ref(), Some(&previous.value));
+                    }
+                }
+            }
+            if let Some(keys) = states.get(&change.revision) {
+                prop_assert_eq!(&map.clone().into_iter().collect::<Vec<_>>(), keys);
+            }
+        }
+
+        let bytes = write(store);
+        let restored = read(&bytes, store.applied());
+        prop_assert_eq!(restored.state_hash(), store.state_hash());
+        prop_assert_eq!(&write(&restored), &bytes);
+        // The restored store also behaves the same: when a lease ends, the same keys are deleted.
+        let mut other = client.of(Machine::from(restored));
+        for number in 0..6 {
+            client.deed(&Deed::Revoke(number), &mut leases);
+            other.deed(&Deed::Revoke(number), &mut leases);
+            prop_assert_eq!(client.store().state_hash(), other.store().state_hash());
+        }
+    }
+}
