@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use raft_kv::api::{Event, KeyRange, SortBy};
-use raft_kv::backup::{REVISION_JUMP, RestoreOptions, recover, restore};
+use raft_kv::backup::recover;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
 use raft_kv::client::{Client, WriteError};
 use raft_kv::node::{Exit, NodeConfig, Server};
 
-use crate::nodes::{Nodes, client_of, soon, until};
+use crate::nodes::{Nodes, client_of, restore_node, soon, until};
 
 const KEYS: u8 = 20;
 
@@ -328,16 +328,7 @@ async fn a_backup_of_data_files_is_restored() {
     recover(&[nodes.config(1).data_dir], &backup, false).unwrap();
 
     let mut new = Nodes::new(1);
-    let options = RestoreOptions {
-        backup,
-        bases: Vec::new(),
-        data_dir: new.config(1).data_dir,
-        id: 1,
-        cluster: new.cluster.clone(),
-        revision_jump: REVISION_JUMP,
-        open_access: false,
-    };
-    restore(&options).unwrap();
+    restore_node(&new.config(1), &backup, &[]);
     // The first start reads the values from the restored state, and the second from data files.
     for _ in 0..2 {
         has_all_keys(&new.run(evicting(new.config(1))).await).await;
@@ -446,16 +437,7 @@ async fn incremental_backups_have_only_the_changes_and_restore_everything() {
     nodes.stop_all().await;
 
     let mut new = Nodes::new(1);
-    let options = RestoreOptions {
-        backup: files[2].clone(),
-        bases: files[..2].to_vec(),
-        data_dir: new.config(1).data_dir,
-        id: 1,
-        cluster: new.cluster.clone(),
-        revision_jump: REVISION_JUMP,
-        open_access: false,
-    };
-    restore(&options).unwrap();
+    restore_node(&new.config(1), &files[2], &files[..2]);
     has_all_keys(&new.run(evicting(new.config(1))).await).await;
     let foreign = new.home.path().join("foreign");
     let refused = save(&new.client(), &foreign, &files[..1])

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::panic::Location;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raft_kv::backup::{REVISION_JUMP, RestoreOptions, restore};
 use raft_kv::client::{Client, Options};
 use raft_kv::node::{Exit, NodeConfig, NodeHandle, Server, StateMachine};
 use tempfile::TempDir;
@@ -74,6 +75,20 @@ pub(crate) fn config(home: &Path, id: u64, cluster: &BTreeMap<u64, String>) -> N
 pub(crate) fn configs(home: &Path, count: u64) -> Vec<NodeConfig> {
     let cluster = free_ports::addresses(count);
     (1..=count).map(|id| config(home, id, &cluster)).collect()
+}
+
+/// Creates the data directory of a node from a backup and its bases.
+pub(crate) fn restore_node(config: &NodeConfig, backup: &Path, bases: &[PathBuf]) {
+    let options = RestoreOptions {
+        backup: backup.to_path_buf(),
+        bases: bases.to_vec(),
+        data_dir: config.data_dir.clone(),
+        id: config.id,
+        cluster: config.cluster.clone(),
+        revision_jump: REVISION_JUMP,
+        open_access: false,
+    };
+    restore(&options).unwrap();
 }
 
 /// Nodes of the key-value store. They can be stopped and restarted.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::api::Admin;
-use raft_kv::backup::{RestoreOptions, recover_state, restore};
+use raft_kv::backup::recover_state;
 use raft_kv::node::replica::Fatal;
 use raft_kv::node::{Exit, NodeConfig, NodeError, StartError};
 use raft_kv::{Machine, Replicated, State, assert_convertible};
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::free_ports::port;
-use crate::nodes::{PATIENCE, client_of, configs, found, soon};
+use crate::nodes::{PATIENCE, client_of, configs, found, restore_node, soon};
 
 /// The first version of a program, and the second one, which can also transfer.
 mod v1 {
@@ -535,17 +535,9 @@ async fn backups_and_remaining_disks_become_other_clusters() {
 async fn restored(backup: PathBuf) -> Replicated<v1::Bank> {
     let data_dir = backup.with_extension("dir");
     let cluster = BTreeMap::from([(1, format!("127.0.0.1:{}", port()))]);
-    let options = RestoreOptions {
-        backup,
-        bases: Vec::new(),
-        data_dir: data_dir.clone(),
-        id: 1,
-        cluster: cluster.clone(),
-        revision_jump: 1000,
-        open_access: false,
-    };
-    restore(&options).unwrap();
-    start(NodeConfig::new(1, data_dir, cluster)).await
+    let config = NodeConfig::new(1, data_dir, cluster);
+    restore_node(&config, &backup, &[]);
+    start(config).await
 }
 
 /// Keeps everything that it is given.

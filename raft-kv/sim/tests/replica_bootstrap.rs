@@ -32,6 +32,14 @@ fn waits_for(world: &World, node: u64) -> Option<String> {
     world.replica(node).waits_for()
 }
 
+#[track_caller]
+fn assert_one_cluster(world: &World) {
+    let cluster = |node| world.replica(node).identity().cluster;
+    for node in world.nodes() {
+        assert_eq!(cluster(node), cluster(1), "node {node}");
+    }
+}
+
 #[test]
 fn a_cluster_forms_whatever_the_start_order() {
     for order in orders(&[1, 2, 3]) {
@@ -51,15 +59,7 @@ fn a_cluster_forms_whatever_the_start_order() {
                 }
             }
             world.run(4);
-            let clusters: Vec<_> = world
-                .nodes()
-                .iter()
-                .map(|node| world.replica(*node).identity().cluster)
-                .collect();
-            assert!(
-                clusters.iter().all(|cluster| *cluster == clusters[0]),
-                "{clusters:?}"
-            );
+            assert_one_cluster(&world);
             assert!(
                 world
                     .nodes()
@@ -100,15 +100,7 @@ fn a_crash_during_the_bootstrap_leaves_one_cluster() {
             }
             world.elect();
             world.run(3 * ELECTION_TICKS);
-            let clusters: Vec<_> = world
-                .nodes()
-                .iter()
-                .map(|node| world.replica(*node).identity().cluster)
-                .collect();
-            assert!(
-                clusters.iter().all(|cluster| *cluster == clusters[0]),
-                "{clusters:?}"
-            );
+            assert_one_cluster(&world);
         }
     }
 }

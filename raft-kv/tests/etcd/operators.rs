@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use raft_kv::api::{KeyRange, KeyValue};
-use raft_kv::backup::{REVISION_JUMP, RestoreOptions, restore};
+use raft_kv::backup::REVISION_JUMP;
 use raft_kv::client::Client;
 use raft_kv::node::NodeConfig;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use super::client::{Etcd, b64, number};
 use super::traps::alone;
 use crate::binary::{is_installed, refused, run};
 use crate::free_ports;
-use crate::nodes::{Nodes, until};
+use crate::nodes::{Nodes, restore_node, until};
 
 fn error(etcd: &Etcd, path: &str, body: Value) -> String {
     let (_, answer) = etcd.post(path, &body.to_string());
@@ -122,16 +122,7 @@ async fn an_alarm_refuses_writes_until_it_is_disarmed() {
 /// Starts a cluster of one node from a backup.
 async fn restored(backup: &Path) -> (Nodes, Client) {
     let mut nodes = Nodes::new(1);
-    let options = RestoreOptions {
-        backup: backup.to_path_buf(),
-        bases: Vec::new(),
-        data_dir: nodes.config(1).data_dir,
-        id: 1,
-        cluster: nodes.cluster.clone(),
-        revision_jump: REVISION_JUMP,
-        open_access: false,
-    };
-    restore(&options).unwrap();
+    restore_node(&nodes.config(1), backup, &[]);
     nodes.again(1).await;
     let client = nodes.client();
     (nodes, client)

@@ -23,12 +23,14 @@ fn full_membership() -> Membership {
     .expect("it is a membership")
 }
 
+const FILE: SnapshotFile = SnapshotFile {
+    last: LogId::new(9, 4),
+    bytes: 1000,
+    checksum: 0x0102_0304,
+};
+
 pub(super) fn transfers() -> Vec<Sample> {
-    let file = SnapshotFile {
-        last: LogId::new(9, 4),
-        bytes: 1000,
-        checksum: 0x0102_0304,
-    };
+    let file = FILE;
     let sample = |name, transfer, golden| (name, Value::Transfer(transfer), golden);
     vec![
         sample(
@@ -99,11 +101,7 @@ pub(super) fn transfers() -> Vec<Sample> {
 
 /// The messages that only the transfer of a checkpoint has.
 pub(super) fn item_transfers() -> Vec<Sample> {
-    let file = SnapshotFile {
-        last: LogId::new(9, 4),
-        bytes: 1000,
-        checksum: 0x0102_0304,
-    };
+    let file = FILE;
     let sample = |name, transfer, golden| (name, Value::Transfer(transfer), golden);
     vec![
         sample(
