@@ -3,15 +3,16 @@
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use raft_kv::api::{Event, KeyRange, SortBy};
-use raft_kv::backup::{REVISION_JUMP, RestoreOptions, recover, restore};
+use raft_kv::backup::recover;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
 use raft_kv::client::{Client, WriteError};
 use raft_kv::node::{Exit, NodeConfig, Server};
 
 use crate::binary::{refused, run};
-use crate::nodes::{Nodes, client_of, soon, until};
+use crate::nodes::{Nodes, client_of, restore_node, soon, until};
 
 const KEYS: u8 = 20;
 
@@ -339,16 +340,7 @@ async fn a_backup_of_data_files_is_restored() {
     recover(&[nodes.config(1).data_dir], &backup, false).unwrap();
 
     let mut new = Nodes::new(1);
-    let options = RestoreOptions {
-        backup,
-        bases: Vec::new(),
-        data_dir: new.config(1).data_dir,
-        id: 1,
-        cluster: new.cluster.clone(),
-        revision_jump: REVISION_JUMP,
-        open_access: false,
-    };
-    restore(&options).unwrap();
+    restore_node(&new.config(1), &backup, &[]);
     // The first start reads the values from the restored state, and the second from data files.
     for _ in 0..2 {
         has_all_keys(&new.run(evicting(new.config(1))).await).await;
@@ -369,6 +361,47 @@ async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
     assert_eq!(recovered.lost_keys, [key(3)]);
     // The filler takes the place of the lost key.
     assert_eq!(recovered.backup.keys, Some(KEYS.into()));
+}
+
+#[tokio::test]
+async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() {
+    let (mut nodes, client) = filled(1).await;
+    let dirs = ["1", "copy"].map(|name| nodes.home.path().join(name));
+    // Each start adds the same no-op to the log of its directory.
+    let start = async |nodes: &mut Nodes, dir: usize, snapshot_every| {
+        let config = NodeConfig {
+            data_dir: dirs[dir].clone(),
+            snapshot_every,
+            ..evicting(nodes.config(1))
+        };
+        nodes.run(config).await;
+        client.get("other").await.unwrap();
+    };
+    start(&mut nodes, 0, 10_000).await;
+    let swapped = client.put(key(0), "small").if_value(value(0)).await;
+    let reader = swapped.unwrap().header.applied;
+    nodes.stop_all().await;
+    let copied = Command::new("cp").arg("-a").args(&dirs).status();
+    assert!(copied.unwrap().success());
+    start(&mut nodes, 1, 1).await;
+    until(async || client.status(&nodes.cluster[&1]).await.unwrap().first > reader).await;
+    start(&mut nodes, 0, 10_000).await;
+    nodes.stop_all().await;
+    for dir in &dirs {
+        damage(dir, 0);
+    }
+    let backup = nodes.home.path().join("backup");
+    let recovered = recover(&dirs, &backup, false).unwrap();
+    assert_eq!(recovered.candidates[0].last, recovered.candidates[1].last);
+    assert_eq!((recovered.taken, recovered.unapplied), (1, None));
+
+    // Now the first log is newer, but its backup would lack an acknowledged write.
+    let address = nodes.run(evicting(nodes.config(1))).await;
+    until(async || client.status(&address).await.unwrap().commit > recovered.backup.last.index.0)
+        .await;
+    nodes.stop_all().await;
+    let refused = recover(&dirs, &backup, true).unwrap_err().to_string();
+    assert!(refused.contains("copy has applied it"), "{refused}");
 }
 
 /// Saves a backup, which is incremental if it has bases.
@@ -416,16 +449,7 @@ async fn incremental_backups_have_only_the_changes_and_restore_everything() {
     nodes.stop_all().await;
 
     let mut new = Nodes::new(1);
-    let options = RestoreOptions {
-        backup: files[2].clone(),
-        bases: files[..2].to_vec(),
-        data_dir: new.config(1).data_dir,
-        id: 1,
-        cluster: new.cluster.clone(),
-        revision_jump: REVISION_JUMP,
-        open_access: false,
-    };
-    restore(&options).unwrap();
+    restore_node(&new.config(1), &files[2], &files[..2]);
     has_all_keys(&new.run(evicting(new.config(1))).await).await;
     let foreign = new.home.path().join("foreign");
     let refused = save(&new.client(), &foreign, &files[..1])
