@@ -163,6 +163,28 @@ async fn verify_names_the_file_with_a_damaged_value() {
     refused(&verify, 3, &[file.to_str().unwrap()]);
 }
 
+/// The keys fit into the memory, but newer values of the history have taken it.
+#[tokio::test]
+async fn a_damaged_value_of_a_small_state_is_fetched_before_a_command_reads_it() {
+    let (mut nodes, client) = filled(3).await;
+    nodes.stop_all().await;
+    damage(&nodes.config(1).data_dir, 0);
+    let roomy = |config| NodeConfig {
+        value_memory: 1 << 20,
+        ..evicting(config)
+    };
+    nodes.start_all(roomy).await;
+    let swapped = client.put(key(0), "new").if_value(value(0));
+    swapped.await.unwrap();
+    let damaged = client_of(&nodes.cluster[&1]);
+    until(async || {
+        let found = damaged.get(key(0)).stale().await;
+        found.is_ok_and(|found| found.kv.unwrap().value == "new")
+    })
+    .await;
+    nodes.stop_all().await;
+}
+
 #[tokio::test]
 async fn running_nodes_fetch_their_damaged_values_from_each_other() {
     let (mut nodes, client) = filled(3).await;

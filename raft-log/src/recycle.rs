@@ -12,6 +12,8 @@ use crate::superblock::SuperblockFacts;
 
 /// This many files of compacted segments are always kept, also when the log is opened.
 const SPARES_MIN: usize = 2;
+/// Limits the space that other files on the disk cannot use.
+const SPARES_MAX: usize = 16;
 
 /// The spare files.
 #[derive(Debug, Default)]
@@ -23,8 +25,8 @@ pub(crate) struct SpareSegments {
 }
 
 impl SpareSegments {
-    /// Keeps files of compacted segments, and returns the others. Each comes with whether it can be
-    /// reused.
+    /// Takes the files of compacted segments, each with whether it can be reused. Returns the files
+    /// to remove.
     ///
     /// The log will probably fill as many segments before the next compaction as before the last
     /// one. Without a spare file for each, it would write them twice: zeros, then records.
@@ -33,19 +35,16 @@ impl SpareSegments {
         // The factor allows for compactions at uneven intervals.
         let limit = match is_disk_full {
             true => SPARES_MIN,
-            false => SPARES_MIN.max(2 * self.last_released),
+            false => (2 * self.last_released).clamp(SPARES_MIN, SPARES_MAX),
         };
         if !released.is_empty() {
             self.last_released = released.len();
         }
-        let mut removed = Vec::new();
-        for (number, is_reusable) in released {
-            match is_reusable && self.numbers.len() < limit {
-                true => self.numbers.push_back(number),
-                false => removed.push(number),
-            }
-        }
-        removed
+        let (reusable, others): (Vec<_>, _) = released.into_iter().partition(|file| file.1);
+        self.numbers.extend(reusable.iter().map(|file| file.0));
+        // From the end, because the first file may be the one for the next segment.
+        let surplus = self.numbers.split_off(limit.min(self.numbers.len()));
+        others.iter().map(|file| file.0).chain(surplus).collect()
     }
 
     /// Keeps a file that has the name of the next segment. It does not count towards the limit.

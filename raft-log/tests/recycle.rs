@@ -62,6 +62,18 @@ fn a_log_that_is_compacted_regularly_needs_no_new_files() {
     }
 }
 
+#[test]
+fn a_log_that_was_long_returns_its_space() {
+    let disk = SimDisk::new();
+    let mut log = open(&disk);
+    // Two of the files are in use and ready. The others are spare files.
+    for (segments, files) in [(30, 4), (30, 18), (1, 18), (1, 4)] {
+        rotate(&mut log, segments);
+        log.compact(log.last_index()).unwrap();
+        assert_eq!(numbers(&disk).len(), files);
+    }
+}
+
 /// In larger segments, the bytes after the first page stay. Clearing them would double the written
 /// data.
 #[test]

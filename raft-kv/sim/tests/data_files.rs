@@ -264,6 +264,7 @@ impl Node {
                     return (received, true);
                 }
                 Written::Lacks { .. } if answered == answers => break,
+                Written::Failed { is_full: true, .. } => break,
                 Written::Lacks { missing, ids } => (missing, ids),
                 other => panic!("{other:?}"),
             };
@@ -455,6 +456,27 @@ fn a_checkpoint_writes_only_new_items_and_garbage_stays_limited() {
     );
 }
 
+/// With many keys, a node takes checkpoints less often, so each writes many files.
+#[test]
+fn garbage_stays_limited_with_rare_checkpoints() {
+    let mut node = Node::new();
+    // A fifth of the keys in each file stays, between keys that are overwritten.
+    let key = |round: usize, nth: usize| {
+        if nth % 5 == 0 {
+            1000 * round + nth
+        } else {
+            nth
+        }
+    };
+    for round in 1..9 {
+        node.apply((0..300).map(|nth| put(key(round, nth), 1000)));
+        node.checkpoint().unwrap();
+        let current = node.store.key_count() as u64 * 1100;
+        let (_, bytes) = node.data.catalog.size();
+        assert!(bytes < 2 * current + CONFIG.file_bytes, "round {round}");
+    }
+}
+
 #[test]
 fn small_files_are_merged() {
     let mut node = Node::new();
@@ -504,6 +526,23 @@ fn a_follower_receives_only_the_items_that_it_lacks() {
         .restart(Keep::Nothing)
         .unwrap()
         .assert_equals(&leader.store);
+}
+
+#[test]
+fn a_transfer_reports_a_full_disk_and_continues_later() {
+    let mut leader = Node::new();
+    leader.apply((0..80).map(|key| put(key, 1000)));
+    let file = leader.checkpoint().unwrap();
+    let mut follower = Node::new();
+    // No space for the checkpoint, and then for only some of its items.
+    for capacity in [0, 70_000] {
+        follower.disk.set_capacity(Some(capacity));
+        assert!(!follower.fetch(&mut leader, file, 999, |_, _| {}).1);
+    }
+    follower.disk.set_capacity(None);
+    let (received, is_installed) = follower.fetch(&mut leader, file, 999, |_, _| {});
+    assert!(is_installed && received < 70_000, "{received}");
+    follower.assert_equals(&leader.store);
 }
 
 #[test]

@@ -12,9 +12,10 @@ use raft_core::{
 use raft_kv::api::{Command, Condition, Grant, Operation, Put};
 use raft_kv::internals::config::tick_times;
 use raft_kv::internals::inbox::DiskEvent;
-use raft_kv::internals::snapshot::WorkerResult;
+use raft_kv::internals::snapshot::{WorkerResult, Written};
 use raft_kv::node::Sessions;
 use raft_kv::node::data::{DataConfig, LostValues};
+use raft_kv::node::history::HistoryResult;
 use raft_kv::node::replica::{
     Action, FormedDisk, Freshness, Origin, ReadRequest, Replica, ReplicaConfig, SnapshotAction,
     Start, WorkerJob,
@@ -294,4 +295,27 @@ fn a_snapshot_ends_the_wait_for_a_lost_value() {
     drop(node.replica.snapshot_restored(RECEIVED, state()));
     assert_eq!(node.replica.lost_value_problem(), None);
     assert!(!node.replica.apply_waits_for_disk());
+}
+
+/// Its log does not grow meanwhile, so only the snapshot shows that the disk is full.
+#[test]
+fn the_history_gives_way_to_a_snapshot_that_finds_no_space() {
+    let mut node = Node::start(disk(2), state());
+    let (file, _) = snapshot(RECEIVED, &node.membership);
+    let failed = |is_full| {
+        let why = "it cannot be written".into();
+        let (run, written) = (1, Written::Failed { why, is_full });
+        WorkerResult::Written { file, run, written }
+    };
+    let opened = WorkerResult::History(HistoryResult::Opened(Ok(Vec::new())));
+    for (result, gives_way) in [
+        (opened, false),
+        (failed(false), false),
+        (failed(true), true),
+    ] {
+        let event = DiskEvent::Snapshot(result);
+        event.pass_to(&mut node.replica).unwrap();
+        node.run(TTL_TICKS);
+        assert_eq!(node.replica.history().bytes_max() == 0, gives_way);
+    }
 }

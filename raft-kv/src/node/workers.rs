@@ -395,7 +395,7 @@ fn log_result(answer: &WorkerResult<NodeMachine>, begun: Instant) {
             Written::Whole(..) => {
                 info!(last = %file.last, bytes = file.bytes, "snapshot received");
             }
-            Written::Failed(error) => {
+            Written::Failed { why: error, .. } => {
                 warn!(last = %file.last, %error, "cannot receive a snapshot");
             }
         },

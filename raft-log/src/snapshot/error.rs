@@ -164,6 +164,15 @@ pub enum SnapshotReceiveError {
     Write(#[from] SnapshotWriteError),
 }
 
+impl From<SnapshotReceiveError> for io::Error {
+    fn from(error: SnapshotReceiveError) -> Self {
+        match error {
+            SnapshotReceiveError::Write(error) => error.into(),
+            SnapshotReceiveError::Damaged(_) => io::Error::new(io::ErrorKind::InvalidData, error),
+        }
+    }
+}
+
 /// What is wrong with a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]

@@ -234,9 +234,9 @@ fn failure<S>(answer: &WorkerResult<S>) -> Option<String> {
         }
         | WorkerResult::ValuesLoaded(Err(LostValues { why, .. }))
         | WorkerResult::ItemsLost(why)
-        | WorkerResult::Repair(RepairResult::Written(Written::Failed(why)))
+        | WorkerResult::Repair(RepairResult::Written(Written::Failed { why, .. }))
         | WorkerResult::Written {
-            written: Written::Failed(why),
+            written: Written::Failed { why, .. },
             ..
         } => Some(why.clone()),
         WorkerResult::History(

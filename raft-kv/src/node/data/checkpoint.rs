@@ -20,7 +20,8 @@ use crate::wire::ItemIds;
 /// The files may take this many times the size of the current items. With less, a checkpoint would
 /// have to copy more items to free the same space.
 const SPACE_FACTOR: u64 = 2;
-/// A checkpoint copies at most the size of this many files, so that it ends soon.
+/// A checkpoint copies at most the size of this many files, so that it ends soon. If it has more new
+/// items, it may copy as much as these, or the garbage would grow faster than it is collected.
 const COPIED_FILES_MAX: u64 = 2;
 /// If there are more files with less than a quarter of the usual size, they are merged. Each needs
 /// a file descriptor.
@@ -73,21 +74,26 @@ impl<F: Files> DataFiles<F> {
             return Err(io::Error::other("two keys have the same id"));
         }
         let mut usages = assign_files(&mut current, files);
+        let new = current.iter().filter(|it| it.file.is_none());
+        let new_bytes: u64 = new.map(|it| it.bytes).sum();
         let copied_max = match self.catalog.lists().was_full {
             // Files without current items are still removed, which needs no space.
             true => 0,
-            false => COPIED_FILES_MAX * config.file_bytes,
+            false => new_bytes.max(COPIED_FILES_MAX * config.file_bytes),
         };
         retire(&mut usages, store.revision(), config.file_bytes, copied_max);
         let stays = |file: u32| usages.get(file as usize).is_some_and(|it| !it.is_retired);
         let written = current.iter().filter(|it| !it.file.is_some_and(stays));
         let written = written.map(|it| it.item.clone()).collect();
         let retired = usages.into_iter().filter(|usage| usage.is_retired);
+        let evicted = beyond_memory(&current, config.value_memory);
+        // The node loop must know this before the first value is gone.
+        self.catalog.lists().has_evicted |= !evicted.is_empty();
         Ok(Some(Plan {
             ids: current.iter().map(|it| it.id).collect(),
             written,
             retired: retired.map(|usage| usage.file).collect(),
-            evicted: beyond_memory(&current, config.value_memory),
+            evicted,
         }))
     }
 

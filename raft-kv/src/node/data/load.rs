@@ -87,7 +87,8 @@ impl<F: Files> DataFiles<F> {
             .rev()
             .filter(|item| item.value_digest().is_some());
         let fits = |item: &&Item| take(&mut left, item_bytes(item));
-        let newest: Vec<&Item> = large.take_while(fits).collect();
+        let newest: Vec<&Item> = large.clone().take_while(fits).collect();
+        self.catalog.lists().has_evicted |= newest.len() < large.count();
         // The oldest first, which is their order in the files.
         for item in newest.into_iter().rev().take_while(|_| !is_cancelled()) {
             // This marks the file if it fails.

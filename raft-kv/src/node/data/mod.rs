@@ -78,6 +78,8 @@ struct Lists {
     last_number: u64,
     /// Whether the last checkpoint has found the disk full.
     was_full: bool,
+    /// Whether a checkpoint or a start has decided to keep a value out of memory.
+    has_evicted: bool,
 }
 
 impl fmt::Debug for Catalog {
@@ -118,6 +120,12 @@ impl Catalog {
             let why = file.blocks.damage.get()?;
             Some(format!("{}: {why}", file.blocks.path.display()))
         })
+    }
+
+    /// Whether some values may be only on disk. A damaged value is, however small the state is.
+    pub(crate) fn may_have_evicted(&self) -> bool {
+        let lists = self.lists();
+        lists.has_evicted || lists.in_use.iter().any(|file| file.is_damaged())
     }
 
     /// The oldest checkpoint that has retired files which are still there.

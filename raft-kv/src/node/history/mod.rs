@@ -185,6 +185,12 @@ impl Keeper {
         self.log_is_full = is_full;
     }
 
+    /// Whether a file has found no space. Then the history gives way too: a follower may need the
+    /// space for a snapshot, although its log does not grow.
+    pub(crate) fn note_full(&mut self, was_full: bool) {
+        self.file_was_full |= was_full;
+    }
+
     /// Returns what to do now. Call it after each round of the node loop. `members` are the other
     /// members, or none while this node hears no leader, because then their silence means nothing.
     pub fn poll(
@@ -401,7 +407,7 @@ impl Keeper {
             HistoryResult::Written(file) => self.on_files(file.map(|file| vec![file])),
             HistoryResult::Received(file) => {
                 let is_whole = file.as_ref().map(Option::is_some);
-                self.file_was_full |= is_whole.is_err_and(is_full);
+                self.note_full(is_whole.is_err_and(is_full));
                 self.fetch
                     .on_written(is_whole, self.now_ms, &mut self.actions);
                 if let Ok(Some(file)) = file {
@@ -428,7 +434,7 @@ impl Keeper {
                 self.add(files);
             }
             Err(error) => {
-                self.file_was_full |= is_full(&error);
+                self.note_full(is_full(&error));
                 if self.retry_at_ms.replace(self.now_ms + RETRY_MS).is_none() {
                     warn!(%error, "cannot save the history; trying again every second");
                 }

@@ -29,7 +29,7 @@ const POLL_TICKS: u64 = 10;
 pub(super) struct Data {
     catalog: Catalog,
     poll_at: u64,
-    /// Whether the state has ever exceeded the memory for values, or had a damaged file.
+    /// Whether the state has ever exceeded the memory for values, or a value has been evicted.
     may_have_evicted: bool,
     is_loading: bool,
     blocked: Option<Blocked>,
@@ -89,10 +89,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             || self.data.may_have_evicted && self.data.unsaved_bytes > Some(unsaved_max)
     }
 
-    /// Call it before entries are applied. A damaged value is evicted, however small the state is.
+    /// Call it before entries are applied. Values can be evicted although the state fits into the
+    /// memory, because the newest history needs some of it.
     pub(super) fn prepare_entries(&mut self) {
         let data = &mut self.data;
-        data.may_have_evicted = data.may_have_evicted || data.catalog.damage().is_some();
+        data.may_have_evicted = data.may_have_evicted || data.catalog.may_have_evicted();
     }
 
     /// Returns whether an entry can be applied now. If not, begins to load the values that it

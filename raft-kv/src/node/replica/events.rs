@@ -168,7 +168,7 @@ pub enum Written {
     /// The file is complete and durable.
     Whole(Box<SnapshotHead>, FinishedSnapshot),
     /// The chunk could not be written, or the file is not the announced one. The file was removed.
-    Failed(String),
+    Failed { why: String, is_full: bool },
 }
 
 impl<S: ReplicaState> DiskEvent<S> {
@@ -242,7 +242,10 @@ impl<S: ReplicaState> WorkerResult<S> {
                     replica.snapshots.unrecorded.insert(file.last, mark);
                     replica.snapshot_received(run, Some(*head));
                 }
-                Written::Failed(_) => replica.snapshot_received(run, None),
+                Written::Failed { is_full, .. } => {
+                    replica.history.note_full(is_full);
+                    replica.snapshot_received(run, None);
+                }
             },
             Self::Restored { last, machine } => {
                 return Ok(Some(replica.snapshot_restored(last, machine)));

@@ -1,13 +1,12 @@
 //! Snapshot files: writes and restores them, and sends and receives them in chunks.
 //!
-//! These functions may wait for the disk, so [`worker`] runs them on separate threads. The
+//! These functions may wait for the disk, so the [`workers`](super::workers) run them on separate threads. The
 //! [`replica`](super::replica) decides when to take, send and install a snapshot.
 
 pub(super) mod repair;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::error::Error;
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
@@ -15,6 +14,7 @@ use raft_core::ClusterId;
 use raft_log::{Files, FinishedSnapshot, SnapshotReader, SnapshotReceiver, Snapshots};
 
 use crate::convert::snapshot_id;
+use crate::node::blocks::is_full;
 use crate::node::data::{Catalog, DataFiles, ItemReceiver, ItemSender};
 use crate::node::replica::events::Written;
 use crate::node::replica::{Chunk, panic_message};
@@ -185,32 +185,26 @@ impl<F: Files> Receiver<F> {
     /// Writes the next chunk. The first chunk of a file replaces an incomplete other file.
     pub(crate) fn write(&mut self, chunk: &Chunk, is_cancelled: &dyn Fn() -> bool) -> Written {
         let written = self.try_write(chunk, is_cancelled);
-        written.unwrap_or_else(|why| self.fail(&*why))
+        written.unwrap_or_else(|why| self.fail(&why))
     }
 
     /// Writes the next items of a checkpoint.
     pub(crate) fn write_items(&mut self, bytes: &[u8], is_cancelled: &dyn Fn() -> bool) -> Written {
         let Some((head, mut items)) = self.items.take() else {
-            return Written::Failed("it has already ended".into());
+            return failed(&ended());
         };
-        let added = items
-            .add(bytes, &self.data, is_cancelled)
-            .map_err(Into::into);
+        let added = items.add(bytes, &self.data, is_cancelled);
         let written = added.and_then(|()| self.finish(head, Some(items)));
-        written.unwrap_or_else(|why| self.fail(&*why))
+        written.unwrap_or_else(|why| self.fail(&why))
     }
 
-    fn fail(&mut self, why: &dyn Error) -> Written {
+    fn fail(&mut self, why: &io::Error) -> Written {
         // This removes the file, because the next attempt begins at its start.
         (self.draft, self.items) = (None, None);
-        Written::Failed(why.to_string())
+        failed(why)
     }
 
-    fn try_write(
-        &mut self,
-        chunk: &Chunk,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Written, Box<dyn Error>> {
+    fn try_write(&mut self, chunk: &Chunk, is_cancelled: &dyn Fn() -> bool) -> io::Result<Written> {
         let (file, offset, bytes) = (chunk.file, chunk.offset, &chunk.bytes[..]);
         if offset == 0 {
             // Dropping the old draft removes its temporary file, which must happen before the next
@@ -223,7 +217,8 @@ impl<F: Files> Receiver<F> {
             .as_mut()
             .filter(|draft| draft.id() == snapshot_id(file));
         let Some(draft) = draft.filter(|draft| draft.received() == offset) else {
-            return Err("it does not continue where the previous part ended".into());
+            let why = "it does not continue where the previous part ended";
+            return Err(io::Error::other(why));
         };
         let length = match chunk.may_be_damaged {
             true => draft.valid_bytes(bytes),
@@ -244,18 +239,14 @@ impl<F: Files> Receiver<F> {
 
     /// Makes the file durable, unless items are missing. The next start may use a snapshot as soon
     /// as it has its name.
-    fn finish(
-        &mut self,
-        head: SnapshotHead,
-        items: Option<ItemReceiver>,
-    ) -> Result<Written, Box<dyn Error>> {
+    fn finish(&mut self, head: SnapshotHead, items: Option<ItemReceiver>) -> io::Result<Written> {
         if let Some(items) = items
             && let Some((missing, ids)) = items.wanted()
         {
             self.items = Some((head, items));
             return Ok(Written::Lacks { missing, ids });
         }
-        let draft = self.draft.take().ok_or("it has already ended")?;
+        let draft = self.draft.take().ok_or_else(ended)?;
         Ok(Written::Whole(Box::new(head), draft.finish()?))
     }
 
@@ -271,6 +262,15 @@ impl<F: Files> Receiver<F> {
             let _ = items.save(&self.data, is_cancelled);
         }
     }
+}
+
+fn failed(error: &io::Error) -> Written {
+    let (why, is_full) = (error.to_string(), is_full(error));
+    Written::Failed { why, is_full }
+}
+
+fn ended() -> io::Error {
+    io::Error::other("it has already ended")
 }
 
 /// Reads the head of a snapshot, which comes before the state.

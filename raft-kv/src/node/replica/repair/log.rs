@@ -349,7 +349,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                     false => self.end_attempt(attempt),
                 };
             }
-            Written::Failed(why) => return self.give_up_snapshot(attempt, &route, &why),
+            Written::Failed { why, is_full } => {
+                self.history.note_full(is_full);
+                return self.give_up_snapshot(attempt, &route, &why);
+            }
         };
         // If the request stays the same, the node's copy of the next block is damaged.
         let search = match request == search.request {
