@@ -1,5 +1,6 @@
 //! The log on the real file system, before and after it is opened again. F-M10.
 
+use crate::common::assert_matches;
 use raft_log::{
     Batch, InvalidBatch, Log, OpenError, Options, ReadError, Record, WriteError, peek_identity,
 };
@@ -31,14 +32,14 @@ fn append(log: &mut Log, range: std::ops::RangeInclusive<u64>, term: u64, payloa
 
 fn check(log: &Log) {
     let reader = log.reader();
-    assert!(matches!(
+    assert_matches!(
         reader.read(40, 10),
         Err(ReadError::Compacted { first: 41, .. })
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         reader.read(92, 10),
         Err(ReadError::BeyondEnd { last: 91, .. })
-    ));
+    );
     let records = reader.read(41, 3000).unwrap();
     assert_eq!(records.len(), 10);
     assert!(
@@ -105,10 +106,7 @@ fn a_log_keeps_everything_after_reopening() {
     );
     check(&log);
     // A directory has one holder, also within a process.
-    assert!(matches!(
-        Log::open(&dir, options()),
-        Err(OpenError::Locked { .. })
-    ));
+    assert_matches!(Log::open(&dir, options()), Err(OpenError::Locked { .. }));
     drop(log);
 
     // The directory belongs to another log.
@@ -119,9 +117,7 @@ fn a_log_keeps_everything_after_reopening() {
             ..options()
         },
     );
-    assert!(
-        matches!(foreign, Err(OpenError::ForeignIdentity { stored, .. }) if stored == b"node 1")
-    );
+    assert_matches!(foreign, Err(OpenError::ForeignIdentity { stored, .. }) if stored == b"node 1");
 }
 
 #[test]
@@ -132,24 +128,13 @@ fn a_truncation_alone_and_an_append_later() {
     log.commit(Batch::new().truncate_from(3)).unwrap();
     append(&mut log, 3..=4, 2, b"new");
     for _ in 0..2 {
-        let read: Vec<_> = log
-            .reader()
-            .read(1, 99)
-            .unwrap()
-            .into_iter()
-            .map(|r| (r.index, r.term, r.payload))
+        let records = log.reader().read(1, 99).unwrap();
+        let read: Vec<_> = records
+            .iter()
+            .map(|read| (read.index, read.term, &*read.payload))
             .collect();
-        let expected: [(u64, u64, &[u8]); 4] = [
-            (1, 1, b"old"),
-            (2, 1, b"old"),
-            (3, 2, b"new"),
-            (4, 2, b"new"),
-        ];
-        assert!(
-            read.iter()
-                .map(|(index, term, payload)| (*index, *term, &payload[..]))
-                .eq(expected)
-        );
+        let (old, new) = (&b"old"[..], &b"new"[..]);
+        assert_eq!(read, [(1, 1, old), (2, 1, old), (3, 2, new), (4, 2, new)]);
         drop(log);
         log = Log::open(dir.path(), options()).unwrap().0;
     }
@@ -186,18 +171,18 @@ fn an_invalid_batch_changes_nothing() {
         }
     );
     let big = vec![0; 70_000];
-    assert!(matches!(
+    assert_matches!(
         refused(Batch::new().metadata(&big)),
         InvalidBatch::TooLarge { max: 65536, .. }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         log.compact(3),
         Err(WriteError::Invalid(InvalidBatch::CompactRange {
             index: 3,
             first: 1,
             last: 2
         }))
-    ));
+    );
     append(&mut log, 3..=3, 5, b"");
 }
 
@@ -206,14 +191,11 @@ fn an_invalid_batch_changes_nothing() {
 #[test]
 fn large_batches_and_the_count_of_syncs() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _) = Log::open(
-        dir.path(),
-        Options {
-            segment_bytes: 1 << 20,
-            ..options()
-        },
-    )
-    .unwrap();
+    let large = Options {
+        segment_bytes: 1 << 20,
+        ..options()
+    };
+    let (mut log, _) = Log::open(dir.path(), large).unwrap();
     append(&mut log, 1..=1, 1, &vec![1; 1_500_000]);
     let before = log.counters();
     append(&mut log, 2..=65, 1, &[2; 256]);
@@ -238,13 +220,11 @@ fn large_batches_and_the_count_of_syncs() {
 fn a_directory_of_something_else_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("photo.jpg"), b"x").unwrap();
-    assert!(
-        matches!(Log::open(dir.path(), options()), Err(OpenError::NotALog { found, .. }) if found == "photo.jpg")
+    assert_matches!(
+        Log::open(dir.path(), options()),
+        Err(OpenError::NotALog { found, .. }) if found == "photo.jpg"
     );
-    assert!(matches!(
-        peek_identity(dir.path()),
-        Err(OpenError::NotALog { .. })
-    ));
+    assert_matches!(peek_identity(dir.path()), Err(OpenError::NotALog { .. }));
 }
 
 #[cfg(unix)]
@@ -265,10 +245,7 @@ fn the_directory_is_the_owners_alone() {
 fn another_process() {
     if let Some(dir) = std::env::var_os("RAFT_LOG_SECOND_PROCESS") {
         let opened = Log::open(dir, options());
-        assert!(
-            matches!(opened, Err(OpenError::Locked { .. })),
-            "{opened:?}"
-        );
+        assert_matches!(opened, Err(OpenError::Locked { .. }));
         println!("refused");
     }
 }

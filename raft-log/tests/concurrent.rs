@@ -5,7 +5,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
 
-use raft_log::{Batch, Log, Options, ReadError, Reader, Record};
+use crate::common::record_in_term;
+use raft_log::{Batch, Log, Options, ReadError, Reader};
 
 const COMMITS: u64 = 400;
 
@@ -75,12 +76,7 @@ fn write(log: &mut Log, history: &History) {
             let mut batch = Batch::new();
             batch.metadata(&vote).truncate_from(from);
             for (index, payload) in (from..).zip(&payloads) {
-                batch.append(Record {
-                    index,
-                    term,
-                    kind: 0,
-                    payload,
-                });
+                batch.append(record_in_term(index, term, payload));
             }
             log.commit(&batch).unwrap();
         }

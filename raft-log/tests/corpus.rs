@@ -4,12 +4,14 @@
 //! a change of the format.
 
 use std::fs;
-use std::io::Write;
+
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use crate::common::{content, open, used};
-use crate::harness::{Op, Step, run};
+use crate::common::{
+    content, open, record, segment, snapshot_file, superblock, used, write_snapshot,
+};
+use crate::harness::{Op, Step, append_in_new_term, build, options};
 use crate::hostile::{self, COPY_TAGS, SEAL_ALL, push_part};
 use proptest::prelude::*;
 
@@ -161,29 +163,19 @@ fn small_log() -> SimDisk {
 }
 
 fn long_log(close: bool) -> SimDisk {
-    let append = |bytes| Op::Append {
-        bytes,
-        new_term: true,
-    };
     let steps = [
-        Step::Commit(vec![Op::Metadata(1), append(700), append(1500)]),
-        Step::Commit(vec![append(1500)]),
+        Step::Commit(vec![
+            Op::Metadata(1),
+            append_in_new_term(700),
+            append_in_new_term(1500),
+        ]),
+        Step::Commit(vec![append_in_new_term(1500)]),
         Step::Compact(4),
-        Step::Commit(vec![append(1900)]),
-        Step::Commit(vec![append(1900)]),
+        Step::Commit(vec![append_in_new_term(1900)]),
+        Step::Commit(vec![append_in_new_term(1900)]),
         Step::Compact(4),
     ];
-    let disk = SimDisk::new();
-    let history = run(
-        &disk,
-        hostile::dir(),
-        &crate::harness::options(),
-        &steps,
-        close,
-    );
-    assert_eq!(history.error, None);
-    disk.kill();
-    disk
+    build(&options(), &steps, close).0
 }
 
 fn torn_log() -> SimDisk {
@@ -191,13 +183,8 @@ fn torn_log() -> SimDisk {
     let mut log = open(&disk);
     // Only half of the batch is written.
     disk.fail(disk.operations() + 1, Fault::Io);
-    let record = Record {
-        index: 3,
-        term: 1,
-        kind: 0,
-        payload: &[7; 2500],
-    };
-    log.commit(Batch::new().append(record)).unwrap_err();
+    log.commit(Batch::new().append(record(3, &[7; 2500])))
+        .unwrap_err();
     disk.kill();
     disk
 }
@@ -208,8 +195,6 @@ const FIRST_BODY: usize = FIRST + 48;
 
 /// Valid directories, and directories with one extreme number and valid checksums.
 fn directories() -> Vec<(String, Vec<u8>)> {
-    let superblock = hostile::dir().join("superblock");
-    let segment = hostile::dir().join(format!("{:020}.seg", 1));
     let mut seeds = Vec::new();
     for (name, disk) in [
         ("small", small_log()),
@@ -230,7 +215,7 @@ fn directories() -> Vec<(String, Vec<u8>)> {
         for (nth, value) in worst.iter().enumerate() {
             let disk = small_log();
             let width = if at >= 56 { 4 } else { 8 };
-            disk.rot(&superblock, |bytes| {
+            disk.rot(&superblock(), |bytes| {
                 for copy in [0, 4096] {
                     bytes[copy + at..copy + at + width].copy_from_slice(&value[..width]);
                 }
@@ -251,7 +236,7 @@ fn directories() -> Vec<(String, Vec<u8>)> {
     for (at, width) in places {
         for (nth, value) in worst.iter().enumerate() {
             let disk = small_log();
-            disk.rot(&segment, |bytes| {
+            disk.rot(&segment(1), |bytes| {
                 bytes[at..at + width].copy_from_slice(&value[..width]);
             });
             seeds.push((format!("segment_{at}_{nth}"), image_of(&disk, SEAL_ALL)));
@@ -287,16 +272,9 @@ fn write_seeds_if_asked() {
     for (name, len) in [("empty", 0), ("one_block", 100), ("two_blocks", 4093)] {
         let disk = small_log();
         let log = open(&disk);
-        let mut writer = log.snapshots().create(2, 1).unwrap();
-        writer.write_all(&vec![3; len]).unwrap();
-        writer.finish().unwrap();
-        let files = disk.files();
-        let file = files
-            .iter()
-            .find(|file| file.extension().is_some_and(|end| end == "snap"));
-        disk.rot(file.unwrap(), |bytes| {
-            write("snapshot", name, &[&[0], &bytes[..]].concat());
-        });
+        write_snapshot(&log, 2, 1, &vec![3; len]);
+        let bytes = content(&disk, &snapshot_file(2, 1));
+        write("snapshot", name, &[&[0], &bytes[..]].concat());
     }
     for (target, _) in TARGETS {
         write(target, "nothing", b"");

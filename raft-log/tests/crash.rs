@@ -2,12 +2,12 @@
 
 use std::collections::HashSet;
 
-use crate::common::segment;
-use crate::harness::sweep::{REPLAY, Sweep, Tally, sweep};
+use crate::common::{after_power_losses, recover, segment};
+use crate::harness::sweep::{REPLAY, Sweep, Tally};
 use crate::harness::{
-    Active, History, Op, Step, append, dir, options, random_steps, read_model, run, two_pages,
+    Active, History, Op, Step, append, append_in_new_term, build, dir, options, random_steps,
+    read_model, run_from, two_pages,
 };
-use raft_log::{Log, Options};
 use raft_log_sim::{Fault, SimDisk};
 
 /// The length of the random workloads.
@@ -22,10 +22,7 @@ fn scripted() -> Vec<Step> {
         Step::Commit(vec![
             Op::Metadata(2),
             Op::Truncate(2),
-            Op::Append {
-                bytes: 600,
-                new_term: true,
-            },
+            append_in_new_term(600),
         ]),
         Step::UpdateWatermark,
         Step::Commit(vec![append(1500), append(20)]),
@@ -125,10 +122,7 @@ fn snapshots() -> Vec<Step> {
 /// Snapshots are installed ahead of the log and at its end, with and without records after them.
 /// Then come truncations, another snapshot and another installation.
 fn resets() -> Vec<Step> {
-    let newer = Op::Append {
-        bytes: 40,
-        new_term: true,
-    };
+    let newer = append_in_new_term(40);
     vec![
         Step::Install(3, vec![Op::Metadata(7), append(30)]),
         Step::Commit(vec![append(1900), newer.clone()]),
@@ -152,33 +146,25 @@ fn resets() -> Vec<Step> {
     ]
 }
 
-fn workload(name: &str) -> Vec<Step> {
-    if let Some(seed) = name.strip_prefix("recycling-") {
-        return recycling(seed.parse().unwrap());
-    }
-    match name.strip_prefix("random-") {
-        Some(seed) => random_steps(seed.parse().unwrap(), STEPS),
-        None if name == "scripted" => scripted(),
-        None if name == "vote-recycled" => vote_recycled(),
-        None if name == "reopened-recycled" => reopened_recycled(),
-        None if name == "snapshots" => snapshots(),
-        None if name == "resets" => resets(),
-        None if name == "resets-recycled" => resets_recycled(),
-        None => panic!("no workload is called {name:?}"),
-    }
-}
-
-/// Larger segments, so that old bytes remain in recycled ones.
-fn options_of(name: &str) -> Options {
-    if name.contains("recycl") {
-        two_pages()
-    } else {
-        options()
-    }
+fn workload(name: &str) -> Sweep<'_, SimDisk> {
+    // With two pages, old bytes remain in recycled segments.
+    let (options, steps) = match (name, name.split_once('-')) {
+        ("scripted", _) => (options(), scripted()),
+        ("snapshots", _) => (options(), snapshots()),
+        ("resets", _) => (options(), resets()),
+        ("vote-recycled", _) => (two_pages(), vote_recycled()),
+        ("reopened-recycled", _) => (two_pages(), reopened_recycled()),
+        ("resets-recycled", _) => (two_pages(), resets_recycled()),
+        (_, Some(("recycling", seed))) => (two_pages(), recycling(seed.parse().unwrap())),
+        (_, Some(("random", seed))) => (options(), random_steps(seed.parse().unwrap(), STEPS)),
+        _ => panic!("no workload is called {name:?}"),
+    };
+    Sweep::new(name, options, steps, &|disk| disk)
 }
 
 fn swept(name: &str) -> Tally {
-    let tally = sweep(|disk| disk, name, &options_of(name), &workload(name))
+    let tally = workload(name)
+        .run()
         .unwrap_or_else(|error| panic!("{error}"));
     tally.print(name);
     tally
@@ -190,7 +176,7 @@ fn swept(name: &str) -> Tally {
 fn scripted_workload() {
     let tally = swept("scripted");
     assert!(tally.cases > 700 && tally.in_recovery > 500 && tally.trims > 50);
-    for operation in [
+    tally.assert_reached(&[
         "CreateDir directory",
         "Create superblock",
         "Rename superblock",
@@ -201,9 +187,7 @@ fn scripted_workload() {
         "SyncData segment",
         "SyncAll segment",
         "SyncDir directory",
-    ] {
-        assert!(tally.reached(operation), "never reached: {operation}");
-    }
+    ]);
 }
 
 /// The file of the vote's segment is used again, and still contains its old bytes. F-L13.
@@ -214,9 +198,7 @@ fn a_vote_outlives_its_segment() {
     assert!(tally.stale > 100 && tally.stale_trims > 20);
     let steps = vote_recycled();
     let active_after = |steps: &[Step]| {
-        let disk = SimDisk::new();
-        let history = run(&disk, &dir(), &two_pages(), steps, false);
-        assert_eq!(history.error, None);
+        let (disk, history) = build(&two_pages(), steps, false);
         let vote = history.acknowledged.metadata;
         assert_eq!(vote, Some(vec![7; 8]), "the vote");
         Active::of(&disk).unwrap()
@@ -271,9 +253,7 @@ const SNAPSHOT_OPERATIONS: [&str; 7] = [
 fn snapshots_survive() {
     let tally = swept("snapshots");
     assert!(tally.cases > 900 && tally.in_recovery > 500);
-    for operation in SNAPSHOT_OPERATIONS {
-        assert!(tally.reached(operation), "never reached: {operation}");
-    }
+    tally.assert_reached(&SNAPSHOT_OPERATIONS);
 }
 
 /// A log that a snapshot replaces is either the old one or the new one. F-L23.
@@ -281,29 +261,19 @@ fn snapshots_survive() {
 fn installed_snapshots_survive() {
     let tally = swept("resets");
     assert!(tally.cases > 1500 && tally.in_recovery > 1000);
-    for operation in SNAPSHOT_OPERATIONS {
-        assert!(tally.reached(operation), "never reached: {operation}");
-    }
-}
-
-fn random_workloads(seeds: [u64; 2]) {
-    let mut all = Tally::default();
-    for seed in seeds {
-        all.add(&swept(&format!("random-{seed}")));
-    }
-    assert!(all.cases > 3000);
+    tally.assert_reached(&SNAPSHOT_OPERATIONS);
 }
 
 /// Known faults F-L7, F-L12.
 #[test]
 fn random_workloads_0_and_1() {
-    random_workloads([0, 1]);
+    assert!(swept("random-0").cases + swept("random-1").cases > 3000);
 }
 
 /// Known fault F-L19.
 #[test]
 fn random_workloads_4_and_5() {
-    random_workloads([4, 5]);
+    assert!(swept("random-4").cases + swept("random-5").cases > 3000);
 }
 
 /// In a torn batch, the second record is complete and the first is not. After recovery, the first
@@ -311,62 +281,44 @@ fn random_workloads_4_and_5() {
 /// never follow it.
 #[test]
 fn a_torn_record_rewritten_byte_for_byte() {
-    let before = [Step::Commit(vec![append(100)])];
-    let two = |second| [Step::Commit(vec![append(700), append(second)])];
-    let calm = run(&SimDisk::new(), &dir(), &options(), &before, false);
-    let mut all = Tally::default();
-    let mut torn = 0;
+    let two = |second| vec![Step::Commit(vec![append(700), append(second)])];
+    let (mut torn, mut cases) = (0, 0);
     let mut seen = HashSet::new();
     for operation in 1.. {
-        let disk = SimDisk::new();
-        assert_eq!(run(&disk, &dir(), &options(), &before, false).error, None);
-        disk.kill();
-        let first = disk.operations();
-        disk.fail(first + operation, Fault::PowerLoss);
-        let start = calm.clone();
-        let history = crate::harness::run_from(&disk, &dir(), &options(), &two(700), false, start);
+        let (disk, calm) = build(&options(), &[Step::Commit(vec![append(100)])], false);
+        disk.fail(disk.operations() + operation, Fault::PowerLoss);
+        let history = run_from(&disk, &dir(), &options(), &two(700), false, calm.clone());
         if history.error.is_none() {
             break;
         }
-        for keep in disk.power_losses(64, operation) {
-            let left = disk.fork();
-            left.restart(keep);
+        for (keep, left) in after_power_losses(&disk, 64, operation) {
             if !seen.insert(left.fingerprint()) {
                 continue;
             }
-            let (log, recovery) = Log::open_with(left.fork(), &dir(), options()).unwrap();
-            if recovery
-                .trimmed
-                .as_ref()
-                .is_none_or(|trimmed| trimmed.records == 0)
-            {
+            let (log, recovery) = recover(&left.fork());
+            let acknowledged = read_model(&log, Some(&recovery)).unwrap();
+            if recovery.trimmed.is_none_or(|trimmed| trimmed.records == 0) {
                 continue;
             }
-            torn += 1;
-            let acknowledged = read_model(&log, Some(&recovery)).unwrap();
             assert_eq!(acknowledged, calm.acknowledged, "{operation}, {keep:?}");
-            let tally = Sweep {
-                name: "byte-for-byte",
-                options: &options(),
-                base: &left,
-                start: &History {
+            let sweep = Sweep {
+                base: left,
+                start: History {
                     acknowledged,
                     boot: history.boot,
                     ..History::default()
                 },
-                steps: &two(690),
                 recoveries: false,
-                wrap: &|disk| disk,
+                ..Sweep::new("byte-for-byte", options(), two(690), &|disk| disk)
             };
-            all.add(
-                &tally
-                    .run()
-                    .unwrap_or_else(|error| panic!("{operation}, {keep:?}, then {error}")),
-            );
+            let tally = sweep
+                .run()
+                .unwrap_or_else(|error| panic!("{operation}, {keep:?}, then {error}"));
+            torn += 1;
+            cases += tally.cases;
         }
     }
-    all.print("byte-for-byte");
-    assert!(torn > 5 && all.cases > 200, "{torn} torn");
+    assert!(torn > 5 && cases > 200, "{torn} torn, {cases} cases");
 }
 
 /// Replays one case: the one in `RAFT_LOG_CRASH`, as the message of a failure names it, or any.
@@ -378,16 +330,7 @@ fn replay() {
         .split('/')
         .map(|number| number.parse().unwrap())
         .collect();
-    let tally = Sweep {
-        name,
-        options: &options_of(name),
-        base: &SimDisk::new(),
-        start: &History::default(),
-        steps: &workload(name),
-        recoveries: true,
-        wrap: &|disk| disk,
-    };
-    tally
+    workload(name)
         .replay(&numbers)
         .unwrap_or_else(|error| panic!("{error}"))
         .print(&case);

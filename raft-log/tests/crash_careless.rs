@@ -7,10 +7,10 @@ use std::panic::Location;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use crate::harness::sweep::Sweep;
-use crate::harness::{History, Op, Step, append, check_recovery, dir, read_model, run, two_pages};
-use raft_log::{FileHandle, Files, Log};
-use raft_log_sim::{Fault, Keep, SimDisk, SimFile, SimLock};
+use crate::harness::sweep::{Sweep, fail_each_operation};
+use crate::harness::{Op, Step, append, dir, run, two_pages};
+use raft_log::{FileHandle, Files};
+use raft_log_sim::{Fault, SimDisk, SimFile, SimLock};
 
 /// A kind of sync, and the line that asks for it.
 type Site = (&'static str, String);
@@ -172,43 +172,18 @@ fn steps() -> Vec<Step> {
 fn outcome(how: &Careless) -> Result<(), String> {
     let wrap = |disk| CarelessFiles::new(disk, how.clone());
     let sweep = Sweep {
-        name: "careless",
-        options: &two_pages(),
-        base: &SimDisk::new(),
-        start: &History::default(),
-        steps: &steps(),
         // These take long, and would notice no other sync.
         recoveries: false,
-        wrap: &wrap,
+        ..Sweep::new("careless", two_pages(), steps(), &wrap)
     };
     sweep.run()?;
-    failures(&wrap)
+    fail_each_operation(wrap, &two_pages(), &steps(), Fault::Io)
 }
 
-/// Each operation fails once, and the process restarts. What it sees then must survive a power
-/// failure, even if a failed sync has dropped it.
-fn failures(wrap: &dyn Fn(SimDisk) -> CarelessFiles) -> Result<(), String> {
-    for operation in 1.. {
-        let disk = SimDisk::new();
-        disk.fail(operation, Fault::Io);
-        run(&wrap(disk.clone()), &dir(), &two_pages(), &steps(), true);
-        if disk.operations() < operation {
-            return Ok(());
-        }
-        let at = |error: String| format!("operation {operation} failed: {error}");
-        disk.kill();
-        let opened = Log::open_with(wrap(disk.clone()), &dir(), two_pages());
-        let (log, recovery) = opened.map_err(|error| at(error.to_string()))?;
-        let seen = read_model(&log, Some(&recovery)).map_err(at)?;
-        disk.restart(Keep::Nothing);
-        let history = History {
-            acknowledged: seen,
-            boot: recovery.boot,
-            ..History::default()
-        };
-        check_recovery(&wrap(disk), &dir(), &two_pages(), &history).map_err(at)?;
-    }
-    Ok(())
+/// The kinds and files of these syncs, without the lines.
+fn kinds_and_files<'a>(sites: impl IntoIterator<Item = &'a Site>) -> Vec<(&'static str, &'a str)> {
+    let file = |(kind, line): &'a Site| (*kind, line.split(':').next().unwrap());
+    sites.into_iter().map(file).collect()
 }
 
 /// The sweep finds nothing without a missing sync, and notices each kind. F-L9.
@@ -244,12 +219,8 @@ fn the_sweep_sees_every_single_sync() {
     );
     let sites = files.shared.sites.lock().unwrap().clone();
     println!("{sites:?}");
-    let asked: Vec<_> = sites
-        .iter()
-        .map(|(kind, line)| (*kind, line.split(':').next().unwrap()))
-        .collect();
     assert_eq!(
-        asked,
+        kinds_and_files(&sites),
         [
             ("sync_all", "segment.rs"),
             ("sync_all", "segment.rs"),
@@ -270,14 +241,11 @@ fn the_sweep_sees_every_single_sync() {
         .filter(|site| outcome(&Careless::Lines(vec![site.clone()])).is_ok())
         .collect();
     println!("not noticed alone: {unseen:?}");
-    let files: Vec<_> = unseen
-        .iter()
-        .map(|(kind, line)| (*kind, line.split(':').next().unwrap()))
-        .collect();
+
     let files_ready = [("sync_all", "segment.rs"); 3];
     let names = ["open.rs", "segment.rs", "superblock.rs"].map(|file| ("sync_dir", file));
     assert_eq!(
-        files,
+        kinds_and_files(&unseen),
         [files_ready, names].concat(),
         "could be left out, or are not tested: {unseen:?}"
     );

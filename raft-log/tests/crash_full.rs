@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use crate::common::{record, try_open};
+use crate::common::{after_power_losses, record, try_open};
 use raft_log::{Batch, Log, OpenError, WriteError};
 use raft_log_sim::{Fault, SimDisk};
 
@@ -117,9 +117,7 @@ fn sweep(compactions: bool) {
             );
             break;
         }
-        for keep in disk.power_losses(SUBSETS, operation) {
-            let left = disk.fork();
-            left.restart(keep);
+        for (keep, left) in after_power_losses(&disk, SUBSETS, operation) {
             if seen.insert((sizes.len(), left.fingerprint()))
                 && let Err(error) = check(&left, &sizes)
             {

@@ -1,6 +1,6 @@
 //! Every single damage to a small log: each byte, sector and length of each file, and files that
 //! are missing, exchanged or from elsewhere. Opening then returns correct records, or an error that
-//! names the place.
+//! names the place. An inspection comes to the same result.
 //!
 //! `damage_cases.rs` has damages that need an explanation.
 
@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use crate::harness::{
-    Active, History, Op, Step, append, bits, bytes_to_damage, check_recovery, dir,
-    lengths_to_truncate, options, read_model, run, three_segments, two_pages,
+    Active, History, Op, Step, append, bits, build, bytes_to_damage, check_recovery, dir,
+    lengths_to_truncate, options, read_model, segments_of, three_segments, two_pages,
 };
+use crate::inspect::{result_of, verify};
 use fastrand::Rng;
 use raft_log::{Log, OpenError, Options};
 use raft_log_sim::SimDisk;
@@ -26,6 +27,7 @@ const OPEN_BYTES_MAX: u64 = (1536 + 200) * 1024;
 struct Subject {
     disk: SimDisk,
     options: Options,
+    steps: Vec<Step>,
     history: History,
     files: Vec<PathBuf>,
     /// The current segment, and the place of its last batch.
@@ -43,17 +45,14 @@ fn bytes_of(disk: &SimDisk, file: &Path) -> Vec<u8> {
 }
 
 impl Subject {
-    fn build(steps: &[Step], close: bool, options: Options) -> Subject {
+    fn new(steps: &[Step], close: bool, options: Options) -> Subject {
         let options = Options {
             record_bytes_max: 512 << 20,
             ..options
         };
-        let disk = SimDisk::new();
-        let history = run(&disk, &dir(), &options, steps, close);
-        assert_eq!(history.error, None);
+        let (disk, history) = build(&options, steps, close);
         // The same log without its last batch shows where that batch is.
-        let before = SimDisk::new();
-        run(&before, &dir(), &options, &steps[..steps.len() - 1], false);
+        let (before, _) = build(&options, &steps[..steps.len() - 1], false);
         let files = disk.files();
         let segments = files.iter().filter(|file| is_segment(file));
         let changed = |file: &&PathBuf| bytes_of(&disk, file) != bytes_of(&before, file);
@@ -70,6 +69,7 @@ impl Subject {
             end,
             disk,
             options,
+            steps: steps.to_vec(),
             history,
             files,
             seen: Mutex::default(),
@@ -100,6 +100,7 @@ fn judge(
     at: &Range<usize>,
 ) -> Result<Verdict, String> {
     disk.kill();
+    let verified = verify(disk);
     let mut opened = None;
     let memory = allocation_counter::measure(|| {
         opened = Some(Log::open_with(
@@ -113,7 +114,13 @@ fn judge(
     if memory.bytes_max > OPEN_BYTES_MAX + copies {
         return Err(format!("the opening took {} bytes", memory.bytes_max));
     }
-    let (log, recovery) = match opened.unwrap() {
+    let opened = opened.unwrap();
+    // An inspection accepts any identity.
+    let is_foreign = matches!(opened, Err(OpenError::ForeignIdentity { .. }));
+    if !is_foreign && verified != result_of(&opened) {
+        return Err(format!("opening: {opened:?}, but verify: {verified:?}"));
+    }
+    let (log, recovery) = match opened {
         Err(OpenError::Corrupt { file, offset, .. })
             if files.contains(&&*file) && offset < at.end as u64 =>
         {
@@ -239,7 +246,7 @@ fn every_sector_and_page(subject: &Subject, tally: &mut Tally) {
             for at in (0..length).step_by(chunk) {
                 let range = at..(at + chunk).min(length);
                 // Zeros, and what a disk may return for a lost sector.
-                for byte in [0, 0xff] {
+                for byte in [0, 0xa5, 0xff] {
                     tally.rot("a lost sector", subject, file, range.clone(), |bytes| {
                         bytes[range.clone()].fill(byte);
                     });
@@ -293,26 +300,29 @@ fn files_gone_and_swapped(subject: &Subject, tally: &mut Tally) {
             };
             assert_eq!(verdict, expected, "{one:?} and {two:?} changed places");
         }
+        for other in &subject.files {
+            let disk = subject.disk.fork();
+            disk.rot(one, |bytes| *bytes = bytes_of(&subject.disk, other));
+            tally.judge("a copy", subject, &disk, &[one], 0..usize::MAX);
+        }
     }
 }
 
 /// Replaces each file by the same file of other logs: of another node, of another log of this node,
 /// and older copies.
-fn files_from_elsewhere(subject: &Subject, steps: &[Step], tally: &mut Tally) {
+fn files_from_elsewhere(subject: &Subject, tally: &mut Tally) {
+    let steps = &subject.steps[..];
     let others = Options {
         identity: b"another node".to_vec(),
         ..subject.options.clone()
     };
-    let other_disk = SimDisk::new();
-    run(&other_disk, &dir(), &others, steps, true);
-    let twin = SimDisk::new();
+    let (other_disk, _) = build(&others, steps, true);
     // The payloads depend on the number of the step. Everything else is equal.
     let other_history = [&[Step::UpdateWatermark], steps].concat();
-    run(&twin, &dir(), &subject.options, &other_history, true);
+    let (twin, _) = build(&subject.options, &other_history, true);
     let backups = (0..steps.len()).flat_map(|upto| {
         [false, true].map(|close| {
-            let disk = SimDisk::new();
-            run(&disk, &dir(), &subject.options, &steps[..upto], close);
+            let (disk, _) = build(&subject.options, &steps[..upto], close);
             (format!("an old copy (step {upto}, closed: {close})"), disk)
         })
     });
@@ -347,13 +357,13 @@ fn files_from_elsewhere(subject: &Subject, steps: &[Step], tally: &mut Tally) {
     }
 }
 
-fn sweep(subject: &Subject, steps: &[Step]) {
+fn sweep(subject: &Subject) {
     let mut tally = Tally::default();
     every_byte(subject, &mut tally);
     every_sector_and_page(subject, &mut tally);
     every_length(subject, &mut tally);
     files_gone_and_swapped(subject, &mut tally);
-    files_from_elsewhere(subject, steps, &mut tally);
+    files_from_elsewhere(subject, &mut tally);
     let Tally {
         cases,
         found,
@@ -388,7 +398,7 @@ fn recycled() -> Vec<Step> {
 
 /// The current segment is recycled, and contains old bytes after the cleared area.
 fn recycled_subject(close: bool) -> Subject {
-    let subject = Subject::build(&recycled(), close, two_pages());
+    let subject = Subject::new(&recycled(), close, two_pages());
     let active = Active::of(&subject.disk).unwrap();
     assert_eq!(active.file, subject.active);
     assert!(active.is_recycled(), "{}", active.file.display());
@@ -402,31 +412,25 @@ fn recycled_subject(close: bool) -> Subject {
 /// Known faults F-L3, F-L12, F-L16, F-L18, F-L20.
 #[test]
 fn after_a_clean_close() {
-    sweep(
-        &Subject::build(&three_segments(), true, options()),
-        &three_segments(),
-    );
+    sweep(&Subject::new(&three_segments(), true, options()));
 }
 
 /// Known fault F-L4.
 #[test]
 fn after_a_crash() {
-    sweep(
-        &Subject::build(&three_segments(), false, options()),
-        &three_segments(),
-    );
+    sweep(&Subject::new(&three_segments(), false, options()));
 }
 
 /// Known fault F-L3.
 #[test]
 fn recycled_after_a_clean_close() {
-    sweep(&recycled_subject(true), &recycled());
+    sweep(&recycled_subject(true));
 }
 
 /// Known fault F-L4.
 #[test]
 fn recycled_after_a_crash() {
-    sweep(&recycled_subject(false), &recycled());
+    sweep(&recycled_subject(false));
 }
 
 /// Segments of 2 MiB, which are read in many parts, with records of up to 20,000 bytes. The last
@@ -495,11 +499,8 @@ fn damage_at_random(subject: &Subject, seed: u64, tally: &mut Tally) -> Option<V
 fn random_damage_to_large_files() {
     let cases = std::env::var("RAFT_CASES").map_or(50, |cases| cases.parse().unwrap());
     for close in [true, false] {
-        let options = Options {
-            segment_bytes: 2 << 20,
-            ..options()
-        };
-        let (subject, mut tally) = (Subject::build(&large(), close, options), Tally::default());
+        let options = segments_of(2 << 20);
+        let (subject, mut tally) = (Subject::new(&large(), close, options), Tally::default());
         for seed in 0..cases {
             damage_at_random(&subject, seed, &mut tally);
         }
@@ -536,6 +537,6 @@ fn every_prefix_of_the_last_write(subject: &Subject) {
 /// Known faults F-L1, F-L2.
 #[test]
 fn every_prefix_of_the_last_write_is_trimmed() {
-    every_prefix_of_the_last_write(&Subject::build(&three_segments(), false, options()));
+    every_prefix_of_the_last_write(&Subject::new(&three_segments(), false, options()));
     every_prefix_of_the_last_write(&recycled_subject(false));
 }

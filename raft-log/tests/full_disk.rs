@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use crate::common::{job, record, spawn_writer};
+use crate::common::{assert_matches, job, record, spawn_writer};
 use raft_log::writer::{Completion, WriterOptions};
 use raft_log::{Batch, Log, Options, Reader, Space, WriteError};
 
@@ -133,10 +133,7 @@ fn a_log_on_a_full_disk_goes_on() {
         for vote in 0..100u8 {
             log.commit(Batch::new().metadata(&[vote; 16])).unwrap();
         }
-        assert!(matches!(
-            append(&mut log, last + 1),
-            Err(WriteError::Full { .. })
-        ));
+        assert_matches!(append(&mut log, last + 1), Err(WriteError::Full { .. }));
         log.close().unwrap();
         // The log opens although the disk has no free byte.
         let ballast = disk.fill_up(0);

@@ -1,27 +1,16 @@
 //! The highest possible index. The log never acknowledges a record that the next opening would
 //! reject.
 
-use crate::common::record;
-use crate::harness::{dir, options};
+use crate::common::{assert_matches, record, recover, write_snapshot};
 use raft_log::{Batch, InvalidBatch, Log, SnapshotId, SnapshotWriteError, WriteError};
 use raft_log_sim::SimDisk;
 
 const HIGHEST: u64 = u64::MAX >> 1;
 
 fn open(disk: &SimDisk) -> Log<SimDisk> {
-    let (log, recovery) = Log::open_with(disk.clone(), &dir(), options()).unwrap();
+    let (log, recovery) = recover(disk);
     assert_eq!(recovery.trimmed, None);
     log
-}
-
-fn is_too_high(result: Result<(), WriteError>) -> bool {
-    matches!(
-        result,
-        Err(WriteError::Invalid(InvalidBatch::IndexTooHigh {
-            max: HIGHEST,
-            ..
-        }))
-    )
 }
 
 /// The log accepts records up to the highest index. It refuses the next one and stays usable.
@@ -30,20 +19,26 @@ fn the_highest_index_is_kept_and_the_next_refused() {
     for index in [HIGHEST - 2, HIGHEST - 1] {
         let disk = SimDisk::new();
         let mut log = open(&disk);
-        let snapshot = log.snapshots().create(index, 1).unwrap().finish().unwrap();
+        let snapshot = write_snapshot(&log, index, 1, b"");
         log.commit(Batch::new().install_snapshot(&snapshot))
             .unwrap();
         for next in index + 1..=HIGHEST {
             log.commit(Batch::new().append(record(next, b"payload")))
                 .unwrap();
         }
-        assert!(is_too_high(
-            log.commit(Batch::new().append(record(HIGHEST + 1, b"payload")))
-        ));
         // An empty truncation is allowed only where there is a next index.
-        assert!(is_too_high(
-            log.commit(Batch::new().truncate_from(HIGHEST + 1))
-        ));
+        for batch in [
+            Batch::new().append(record(HIGHEST + 1, b"payload")),
+            Batch::new().truncate_from(HIGHEST + 1),
+        ] {
+            assert_matches!(
+                log.commit(batch),
+                Err(WriteError::Invalid(InvalidBatch::IndexTooHigh {
+                    max: HIGHEST,
+                    ..
+                }))
+            );
+        }
         log.commit(Batch::new().metadata(b"vote")).unwrap();
         drop(log);
 
@@ -55,21 +50,24 @@ fn the_highest_index_is_kept_and_the_next_refused() {
     }
 }
 
-/// A record must be able to follow a snapshot.
+/// A snapshot ends at a possible record, and another record must be able to follow it.
 #[test]
-fn snapshots_leave_room_for_a_record() {
+fn impossible_snapshots_are_refused_before_a_file_is_created() {
     let disk = SimDisk::new();
     let log = open(&disk);
-    for index in [0, HIGHEST, HIGHEST + 1, u64::MAX - 1, u64::MAX] {
-        let created = log.snapshots().create(index, 1);
-        assert!(matches!(created, Err(SnapshotWriteError::Invalid { .. })));
+    let before = disk.operations();
+    let indexes = [0, HIGHEST, HIGHEST + 1, u64::MAX - 1, u64::MAX];
+    for (index, term) in indexes.map(|index| (index, 1)).into_iter().chain([(1, 0)]) {
+        let created = log.snapshots().create(index, term);
+        assert_matches!(created, Err(SnapshotWriteError::Invalid { .. }));
         let id = SnapshotId {
             index,
-            term: 1,
+            term,
             bytes: 532,
             checksum: 0,
         };
         let received = log.snapshots().receive(id);
-        assert!(matches!(received, Err(SnapshotWriteError::Invalid { .. })));
+        assert_matches!(received, Err(SnapshotWriteError::Invalid { .. }));
     }
+    assert_eq!(disk.operations(), before);
 }

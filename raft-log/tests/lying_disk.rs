@@ -1,10 +1,9 @@
 //! A disk that reports success but reads or writes at the wrong place, or does not sync. The log
 //! never returns a wrong record, and reports the loss if anything on the disk can prove it.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::common::{record, segment};
-use crate::harness::{dir, options};
+use crate::common::{assert_matches, record, segment, try_open};
 use raft_log::{Batch, Log, OpenError, ReadError, WriteError};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
@@ -47,7 +46,7 @@ fn workload(disk: &SimDisk) -> Result<(), OpenError> {
 }
 
 fn open(disk: &SimDisk) -> Result<Log<SimDisk>, OpenError> {
-    Ok(Log::open_with(disk.clone(), &dir(), options())?.0)
+    Ok(try_open(disk)?.0)
 }
 
 /// Reads every record. Returns how many are damaged, and fails if one is wrong.
@@ -100,9 +99,14 @@ fn places(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
 #[test]
 fn a_misdirected_write_is_found_or_harmless() {
     let dry = SimDisk::new();
+    dry.record();
     workload(&dry).unwrap();
     let (mut cases, mut found) = (0, 0);
-    for operation in 1..=dry.operations() {
+    for moment in dry.recorded() {
+        let Some((Operation::Write, _)) = moment.last_operation() else {
+            continue;
+        };
+        let operation = moment.operations();
         for (file, offset) in places(&dry) {
             let what = format!(
                 "operation {operation} went to {offset} of {}",
@@ -123,7 +127,7 @@ fn a_misdirected_write_is_found_or_harmless() {
         }
     }
     println!("{cases} misdirected writes, {found} found");
-    assert!(found > cases / 4);
+    assert!(found > 1100);
 }
 
 /// Every read of an opening and of a reader comes from each of these places. F-L6.
@@ -133,8 +137,6 @@ fn a_misdirected_read_returns_no_wrong_record() {
     workload(&disk).unwrap();
     disk.kill();
     let before = disk.reads();
-    let log = open(&disk.fork()).unwrap();
-    drop(log);
     let probe = disk.fork();
     let log = open(&probe).unwrap();
     let opening = probe.reads() - before;
@@ -186,8 +188,7 @@ fn a_lying_sync_loses_no_batch_in_the_middle() {
             let disk = SimDisk::new();
             disk.fail(lie, Fault::Lie);
             disk.fail(lie + later, Fault::PowerLoss);
-            let acknowledged = std::cell::Cell::new(0);
-            let _ = appends(&disk, &acknowledged);
+            let acknowledged = commit_until_error(&disk);
             for keep in [Keep::Nothing, Keep::Random(lie), Keep::Random(later)] {
                 let disk = disk.fork();
                 disk.restart(keep);
@@ -203,7 +204,7 @@ fn a_lying_sync_loses_no_batch_in_the_middle() {
                             log.metadata().unwrap_or(&[0]),
                             vec![vote as u8; if vote > 0 { 8 } else { 1 }]
                         );
-                        shorter += u64::from(log.last_index() / 2 < acknowledged.get());
+                        shorter += u64::from(log.last_index() / 2 < acknowledged);
                     }
                 }
             }
@@ -213,15 +214,12 @@ fn a_lying_sync_loses_no_batch_in_the_middle() {
     assert!(found > 0 && shorter > 0);
 }
 
-fn appends(disk: &SimDisk, acknowledged: &std::cell::Cell<u64>) -> Result<(), WriteError> {
-    let Ok(mut log) = open(disk) else {
-        return Ok(());
-    };
-    for nth in 1..=BATCHES {
-        commit(&mut log, nth)?;
-        acknowledged.set(nth);
-    }
-    Ok(())
+/// Returns the number of acknowledged batches.
+fn commit_until_error(disk: &SimDisk) -> u64 {
+    let Ok(mut log) = open(disk) else { return 0 };
+    (1..=BATCHES)
+        .take_while(|&nth| commit(&mut log, nth).is_ok())
+        .count() as u64
 }
 
 /// A hanging sync does not delay readers of durable records.
@@ -231,20 +229,32 @@ fn a_stalled_sync_holds_up_no_reader() {
     let mut log = open(&disk).unwrap();
     commit(&mut log, 1).unwrap();
     let reader = log.reader();
-    let segment = segment(1);
-    let hold = disk.hold(Operation::SyncData, Some(Path::new(&segment)));
+    let hold = disk.hold(Operation::SyncData, Some(&segment(1)));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| commit(&mut log, 2));
         hold.wait();
         assert_eq!((reader.first_index(), reader.last_index()), (1, 2));
         assert_eq!(reader.read(1, usize::MAX).unwrap().len(), 2);
         assert_eq!(reader.term(2), Some(1));
-        assert!(matches!(
-            reader.read(3, 0),
-            Err(ReadError::BeyondEnd { last: 2, .. })
-        ));
+        assert_matches!(reader.read(3, 0), Err(ReadError::BeyondEnd { last: 2, .. }));
         hold.release();
         writer.join().unwrap().unwrap();
     });
     assert_eq!(reader.read(1, usize::MAX).unwrap().len(), 4);
+}
+
+/// Watermarks in the superblock or a later segment reveal a disk that did not sync. F-L5.
+#[test]
+fn a_lying_disk_is_detected() {
+    let disk = SimDisk::new();
+    let mut log = open(&disk).unwrap();
+    disk.set_lying(true);
+    log.commit(Batch::new().append(record(1, &[1; 2000])))
+        .unwrap();
+    disk.set_lying(false);
+    log.close().unwrap();
+    let forgetful = disk.fork();
+    forgetful.restart(Keep::Nothing);
+    let opened = open(&forgetful);
+    assert_matches!(opened, Err(OpenError::Corrupt { index: Some(1), .. }));
 }

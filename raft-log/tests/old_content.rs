@@ -1,23 +1,12 @@
-//! Old content with valid checksums, which only one comparison can detect: an old record at the end
-//! of a segment, an old superblock, and a checkpoint that contradicts the previous segment.
+//! Old content with valid checksums, which only one comparison can detect: an old record, an old
+//! superblock, and a checkpoint that contradicts the previous segment.
 
-use std::io::Write;
-use std::path::PathBuf;
-
-use crate::common::{append, content, open, segment, try_open, used};
-use crate::harness::dir;
+use crate::common::{
+    append, assert_matches, content, last_or_damage, open, record, segment, superblock, try_open,
+    used, write_snapshot,
+};
 use raft_log::{Batch, Damage, OpenError};
 use raft_log_sim::{Fault, Keep, SimDisk};
-
-/// The damage that opening the log finds, with its file, or the last index.
-fn found(disk: &SimDisk) -> Result<u64, (PathBuf, Damage)> {
-    disk.kill();
-    match try_open(disk) {
-        Ok((_, recovery)) => Ok(recovery.last_index),
-        Err(OpenError::Corrupt { file, what, .. }) => Err((file, what)),
-        Err(error) => panic!("{error}"),
-    }
-}
 
 /// The write of the last record of a segment was lost, and an old record of the same length is in
 /// its place. Only the chain value in the next checkpoint reveals it. F-L7.
@@ -42,12 +31,12 @@ fn an_old_record_in_the_last_place_of_a_segment_is_found() {
     append(&mut log, 1000).unwrap();
     assert_eq!(log.counters().rotations, 1);
     log.close().unwrap();
-    assert_eq!(found(&disk.fork()), Ok(2));
+    assert_eq!(last_or_damage(&disk), Ok(2));
     disk.rot(&first, |bytes| {
         bytes[place..place + 48].copy_from_slice(&old);
     });
     let second = segment(2);
-    assert_eq!(found(&disk), Err((second, Damage::Checkpoint)));
+    assert_eq!(last_or_damage(&disk), Err((second, Damage::Checkpoint)));
 }
 
 /// A superblock from before the last opening, in the same segments. Its watermark is old, so damage
@@ -56,25 +45,24 @@ fn an_old_record_in_the_last_place_of_a_segment_is_found() {
 #[test]
 fn a_superblock_of_an_earlier_boot_is_found() {
     let disk = SimDisk::new();
-    let superblock = dir().join("superblock");
     let mut log = open(&disk);
     append(&mut log, 100).unwrap();
     log.close().unwrap();
-    let old = content(&disk, &superblock);
+    let old = content(&disk, &superblock());
     disk.kill();
     let mut log = open(&disk);
     append(&mut log, 100).unwrap();
     drop(log);
-    assert_eq!(found(&disk.fork()), Ok(2));
-    disk.rot(&superblock, |bytes| bytes.clone_from(&old));
+    assert_eq!(last_or_damage(&disk), Ok(2));
+    disk.rot(&superblock(), |bytes| bytes.clone_from(&old));
     assert_eq!(
-        found(&disk.fork()),
-        Err((superblock.clone(), Damage::SuperblockOld))
+        last_or_damage(&disk),
+        Err((superblock(), Damage::SuperblockOld))
     );
     for copy in [0, 4096] {
         let disk = disk.fork();
-        disk.rot(&superblock, |bytes| bytes[copy] ^= 1);
-        assert_eq!(found(&disk), Ok(2), "without the copy at {copy}");
+        disk.rot(&superblock(), |bytes| bytes[copy] ^= 1);
+        assert_eq!(last_or_damage(&disk), Ok(2), "without the copy at {copy}");
     }
 }
 
@@ -83,16 +71,18 @@ fn a_superblock_of_an_earlier_boot_is_found() {
 #[test]
 fn a_superblock_from_before_the_last_segment_is_found() {
     let disk = SimDisk::new();
-    let superblock = dir().join("superblock");
     let mut log = open(&disk);
     append(&mut log, 2500).unwrap();
-    let old = content(&disk, &superblock);
+    let old = content(&disk, &superblock());
     append(&mut log, 1000).unwrap();
     assert_eq!(log.counters().rotations, 1);
     drop(log);
-    assert_eq!(found(&disk.fork()), Ok(2));
-    disk.rot(&superblock, |bytes| bytes.clone_from(&old));
-    assert_eq!(found(&disk), Err((superblock, Damage::SuperblockOld)));
+    assert_eq!(last_or_damage(&disk), Ok(2));
+    disk.rot(&superblock(), |bytes| bytes.clone_from(&old));
+    assert_eq!(
+        last_or_damage(&disk),
+        Err((superblock(), Damage::SuperblockOld))
+    );
 }
 
 /// The chain covers only the headers of records. So a checkpoint could have the right header and
@@ -102,9 +92,7 @@ fn a_checkpoint_that_contradicts_the_segment_before_is_found() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     append(&mut log, 100).unwrap();
-    let mut writer = log.snapshots().create(1, 1).unwrap();
-    writer.write_all(b"content").unwrap();
-    let snapshot = writer.finish().unwrap();
+    let snapshot = write_snapshot(&log, 1, 1, b"content");
     log.commit(Batch::new().metadata(b"v").snapshot(&snapshot))
         .unwrap();
     log.compact(1).unwrap();
@@ -125,7 +113,7 @@ fn a_checkpoint_that_contradicts_the_segment_before_is_found() {
             let body_crc = crc32c::crc32c_append(crc, payload);
             header[4..8].copy_from_slice(&body_crc.to_le_bytes());
         });
-        found(&disk)
+        last_or_damage(&disk)
     };
     let damage = Err((second.clone(), Damage::Checkpoint));
     assert_eq!(forged(&|_| {}), Ok(3));
@@ -140,4 +128,30 @@ fn a_checkpoint_that_contradicts_the_segment_before_is_found() {
     for (what, change) in changes {
         assert_eq!(forged(&change), damage, "{what}");
     }
+}
+
+/// A write was lost, so an old record is still at the start of this boot. The record itself is
+/// valid there. But the next one does not continue it. F-L7.
+#[test]
+fn an_old_record_in_its_old_place_is_found() {
+    let disk = SimDisk::new();
+    let segment = segment(1);
+    let written = || used(&content(&disk, &segment));
+    let mut log = open(&disk);
+    log.commit(Batch::new().metadata(b"a vote")).unwrap();
+    let place = written().next_multiple_of(8);
+    // Not acknowledged, and as long as the boot record that replaces it.
+    disk.fail(disk.operations() + 2, Fault::PowerLoss);
+    log.commit(Batch::new().metadata(b"")).unwrap_err();
+    let mut old = content(&disk, &segment)[place..written()].to_vec();
+    old.resize(48, 0);
+    disk.restart(Keep::Nothing);
+    let mut log = open(&disk);
+    log.commit(Batch::new().append(record(1, b"x"))).unwrap();
+    log.close().unwrap();
+    disk.rot(&segment, |bytes| {
+        bytes[place..place + old.len()].copy_from_slice(&old);
+    });
+    let opened = try_open(&disk);
+    assert_matches!(opened, Err(OpenError::Corrupt { file, .. }) if file == segment);
 }

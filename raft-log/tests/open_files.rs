@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::common::{append, open, segment};
+use crate::common::{append, assert_matches, open, segment};
 use crate::harness::options;
 use raft_log::{Files, Log, ReadError};
 use raft_log_sim::SimDisk;
@@ -81,10 +81,11 @@ fn a_missing_or_wrong_segment_is_not_compacted() {
     let log = with_the_first_one_closed(&disk);
     disk.lose(&first);
     let error = log.reader().read(1, 0).unwrap_err();
-    let said = error.to_string();
-    assert!(
-        matches!(&error, ReadError::Io(failure) if failure.file == first && failure.source.kind() == std::io::ErrorKind::NotFound),
-        "{said}"
+
+    assert_matches!(
+        &error,
+        ReadError::Io(failure)
+            if failure.file == first && failure.source.kind() == std::io::ErrorKind::NotFound
     );
     log.reader().read(2, 0).unwrap();
 
@@ -93,10 +94,7 @@ fn a_missing_or_wrong_segment_is_not_compacted() {
     let second = disk.content(&segment(2)).unwrap();
     disk.rot(&first, |bytes| bytes.clone_from(&second));
     let error = log.reader().read(1, 0).unwrap_err();
-    assert!(
-        matches!(&error, ReadError::Corrupt { file, index: 1, .. } if *file == first),
-        "{error}"
-    );
+    assert_matches!(&error, ReadError::Corrupt { file, index: 1, .. } if *file == first);
 }
 
 /// A later opening of the log has compacted the segment, and recycled or removed its file.
@@ -110,9 +108,6 @@ fn a_compacted_segment_is_reported_as_such() {
     log.compact(90).unwrap();
     append_many(&mut log, 5);
     let gone = reader.read(1, 0).unwrap_err();
-    assert!(
-        matches!(gone, ReadError::Compacted { index: 1, first } if first > 1),
-        "{gone}"
-    );
+    assert_matches!(gone, ReadError::Compacted { index: 1, first } if first > 1);
     assert_eq!(reader.read(100, 0).unwrap()[0].payload, vec![100; 2500]);
 }

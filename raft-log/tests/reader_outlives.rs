@@ -1,6 +1,6 @@
 //! Readers that outlive their log, while a later opening recycles its files.
 
-use crate::common::{open, rotate};
+use crate::common::{assert_matches, open, rotate, segment};
 use crate::harness::dir;
 use raft_log::inspect::Inspection;
 use raft_log::{Files, ReadError, Reader};
@@ -80,11 +80,7 @@ fn damage_is_not_taken_for_a_compaction() {
         log.close().unwrap();
         let log = open(&disk);
         let reader = log.reader();
-        let file = disk.files().into_iter().find(|file| {
-            let bytes = disk.content(file).unwrap();
-            bytes.starts_with(b"RLOG-SEG") && bytes[16] == 1
-        });
-        disk.rot(&file.unwrap(), |bytes| {
+        disk.rot(&segment(1), |bytes| {
             let payload = bytes.windows(8).position(|bytes| bytes == [1; 8]).unwrap();
             bytes[payload] ^= 1;
             if with_header {
@@ -92,9 +88,6 @@ fn damage_is_not_taken_for_a_compaction() {
             }
         });
         let read = reader.read(1, 0);
-        assert!(
-            matches!(read, Err(ReadError::Corrupt { index: 1, .. })),
-            "{read:?}"
-        );
+        assert_matches!(read, Err(ReadError::Corrupt { index: 1, .. }));
     }
 }

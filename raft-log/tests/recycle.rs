@@ -3,9 +3,11 @@
 
 use std::path::PathBuf;
 
-use crate::common::{append, content, open, recover, rotate, segment};
-use crate::harness::{dir, options};
-use raft_log::{Files, Log, Space, WriteError};
+use crate::common::{
+    append, assert_matches, content, foreign_segment, open, open_with, recover, rotate, segment,
+};
+use crate::harness::segments_of;
+use raft_log::{Files, Space, WriteError};
 use raft_log_sim::{Operation, SimDisk};
 
 fn numbers(disk: &SimDisk) -> Vec<u64> {
@@ -50,11 +52,7 @@ fn a_compacted_file_becomes_the_next_segment() {
 #[test]
 fn old_bytes_stay_in_the_file() {
     let disk = SimDisk::new();
-    let large = raft_log::Options {
-        segment_bytes: 16384,
-        ..options()
-    };
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), large).unwrap();
+    let mut log = open_with(&disk, segments_of(16384));
     rotate(&mut log, 2);
     let old = content(&disk, &segment(1));
     log.compact(log.last_index() - 1).unwrap();
@@ -114,15 +112,7 @@ fn an_opening_keeps_complete_files() {
         ("no header: it was never filled", vec![0; 4096]),
         ("another size", whole[..2048].to_vec()),
         ("empty", Vec::new()),
-        ("another log", {
-            let other = SimDisk::new();
-            let foreign = raft_log::Options {
-                identity: b"other".to_vec(),
-                ..options()
-            };
-            drop(Log::open_with(other.clone(), &dir(), foreign).unwrap());
-            content(&other, &segment(1))
-        }),
+        ("another log", foreign_segment()),
     ];
     for (what, content) in unusable {
         let disk = disk.fork();
@@ -159,10 +149,7 @@ fn spare_files_make_room_for_a_large_batch() {
     assert_eq!(numbers(&disk), [1, 2, 4, 5]);
     disk.set_capacity(Some(8192 + 4 * 4096));
     let before = log.last_index();
-    assert!(matches!(
-        append(&mut log, 9000),
-        Err(WriteError::Full { .. })
-    ));
+    assert_matches!(append(&mut log, 9000), Err(WriteError::Full { .. }));
     assert_eq!(numbers(&disk), [4, 5], "the spare files are not enough");
     assert_eq!(log.space(), Space::Ready, "the one that was ready still is");
     assert_eq!(log.last_index(), before);

@@ -3,11 +3,13 @@
 
 use std::collections::HashSet;
 
-use crate::common::{append, open};
-use crate::harness::{check_recovery, dir, options, random_steps, run};
-use raft_log::{Log, OpenError, Options, Space};
+use crate::common::{
+    after_power_losses, append, assert_matches, open, rotate, snapshot_file, try_open,
+    write_snapshot,
+};
+use crate::harness::{check_recovery, dir, options, random_steps, run, segments_of};
+use raft_log::{Log, OpenError, Space};
 use raft_log_sim::{Fault, Keep, SimDisk};
-use std::io::Write as _;
 
 /// The process is killed at any operation of a random workload, or the operation fails. The power
 /// then fails at any operation of the next opening. Nothing acknowledged is missing.
@@ -15,11 +17,8 @@ fn killed_then_power_lost(seeds: std::ops::Range<u64>) {
     let mut cases = 0;
     for seed in seeds {
         let steps = random_steps(seed, 16);
-        let options = Options {
-            // Larger segments contain old bytes after the end of the log.
-            segment_bytes: if seed % 2 == 1 { 3 * 4096 } else { 4096 },
-            ..options()
-        };
+        // Larger segments contain old bytes after the end of the log.
+        let options = segments_of(if seed % 2 == 1 { 3 * 4096 } else { 4096 });
         for fault in [Fault::PowerLoss, Fault::Io] {
             for operation in 1.. {
                 let disk = SimDisk::new();
@@ -34,9 +33,7 @@ fn killed_then_power_lost(seeds: std::ops::Range<u64>) {
                     let again = disk.fork();
                     again.fail(again.operations() + second, Fault::PowerLoss);
                     let done = Log::open_with(again.clone(), &dir(), options.clone()).is_ok();
-                    for keep in again.power_losses(1, operation) {
-                        let left = again.fork();
-                        left.restart(keep);
+                    for (keep, left) in after_power_losses(&again, 1, operation) {
                         if !seen.insert(left.fingerprint()) {
                             continue;
                         }
@@ -75,9 +72,7 @@ fn killed_then_power_lost_second_half() {
 fn an_opening_finishes_a_compaction() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    while log.counters().rotations < 3 {
-        assert!(append(&mut log, 1500).is_ok());
-    }
+    rotate(&mut log, 3);
     disk.set_capacity(Some(0));
     while append(&mut log, 300).is_ok() {}
     let last = log.last_index();
@@ -121,11 +116,8 @@ fn a_log_begins_with_room_for_one_segment() {
 
     let disk = SimDisk::new();
     disk.set_capacity(Some(one - 1));
-    let error = Log::open_with(disk, &dir(), options()).unwrap_err();
-    assert!(
-        matches!(&error, OpenError::Io(failure) if failure.is_full()),
-        "{error}"
-    );
+    let error = try_open(&disk).unwrap_err();
+    assert_matches!(&error, OpenError::Io(failure) if failure.is_full());
 }
 
 /// An unmarked snapshot without its record is removed durably. If it came back after a power
@@ -135,17 +127,10 @@ fn a_discarded_snapshot_stays_away() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     assert!(append(&mut log, 10).is_ok());
-    let mut writer = log.snapshots().create(7, 1).unwrap();
-    writer.write_all(b"state").unwrap();
-    writer.finish().unwrap();
+    write_snapshot(&log, 7, 1, b"state");
     drop(log);
     disk.kill();
-    let has_snapshot = || {
-        let files = disk.files();
-        files
-            .iter()
-            .any(|file| file.extension().unwrap_or_default() == "snap")
-    };
+    let has_snapshot = || disk.content(&snapshot_file(7, 1)).is_some();
     assert!(has_snapshot());
     drop(open(&disk));
     disk.restart(Keep::Nothing);

@@ -2,15 +2,18 @@
 //! operation of a repair.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::Write;
+
 use std::path::{Path, PathBuf};
 
-use fastrand::Rng;
-use raft_log::{Batch, Damage, End, Log, OpenError, Record, RecordId, Remains, Salvage};
-use raft_log_sim::SimDisk;
-
-use crate::common::{append, content, open, recover, rotate, segment, try_open, used};
+use crate::common::{
+    after_power_losses, append, assert_matches, content, foreign_segment, last_or_damage, open,
+    record_in_term, recover, rotate, segment, snapshot_file, superblock, try_open, used,
+    write_snapshot,
+};
 use crate::harness::{dir, options};
+use fastrand::Rng;
+use raft_log::{Batch, Damage, End, Log, OpenError, RecordId, Remains, Salvage};
+use raft_log_sim::SimDisk;
 
 /// A log as Raft writes it: index and term determine an entry, and all entries before it.
 #[derive(Default)]
@@ -43,13 +46,8 @@ impl Written {
                 }
                 1 if log.last_index() > covered => {
                     let index = rng.u64(covered + 1..=log.last_index());
-                    let mut file = log
-                        .snapshots()
-                        .create(index, log.term(index).unwrap())
-                        .unwrap();
-                    file.write_all(&[1; 700]).unwrap();
-                    log.commit(Batch::new().snapshot(&file.finish().unwrap()))
-                        .unwrap();
+                    let snapshot = write_snapshot(&log, index, log.term(index).unwrap(), &[1; 700]);
+                    log.commit(Batch::new().snapshot(&snapshot)).unwrap();
                     log.compact(index - rng.u64(..2)).unwrap();
                 }
                 kind => written.commit(&mut log, kind < 5, rng),
@@ -82,12 +80,7 @@ impl Written {
             self.term_before
                 .insert((index, term), self.terms.last().copied().unwrap_or(0));
             self.terms.push(term);
-            batch.append(Record {
-                index,
-                term,
-                kind: 0,
-                payload,
-            });
+            batch.append(record_in_term(index, term, payload));
         }
         log.commit(&batch).unwrap();
     }
@@ -286,9 +279,7 @@ fn a_power_loss_leaves_a_log_that_is_repaired_or_can_be_repaired_again() {
         written.disk.record();
         repair(first).unwrap();
         for moment in written.disk.recorded() {
-            for keep in moment.power_losses(1, seed) {
-                let disk = moment.fork();
-                disk.restart(keep);
+            for (_, disk) in after_power_losses(&moment, 1, seed) {
                 if try_open(&disk).is_err() {
                     let again = salvage(&disk).unwrap();
                     assert_eq!(
@@ -321,25 +312,12 @@ fn a_full_disk_stops_a_repair_and_costs_no_file() {
     let bytes: usize = before.values().map(Vec::len).sum();
     disk.set_capacity(Some(bytes as u64 + 2 * 8192 + 100));
     let error = repair(salvage(&disk).unwrap()).unwrap_err();
-    assert!(
-        matches!(&error, OpenError::Io(failure) if failure.is_full()),
-        "{error}"
-    );
-    let error = try_open(&disk).unwrap_err();
-    assert!(
-        matches!(
-            error,
-            OpenError::Corrupt {
-                what: Damage::RepairInterrupted,
-                ..
-            }
-        ),
-        "{error}"
-    );
+    assert_matches!(&error, OpenError::Io(failure) if failure.is_full());
+    assert_matches!(last_or_damage(&disk), Err((_, Damage::RepairInterrupted)));
 
     disk.set_capacity(None);
     let again = salvage(&disk).unwrap();
-    assert!(matches!(again.end, End::Known { last: found, .. } if found.index == last));
+    assert_matches!(again.end, End::Known { last: found, .. } if found.index == last);
     repair(again).unwrap();
     assert!(
         before
@@ -352,7 +330,7 @@ fn a_full_disk_stops_a_repair_and_costs_no_file() {
 fn segments_replace_a_lost_superblock_only_if_none_can_be_missing() {
     let disk = SimDisk::new();
     let last = three_segments(&disk);
-    disk.lose(&dir().join("superblock"));
+    disk.lose(&superblock());
     let found = salvage(&disk.fork()).unwrap();
     assert_eq!((&*found.identity, found.kept.index), (&b"sim"[..], last));
     assert!(matches!(found.end, End::Known { .. }) && found.fallback.is_none());
@@ -365,41 +343,33 @@ fn segments_replace_a_lost_superblock_only_if_none_can_be_missing() {
 
 #[test]
 fn the_fallback_survives_one_copy_but_an_outdated_one_is_not_used() {
-    let (disk, superblock) = (SimDisk::new(), dir().join("superblock"));
+    let disk = SimDisk::new();
     three_segments(&disk);
-    let old = content(&disk, &superblock);
+    let old = content(&disk, &superblock());
     open(&disk)
         .commit(Batch::new().fallback(b"farther"))
         .unwrap();
     for copy in [0, 4096] {
         let disk = disk.fork();
-        flip(&disk, &superblock, copy, 1);
+        flip(&disk, &superblock(), copy, 1);
         assert_eq!(salvage(&disk).unwrap().fallback.unwrap(), b"farther");
     }
-    disk.rot(&superblock, |bytes| *bytes = old);
+    disk.rot(&superblock(), |bytes| *bytes = old);
     assert_eq!(salvage(&disk).unwrap().fallback, None);
 }
 
 #[test]
 fn a_segment_of_another_log_is_not_taken_for_damage() {
-    let (disk, other) = (SimDisk::new(), SimDisk::new());
+    let disk = SimDisk::new();
     three_segments(&disk);
-    let options = raft_log::Options {
-        identity: b"other".to_vec(),
-        ..options()
-    };
-    drop(Log::open_with(other.clone(), &dir(), options).unwrap());
-    disk.rot(&segment(1), |bytes| *bytes = content(&other, &segment(1)));
+    disk.rot(&segment(1), |bytes| *bytes = foreign_segment());
     let error = salvage(&disk).unwrap_err();
-    assert!(
-        matches!(
-            error,
-            OpenError::Corrupt {
-                what: Damage::SegmentForeign,
-                ..
-            }
-        ),
-        "{error}"
+    assert_matches!(
+        error,
+        OpenError::Corrupt {
+            what: Damage::SegmentForeign,
+            ..
+        }
     );
 }
 
@@ -428,14 +398,13 @@ fn damage_to_the_last_batch_is_reported_if_no_crash_explains_it() {
     disk.rot(&segment(1), |bytes| bytes[1024..1536].fill(0));
     assert!(!is_reported(&disk.fork()));
     // But one crash does not interrupt two writes.
-    flip(&disk, &dir().join("superblock"), 4096, 1);
+    flip(&disk, &superblock(), 4096, 1);
     assert!(is_reported(&disk));
 }
 
 #[test]
 fn an_open_log_finds_all_damage_and_gets_rid_of_it() {
-    let superblock = dir().join("superblock");
-    let places = [(superblock.clone(), 0), (superblock, 4096)];
+    let places = [(superblock(), 0), (superblock(), 4096)];
     let in_segments = (1..=3).flat_map(|number| [20, 520, 1000].map(|at| (segment(number), at)));
     for (file, at) in places.into_iter().chain(in_segments) {
         let disk = SimDisk::new();
@@ -444,7 +413,7 @@ fn an_open_log_finds_all_damage_and_gets_rid_of_it() {
         log.reader().check(|_| true).unwrap();
         flip(&disk, &file, at, 1);
         let error = log.reader().check(|_| true).unwrap_err();
-        assert!(matches!(&error, OpenError::Corrupt { file: found, .. } if *found == file));
+        assert_matches!(&error, OpenError::Corrupt { file: found, .. } if *found == file);
 
         let last = log.retire_segments().unwrap();
         append(&mut log, 100).unwrap();
@@ -483,9 +452,9 @@ fn one_damaged_place_costs_only_the_records_there() {
         let last = three_segments(&disk);
         flip(&disk, &segment(number), at, 8);
         // The end does not depend on both copies of the superblock.
-        flip(&disk, &dir().join("superblock"), 4096, 1);
+        flip(&disk, &superblock(), 4096, 1);
         let found = salvage(&disk).unwrap();
-        assert!(matches!(found.end, End::Known { last: end, .. } if end.index == last));
+        assert_matches!(found.end, End::Known { last: end, .. } if end.index == last);
         repair(found).unwrap();
         let runs = Remains::scan(disk.clone(), &dir()).unwrap().runs();
         let readable: u64 = runs.iter().map(|run| run.last + 1 - run.first).sum();
@@ -518,14 +487,11 @@ fn two_damaged_copies_of_a_snapshot_complete_each_other() {
     let copies = [100, 6000].map(|at| {
         let disk = SimDisk::new();
         let mut log = open(&disk);
-        let mut file = log.snapshots().create(7, 1).unwrap();
-        file.write_all(&[1; 10_000]).unwrap();
-        log.commit(Batch::new().install_snapshot(&file.finish().unwrap()))
+        let snapshot = write_snapshot(&log, 7, 1, &[1; 10_000]);
+        log.commit(Batch::new().install_snapshot(&snapshot))
             .unwrap();
         drop(log);
-        let is_snapshot = |file: &PathBuf| file.extension() == Some("snap".as_ref());
-        let file = disk.files().into_iter().find(is_snapshot).unwrap();
-        flip(&disk, &file, at, 1);
+        flip(&disk, &snapshot_file(7, 1), at, 1);
         repair(salvage(&disk).unwrap()).unwrap();
         Remains::scan(disk, &dir()).unwrap()
     });

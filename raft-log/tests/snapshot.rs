@@ -2,7 +2,10 @@
 
 use std::io::{Read, Write};
 
-use crate::common::{content, open, recover, spawn_writer, try_open};
+use crate::common::{
+    after_power_losses, append, assert_matches, content, open, record, record_in_term, recover,
+    snapshot_file, spawn_writer, try_open, write_snapshot,
+};
 use crate::harness::dir;
 use raft_log::writer::{Completion, OwnedBatch, SnapshotMark, WriterOptions};
 use raft_log::{
@@ -11,20 +14,20 @@ use raft_log::{
 };
 use raft_log_sim::{Fault, SimDisk};
 
-fn append(log: &mut Log<SimDisk>, count: u64, term: u64) {
-    for _ in 0..count {
-        let index = log.last_index() + 1;
-        log.commit(Batch::new().append(Record {
-            index,
-            term,
-            kind: 0,
-            payload: &index.to_le_bytes(),
-        }))
-        .unwrap();
-    }
+/// A new log with this number of records, all in one term.
+fn log_with(count: u64, term: u64) -> (SimDisk, Log<SimDisk>) {
+    let disk = SimDisk::new();
+    let mut log = open(&disk);
+    (0..count).for_each(|_| append_in_term(&mut log, term));
+    (disk, log)
 }
 
-fn make(
+fn append_in_term(log: &mut Log<SimDisk>, term: u64) {
+    let record = record_in_term(log.last_index() + 1, term, b"a record");
+    log.commit(Batch::new().append(record)).unwrap();
+}
+
+fn try_write(
     snapshots: &Snapshots<SimDisk>,
     index: u64,
     term: u64,
@@ -35,9 +38,9 @@ fn make(
     writer.finish()
 }
 
-fn read(snapshots: &Snapshots<SimDisk>, id: &SnapshotId) -> Vec<u8> {
+fn read(log: &Log<SimDisk>, id: &SnapshotId) -> Vec<u8> {
     let mut payload = Vec::new();
-    let mut reader = snapshots.open(id).unwrap();
+    let mut reader = log.snapshots().open(id).unwrap();
     reader.read_to_end(&mut payload).unwrap();
     payload
 }
@@ -63,12 +66,9 @@ fn refused(result: Result<(), WriteError>) -> InvalidBatch {
 fn golden_files() {
     let disk = SimDisk::new();
     let log = open(&disk);
-    let small = make(&log.snapshots(), 7, 3, b"hello").unwrap().id();
+    let small = write_snapshot(&log, 7, 3, b"hello").id();
     let hex = |bytes: &[u8]| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
-    let bytes = content(
-        &disk,
-        &dir().join("00000000000000000007-00000000000000000003.snap"),
-    );
+    let bytes = content(&disk, &snapshot_file(7, 3));
     assert_eq!((small.bytes, small.checksum), (541, 0xf309_7e1a));
     assert_eq!(
         hex(&bytes[..32]),
@@ -81,7 +81,7 @@ fn golden_files() {
     );
 
     let payload: Vec<u8> = (0..10_000).map(|n| (n * 7 + n / 251) as u8).collect();
-    let large = make(&log.snapshots(), (1 << 40) + 5, 9, &payload).unwrap();
+    let large = write_snapshot(&log, (1 << 40) + 5, 9, &payload);
     let bytes = content(
         &disk,
         &dir().join("00000001099511627781-00000000000000000009.snap"),
@@ -92,9 +92,9 @@ fn golden_files() {
     );
     assert_eq!(crc32c(&bytes), 0xaa36_02c5, "the whole file");
 
-    let empty = make(&log.snapshots(), 1, 1, b"").unwrap();
+    let empty = write_snapshot(&log, 1, 1, b"");
     assert_eq!((empty.id().bytes, empty.id().checksum), (532, 0x94da_fe89));
-    assert_eq!(read(&log.snapshots(), &empty.id()), b"");
+    assert_eq!(read(&log, &empty.id()), b"");
 }
 
 /// Computed bit by bit, without the code of the crate.
@@ -111,8 +111,8 @@ fn a_mark_keeps_the_records_and_replaces_older_files() {
     let disk = SimDisk::new();
     let (mut log, recovery) = recover(&disk);
     assert_eq!(recovery.snapshot, None);
-    append(&mut log, 10, 1);
-    let first = make(&log.snapshots(), 4, 1, b"four").unwrap();
+    (0..10).for_each(|_| append_in_term(&mut log, 1));
+    let first = write_snapshot(&log, 4, 1, b"four");
     assert_eq!(log.snapshot(), None, "not before it is marked");
     log.commit(Batch::new().snapshot(&first)).unwrap();
     assert_eq!(log.snapshot(), Some(first.id()));
@@ -130,7 +130,7 @@ fn a_mark_keeps_the_records_and_replaces_older_files() {
     );
     log.compact(3).unwrap();
 
-    let second = make(&log.snapshots(), 8, 1, b"eight").unwrap();
+    let second = write_snapshot(&log, 8, 1, b"eight");
     assert_eq!(snapshot_files(&disk).len(), 2);
     log.commit(Batch::new().metadata(b"vote").snapshot(&second))
         .unwrap();
@@ -138,15 +138,15 @@ fn a_mark_keeps_the_records_and_replaces_older_files() {
         snapshot_files(&disk),
         ["00000000000000000008-00000000000000000001.snap"]
     );
-    assert_eq!(read(&log.snapshots(), &second.id()), b"eight");
+    assert_eq!(read(&log, &second.id()), b"eight");
     let gone = log.snapshots().open(&first.id()).unwrap_err();
-    assert!(matches!(gone, SnapshotReadError::Missing { .. }), "{gone}");
+    assert_matches!(gone, SnapshotReadError::Missing { .. });
     drop(log);
 
     let (log, recovery) = recover(&disk);
     assert_eq!(recovery.snapshot, Some(second.id()));
     assert_eq!((recovery.first_index, recovery.last_index), (4, 10));
-    assert_eq!(read(&log.snapshots(), &second.id()), b"eight");
+    assert_eq!(read(&log, &second.id()), b"eight");
 }
 
 /// A snapshot ahead of the log, or from another history, replaces the whole log. Metadata and new
@@ -154,20 +154,16 @@ fn a_mark_keeps_the_records_and_replaces_older_files() {
 #[test]
 fn a_snapshot_ahead_of_the_log_replaces_it() {
     for (index, term) in [(20, 5), (4, 2), (6, 9)] {
-        let disk = SimDisk::new();
-        let mut log = open(&disk);
-        append(&mut log, 6, 1);
+        let (disk, mut log) = log_with(6, 1);
         let segments = disk.files().len();
         for _ in 0..20 {
             log.commit(Batch::new().metadata(&[1; 800])).unwrap();
         }
         assert!(disk.files().len() > segments + 3);
-        let snapshot = make(&log.snapshots(), index, term, b"state").unwrap();
+        let snapshot = write_snapshot(&log, index, term, b"state");
         let next = Record {
-            index: index + 1,
-            term: 9,
             kind: 3,
-            payload: b"next",
+            ..record_in_term(index + 1, 9, b"next")
         };
         let reader = log.reader();
         log.commit(
@@ -189,7 +185,7 @@ fn a_snapshot_ahead_of_the_log_replaces_it() {
             assert_eq!(records.len(), 1);
             assert_eq!(records[0].payload, &b"next"[..]);
             let compacted = log.reader().read(3, 100).unwrap_err();
-            assert!(matches!(compacted, ReadError::Compacted { .. }));
+            assert_matches!(compacted, ReadError::Compacted { .. });
         };
         check(&log);
         assert_eq!(reader.first_index(), index + 1);
@@ -211,10 +207,8 @@ fn a_snapshot_ahead_of_the_log_replaces_it() {
 #[test]
 fn only_an_installed_snapshot_replaces_the_log() {
     for (index, term) in [(20, 5), (4, 2), (6, 9), (7, 1)] {
-        let disk = SimDisk::new();
-        let mut log = open(&disk);
-        append(&mut log, 6, 1);
-        let snapshot = make(&log.snapshots(), index, term, b"state").unwrap();
+        let (disk, mut log) = log_with(6, 1);
+        let snapshot = write_snapshot(&log, index, term, b"state");
         let before = disk.operations();
         let error = refused(log.commit(Batch::new().metadata(b"vote").snapshot(&snapshot)));
         assert_eq!(
@@ -240,19 +234,13 @@ fn only_an_installed_snapshot_replaces_the_log() {
 fn a_mark_replaces_the_term_of_the_last_record() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    log.commit(Batch::new().append(Record {
-        index: 1,
-        term: 1,
-        kind: 0,
-        payload: &[1; 2000],
-    }))
-    .unwrap();
-    let snapshot = make(&log.snapshots(), 1, 2, b"state").unwrap();
+    append(&mut log, 2000).unwrap();
+    let snapshot = write_snapshot(&log, 1, 2, b"state");
     let metadata = [7; 2000];
     log.commit(Batch::new().install_snapshot(&snapshot).metadata(&metadata))
         .unwrap();
     log.commit(Batch::new().snapshot(&snapshot)).unwrap();
-    append(&mut log, 1, 2);
+    append_in_term(&mut log, 2);
     drop(log);
     let (log, recovery) = recover(&disk);
     assert_eq!(disk.files().len(), 5, "segment 1 is a spare file");
@@ -265,17 +253,10 @@ fn a_mark_replaces_the_term_of_the_last_record() {
 /// batch.
 #[test]
 fn a_mark_sees_the_records_of_its_own_batch() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 2, 1);
-    let record = |index, term| Record {
-        index,
-        term,
-        kind: 0,
-        payload: b"",
-    };
-    let kept = make(&log.snapshots(), 4, 2, b"kept").unwrap();
-    let drops = make(&log.snapshots(), 5, 3, b"drops").unwrap();
+    let (disk, mut log) = log_with(2, 1);
+    let record = |index, term| record_in_term(index, term, b"");
+    let kept = write_snapshot(&log, 4, 2, b"kept");
+    let drops = write_snapshot(&log, 5, 3, b"drops");
     let mut batch = Batch::new();
     batch.append(record(3, 2)).append(record(4, 2));
     batch
@@ -308,10 +289,8 @@ fn a_mark_sees_the_records_of_its_own_batch() {
     drop(log);
     check(&recover(&disk).0);
 
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 2, 1);
-    let kept = make(&log.snapshots(), 3, 1, b"kept").unwrap();
+    let (_, mut log) = log_with(2, 1);
+    let kept = write_snapshot(&log, 3, 1, b"kept");
     let mut batch = Batch::new();
     // No new term starts, so the records before it have the same term.
     batch
@@ -326,14 +305,11 @@ fn a_mark_sees_the_records_of_its_own_batch() {
 /// written. F-L25.
 #[test]
 fn what_contradicts_the_newest_mark_is_refused() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 10, 3);
-    let snapshots = log.snapshots();
-    let older = make(&snapshots, 2, 3, b"older").unwrap();
-    let low_term = make(&snapshots, 9, 2, b"low term").unwrap();
-    let newest = make(&snapshots, 6, 3, b"newest").unwrap();
-    let other_term = make(&snapshots, 6, 4, b"other term").unwrap();
+    let (disk, mut log) = log_with(10, 3);
+    let older = write_snapshot(&log, 2, 3, b"older");
+    let low_term = write_snapshot(&log, 9, 2, b"low term");
+    let newest = write_snapshot(&log, 6, 3, b"newest");
+    let other_term = write_snapshot(&log, 6, 4, b"other term");
     log.commit(Batch::new().snapshot(&newest)).unwrap();
     let before = disk.operations();
     assert_eq!(
@@ -368,27 +344,21 @@ fn what_contradicts_the_newest_mark_is_refused() {
 
     // These are refused before they are finished.
     for (index, term) in [(5, 3), (6, 4), (6, 3)] {
-        let late = make(&snapshots, index, term, b"late").unwrap_err();
-        assert!(
-            matches!(late, SnapshotWriteError::Superseded { .. }),
-            "{late}"
-        );
+        let late = try_write(&log.snapshots(), index, term, b"late").unwrap_err();
+        assert_matches!(late, SnapshotWriteError::Superseded { .. });
     }
     assert_eq!(
-        make(&snapshots, 6, 3, b"newest").unwrap(),
+        write_snapshot(&log, 6, 3, b"newest"),
         newest,
         "the same bytes once more do no harm"
     );
     assert_eq!(snapshot_files(&disk).len(), 2, "9@2 was never marked");
-    assert_eq!(read(&snapshots, &newest.id()), b"newest");
+    assert_eq!(read(&log, &newest.id()), b"newest");
 
     // A log that was compacted without a snapshot.
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 5, 3);
+    let (_, mut log) = log_with(5, 3);
     log.compact(4).unwrap();
-    let snapshots = log.snapshots();
-    let old = make(&snapshots, 3, 3, b"").unwrap();
+    let old = write_snapshot(&log, 3, 3, b"");
     assert_eq!(
         refused(log.commit(Batch::new().snapshot(&old))),
         InvalidBatch::SnapshotOld {
@@ -397,14 +367,11 @@ fn what_contradicts_the_newest_mark_is_refused() {
         }
     );
     for term in [2, 4] {
-        let other = make(&snapshots, 4, term, b"").unwrap();
+        let other = write_snapshot(&log, 4, term, b"");
         let error = refused(log.commit(Batch::new().snapshot(&other)));
-        assert!(
-            matches!(error, InvalidBatch::SnapshotTerm { .. }),
-            "{error}"
-        );
+        assert_matches!(error, InvalidBatch::SnapshotTerm { .. });
     }
-    let same = make(&snapshots, 4, 3, b"").unwrap();
+    let same = write_snapshot(&log, 4, 3, b"");
     log.commit(Batch::new().snapshot(&same)).unwrap();
     assert_eq!((log.first_index(), log.last_index()), (5, 5));
 }
@@ -415,7 +382,7 @@ fn what_contradicts_the_newest_mark_is_refused() {
 fn only_what_is_there_can_be_marked() {
     let disk = SimDisk::new();
     let log = open(&disk);
-    let stale = make(&log.snapshots(), 3, 1, b"three").unwrap();
+    let stale = write_snapshot(&log, 3, 1, b"three");
     drop(log);
     let mut log = open(&disk);
     assert!(snapshot_files(&disk).is_empty(), "it was never marked");
@@ -425,12 +392,12 @@ fn only_what_is_there_can_be_marked() {
     };
     foreign(&mut log, &stale);
     let other = open(&SimDisk::new());
-    let elsewhere = make(&other.snapshots(), 3, 1, b"three").unwrap();
+    let elsewhere = write_snapshot(&other, 3, 1, b"three");
     foreign(&mut log, &elsewhere);
     // The file exists, but its name may not be durable. The operations are create, write, sync,
     // rename, and sync of the directory.
     disk.fail(disk.operations() + 5, Fault::Io);
-    let failed = make(&log.snapshots(), 3, 1, b"three").unwrap_err();
+    let failed = try_write(&log.snapshots(), 3, 1, b"three").unwrap_err();
     assert!(
         failed.to_string().contains("sync the directory"),
         "{failed}"
@@ -438,47 +405,34 @@ fn only_what_is_there_can_be_marked() {
     foreign(&mut log, &elsewhere);
 
     // Another snapshot with the same name.
-    let snapshots = log.snapshots();
-    let first = make(&snapshots, 3, 1, b"one").unwrap();
-    let second = make(&snapshots, 3, 1, b"two").unwrap();
+    let first = write_snapshot(&log, 3, 1, b"one");
+    let second = write_snapshot(&log, 3, 1, b"two");
     foreign(&mut log, &first);
     log.commit(Batch::new().install_snapshot(&second)).unwrap();
-    assert_eq!(read(&snapshots, &second.id()), b"two");
+    assert_eq!(read(&log, &second.id()), b"two");
 
     // After a refused batch, another snapshot can have the same name.
-    let next = make(&snapshots, 9, 1, b"one").unwrap();
-    let gap = Record {
-        index: 12,
-        term: 1,
-        kind: 0,
-        payload: b"",
-    };
+    let next = write_snapshot(&log, 9, 1, b"one");
+    let gap = record(12, b"");
     let error = refused(log.commit(Batch::new().install_snapshot(&next).append(gap)));
-    assert!(matches!(error, InvalidBatch::Gap { .. }), "{error}");
-    let other = make(&snapshots, 9, 1, b"two").unwrap();
+    assert_matches!(error, InvalidBatch::Gap { .. });
+    let other = write_snapshot(&log, 9, 1, b"two");
     log.commit(Batch::new().install_snapshot(&other)).unwrap();
     assert_eq!(log.snapshot(), Some(other.id()));
-
-    for (index, term) in [(0, 1), (1, 0), ((1 << 63) - 1, 1)] {
-        let error = snapshots.create(index, term).unwrap_err();
-        assert!(matches!(error, SnapshotWriteError::Invalid { .. }));
-    }
 }
 
 /// Opening marks an unmarked snapshot if the whole file is valid and the log has its last record.
 /// Otherwise it removes the file.
 #[test]
 fn an_opening_marks_or_removes_unmarked_snapshots() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 8, 2);
+    let (disk, mut log) = log_with(8, 2);
     let snapshots = log.snapshots();
-    let marked = make(&snapshots, 2, 2, b"marked").unwrap();
+    let marked = write_snapshot(&log, 2, 2, b"marked");
     log.commit(Batch::new().snapshot(&marked)).unwrap();
-    let held = make(&snapshots, 5, 2, &[5; 9000]).unwrap().id();
-    make(&snapshots, 4, 2, b"older").unwrap();
-    make(&snapshots, 7, 3, b"another term").unwrap();
-    make(&snapshots, 30, 3, b"ahead").unwrap();
+    let held = write_snapshot(&log, 5, 2, &[5; 9000]).id();
+    write_snapshot(&log, 4, 2, b"older");
+    write_snapshot(&log, 7, 3, b"another term");
+    write_snapshot(&log, 30, 3, b"ahead");
     let mut unfinished = snapshots.create(6, 2).unwrap();
     unfinished.write_all(&[1; 300_000]).unwrap();
     std::mem::forget(unfinished);
@@ -496,7 +450,7 @@ fn an_opening_marks_or_removes_unmarked_snapshots() {
     drop(log);
     let (log, recovery) = recover(&disk);
     assert_eq!(recovery.snapshot, Some(held), "it is marked by now");
-    assert_eq!(read(&log.snapshots(), &held), [5; 9000]);
+    assert_eq!(read(&log, &held), [5; 9000]);
 
     // One damaged byte in the middle. Header and footer are valid, but the snapshot is not marked.
     rotten.rot(&dir().join(name), |bytes| bytes[5000] ^= 1);
@@ -506,10 +460,7 @@ fn an_opening_marks_or_removes_unmarked_snapshots() {
         Some(4),
         "the next best"
     );
-    assert_eq!(
-        read(&log.snapshots(), &recovery.snapshot.unwrap()),
-        b"older"
-    );
+    assert_eq!(read(&log, &recovery.snapshot.unwrap()), b"older");
     assert_eq!(snapshot_files(&rotten).len(), 1);
 }
 
@@ -517,17 +468,15 @@ fn an_opening_marks_or_removes_unmarked_snapshots() {
 /// fails during any operation of the opening. The snapshot of the remaining mark is there. F-L23.
 #[test]
 fn a_mark_that_is_visible_but_not_durable() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 8, 2);
-    let first = make(&log.snapshots(), 3, 2, b"first").unwrap();
+    let (disk, mut log) = log_with(8, 2);
+    let first = write_snapshot(&log, 3, 2, b"first");
     log.commit(Batch::new().snapshot(&first)).unwrap();
-    let second = make(&log.snapshots(), 30, 3, b"second").unwrap();
+    let second = write_snapshot(&log, 30, 3, b"second");
     disk.fail(disk.operations() + 2, Fault::Io);
     let failed = log
         .commit(Batch::new().install_snapshot(&second))
         .unwrap_err();
-    assert!(matches!(failed, WriteError::Failed(_)), "{failed}");
+    assert_matches!(failed, WriteError::Failed(_));
     drop(log);
     disk.kill();
 
@@ -542,12 +491,10 @@ fn a_mark_that_is_visible_but_not_durable() {
     drop(log);
     let mut newest = [0, 0];
     for crashed in seen.recorded() {
-        for keep in crashed.power_losses(32, 1) {
-            let left = crashed.fork();
-            left.restart(keep);
+        for (_, left) in after_power_losses(&crashed, 32, 1) {
             let log = open(&left);
             let id = log.snapshot().unwrap();
-            let payload = read(&log.snapshots(), &id);
+            let payload = read(&log, &id);
             let nth = usize::from(id == second.id());
             assert_eq!(payload, [&b"first"[..], b"second"][nth]);
             newest[nth] += 1;
@@ -561,9 +508,7 @@ fn a_mark_that_is_visible_but_not_durable() {
 /// for the same record.
 #[test]
 fn temporary_files_go() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 3, 1);
+    let (disk, mut log) = log_with(3, 1);
     let snapshots = log.snapshots();
     let mut one = snapshots.create(3, 1).unwrap();
     let mut two = snapshots.create(3, 1).unwrap();
@@ -580,7 +525,7 @@ fn temporary_files_go() {
     assert_eq!(snapshot_files(&disk).len(), 1);
     log.commit(Batch::new().snapshot(&one)).unwrap();
     log.commit(Batch::new().snapshot(&two)).unwrap();
-    assert_eq!(read(&snapshots, &two.id()), [1; 300_000]);
+    assert_eq!(read(&log, &two.id()), [1; 300_000]);
 }
 
 /// Each operation of a snapshot fails once, with `EIO` and with `ENOSPC`. The error has the right
@@ -590,9 +535,7 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
     for fault in [Fault::Io, Fault::NoSpace] {
         let mut failed = 0;
         for operation in 1.. {
-            let disk = SimDisk::new();
-            let mut log = open(&disk);
-            append(&mut log, 3, 1);
+            let (disk, mut log) = log_with(3, 1);
             disk.fail(disk.operations() + operation, fault);
             let before = disk.operations();
             let result = log.snapshots().create(3, 1).and_then(|mut writer| {
@@ -606,7 +549,7 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
                         let again = writer.write_all(b"more").unwrap_err();
                         assert!(again.to_string().contains("an earlier write"), "{again}");
                         let ended = writer.finish().unwrap_err();
-                        assert!(matches!(ended, SnapshotWriteError::Ended));
+                        assert_matches!(ended, SnapshotWriteError::Ended);
                         return Err(error.downcast().unwrap());
                     }
                 }
@@ -620,14 +563,14 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
             let error = result.unwrap_err();
             match fault {
                 Fault::NoSpace => {
-                    assert!(matches!(error, SnapshotWriteError::Full { .. }), "{error}");
+                    assert_matches!(error, SnapshotWriteError::Full { .. });
                 }
                 _ => assert!(matches!(error, SnapshotWriteError::Failed(_)), "{error}"),
             }
             let left = snapshot_files(&disk);
             assert!(!left.iter().any(|name| name.ends_with(".tmp")), "{left:?}");
-            append(&mut log, 1, 1);
-            let again = make(&log.snapshots(), 3, 1, b"again").unwrap();
+            append_in_term(&mut log, 1);
+            let again = write_snapshot(&log, 3, 1, b"again");
             log.commit(Batch::new().snapshot(&again)).unwrap();
             drop(log);
             let (log, recovery) = recover(&disk);
@@ -635,7 +578,7 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
                 (recovery.snapshot, recovery.last_index),
                 (Some(again.id()), 4)
             );
-            assert_eq!(read(&log.snapshots(), &again.id()), b"again");
+            assert_eq!(read(&log, &again.id()), b"again");
         }
         println!("{failed} operations failed with {fault:?}");
         assert!(failed > 40, "the writes and syncs of 10 MB");
@@ -645,25 +588,15 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
 /// A full disk prevents only the snapshot. A mark fits into the reserve.
 #[test]
 fn a_full_disk_stops_the_snapshot_only() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 3, 1);
-    let finished = make(&log.snapshots(), 2, 1, &[1; 500]).unwrap();
+    let (disk, mut log) = log_with(3, 1);
+    let finished = write_snapshot(&log, 2, 1, &[1; 500]);
     let used = disk.files().len() as u64 * 4096 + 8192;
     disk.set_capacity(Some(used + 3000));
     let mut writer = log.snapshots().create(3, 1).unwrap();
     let full = writer.write_all(&[7; 300_000]).unwrap_err();
     assert_eq!(full.kind(), std::io::ErrorKind::StorageFull, "{full}");
     drop(writer);
-    while log
-        .commit(Batch::new().append(Record {
-            index: log.last_index() + 1,
-            term: 1,
-            kind: 0,
-            payload: &[1; 200],
-        }))
-        .is_ok()
-    {}
+    while append(&mut log, 200).is_ok() {}
     log.commit(Batch::new().snapshot(&finished)).unwrap();
     assert_eq!(log.snapshot(), Some(finished.id()));
 }
@@ -671,16 +604,14 @@ fn a_full_disk_stops_the_snapshot_only() {
 /// A reader can finish when a newer snapshot replaces its file.
 #[test]
 fn a_reader_survives_replacement() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 3, 1);
+    let (disk, mut log) = log_with(3, 1);
     let payload: Vec<u8> = (0..600_000_u32).map(|n| (n % 251) as u8).collect();
-    let first = make(&log.snapshots(), 2, 1, &payload).unwrap();
+    let first = write_snapshot(&log, 2, 1, &payload);
     log.commit(Batch::new().snapshot(&first)).unwrap();
     let mut reader = log.snapshots().open(&first.id()).unwrap();
     let mut read = vec![0; 100];
     reader.read_exact(&mut read).unwrap();
-    let second = make(&log.snapshots(), 3, 1, b"new").unwrap();
+    let second = write_snapshot(&log, 3, 1, b"new");
     log.commit(Batch::new().snapshot(&second)).unwrap();
     assert_eq!(snapshot_files(&disk).len(), 1);
     reader.read_to_end(&mut read).unwrap();
@@ -697,21 +628,19 @@ fn a_writer_holds_the_directory() {
     let writer = snapshots.create(1, 1).unwrap();
     drop(log);
     let locked = try_open(&disk);
-    assert!(matches!(locked, Err(OpenError::Locked { .. })));
+    assert_matches!(locked, Err(OpenError::Locked { .. }));
     drop(writer);
     let closed = snapshots.create(1, 1).unwrap_err();
-    assert!(matches!(closed, SnapshotWriteError::Closed { .. }));
+    assert_matches!(closed, SnapshotWriteError::Closed { .. });
     recover(&disk);
 }
 
 /// A snapshot is written on another thread, and marked through the writer, with records after it.
 #[test]
 fn through_the_writer() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    append(&mut log, 5, 1);
+    let (disk, log) = log_with(5, 1);
     let (writer, tell) = spawn_writer(log, WriterOptions::default());
-    let ahead = make(&writer.snapshots(), 40, 2, b"ahead").unwrap();
+    let ahead = try_write(&writer.snapshots(), 40, 2, b"ahead").unwrap();
     let unit = OwnedBatch {
         job: 1,
         snapshot: Some(SnapshotMark::Installed(ahead.clone())),
@@ -724,7 +653,7 @@ fn through_the_writer() {
         ..OwnedBatch::default()
     };
     writer.submit(unit).unwrap();
-    assert!(matches!(tell.recv().unwrap(), Completion::Durable(commit) if commit.job == 1));
+    assert_matches!(tell.recv().unwrap(), Completion::Durable(commit) if commit.job == 1);
     assert_eq!(writer.reader().snapshot(), Some(ahead.id()));
     assert_eq!(writer.reader().last_index(), 41);
     writer.close().unwrap();

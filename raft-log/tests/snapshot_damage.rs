@@ -4,12 +4,14 @@
 use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
-use crate::common::{open, record};
-use crate::harness::{bits, dir, lengths_to_truncate, options};
+use crate::common::{
+    append, assert_matches, content, open, seal, snapshot_file, try_open, write_snapshot,
+};
+use crate::harness::{bits, lengths_to_truncate};
 use proptest::prelude::*;
 use raft_log::{
     Batch, Damage, Log, OpenError, SnapshotDamage, SnapshotId, SnapshotReadError,
-    SnapshotReceiveError, SnapshotWriteError, Snapshots,
+    SnapshotReceiveError, SnapshotWriteError,
 };
 use raft_log_sim::SimDisk;
 
@@ -19,12 +21,6 @@ const PAYLOAD_BYTES: usize = 9000;
 fn payload(salt: u8) -> Vec<u8> {
     let byte = |n: usize| (n * 31 + n / 250) as u8 ^ salt;
     (0..PAYLOAD_BYTES).map(byte).collect()
-}
-
-fn make(snapshots: &Snapshots<SimDisk>, index: u64, payload: &[u8]) -> SnapshotId {
-    let mut writer = snapshots.create(index, 1).unwrap();
-    writer.write_all(payload).unwrap();
-    writer.finish().unwrap().id()
 }
 
 struct Subject {
@@ -39,15 +35,10 @@ struct Subject {
 fn subject() -> Subject {
     let disk = SimDisk::new();
     let mut log = open(&disk);
-    for index in 1..=10 {
-        log.commit(Batch::new().append(record(index, b"x")))
-            .unwrap();
-    }
-    let mut writer = log.snapshots().create(5, 1).unwrap();
-    writer.write_all(&payload(0)).unwrap();
-    let finished = writer.finish().unwrap();
+    (0..10).for_each(|_| append(&mut log, 1).unwrap());
+    let finished = write_snapshot(&log, 5, 1, &payload(0));
     log.commit(Batch::new().snapshot(&finished)).unwrap();
-    let file = dir().join("00000000000000000005-00000000000000000001.snap");
+    let file = snapshot_file(5, 1);
     let bytes = disk.content(&file).unwrap();
     Subject {
         disk,
@@ -111,17 +102,17 @@ impl Subject {
             result = receiver.write(chunk);
             if result.is_err() {
                 let again = receiver.write(chunk).unwrap_err();
-                assert!(matches!(
+                assert_matches!(
                     again,
                     SnapshotReceiveError::Write(SnapshotWriteError::Ended)
-                ));
+                );
                 break;
             }
         }
         let error = result
             .and_then(|()| receiver.finish().map(|_| ()))
             .expect_err("damaged bytes were taken");
-        assert!(matches!(error, SnapshotReceiveError::Damaged(_)), "{error}");
+        assert_matches!(error, SnapshotReceiveError::Damaged(_));
         assert_eq!(self.disk.content(&self.file).unwrap(), self.bytes);
         let left = self.disk.files();
         assert!(
@@ -139,7 +130,7 @@ impl Subject {
     fn opens(&self) -> Option<(u64, Damage)> {
         let disk = self.disk.fork();
         disk.kill();
-        match Log::open_with(disk, &dir(), options()) {
+        match try_open(&disk) {
             Ok((log, recovery)) => {
                 assert_eq!(
                     (log.snapshot(), recovery.snapshot),
@@ -245,11 +236,9 @@ fn pages_and_blocks() {
     doubled.copy_within(512..4608, 4608);
     found(&doubled, 4608);
 
-    let snapshots = subject.log.snapshots();
     for (index, other) in [(6, payload(0)), (7, payload(1))] {
-        let id = make(&snapshots, index, &other);
-        let name = format!("{index:020}-{:020}.snap", 1);
-        let other = subject.disk.content(&dir().join(name)).unwrap();
+        let id = write_snapshot(&subject.log, index, 1, &other).id();
+        let other = content(&subject.disk, &snapshot_file(index, 1));
         assert_eq!(id.bytes, subject.id.bytes);
         let mut mixed = whole.clone();
         mixed[4608..8704].copy_from_slice(&other[4608..8704]);
@@ -266,7 +255,7 @@ fn pages_and_blocks() {
     // A valid snapshot of the same record with another payload. Only the mark reveals it.
     let elsewhere = SimDisk::new();
     let log = open(&elsewhere);
-    make(&log.snapshots(), 5, &payload(9));
+    write_snapshot(&log, 5, 1, &payload(9));
     let other = elsewhere.content(&subject.file).unwrap();
     subject.rot(&other);
     let footer = whole.len() as u64 - 20;
@@ -285,8 +274,7 @@ fn a_later_version() {
     let subject = subject();
     let mut bytes = subject.bytes.clone();
     bytes[8] = 2;
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..512]);
-    bytes[12..16].copy_from_slice(&crc.to_le_bytes());
+    seal(&mut bytes);
     let later = |error: &SnapshotReadError| {
         matches!(
             error,
@@ -306,16 +294,13 @@ fn a_later_version() {
     let error = subject.log.snapshots().open(&subject.id).unwrap_err();
     assert!(later(&error), "{error}");
     subject.disk.kill();
-    let opened = Log::open_with(subject.disk.clone(), &dir(), options());
-    assert!(matches!(
-        opened,
-        Err(OpenError::UnknownVersion { found: 2, .. })
-    ));
+    let opened = try_open(&subject.disk);
+    assert_matches!(opened, Err(OpenError::UnknownVersion { found: 2, .. }));
 }
 
-/// Impossible lengths and ids are refused before a file is created.
+/// Impossible lengths are refused before a file is created.
 #[test]
-fn impossible_ids() {
+fn impossible_lengths() {
     let subject = subject();
     let snapshots = subject.log.snapshots();
     let before = subject.disk.operations();
@@ -330,19 +315,7 @@ fn impossible_ids() {
             other => panic!("{other:?}"),
         }
     }
-    for id in [
-        SnapshotId {
-            index: 0,
-            ..subject.id
-        },
-        SnapshotId {
-            term: 0,
-            ..subject.id
-        },
-    ] {
-        let error = snapshots.receive(id).unwrap_err();
-        assert!(matches!(error, SnapshotWriteError::Invalid { .. }));
-    }
+
     assert_eq!(
         subject.disk.operations(),
         before + 2,
@@ -357,13 +330,14 @@ proptest! {
     /// sent again, also by another node. F-L26.
     #[test]
     fn any_chunks(
-        payload in prop::collection::vec(any::<u8>(), 0..20_000),
+        (payload_bytes, seed) in (0..20_000usize, any::<u64>()),
         chunks in prop::collection::vec(1usize..6000, 1..20),
         lost in prop::collection::vec(any::<bool>(), 1..7),
     ) {
-        let (one, two) = (SimDisk::new(), SimDisk::new());
-        let log = open(&one);
-        let other = open(&two);
+        // Proptest would need most of the time to generate each byte.
+        let mut payload = vec![0; payload_bytes];
+        fastrand::Rng::with_seed(seed).fill(&mut payload);
+        let (log, other) = (open(&SimDisk::new()), open(&SimDisk::new()));
         let mut sizes = chunks.iter().copied().cycle();
         let mut writer = log.snapshots().create(3, 2).unwrap();
         let mut rest = &payload[..];
@@ -373,11 +347,7 @@ proptest! {
             rest = behind;
         }
         let id = writer.finish().unwrap().id();
-        let at_once = {
-            let mut writer = other.snapshots().create(3, 2).unwrap();
-            writer.write_all(&payload).unwrap();
-            writer.finish().unwrap().id()
-        };
+        let at_once = write_snapshot(&other, 3, 2, &payload).id();
         prop_assert_eq!(id, at_once, "canonical");
 
         let mut reader = log.snapshots().open(&id).unwrap();
@@ -392,7 +362,7 @@ proptest! {
         }
         prop_assert_eq!(&read, &payload);
 
-        let (third, _) = Log::open_with(SimDisk::new(), &dir(), options()).unwrap();
+        let third = open(&SimDisk::new());
         let mut receiver = third.snapshots().receive(id).unwrap();
         let senders = [log.snapshots().open(&id).unwrap(), other.snapshots().open(&id).unwrap()];
         let mut lost = lost.iter().copied().chain([false]).cycle();

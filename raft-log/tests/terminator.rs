@@ -1,27 +1,22 @@
 //! The zeros after each write, and what recovery makes of bytes after the end, in new and in
 //! recycled segments.
 
-use crate::common::{append, content, record, segment, used};
-use crate::harness::{dir, options};
-use raft_log::{Batch, Log, Options, Recovery};
+use crate::common::{append, content, record, seal, segment, used};
+use crate::harness::{dir, segments_of};
+use raft_log::{Batch, Log, Recovery};
 use raft_log_sim::{Fault, Keep, SimDisk};
 
 const SIZE: usize = 16384;
 const JUNK: u8 = 0xa5;
 
 fn open(disk: &SimDisk) -> (Log<SimDisk>, Recovery) {
-    let options = Options {
-        segment_bytes: SIZE as u64,
-        ..options()
-    };
-    Log::open_with(disk.clone(), &dir(), options).unwrap()
+    Log::open_with(disk.clone(), &dir(), segments_of(SIZE as u64)).unwrap()
 }
 
-/// Byte 44 of the header marks a recycled segment. Bytes 12 to 15 are the CRC of the header.
+/// Byte 44 of the header marks a recycled segment.
 fn mark_recycled(bytes: &mut [u8]) {
     bytes[44] = 1;
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..512]);
-    bytes[12..16].copy_from_slice(&crc.to_le_bytes());
+    seal(bytes);
 }
 
 /// Fills a segment with old bytes from an offset on.

@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use crate::common::{
-    append, content, job, limit_to_two_segments, open, recover, segment, spawn_writer, try_open,
-    used,
+    after_power_losses, append, assert_matches, content, full_log, job, open, recover, segment,
+    spawn_writer, superblock, try_open, used, wait_for_watermark,
 };
-use crate::harness::dir;
 use raft_log::writer::WriterOptions;
 use raft_log::{Batch, OpenError, WriteError};
 use raft_log_sim::{Fault, Keep, SimDisk};
@@ -96,9 +95,7 @@ fn an_incomplete_write_after_the_watermark_is_trimmed() {
     disk.fail(disk.operations() + 2, Fault::PowerLoss);
     append(&mut log, 1500).unwrap_err();
     let (mut trimmed, mut clean) = (0, 0);
-    for keep in disk.power_losses(8, 1) {
-        let disk = disk.fork();
-        disk.restart(keep);
+    for (keep, disk) in after_power_losses(&disk, 8, 1) {
         let (log, recovery) = recover(&disk);
         let all = log.last_index() == 2;
         assert!(all || log.last_index() == 1);
@@ -135,13 +132,8 @@ fn a_torn_watermark_update_loses_nothing() {
             let (crashed, mut log) = run();
             crashed.fail(crashed.operations() + operation, Fault::PowerLoss);
             log.update_watermark().unwrap_err();
-            assert!(matches!(
-                log.update_watermark(),
-                Err(WriteError::Poisoned(_))
-            ));
-            for keep in crashed.power_losses(4, 7) {
-                let disk = crashed.fork();
-                disk.restart(keep);
+            assert_matches!(log.update_watermark(), Err(WriteError::Poisoned(_)));
+            for (keep, disk) in after_power_losses(&crashed, 4, 7) {
                 let (log, recovery) = recover(&disk);
                 assert_eq!(
                     (log.last_index(), recovery.trimmed),
@@ -154,7 +146,7 @@ fn a_torn_watermark_update_loses_nothing() {
         disk.kill();
         for copy in [0, 4096] {
             let disk = disk.fork();
-            disk.rot(&dir().join("superblock"), |bytes| bytes[copy] ^= 1);
+            disk.rot(&superblock(), |bytes| bytes[copy] ^= 1);
             assert_eq!(recover(&disk).0.last_index(), last);
         }
     }
@@ -173,9 +165,8 @@ fn an_old_watermark_does_no_harm() {
             append(&mut log, 900).unwrap();
         }
         append(&mut log, 50).unwrap();
-        let last = log.last_index();
         if compact {
-            log.compact(last - 2).unwrap();
+            log.compact(log.last_index() - 2).unwrap();
             append(&mut log, 50).unwrap();
         }
         let last = log.last_index();
@@ -193,14 +184,11 @@ fn an_old_watermark_does_no_harm() {
     }
 }
 
-/// An idle writer updates the watermark once, even on a full disk, where no record has space.
+/// The watermark needs no space, unlike a record.
 #[test]
 fn the_watermark_is_updated_on_a_full_disk() {
-    let disk = SimDisk::new();
-    let mut log = open(&disk);
-    limit_to_two_segments(&disk);
+    let (disk, mut log) = full_log();
     // Votes use up the reserve too.
-    while append(&mut log, 300).is_ok() {}
     while log.commit(Batch::new().metadata(b"a vote")).is_ok() {}
     let last = log.last_index();
     log.update_watermark().unwrap();
@@ -223,14 +211,7 @@ fn an_idle_writer_updates_the_watermark_once() {
     let (writer, tell) = spawn_writer(log, limits);
     writer.submit(job(1, b"x".into())).unwrap();
     tell.recv().unwrap();
-    let clean = || {
-        let disk = disk.fork();
-        disk.kill();
-        recover(&disk).1.clean
-    };
-    while !clean() {
-        std::thread::yield_now();
-    }
+    wait_for_watermark(&disk);
     let operations = disk.operations();
     for _ in 0..1000 {
         std::thread::yield_now();

@@ -4,16 +4,18 @@ use std::path::Path;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use crate::common::job;
-use crate::common::spawn_writer;
+use crate::common::{
+    assert_matches, durable_jobs, job, open, open_with, segment, spawn_writer, wait_for_watermark,
+};
+use crate::harness::segments_of;
 use raft_log::writer::{CloseError, Completion, OwnedBatch, SubmitError, Writer, WriterOptions};
 use raft_log::{InvalidBatch, Log, Options, WriteError};
 use raft_log_sim::{Fault, Operation, SimDisk};
 
 fn options() -> Options {
     Options {
-        segment_bytes: 1 << 20,
-        ..Options::default()
+        background: true,
+        ..segments_of(1 << 20)
     }
 }
 
@@ -122,18 +124,18 @@ fn an_invalid_batch_ends_the_writer() {
     writer.submit(batch(7, 1)).unwrap();
     // The queue is sometimes full. Waiting callers must return.
     let refused = (8..).find_map(|job| writer.submit(batch(job, 1)).err());
-    assert!(matches!(refused, Some(SubmitError::Closed(batch)) if batch.job > 7));
-    assert!(matches!(
+    assert_matches!(refused, Some(SubmitError::Closed(batch)) if batch.job > 7);
+    assert_matches!(
         told.recv().unwrap(),
         Completion::Failed {
             job: Some(7),
             error: WriteError::Invalid(_)
         }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         writer.close(),
         Err(CloseError::Failed(WriteError::Invalid(_)))
-    ));
+    );
 }
 
 /// An invalid batch between valid ones: those before it are durable and reported, the error names
@@ -141,7 +143,7 @@ fn an_invalid_batch_ends_the_writer() {
 #[test]
 fn batches_before_an_invalid_one_are_durable() {
     let disk = SimDisk::new();
-    let (log, _) = Log::open_with(disk.clone(), Path::new("/log"), options()).unwrap();
+    let log = open_with(&disk, options());
     // Holds the first sync until the other batches wait together.
     let hold = disk.hold(Operation::SyncData, None);
     let (writer, told) = spawn_writer(log, WriterOptions::default());
@@ -153,41 +155,29 @@ fn batches_before_an_invalid_one_are_durable() {
     writer.submit(wrong).unwrap();
     writer.submit(batch(6, 10)).unwrap();
     hold.release();
-    let told: Vec<Completion> = told.iter().collect();
-    let (failed, durable) = told.split_last().unwrap();
-    let durable: Vec<u64> = durable
-        .iter()
-        .filter_map(|done| match done {
-            Completion::Durable(commit) => Some(commit.job),
-            _ => None,
-        })
-        .collect();
-    assert_eq!(durable.last(), Some(&4), "{durable:?}");
-    assert!(
-        matches!(
-            failed,
-            Completion::Failed {
-                job: Some(5),
-                error: WriteError::Invalid(InvalidBatch::Gap { last: 4, found: 7 })
-            }
-        ),
-        "{failed:?}"
+    let mut told: Vec<Completion> = told.iter().collect();
+    let failed = told.pop().unwrap();
+    assert_eq!(durable_jobs(told).pop(), Some(4));
+    assert_matches!(
+        failed,
+        Completion::Failed {
+            job: Some(5),
+            error: WriteError::Invalid(InvalidBatch::Gap { last: 4, found: 7 })
+        }
     );
-    assert!(matches!(
+    assert_matches!(
         writer.close(),
         Err(CloseError::Failed(WriteError::Invalid(_)))
-    ));
-    let (log, _) = Log::open_with(disk, Path::new("/log"), options()).unwrap();
-    assert_eq!(log.last_index(), 4);
+    );
+    assert_eq!(open_with(&disk, options()).last_index(), 4);
 }
 
 /// A failure while the next segment is prepared is reported even if no more batches are submitted.
 #[test]
 fn a_failure_while_preparing_a_segment_is_reported_when_idle() {
     let disk = SimDisk::new();
-    let log_dir = Path::new("/log");
-    let (log, _) = Log::open_with(disk.clone(), log_dir, options()).unwrap();
-    let third = log_dir.join("00000000000000000003.seg");
+    let log = open_with(&disk, options());
+    let third = segment(3);
     disk.fail_next(Operation::SyncAll, &third, Fault::Io);
     let hold = disk.hold(Operation::SyncAll, Some(&third));
     let limits = WriterOptions {
@@ -201,31 +191,37 @@ fn a_failure_while_preparing_a_segment_is_reported_when_idle() {
     }
     hold.wait();
     // The writer has updated the watermark, or will soon. Then it only waits for the segment.
-    let is_current = || {
-        let disk = disk.fork();
-        disk.kill();
-        let (_, recovered) = Log::open_with(disk, log_dir, options()).unwrap();
-        recovered.clean
-    };
-    let begun = std::time::Instant::now();
-    while !is_current() {
-        assert!(
-            begun.elapsed() < Duration::from_secs(60),
-            "the watermark is never updated"
-        );
-        std::thread::yield_now();
-    }
+    wait_for_watermark(&disk);
     hold.release();
     let failed = told.recv_timeout(Duration::from_secs(60)).unwrap();
-    assert!(
-        matches!(
-            failed,
-            Completion::Failed {
-                job: None,
-                error: WriteError::Failed(_)
-            }
-        ),
-        "{failed:?}"
+    assert_matches!(
+        failed,
+        Completion::Failed {
+            job: None,
+            error: WriteError::Failed(_)
+        }
     );
-    assert!(matches!(writer.close(), Err(CloseError::Failed(_))));
+    assert_matches!(writer.close(), Err(CloseError::Failed(_)));
+}
+
+/// A failed sync ends the writer, which reports it once.
+#[test]
+fn the_writer_reports_a_failed_sync() {
+    let disk = SimDisk::new();
+    let log = open(&disk);
+    disk.fail(disk.operations() + 2, Fault::Io);
+    let (writer, tell) = spawn_writer(log, WriterOptions::default());
+    writer.submit(job(1, Vec::new())).unwrap();
+    assert_matches!(
+        tell.recv().unwrap(),
+        Completion::Failed {
+            job: Some(1),
+            error: WriteError::Failed(_)
+        }
+    );
+    assert!(tell.recv().is_err(), "nothing follows");
+    assert_matches!(
+        writer.close(),
+        Err(CloseError::Failed(WriteError::Failed(_)))
+    );
 }

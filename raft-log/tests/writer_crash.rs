@@ -1,13 +1,10 @@
 //! The power fails at every operation of the writer. Everything reported as durable is there, and
 //! no batch is there in part.
 
-use std::sync::mpsc::channel;
-
-use crate::common::try_open;
-use crate::harness::{dir, options};
+use crate::common::{durable_jobs, recover, spawn_writer, try_open};
 use bytes::Bytes;
-use raft_log::writer::{Completion, OwnedBatch, Writer};
-use raft_log::{Log, OwnedRecord};
+use raft_log::OwnedRecord;
+use raft_log::writer::{OwnedBatch, WriterOptions};
 use raft_log_sim::{Fault, Keep, SimDisk};
 
 const JOBS: u64 = 24;
@@ -34,20 +31,14 @@ fn run(disk: &SimDisk) -> u64 {
     let Ok((log, _)) = try_open(disk) else {
         return 0;
     };
-    let (tell, told) = channel();
-    let writer = Writer::spawn(log, move |done| {
-        if let Completion::Durable(commit) = done {
-            tell.send(commit.job).unwrap();
-        }
-    })
-    .unwrap();
+    let (writer, told) = spawn_writer(log, WriterOptions::default());
     for job in 1..=JOBS {
         if writer.submit(batch(job)).is_err() {
             break;
         }
     }
     let _ = writer.close();
-    told.into_iter().last().unwrap_or(0)
+    durable_jobs(told).pop().unwrap_or(0)
 }
 
 /// A sync covers only what was written before it began. F-L21.
@@ -68,7 +59,7 @@ fn everything_reported_as_durable_is_there() {
                 let disk = disk.fork();
                 disk.restart(keep);
                 cases += 1;
-                let (log, _) = Log::open_with(disk, &dir(), options()).unwrap();
+                let (log, _) = recover(&disk);
                 let last = log.last_index();
                 assert!(
                     last % 2 == 0,

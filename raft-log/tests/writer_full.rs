@@ -4,11 +4,14 @@
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use crate::common::{job, limit_to_two_segments, open, recover, segment, spawn_writer};
+use crate::common::{
+    append, assert_matches, content, durable_jobs, job, last_or_damage, limit_to_two_segments,
+    open, open_with, recover, segment, spawn_writer, used,
+};
 use crate::harness::{dir, options};
 use bytes::Bytes;
 use raft_log::writer::{CloseError, Completion, OwnedBatch, SubmitError, Writer, WriterOptions};
-use raft_log::{Batch, Log, OpenError, Options, Space};
+use raft_log::{Options, Space};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
 fn entry(nth: u64) -> OwnedBatch {
@@ -47,7 +50,7 @@ fn spawn_with(
         background,
         ..options()
     };
-    let (mut log, _) = Log::open_with(disk.clone(), &dir(), options).unwrap();
+    let mut log = open_with(&disk, options);
     // Waits for the next segment before the disk becomes full.
     while disk.files().len() < 3 || log.space() == Space::Full {
         std::thread::yield_now();
@@ -96,20 +99,11 @@ fn the_watermark_is_updated_while_a_batch_waits_for_space() {
     let waits = fill(&writer, &tell);
     let before = disk.fork();
     before.restart(Keep::Nothing);
-    let segment = before.files().into_iter().rfind(|file| {
-        let bytes = before.content(file).unwrap();
-        bytes.starts_with(b"RLOG-SEG") && bytes[512..].iter().any(|&byte| byte != 0)
-    });
-    let segment = segment.unwrap();
-    let bytes = before.content(&segment).unwrap();
-    let newest = bytes.iter().rposition(|&byte| byte != 0).unwrap();
+    let bytes = content(&before, &segment(2));
+    let newest = used(&bytes) - 1;
     assert_eq!(bytes[newest], waits as u8 - 1);
-    before.rot(&segment, |bytes| bytes[newest] ^= 1);
-    let opened = Log::open_with(before, &dir(), options());
-    assert!(
-        matches!(&opened, Err(OpenError::Corrupt { file, .. }) if *file == segment),
-        "{opened:?}"
-    );
+    before.rot(&segment(2), |bytes| bytes[newest] ^= 1);
+    assert_eq!(last_or_damage(&before).unwrap_err().0, segment(2));
     drop(writer);
 }
 
@@ -122,9 +116,9 @@ fn closing_does_not_wait_for_space() {
     writer.submit(entry(waits + 1)).unwrap();
     writer.submit(vote(waits + 2)).unwrap();
     let error = writer.close().unwrap_err();
-    assert!(
-        matches!(&error, CloseError::Full { job, dir } if *job == waits && *dir == crate::harness::dir()),
-        "{error}"
+    assert_matches!(
+        &error,
+        CloseError::Full { job, dir: named } if *job == waits && *named == dir()
     );
     let rest: Vec<_> = tell.iter().collect();
     assert!(rest.is_empty(), "neither durable nor failed: {rest:?}");
@@ -195,11 +189,7 @@ fn the_disk_fills_up_while_one_waits_for_the_queue() {
         panic!("there was room")
     };
     assert!(job < refused);
-    let durable = tell.iter().filter_map(|done| match done {
-        Completion::Durable(commit) => Some(commit.job),
-        _ => None,
-    });
-    assert_eq!(durable.last(), Some(job - 1));
+    assert_eq!(durable_jobs(tell).pop(), Some(job - 1));
     assert_eq!(left(&disk), (job - 1, true, None));
 }
 
@@ -252,35 +242,23 @@ fn batches_with_use_reserve_in_the_writer() {
     let disk = SimDisk::new();
     let mut log = open(&disk);
     limit_to_two_segments(&disk);
-    let mut jobs = 1;
-    let small = |job| {
-        let mut batch = entry(job);
-        batch.records[0].payload = Bytes::from_static(b"member");
-        batch
+    while append(&mut log, 6).is_ok() {}
+    let jobs = log.last_index() + 1;
+    let small = |nth, index, use_reserve| OwnedBatch {
+        job: nth,
+        use_reserve,
+        ..job(index, b"member".into())
     };
-    while log
-        .commit(Batch::new().append(small(jobs).records[0].as_record()))
-        .is_ok()
-    {
-        jobs += 1;
-    }
-    let asks = |job| OwnedBatch {
-        use_reserve: true,
-        ..small(job)
-    };
+
     let limits = WriterOptions {
         queue_batches_max: 10,
         ..patient()
     };
     let (writer, tell) = spawn_writer(log, limits);
-    writer.submit(asks(jobs)).unwrap();
+    writer.submit(small(jobs, jobs, true)).unwrap();
     writer.submit(vote(jobs + 1)).unwrap();
-    let mut second = asks(jobs + 2);
-    second.records[0].index = jobs + 1;
-    writer.submit(second).unwrap();
-    let mut plain = small(jobs + 3);
-    plain.records[0].index = jobs + 2;
-    writer.submit(plain).unwrap();
+    writer.submit(small(jobs + 2, jobs + 1, true)).unwrap();
+    writer.submit(small(jobs + 3, jobs + 2, false)).unwrap();
     let mut durable = 0;
     let waits = loop {
         match tell.recv().unwrap() {
@@ -291,7 +269,7 @@ fn batches_with_use_reserve_in_the_writer() {
         }
     };
     assert_eq!((durable, waits), (jobs + 2, jobs + 3));
-    assert!(matches!(writer.close(), Err(CloseError::Full { .. })));
+    assert_matches!(writer.close(), Err(CloseError::Full { .. }));
     assert_eq!(left(&disk), (jobs + 1, true, Some(b"a vote".to_vec())));
 }
 
@@ -324,7 +302,7 @@ fn votes_reach_the_reserve_only_at_the_head() {
     };
     assert_eq!(stuck, jobs);
     assert!(votes > 4096 / 8 / 56, "more than the reserve: {votes}");
-    assert!(matches!(writer.close(), Err(CloseError::Full { job, .. }) if job == stuck));
+    assert_matches!(writer.close(), Err(CloseError::Full { job, .. }) if job == stuck);
     assert_eq!(left(&disk).0, records);
 
     let (disk, writer, tell) = spawn(patient());
@@ -373,6 +351,39 @@ fn a_failed_attempt_is_not_reported_as_space() {
     let told = tell
         .iter()
         .find(|done| !matches!(done, Completion::Durable(_)));
-    assert!(matches!(told, Some(Completion::Failed { .. })), "{told:?}");
+    assert_matches!(told, Some(Completion::Failed { .. }));
     drop(writer);
+}
+
+/// The writer keeps a batch for which there is no space, reports it once, and writes it when there
+/// is space.
+#[test]
+fn the_writer_waits_for_room() {
+    let limits = WriterOptions {
+        retry_full_after: Duration::from_millis(1),
+        ..WriterOptions::default()
+    };
+    let (disk, writer, tell) = spawn(limits);
+    (1..=40).for_each(|job| writer.submit(entry(job)).unwrap());
+    let mut durable = 0;
+    let mut waited = 0;
+    while durable < 40 {
+        match tell.recv().unwrap() {
+            Completion::Durable(commit) => durable = commit.job,
+            Completion::Full { job } => {
+                assert_eq!(job, durable + 1);
+                waited += 1;
+                if waited == 1 {
+                    // The compaction overtakes the waiting batch.
+                    assert!(writer.compact(durable));
+                } else {
+                    disk.set_capacity(None);
+                }
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+    assert!(waited >= 1);
+    writer.close().unwrap();
+    assert_eq!(open(&disk).last_index(), 40);
 }

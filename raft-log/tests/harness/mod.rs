@@ -33,6 +33,14 @@ pub(crate) fn append(bytes: usize) -> Op {
     }
 }
 
+/// Appends a record of this size, in a new term.
+pub(crate) fn append_in_new_term(bytes: usize) -> Op {
+    Op::Append {
+        bytes,
+        new_term: true,
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Commit(Vec<Op>),
@@ -201,18 +209,11 @@ fn batch(plan: &[Planned]) -> Batch<'_> {
             Planned::Truncate(index) => batch.truncate_from(*index),
             Planned::Snapshot(finished) => batch.snapshot(finished),
             Planned::Install(finished) => batch.install_snapshot(finished),
-            Planned::Append(
-                index,
-                Entry {
-                    term,
-                    kind,
-                    payload,
-                },
-            ) => batch.append(Record {
+            Planned::Append(index, entry) => batch.append(Record {
                 index: *index,
-                term: *term,
-                kind: *kind,
-                payload,
+                term: entry.term,
+                kind: entry.kind,
+                payload: &entry.payload,
             }),
         };
     }
@@ -234,8 +235,12 @@ pub(crate) fn options() -> Options {
 
 /// Segments of two pages. Recycling clears only the first, so the second keeps old bytes.
 pub(crate) fn two_pages() -> Options {
+    segments_of(8192)
+}
+
+pub(crate) fn segments_of(segment_bytes: u64) -> Options {
     Options {
-        segment_bytes: 8192,
+        segment_bytes,
         ..options()
     }
 }
@@ -291,6 +296,15 @@ pub(crate) fn run<F: Files>(
     close: bool,
 ) -> History {
     run_from(files, dir, options, steps, close, History::default())
+}
+
+/// Runs steps on a new disk without faults, and ends the process.
+pub(crate) fn build(options: &Options, steps: &[Step], close: bool) -> (SimDisk, History) {
+    let disk = SimDisk::new();
+    let history = run(&disk, &dir(), options, steps, close);
+    assert_eq!(history.error, None);
+    disk.kill();
+    (disk, history)
 }
 
 /// [`run`] on a disk with an earlier history.
@@ -517,22 +531,10 @@ pub(crate) fn check_recovery<F: Files>(
         return Err(format!("{names:?} with {:?}", recovery.snapshot));
     }
     for ops in [
-        &[
-            Op::Append {
-                bytes: 30,
-                new_term: false,
-            },
-            Op::Metadata(9),
-        ][..],
-        &[
-            Op::Truncate(2),
-            Op::Append {
-                bytes: 500,
-                new_term: true,
-            },
-        ][..],
+        [append(30), Op::Metadata(9)],
+        [Op::Truncate(2), append_in_new_term(500)],
     ] {
-        let plan = model.commit(ops, 99);
+        let plan = model.commit(&ops, 99);
         log.commit(&batch(&plan))
             .map_err(|error| format!("after recovery: {error}"))?;
     }

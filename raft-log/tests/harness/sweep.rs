@@ -2,15 +2,13 @@
 //! It fails again at every operation of the recovery. After each failure, the log must equal the
 //! model and stay usable.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io::Write;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_log::{Files, Log, Options, TrimmedTail};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
-use super::{Active, History, Step, check_recovery, dir, run_from};
+use super::{Active, History, Step, check_recovery, dir, read_model, run, run_from};
 
 /// Names the case to replay: `workload/operation/variant`, or
 /// `workload/operation/variant/operation/variant` for a failure during recovery. Operations are
@@ -19,9 +17,6 @@ pub(crate) const REPLAY: &str = "RAFT_LOG_CRASH";
 
 /// The number of random power failures at each operation.
 const SUBSETS: u64 = 8;
-
-/// The number of cases of all sweeps in this process.
-static ALL_CASES: AtomicU64 = AtomicU64::new(0);
 
 /// The operations that recycle a segment, in order.
 const RECYCLING: [&str; 4] = [
@@ -38,12 +33,11 @@ pub(crate) struct Tally {
     pub(crate) cases: u64,
     /// Cases with a power failure during recovery.
     pub(crate) in_recovery: u64,
-    /// Simulated power failures. Many of them leave the same disk.
-    pub(crate) tried: u64,
+
     /// Recoveries that removed an incomplete write.
     pub(crate) trims: u64,
-    /// The operations during which the power failed, by kind and file.
-    pub(crate) operations: BTreeMap<String, u64>,
+    /// The operations during which the power failed, in order, with the kind of their file.
+    pub(crate) operations: Vec<String>,
     /// Recycled files whose recycling was interrupted at each of its operations.
     pub(crate) recyclings: u64,
     /// Cases in which the current segment is recycled, with old bytes after the end of the log.
@@ -57,49 +51,31 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    pub(crate) fn add(&mut self, other: &Tally) {
-        self.cases += other.cases;
-        self.in_recovery += other.in_recovery;
-        self.tried += other.tried;
-        self.trims += other.trims;
-        self.recyclings += other.recyclings;
-        self.stale += other.stale;
-        self.stale_trims += other.stale_trims;
-        for (operation, count) in &other.operations {
-            *self.operations.entry(operation.clone()).or_default() += count;
+    pub(crate) fn print(&self, what: &str) {
+        println!(
+            "{what}: {} cases, {} in a recovery, {} trims, {} recyclings, {} stale, {} stale trims",
+            self.cases, self.in_recovery, self.trims, self.recyclings, self.stale, self.stale_trims
+        );
+    }
+
+    /// Checks that the power failed during each of these operations.
+    pub(crate) fn assert_reached(&self, operations: &[&str]) {
+        for operation in operations {
+            let is_reached = self.operations.iter().any(|found| found == operation);
+            assert!(is_reached, "never reached: {operation}");
         }
     }
 
-    /// Prints the result even if the test passes.
-    pub(crate) fn print(&self, what: &str) {
-        let all = ALL_CASES.fetch_add(self.cases, Ordering::Relaxed) + self.cases;
-        let line = format!(
-            "crash sweep, {what}: {} cases ({} of them in a recovery), {} power failures tried, {} trims; {} recyclings, {} cases with \
-             old bytes after the end, {} of them trimmed; power failed at {:?}; {all} cases so far\n",
-            self.cases,
-            self.in_recovery,
-            self.tried,
-            self.trims,
-            self.recyclings,
-            self.stale,
-            self.stale_trims,
-            self.operations
-        );
-        std::io::stderr().write_all(line.as_bytes()).unwrap();
-    }
-
-    /// Whether the power failed during an operation of this kind on this file.
-    pub(crate) fn reached(&self, operation: &str) -> bool {
-        self.operations.contains_key(operation)
-    }
-
-    /// Counts a power failure. `former` are the operations before it.
-    fn at(&mut self, operation: String, former: &[String]) {
-        let before = &former[former.len().saturating_sub(RECYCLING.len() - 1)..];
-        if before.iter().chain([&operation]).eq(RECYCLING.iter()) {
+    /// Counts a power failure during this operation.
+    fn at(&mut self, operation: String) {
+        self.operations.push(operation);
+        if self
+            .operations
+            .last_chunk::<4>()
+            .is_some_and(|last| *last == RECYCLING)
+        {
             self.recyclings += 1;
         }
-        *self.operations.entry(operation).or_default() += 1;
     }
 
     /// Checks whether recovery has cleared old bytes of a recycled segment.
@@ -136,10 +112,10 @@ fn name_last(disk: &SimDisk) -> String {
 /// A workload, on a disk that may have an earlier history.
 pub(crate) struct Sweep<'a, F: Files> {
     pub(crate) name: &'a str,
-    pub(crate) options: &'a Options,
-    pub(crate) base: &'a SimDisk,
-    pub(crate) start: &'a History,
-    pub(crate) steps: &'a [Step],
+    pub(crate) options: Options,
+    pub(crate) base: SimDisk,
+    pub(crate) start: History,
+    pub(crate) steps: Vec<Step>,
     /// Whether the power also fails during recovery.
     pub(crate) recoveries: bool,
     pub(crate) wrap: &'a dyn Fn(SimDisk) -> F,
@@ -155,33 +131,32 @@ struct Crash {
     history_hash: u64,
 }
 
-/// Tests a workload on an empty disk. Returns an error for the first case that fails.
-pub(crate) fn sweep<F: Files>(
-    wrap: impl Fn(SimDisk) -> F,
-    name: &str,
-    options: &Options,
-    steps: &[Step],
-) -> Result<Tally, String> {
-    Sweep {
-        name,
-        options,
-        base: &SimDisk::new(),
-        start: &History::default(),
-        steps,
-        recoveries: true,
-        wrap: &wrap,
+impl<'a, F: Files> Sweep<'a, F> {
+    /// A workload on an empty disk, with power failures during recovery too.
+    pub(crate) fn new(
+        name: &'a str,
+        options: Options,
+        steps: Vec<Step>,
+        wrap: &'a dyn Fn(SimDisk) -> F,
+    ) -> Self {
+        Sweep {
+            name,
+            options,
+            base: SimDisk::new(),
+            start: History::default(),
+            steps,
+            recoveries: true,
+            wrap,
+        }
     }
-    .run()
-}
 
-impl<F: Files> Sweep<'_, F> {
+    /// Returns an error for the first case that fails.
     pub(crate) fn run(&self) -> Result<Tally, String> {
         let mut tally = Tally::default();
         let mut operation = 1;
-        let mut former = Vec::new();
+
         while let Some(crash) = self.crash(operation)? {
-            tally.at(name_last(&crash.disk), &former);
-            former.push(name_last(&crash.disk));
+            tally.at(name_last(&crash.disk));
             for variant in 0..crash.losses.len() {
                 self.variant(&crash, variant, &mut tally)?;
             }
@@ -220,8 +195,8 @@ impl<F: Files> Sweep<'_, F> {
         let history = run_from(
             &files,
             &dir(),
-            self.options,
-            self.steps,
+            &self.options,
+            &self.steps,
             true,
             self.start.clone(),
         );
@@ -253,7 +228,6 @@ impl<F: Files> Sweep<'_, F> {
     /// recovery. Those have three variants, and at every eighth case all of them.
     fn variant(&self, crash: &Crash, variant: usize, tally: &mut Tally) -> Result<(), String> {
         let left = crash.lose(variant);
-        tally.tried += 1;
         if !self.check(crash, &left, variant, None, tally)? || !self.recoveries {
             return Ok(());
         }
@@ -262,7 +236,6 @@ impl<F: Files> Sweep<'_, F> {
             for (again, &keep) in recovery_losses(torn, all, at).iter().enumerate() {
                 let twice = torn.fork();
                 twice.restart(keep);
-                tally.tried += 1;
                 self.check(crash, &twice, variant, Some((at, again, keep)), tally)?;
             }
         }
@@ -298,7 +271,7 @@ impl<F: Files> Sweep<'_, F> {
         tally.cases += 1;
         tally.in_recovery += u64::from(nested.is_some());
         let files = (self.wrap)(left.fork());
-        match check_recovery(&files, &dir(), self.options, &crash.history) {
+        match check_recovery(&files, &dir(), &self.options, &crash.history) {
             Ok(trimmed) => {
                 tally.trims += u64::from(trimmed.is_some());
             }
@@ -352,4 +325,37 @@ fn recovery_losses(torn: &SimDisk, all: bool, operation: u64) -> Vec<Keep> {
         losses.extend(torn.power_losses(4, operation));
     }
     losses
+}
+
+/// Lets each operation of a workload fail once, and restarts the process. Everything acknowledged
+/// must be there. What the new process sees must survive a power failure, even if a failed sync has
+/// dropped it.
+pub(crate) fn fail_each_operation<F: Files>(
+    wrap: impl Fn(SimDisk) -> F,
+    options: &Options,
+    steps: &[Step],
+    fault: Fault,
+) -> Result<(), String> {
+    for operation in 1.. {
+        let disk = SimDisk::new();
+        disk.fail(operation, fault);
+        let history = run(&wrap(disk.clone()), &dir(), options, steps, true);
+        if disk.operations() < operation {
+            break;
+        }
+        let at = |error: String| format!("{fault:?} at operation {operation}: {error}");
+        disk.kill();
+        check_recovery(&wrap(disk.fork()), &dir(), options, &history).map_err(at)?;
+
+        let opened = Log::open_with(wrap(disk.clone()), &dir(), options.clone());
+        let (log, recovery) = opened.map_err(|error| at(error.to_string()))?;
+        let seen = History {
+            acknowledged: read_model(&log, Some(&recovery)).map_err(at)?,
+            boot: recovery.boot,
+            ..History::default()
+        };
+        disk.restart(Keep::Nothing);
+        check_recovery(&wrap(disk), &dir(), options, &seen).map_err(at)?;
+    }
+    Ok(())
 }
