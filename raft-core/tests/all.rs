@@ -21,4 +21,5 @@ mod partial_partitions;
 mod properties;
 mod random;
 mod slow_links;
+mod tables;
 mod wrong_numbers;

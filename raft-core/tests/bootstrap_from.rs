@@ -1,51 +1,25 @@
 //! A new cluster that starts with an existing state, such as a backup.
 
+use crate::harness::{identity, member, membership, short_timeouts};
 use bytes::Bytes;
 use raft_core::{
-    Boot, ClusterId, Config, Effect, Envelope, Identity, Incarnation, JobId, LogId, MemberId,
-    Membership, NodeId, Payload, PersistJob, Raft, Recovered, RoleName, Snapshot, StartError, Term,
+    Boot, Effect, Envelope, Identity, JobId, LogId, Payload, PersistJob, Raft, Recovered, RoleName,
+    Snapshot, StartError, Term,
 };
 
 /// The last entry that the state covers.
 const BEGINNING: LogId = LogId::new(1_000_120, 1);
 
-fn member(node: u64) -> MemberId {
-    MemberId {
-        node: NodeId(node),
-        incarnation: Incarnation(node),
-    }
-}
-
-fn identity(node: u64) -> Identity {
-    Identity {
-        cluster: ClusterId([1; 16]),
-        member: member(node),
-        boot: Boot(1),
-    }
-}
-
-fn config() -> Config {
-    Config {
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 3,
-        ..Config::new(1)
-    }
-}
-
-fn voters(nodes: &[u64]) -> Membership {
-    Membership::of_voters(nodes.iter().map(|&node| (member(node), Bytes::new()))).unwrap()
-}
-
 fn beginning(nodes: &[u64]) -> Snapshot {
     Snapshot {
         last: BEGINNING,
-        membership: voters(nodes),
+        membership: membership(nodes.to_vec()),
         membership_at: BEGINNING,
     }
 }
 
 fn founder(node: u64, nodes: &[u64]) -> Raft {
-    Raft::bootstrap_from(config(), identity(node), beginning(nodes)).unwrap()
+    Raft::bootstrap_from(short_timeouts(1), identity(node), beginning(nodes)).unwrap()
 }
 
 /// Returns the node's writes and messages.
@@ -114,7 +88,7 @@ fn what_the_first_job_leaves_on_the_disk_can_be_recovered_from() {
     let (jobs, _) = drain(&mut raft);
     assert_eq!(jobs[0].id, JobId(1));
     let recovered = Raft::recover(
-        config(),
+        short_timeouts(1),
         Recovered {
             identity: Identity {
                 boot: Boot(2),
@@ -131,12 +105,12 @@ fn what_the_first_job_leaves_on_the_disk_can_be_recovered_from() {
     );
     let recovered = recovered.unwrap();
     assert_eq!(recovered.commit(), BEGINNING.index);
-    assert_eq!(recovered.status().membership, voters(&[1, 2, 3]));
+    assert_eq!(recovered.status().membership, membership(1..=3));
 }
 
 #[test]
 fn what_cannot_begin_a_cluster_is_refused() {
-    let start = |snapshot| Raft::bootstrap_from(config(), identity(1), snapshot).map(drop);
+    let start = |snapshot| Raft::bootstrap_from(short_timeouts(1), identity(1), snapshot).map(drop);
     let earlier = Snapshot {
         membership_at: LogId::new(3, 1),
         ..beginning(&[1])

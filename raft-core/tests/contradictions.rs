@@ -1,66 +1,19 @@
-//! Contradictory envelopes and disks, and events at bad moments. Each test is for a former bug that
+//! Contradictory envelopes, and events at bad moments. Each test is for a former bug that
 //! the random attack in `hostile.rs` had not found.
 
+use crate::harness::{envelope, identity, member, membership, request, short_timeouts};
 use bytes::Bytes;
 use raft_core::{
-    Boot, ChangeStep, ClusterId, Config, Effect, Entry, Envelope, HardState, Identity, Incarnation,
-    Index, JobId, LogId, MemberId, MemberRole, Membership, MembershipChange, Message, NodeId,
-    Payload, Raft, RecoverError, Recovered, RequestId, RoleName, Sender, Snapshot, Term,
+    ChangeStep, Effect, Entry, Envelope, Incarnation, Index, JobId, LogId, MemberId, MemberRole,
+    MembershipChange, Message, NodeId, Payload, Raft, RoleName, Snapshot,
 };
-
-const CLUSTER: ClusterId = ClusterId([1; 16]);
-
-fn member(node: u64, incarnation: u64) -> MemberId {
-    MemberId {
-        node: NodeId(node),
-        incarnation: Incarnation(incarnation),
-    }
-}
-
-fn identity(node: u64) -> Identity {
-    Identity {
-        cluster: CLUSTER,
-        member: member(node, node),
-        boot: Boot(1),
-    }
-}
-
-fn config() -> Config {
-    Config {
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 3,
-        ..Config::new(1)
-    }
-}
-
-fn voters(nodes: &[u64]) -> Membership {
-    let members = nodes.iter().map(|&node| (member(node, node), Bytes::new()));
-    Membership::of_voters(members).unwrap()
-}
-
-fn envelope(from: u64, term: u64, message: Message) -> Envelope {
-    Envelope {
-        cluster: CLUSTER,
-        from: Sender {
-            member: member(from, from),
-            boot: Boot(1),
-        },
-        to: member(1, 1),
-        term: Term(term),
-        message,
-    }
-}
-
-fn request(number: u64) -> RequestId {
-    RequestId {
-        boot: Boot(1),
-        number,
-    }
-}
 
 fn promotable(incarnation: u64) -> ChangeStep {
     ChangeStep::Add {
-        member: member(4, incarnation),
+        member: MemberId {
+            incarnation: Incarnation(incarnation),
+            ..member(4)
+        },
         context: Bytes::new(),
         role: MemberRole::Promotable,
         priority: 0,
@@ -84,7 +37,7 @@ fn drive(raft: &mut Raft, mut held: Option<&mut Option<JobId>>, applies: bool) -
             Effect::FetchLog(job) => {
                 let founding = Entry {
                     id: LogId::new(1, 1),
-                    payload: Payload::Membership(voters(&[1])),
+                    payload: Payload::Membership(membership([1])),
                 };
                 raft.fetched(job.id, vec![founding]);
             }
@@ -96,7 +49,7 @@ fn drive(raft: &mut Raft, mut held: Option<&mut Option<JobId>>, applies: bool) -
 }
 
 fn leader_alone() -> Raft {
-    let mut raft = Raft::bootstrap(config(), identity(1), voters(&[1])).unwrap();
+    let mut raft = Raft::bootstrap(short_timeouts(1), identity(1), membership([1])).unwrap();
     drive(&mut raft, None, true);
     while raft.role() != RoleName::Leader {
         raft.tick(1);
@@ -108,7 +61,7 @@ fn leader_alone() -> Raft {
 /// A leader sends a snapshot that contradicts its own appends. This must not cause a panic.
 #[test]
 fn a_snapshot_inside_what_was_verified() {
-    let mut raft = Raft::bootstrap(config(), identity(1), voters(&[1, 2, 3])).unwrap();
+    let mut raft = Raft::bootstrap(short_timeouts(1), identity(1), membership([1, 2, 3])).unwrap();
     drive(&mut raft, None, true);
     let command = |index| Entry {
         id: LogId::new(index, 5),
@@ -124,7 +77,7 @@ fn a_snapshot_inside_what_was_verified() {
     drive(&mut raft, None, true);
     let snapshot = Snapshot {
         last: LogId::new(20, 4),
-        membership: voters(&[1, 2, 3]),
+        membership: membership([1, 2, 3]),
         membership_at: LogId::new(1, 1),
     };
     let id = request(2);
@@ -139,11 +92,8 @@ fn a_snapshot_inside_what_was_verified() {
 #[test]
 fn catching_up_is_not_inherited() {
     let mut raft = leader_alone();
-    let joined = Identity {
-        member: member(4, 4),
-        ..identity(4)
-    };
-    let mut four = Raft::join(config(), joined).unwrap();
+
+    let mut four = Raft::join(short_timeouts(1), identity(4)).unwrap();
     let at = raft.status().membership_at;
     raft.change_membership(MembershipChange::of(promotable(4)), at)
         .unwrap();
@@ -166,7 +116,7 @@ fn catching_up_is_not_inherited() {
     // In one batch of inputs, the disk answers and node 4 is replaced.
     raft.persisted(held.unwrap()).unwrap();
     let at = raft.status().membership_at;
-    let steps = vec![ChangeStep::Remove(member(4, 4)), promotable(40)];
+    let steps = vec![ChangeStep::Remove(member(4)), promotable(40)];
     raft.change_membership(MembershipChange { steps }, at)
         .unwrap();
     for _ in 0..50 {
@@ -175,37 +125,6 @@ fn catching_up_is_not_inherited() {
     }
     assert_eq!(raft.membership().voters(), [NodeId(1)]);
     assert_eq!(raft.role(), RoleName::Leader);
-}
-
-/// A snapshot with a membership from after its end is refused, and so is one without voters.
-#[test]
-fn a_snapshot_that_cannot_be_is_not_recovered() {
-    let disk = |membership: Membership, membership_at| Recovered {
-        identity: identity(1),
-        hard_state: HardState {
-            term: Term(3),
-            voted_for: None,
-            commit: Index(10),
-            claim: None,
-        },
-        base: LogId::new(10, 2),
-        snapshot: Some(Snapshot {
-            last: LogId::new(10, 2),
-            membership,
-            membership_at,
-        }),
-        runs: Vec::new(),
-        last: Index(10),
-        memberships: Vec::new(),
-        applied: Index(10),
-    };
-    let recover = |membership, at| Raft::recover(config(), disk(membership, at)).map(|_| ());
-    let refused = Err(RecoverError::BadSnapshot(LogId::new(10, 2)));
-    let new = Raft::join(config(), identity(4)).unwrap();
-    let nobody = new.membership().clone();
-    assert_eq!(recover(voters(&[1, 2]), LogId::new(10, 2)), Ok(()));
-    assert_eq!(recover(voters(&[1, 2]), LogId::new(50, 2)), refused);
-    assert_eq!(recover(nobody, LogId::new(10, 2)), refused);
 }
 
 /// Members request read indexes while the leader's state machine hangs. Answered requests must not

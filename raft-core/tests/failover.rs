@@ -24,9 +24,7 @@ enum Notice {
 /// each follower has one entry more than the one before it.
 fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, notice: Notice) -> u64 {
     let mut network = SlowNetwork::new(Cluster::founded(Config::new(seed), nodes), 1);
-    while network.cluster.leader().is_none() {
-        network.step();
-    }
+    network.elect();
     // The leader may die at any time between two heartbeats.
     network.steps(50 + seed % 10);
     let leader = network.leader();
@@ -54,10 +52,7 @@ fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, notice: Notice) ->
                 .leader_presumed_dead(heartbeat);
         }
     }
-    while network.cluster.leader().is_none() {
-        network.step();
-        assert!(network.now < died_at + 100 * TIMEOUT, "no leader");
-    }
+    network.elect();
     network.now - died_at
 }
 
@@ -124,9 +119,7 @@ impl SlowDisk {
 fn ticks_with_slow_disks(seed: u64) -> u64 {
     let mut network = SlowNetwork::new(Cluster::founded(Config::new(seed), 5), 10);
     network.jitter = 5;
-    while network.cluster.leader().is_none() {
-        network.step();
-    }
+    network.elect();
     network.steps(50 + seed % 10);
     let leader = network.leader();
     let term = network.cluster.raft(leader).term();

@@ -5,8 +5,6 @@
 //! writes the new effects. It does not change the `expect` lines. `tests/golden/README.md` explains
 //! the commands.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use std::error::Error;
 use std::fmt::Write as _;
 

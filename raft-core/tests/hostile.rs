@@ -4,11 +4,10 @@
 //!
 //! `attack/mod.rs` describes the checks, which the fuzzer uses too.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use std::collections::BTreeSet;
 
 use crate::attack::{Fetched, Input, Mark, decode, member, run};
+use crate::harness::request;
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -58,7 +57,7 @@ proptest! {
     /// the vote of the third one is enough (F-M7).
     #[test]
     fn one_voter_cannot_remove_a_node(lies in prop::collection::vec((log_id(), 0u32..4), 1..60)) {
-        let id = RequestId { boot: Boot(1), number: 1 };
+        let id = request(1);
         let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];
         for (at, ticks) in lies {
             inputs.push(Input::Tick(ticks));
@@ -84,8 +83,7 @@ fn elected() -> Vec<Input> {
 
 /// Inputs in which both other voters say that the node was removed.
 fn removed() -> Vec<Input> {
-    let (boot, number) = (Boot(1), 1);
-    let (id, at) = (RequestId { boot, number }, LogId::new(5, 1));
+    let (id, at) = (request(1), LogId::new(5, 1));
     let says = |voter| Input::Hear(voter, 0, Message::NotAMember { id, at });
     // They answer its requests for votes.
     let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];

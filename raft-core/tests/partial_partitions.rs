@@ -6,8 +6,8 @@
 //!
 //! `RAFT_SEED=n` runs one seed, and `RAFT_SEEDS=n` runs more of them.
 
-use crate::harness::Cluster;
-use raft_core::{Config, Outcome};
+use crate::harness::{Cluster, seeds, short_timeouts};
+use raft_core::Outcome;
 
 /// Five nodes, and the links between them: first those in both directions, then those in one.
 struct Network {
@@ -78,23 +78,13 @@ fn cut(cluster: &mut Cluster, network: &Network) {
     }
 }
 
-fn run(cluster: &mut Cluster, ticks: u32) {
-    for _ in 0..ticks {
-        for id in cluster.ids() {
-            cluster.tick(id, 1);
-        }
-        cluster.settle();
-    }
-    cluster.take_trace();
-}
-
 /// Whether the cluster can commit a command.
 fn commits(cluster: &mut Cluster) -> bool {
     for id in cluster.ids() {
         let Ok(numbers) = cluster.propose(id, &["x"]) else {
             continue;
         };
-        run(cluster, 8);
+        cluster.run(8);
         if matches!(
             cluster.nodes[&id].outcomes.get(&numbers[0]),
             Some(Outcome::Committed(_))
@@ -107,30 +97,22 @@ fn commits(cluster: &mut Cluster) -> bool {
 
 /// Elects `leader`, cuts the links, and checks that a leader appears, commits, and stays.
 fn check(seed: u64, network: &Network, leader: u64) {
-    let config = Config {
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 3,
-        ..Config::new(seed)
-    };
-    let mut cluster = Cluster::founded(config, 5);
-    while cluster.leader().is_none() {
-        run(&mut cluster, 1);
-    }
-    let first = cluster.leader().unwrap();
+    let mut cluster = Cluster::founded(short_timeouts(seed), 5).without_trace();
+    let first = cluster.run_until_leader();
     if first != leader {
         cluster.transfer(first, Some(leader)).unwrap();
     }
-    run(&mut cluster, 12);
+    cluster.run(12);
     assert_eq!(cluster.leader(), Some(leader));
 
     cut(&mut cluster, network);
-    run(&mut cluster, 150);
+    cluster.run(150);
     assert!(commits(&mut cluster), "nothing is committed");
     let elections = cluster.checker.elections;
-    run(&mut cluster, 300);
+    cluster.run(300);
     assert!(commits(&mut cluster), "nothing is committed later");
     cluster.cut.clear();
-    run(&mut cluster, 100);
+    cluster.run(100);
     assert!(commits(&mut cluster), "nothing is committed in the end");
     let more = cluster.checker.elections - elections;
     assert_eq!(more, 0, "{more} more leaders in 40 timeouts");
@@ -138,12 +120,7 @@ fn check(seed: u64, network: &Network, leader: u64) {
 
 #[test]
 fn a_healthy_majority_has_a_leader_and_keeps_it() {
-    let env = |name: &str| std::env::var(name).ok().map(|value| value.parse().unwrap());
-    let seeds = match env("RAFT_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..env("RAFT_SEEDS").unwrap_or(2),
-    };
-    for seed in seeds {
+    for seed in seeds(2) {
         for network in &NETWORKS {
             for leader in 1..=5 {
                 let result = std::panic::catch_unwind(|| check(seed, network, leader));

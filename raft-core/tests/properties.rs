@@ -3,19 +3,10 @@
 //! Majorities and the search in a single log are tested next to their code. `tests/tables` tests
 //! votes and appends for all small logs.
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, short_timeouts};
+use crate::tables::{logs, terms_on_disk};
 use proptest::prelude::*;
-use raft_core::{
-    AppendResult, Config, Envelope, HardState, Index, LogId, MemberId, Message, RoleName,
-};
-
-fn config(seed: u64) -> Config {
-    Config {
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 3,
-        ..Config::new(seed)
-    }
-}
+use raft_core::{AppendResult, Envelope, HardState, Index, LogId, MemberId, Message, RoleName};
 
 // ---- comparing two logs ----
 
@@ -42,7 +33,7 @@ fn terms_of(log: &[u64]) -> usize {
 fn repairs(leader: &[u64], follower: &[u64]) {
     let logs = [leader.to_vec(), follower.to_vec(), leader.to_vec()];
     let term = 9;
-    let mut cluster = Cluster::scripted(config(7), &logs, &[term; 3]);
+    let mut cluster = Cluster::scripted(short_timeouts(7), &logs, &[term; 3]);
     while cluster.leader() != Some(1) {
         if cluster.net.is_empty() {
             cluster.tick(1, 1);
@@ -83,29 +74,13 @@ fn repairs(leader: &[u64], follower: &[u64]) {
         cluster.tick(1, 1);
         cluster.settle();
     }
-    let log: Vec<u64> = cluster.nodes[&2]
-        .disk
-        .log
-        .iter()
-        .map(|entry| entry.id.term.0)
-        .collect();
-    assert_eq!(log, [leader, &[term + 1]].concat());
+    assert_eq!(terms_on_disk(&cluster, 2), [leader, &[term + 1]].concat());
 }
 
 /// Repairs every combination of two logs, with up to four entries in three terms.
 #[test]
 fn every_small_log_is_repaired() {
-    let mut logs: Vec<Vec<u64>> = vec![Vec::new()];
-    let mut longest = logs.clone();
-    for _ in 0..4 {
-        longest = longest
-            .iter()
-            .flat_map(|log| {
-                (log.last().copied().unwrap_or(1)..=3).map(|term| [&log[..], &[term]].concat())
-            })
-            .collect();
-        logs.extend(longest.iter().cloned());
-    }
+    let logs = logs(4, 3);
     let mut pairs = 0;
     for leader in &logs {
         for follower in logs.iter().filter(|log| may_coexist(leader, log)) {
@@ -195,7 +170,7 @@ fn deliver_one(cluster: &mut Cluster, old: &mut Vec<Envelope>) -> bool {
 
 /// Runs a history. Returns an idle cluster with a leader, and all messages that were sent.
 fn history(seed: u64, deeds: &[Deed]) -> (Cluster, Vec<Envelope>) {
-    let mut cluster = Cluster::founded(config(seed), 3);
+    let mut cluster = Cluster::founded(short_timeouts(seed), 3);
     let mut old = Vec::new();
     for (number, &deed) in deeds.iter().enumerate() {
         match deed {

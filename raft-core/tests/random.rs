@@ -5,8 +5,8 @@
 //! a leader, commit, and have equal logs. `RAFT_SEED=n` repeats one run, and `RAFT_SEEDS=n` makes
 //! more of them. F-M2, F-M6, F-M7, F-N1, F-N2, F-P2, F-P14, F-S1, F-S4, F-S12.
 
-use crate::harness::{Checker, Cluster};
-use raft_core::{Config, Envelope, RoleName, SnapshotPolicy};
+use crate::harness::{Checker, Cluster, seeds, short_timeouts};
+use raft_core::{Envelope, RoleName, SnapshotPolicy};
 
 /// A small random generator: xorshift64*.
 pub(crate) struct Rng(u64);
@@ -49,9 +49,7 @@ const NODES_MAX: u64 = 7;
 
 fn run(seed: u64) -> [u64; 6] {
     let mut rng = Rng::new(seed);
-    let mut config = Config::new(seed);
-    config.election_timeout_ticks = 10;
-    config.heartbeat_ticks = 3;
+    let mut config = short_timeouts(seed);
     config.log_cache_bytes_max = [1, 200, 1 << 20][rng.below(3) as usize];
     config.batch_bytes_max = [1, 100, 1 << 20][rng.below(3) as usize];
     config.inflight_appends_max = 1 + rng.below(4) as usize;
@@ -83,11 +81,10 @@ fn run(seed: u64) -> [u64; 6] {
         damage: pick(100),
     };
 
-    let mut cluster = Cluster::founded(config, nodes);
+    let mut cluster = Cluster::founded(config, nodes).without_trace();
     let mut old: Vec<Envelope> = Vec::new();
     for step in 0..1500 {
         one_step(&mut cluster, &mut rng, &faults, &mut old, step);
-        cluster.take_trace();
         if step % 50 == 0 {
             Checker::check_memberships(&cluster.nodes);
         }
@@ -293,15 +290,6 @@ fn read_everywhere(cluster: &mut Cluster, leader: u64) -> Vec<(u64, u64)> {
         .collect()
 }
 
-/// Lets a tick pass on all nodes, and delivers all messages.
-fn round(cluster: &mut Cluster) {
-    for id in cluster.ids() {
-        cluster.tick(id, 1);
-    }
-    cluster.settle();
-    cluster.take_trace();
-}
-
 /// Ends all faults, except for full disks and nodes that clients cannot connect to.
 fn heal(cluster: &mut Cluster) {
     cluster.cut.clear();
@@ -324,12 +312,10 @@ fn read_on_full_disks(cluster: &mut Cluster) {
     for id in cluster.ids() {
         cluster.raft(id).storage_full(true);
     }
-    for _ in 0..200 {
-        round(cluster);
-    }
+    cluster.run(200);
     let leader = cluster.leader().expect("full disks elect a leader");
     let read = cluster.read(leader).unwrap();
-    round(cluster);
+    cluster.run(1);
     let answered = cluster.nodes[&leader].reads.get(&read);
     assert_eq!(
         answered,
@@ -348,12 +334,10 @@ fn make_room(cluster: &mut Cluster) {
     }
     // Wait for consequences of earlier faults. For example, a leader may still notice that it was
     // replaced.
-    for _ in 0..40 {
-        round(cluster);
-    }
+    cluster.run(40);
     let mut rounds = 0;
     while !is_settled(cluster) {
-        round(cluster);
+        cluster.run(1);
         rounds += 1;
         // Damage hits any number of nodes here, so no node may be left that can be elected.
         let has_claim = |node: &crate::harness::Node| node.disk.hard_state.claim.is_some();
@@ -368,7 +352,7 @@ fn make_room(cluster: &mut Cluster) {
     }
     let leader = loop {
         let Some(leader) = cluster.leader() else {
-            round(cluster);
+            cluster.run(1);
             continue;
         };
         if cluster.propose(leader, &["last"]).is_ok() {
@@ -376,9 +360,7 @@ fn make_room(cluster: &mut Cluster) {
         }
     };
     let reads = read_everywhere(cluster, leader);
-    for _ in 0..60 {
-        round(cluster);
-    }
+    cluster.run(60);
     let leader_now = cluster.leader().unwrap();
     assert_eq!(leader_now, leader, "the lead changed hands in calm");
     for (id, read) in reads {
@@ -414,15 +396,7 @@ fn make_room(cluster: &mut Cluster) {
 
 #[test]
 fn safety_at_every_step_and_progress_in_calm() {
-    let env = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .map(|value| value.parse::<u64>().expect("a number"))
-    };
-    let seeds = match env("RAFT_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..env("RAFT_SEEDS").unwrap_or(60),
-    };
+    let seeds = seeds(60);
     let count = seeds.end - seeds.start;
     let mut sums = [0; 6];
     for seed in seeds {

@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, envelope, identity, membership, request};
 use bytes::Bytes;
 use raft_core::{
-    Config, Effect, Entry, Envelope, JobId, LogId, Message, Payload, ProposeError, Raft, Recovered,
-    RoleName,
+    Boot, Config, Effect, Entry, Envelope, HardState, Identity, Index, JobId, LogId, Message,
+    Payload, ProposeError, Raft, Recovered, RoleName, Snapshot, Term,
 };
 
 /// A cluster in which each message takes `delay` ticks, and up to `jitter` more. So messages can
@@ -24,7 +24,7 @@ pub(crate) struct SlowNetwork {
 impl SlowNetwork {
     pub(crate) fn new(cluster: Cluster, delay: u64) -> Self {
         Self {
-            cluster,
+            cluster: cluster.without_trace(),
             now: 0,
             delay,
             jitter: 0,
@@ -56,7 +56,6 @@ impl SlowNetwork {
                 self.collect();
             }
         }
-        self.cluster.take_trace();
     }
 
     fn collect(&mut self) {
@@ -70,6 +69,15 @@ impl SlowNetwork {
             let at = self.now + self.delay + late % (self.jitter + 1);
             let place = self.on_its_way.partition_point(|(other, _)| *other <= at);
             self.on_its_way.insert(place, (at, envelope));
+        }
+    }
+
+    /// Steps until a node leads.
+    pub(crate) fn elect(&mut self) {
+        let began = self.now;
+        while self.cluster.leader().is_none() {
+            self.step();
+            assert!(self.now < began + 5000, "no leader");
         }
     }
 
@@ -87,10 +95,7 @@ fn a_follower_is_repaired_whatever_the_round_trip() {
         // The default settings: an election timeout of 100 ticks, and a heartbeat interval of 10.
         let mut network = SlowNetwork::new(Cluster::founded(Config::new(7), 3), delay);
         network.cluster.crash(3, 9);
-        while network.cluster.leader().is_none() {
-            network.step();
-            assert!(network.now < 5000, "no leader");
-        }
+        network.elect();
         network.steps(100);
         let leader = network.leader();
         for i in 0..20 {
@@ -120,9 +125,7 @@ fn a_follower_is_repaired_whatever_the_round_trip() {
 fn a_long_way_is_no_loss() {
     for delay in [4, 8, 16, 20] {
         let mut network = SlowNetwork::new(Cluster::founded(Config::new(7), 3), delay);
-        while network.cluster.leader().is_none() {
-            network.step();
-        }
+        network.elect();
         network.steps(300);
         let leader = network.leader();
         let before = network.appends;
@@ -149,9 +152,7 @@ fn a_long_way_is_no_loss() {
 fn overtaking_is_no_loss() {
     for seed in 0..20 {
         let mut network = SlowNetwork::new(Cluster::founded(Config::new(seed), 3), 1);
-        while network.cluster.leader().is_none() {
-            network.step();
-        }
+        network.elect();
         network.steps(100);
         let leader = network.leader();
         (network.jitter, network.sent) = (4, seed << 20);
@@ -183,9 +184,7 @@ fn ticks_until_replicated(network: &mut SlowNetwork, leader: u64) -> u64 {
 
 fn leader_of_one(config: Config) -> Raft {
     let mut cluster = Cluster::founded(config, 1);
-    while cluster.leader().is_none() {
-        cluster.tick(1, 1);
-    }
+    cluster.run_until_leader();
     cluster.node(1).raft.take().unwrap()
 }
 
@@ -235,21 +234,13 @@ fn the_first_batch_is_bounded_too() {
 /// F-O8.
 #[test]
 fn held_messages_are_bounded() {
-    let mut cluster = Cluster::founded(Config::new(7), 3);
-    let mut rounds = 0;
-    while cluster.leader().is_none() {
-        cluster.ids().into_iter().for_each(|id| cluster.tick(id, 1));
-        cluster.settle();
-        rounds += 1;
-        assert!(rounds < 1000, "no leader");
-    }
-    let leader = cluster.leader().unwrap();
+    let mut cluster = Cluster::founded(Config::new(7), 3).without_trace();
+    let leader = cluster.run_until_leader();
     let follower = cluster.ids().into_iter().find(|&id| id != leader).unwrap();
     cluster.node(follower).hold = true;
     for i in 0..6000 {
         cluster.propose(leader, &[&format!("v{i}")]).unwrap();
         cluster.settle();
-        cluster.take_trace();
     }
     let held = cluster.raft(follower).status().held_messages;
     assert!((1..=4096).contains(&held), "{held} envelopes wait");
@@ -267,55 +258,42 @@ fn the_tail_is_bounded_while_a_node_replays() {
         ..Config::new(7)
     };
     let disk = Recovered {
-        identity: raft_core::Identity {
-            cluster: crate::harness::CLUSTER,
-            member: crate::harness::member(1),
-            boot: raft_core::Boot(2),
+        identity: Identity {
+            boot: Boot(2),
+            ..identity(1)
         },
-        hard_state: raft_core::HardState {
-            term: raft_core::Term(1),
+        hard_state: HardState {
+            term: Term(1),
             voted_for: None,
-            commit: raft_core::Index(100),
+            commit: Index(100),
             claim: None,
         },
         base: LogId::ZERO,
-        snapshot: Some(raft_core::Snapshot {
+        snapshot: Some(Snapshot {
             last: LogId::ZERO,
-            membership: crate::harness::membership(1..=3),
+            membership: membership(1..=3),
             membership_at: LogId::ZERO,
         }),
-        runs: vec![(raft_core::Index(1), raft_core::Term(1))],
-        last: raft_core::Index(100),
+        runs: vec![(Index(1), Term(1))],
+        last: Index(100),
         memberships: Vec::new(),
-        applied: raft_core::Index::ZERO,
+        applied: Index::ZERO,
     };
     let mut raft = Raft::recover(config, disk).unwrap();
     let payload = Payload::Command(Bytes::from(vec![0; 1000]));
     let held_back = |raft: &Raft| raft.status().log_cache_bytes;
     for index in 101..2000u64 {
-        let envelope = Envelope {
-            cluster: crate::harness::CLUSTER,
-            from: raft_core::Sender {
-                member: crate::harness::member(2),
-                boot: raft_core::Boot(1),
-            },
-            to: crate::harness::member(1),
-            term: raft_core::Term(1),
-            message: Message::AppendRequest {
-                id: raft_core::RequestId {
-                    boot: raft_core::Boot(1),
-                    number: index,
-                },
-                prev: LogId::new(index - 1, 1),
-                entries: vec![Entry {
-                    id: LogId::new(index, 1),
-                    payload: payload.clone(),
-                }]
-                .into(),
-                commit: raft_core::Index(index),
-            },
+        let entry = Entry {
+            id: LogId::new(index, 1),
+            payload: payload.clone(),
         };
-        raft.receive(envelope).unwrap();
+        let append = Message::AppendRequest {
+            id: request(index),
+            prev: LogId::new(index - 1, 1),
+            entries: vec![entry].into(),
+            commit: Index(index),
+        };
+        raft.receive(envelope(2, 1, append)).unwrap();
         while let Some(effect) = raft.next_effect() {
             if let Effect::Persist(job) = effect {
                 raft.persisted(job.id).unwrap();
@@ -338,13 +316,7 @@ fn a_leader_with_a_slow_disk_keeps_a_bounded_tail() {
     config.uncommitted_bytes_max = BYTES_MAX;
     config.log_cache_bytes_max = BYTES_MAX;
     let mut cluster = Cluster::founded(config, 3);
-    while cluster.leader().is_none() {
-        for id in cluster.ids() {
-            cluster.tick(id, 1);
-        }
-        cluster.settle();
-    }
-    let leader = cluster.leader().unwrap();
+    let leader = cluster.run_until_leader();
     cluster.node(leader).hold = true;
     let value = "x".repeat(1000);
     let mut accepted = 0;
@@ -366,7 +338,6 @@ fn a_leader_with_a_slow_disk_keeps_a_bounded_tail() {
             "{} bytes are in memory after {accepted} commands",
             status.log_cache_bytes
         );
-        cluster.take_trace();
     }
     assert!((200..=300).contains(&accepted), "{accepted} were accepted");
 }
@@ -377,13 +348,7 @@ fn a_leader_with_a_slow_disk_keeps_a_bounded_tail() {
 fn a_full_voter_takes_only_what_its_reserve_holds() {
     for (commands, taken) in [(10, true), (20, false)] {
         let mut cluster = Cluster::founded(Config::new(7), 3);
-        while cluster.leader().is_none() {
-            for id in cluster.ids() {
-                cluster.tick(id, 1);
-            }
-            cluster.settle();
-        }
-        let leader = cluster.leader().unwrap();
+        let leader = cluster.run_until_leader();
         let value = "x".repeat(1000);
         cluster
             .propose(leader, &vec![value.as_str(); commands])

@@ -1,29 +1,11 @@
 //! A single envelope with a much too high term or boot does no lasting harm.
 
 use crate::harness::handwritten::{Fields, handwritten};
-use crate::harness::{CLUSTER, Cluster, member};
-use raft_core::{Boot, Config, Envelope, Index, LogId, Rejected, RequestId, Sender, Term};
+use crate::harness::{CLUSTER, Cluster, member, short_timeouts};
+use raft_core::{Boot, Envelope, Index, LogId, Rejected, RequestId, Sender, Term};
 
 /// The highest valid term.
 const TERM_MAX: u64 = (1 << 62) - 1;
-
-fn config() -> Config {
-    Config {
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 3,
-        ..Config::new(1)
-    }
-}
-
-fn run(cluster: &mut Cluster, ticks: u64) {
-    for _ in 0..ticks {
-        for id in cluster.ids() {
-            cluster.tick(id, 1);
-        }
-        cluster.settle();
-        cluster.take_trace();
-    }
-}
 
 /// Messages from node 3 to node 1, with this boot and term.
 fn envelope(kind: &str, boot: u64, term: u64) -> Envelope {
@@ -57,12 +39,12 @@ fn envelope(kind: &str, boot: u64, term: u64) -> Envelope {
 /// Checks that the cluster commits a command on all three nodes, and that many more terms are
 /// possible.
 fn assert_well(cluster: &mut Cluster, what: &str) {
-    run(cluster, 100);
+    cluster.run(100);
     let leader = cluster
         .leader()
         .unwrap_or_else(|| panic!("{what}: no leader"));
     cluster.propose(leader, &["after"]).unwrap();
-    run(cluster, 20);
+    cluster.run(20);
     for id in cluster.ids() {
         let status = cluster.raft(id).status();
         assert_eq!(
@@ -98,8 +80,8 @@ fn one_wrong_term_does_no_lasting_harm() {
         "heartbeat-response",
         "read-response",
     ] {
-        let mut cluster = Cluster::scripted(config(), &[vec![1], vec![1], vec![1]], &[]);
-        run(&mut cluster, 30);
+        let mut cluster = Cluster::scripted(short_timeouts(1), &[vec![1], vec![1], vec![1]], &[]);
+        cluster.run(30);
         let boot = cluster.nodes[&3].boot;
         let _ = cluster.raft(1).receive(envelope(kind, boot, TERM_MAX));
         cluster.drain(1);
@@ -112,7 +94,8 @@ fn one_wrong_term_does_no_lasting_harm() {
 fn a_node_that_is_any_number_of_terms_behind_catches_up() {
     for behind in [1 << 10, 1 << 24] {
         let terms = [behind, behind, 1];
-        let mut cluster = Cluster::scripted(config(), &[vec![1], vec![1], vec![1]], &terms);
+        let mut cluster =
+            Cluster::scripted(short_timeouts(1), &[vec![1], vec![1], vec![1]], &terms);
         assert_well(&mut cluster, &format!("{behind} terms behind"));
         assert!(cluster.raft(3).status().term.0 > behind);
     }
@@ -120,8 +103,8 @@ fn a_node_that_is_any_number_of_terms_behind_catches_up() {
 
 #[test]
 fn one_wrong_boot_shuts_nobody_out() {
-    let mut cluster = Cluster::scripted(config(), &[vec![1], vec![1], vec![1]], &[]);
-    run(&mut cluster, 30);
+    let mut cluster = Cluster::scripted(short_timeouts(1), &[vec![1], vec![1], vec![1]], &[]);
+    cluster.run(30);
     let term = cluster.raft(1).status().term.0;
     let result = cluster.raft(1).receive(envelope("read", u64::MAX, term));
     assert_eq!(result, Err(Rejected::Malformed));

@@ -334,11 +334,6 @@ impl Checker {
         }
     }
 
-    /// The committed entries, as far as any node knows them.
-    pub fn committed(&self) -> impl Iterator<Item = &Entry> {
-        self.committed.values()
-    }
-
     /// I3: if two disks have the same entry, all entries before it are equal.
     pub fn check_log_matching(nodes: &BTreeMap<u64, Node>) {
         let disks: Vec<_> = nodes.values().map(|node| &node.disk).collect();

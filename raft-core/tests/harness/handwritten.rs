@@ -86,11 +86,6 @@ pub fn handwritten(kind: &str, id: RequestId, fields: Fields) -> Option<Message>
 
 /// The membership of a node that does not know any. No correct peer sends it.
 fn of_nobody() -> Membership {
-    let identity = Identity {
-        cluster: ClusterId([1; 16]),
-        member: super::member(1),
-        boot: Boot(1),
-    };
-    let new = Raft::join(Config::new(1), identity).unwrap();
+    let new = Raft::join(Config::new(1), super::identity(1)).unwrap();
     new.membership().clone()
 }

@@ -2,7 +2,7 @@
 //! repeat and reorder messages. After every step, it checks the safety properties of the whole
 //! cluster (paper fig. 3; I1 to I13 in `raft-kv/sim/src/invariants/mod.rs`).
 
-#![allow(dead_code, unreachable_pub, unused_imports)] // Each test uses only a part.
+#![allow(unreachable_pub)]
 
 mod checker;
 mod describe;
@@ -12,12 +12,13 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
+use std::ops::Range;
 
 use bytes::Bytes;
 use raft_core::{
     Boot, ChangeStep, ClusterId, Config, Effect, Entry, Envelope, Event, HardState, Identity,
-    Incarnation, Index, JobId, LogId, MemberId, Membership, MembershipChange, Message, NodeId,
-    Outcome, Payload, PersistJob, Raft, Recovered, RequestId, RoleName, Snapshot, Term,
+    Incarnation, Index, LogId, MemberId, Membership, MembershipChange, Message, NodeId, Outcome,
+    Payload, PersistJob, Raft, Recovered, RequestId, RoleName, Sender, Snapshot, Term,
 };
 
 pub use checker::Checker;
@@ -37,6 +38,55 @@ pub fn member(node: u64) -> MemberId {
 
 pub fn membership(nodes: impl IntoIterator<Item = u64>) -> Membership {
     Membership::of_voters(nodes.into_iter().map(|node| (member(node), Bytes::new()))).unwrap()
+}
+
+/// The identity of a node at its first boot.
+pub fn identity(node: u64) -> Identity {
+    Identity {
+        cluster: CLUSTER,
+        member: member(node),
+        boot: Boot(1),
+    }
+}
+
+/// Settings with an election timeout of 10 ticks, and a heartbeat interval of 3.
+pub fn short_timeouts(seed: u64) -> Config {
+    Config {
+        election_timeout_ticks: 10,
+        heartbeat_ticks: 3,
+        ..Config::new(seed)
+    }
+}
+
+/// A message to node 1, from a node at its first boot.
+pub fn envelope(from: u64, term: u64, message: Message) -> Envelope {
+    Envelope {
+        cluster: CLUSTER,
+        from: Sender {
+            member: member(from),
+            boot: Boot(1),
+        },
+        to: member(1),
+        term: Term(term),
+        message,
+    }
+}
+
+/// The id of a request of a node at its first boot.
+pub fn request(number: u64) -> RequestId {
+    RequestId {
+        boot: Boot(1),
+        number,
+    }
+}
+
+/// The seed in `RAFT_SEED`, or the number of seeds in `RAFT_SEEDS`, or `count` seeds.
+pub fn seeds(count: u64) -> Range<u64> {
+    let number = |name| Some(std::env::var(name).ok()?.parse::<u64>().expect("a number"));
+    match number("RAFT_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..number("RAFT_SEEDS").unwrap_or(count),
+    }
 }
 
 /// The entry with this id in scripted logs. It is the same in all of them.
@@ -90,6 +140,7 @@ pub struct Cluster {
     /// Links that lose everything, as pairs of sender and receiver.
     pub cut: BTreeSet<(u64, u64)>,
     pub checker: Checker,
+    traces_effects: bool,
     /// What has happened since the trace was last taken.
     pub trace: String,
 }
@@ -146,8 +197,15 @@ impl Cluster {
             cargo: BTreeMap::new(),
             cut: BTreeSet::new(),
             checker: Checker::default(),
+            traces_effects: true,
             trace: String::new(),
         }
+    }
+
+    /// Leaves effects out of the trace, which saves time in long runs.
+    pub fn without_trace(mut self) -> Self {
+        self.traces_effects = false;
+        self
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
@@ -173,16 +231,12 @@ impl Cluster {
 
     /// The leader of the latest term.
     pub fn leader(&self) -> Option<u64> {
-        let leads = |node: &&Node| {
-            node.raft
-                .as_ref()
-                .is_some_and(|raft| raft.status().role == RoleName::Leader)
+        let term_if_leader = |node: &Node| {
+            let raft = node.raft.as_ref()?;
+            (raft.role() == RoleName::Leader).then_some((raft.term(), node.id))
         };
-        self.nodes
-            .values()
-            .filter(leads)
-            .max_by_key(|node| node.raft.as_ref().unwrap().status().term)
-            .map(|node| node.id)
+        let (_, id) = self.nodes.values().filter_map(term_if_leader).max()?;
+        Some(id)
     }
 
     /// Starts a new node with an empty disk.
@@ -470,6 +524,27 @@ impl Cluster {
         }
     }
 
+    /// Lets ticks pass on all nodes, and delivers all messages after each.
+    pub fn run(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            for id in self.ids() {
+                self.tick(id, 1);
+            }
+            self.settle();
+        }
+    }
+
+    /// Runs until a node leads, and returns it.
+    pub fn run_until_leader(&mut self) -> u64 {
+        for _ in 0..1000 {
+            if let Some(leader) = self.leader() {
+                return leader;
+            }
+            self.run(1);
+        }
+        panic!("no leader");
+    }
+
     /// Handles all effects, then checks the cluster.
     pub fn drain(&mut self, id: u64) {
         loop {
@@ -479,9 +554,8 @@ impl Cluster {
             let Some(effect) = node.raft.as_mut().and_then(Raft::next_effect) else {
                 break;
             };
-            let line = describe(id, &effect);
-            if !line.is_empty() {
-                let _ = writeln!(self.trace, "{line}");
+            if self.traces_effects {
+                trace_effect(&mut self.trace, id, &effect);
             }
             match effect {
                 Effect::Send(envelope) => {
@@ -573,6 +647,13 @@ impl Cluster {
     }
 }
 
+fn trace_effect(trace: &mut String, id: u64, effect: &Effect) {
+    let line = describe(id, effect);
+    if !line.is_empty() {
+        let _ = writeln!(trace, "{line}");
+    }
+}
+
 impl Node {
     fn new(id: u64, disk: Disk) -> Self {
         Self {
@@ -607,9 +688,4 @@ impl Node {
             boot: Boot(self.boot),
         }
     }
-}
-
-/// A job number, for tests that report one themselves.
-pub fn job(id: u64) -> JobId {
-    JobId(id)
 }

@@ -2,8 +2,8 @@
 
 use raft_core::{AppendResult, Boot, Index, LogId, Message, RequestId};
 
+use super::{config, last_of, logs, make_leader, say, status, terms_on_disk};
 use crate::harness::{Cluster, scripted_entry};
-use crate::{config, last_of, logs, make_leader, say, status, terms_on_disk};
 
 fn append(prev: LogId, terms: &[u64], commit: u64) -> Message {
     let ids = (prev.index.0 + 1..).zip(terms);

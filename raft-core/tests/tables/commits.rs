@@ -2,8 +2,8 @@
 
 use raft_core::{AppendResult, Envelope, Index, LogId, Message, RequestId};
 
+use super::{config, last_of, make_leader, say, status, terms_on_disk};
 use crate::harness::Cluster;
-use crate::{config, last_of, make_leader, say, status, terms_on_disk};
 
 /// The number of a request of node 1.
 fn request(envelope: &Envelope) -> RequestId {

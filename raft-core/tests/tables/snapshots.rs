@@ -1,13 +1,12 @@
 //! A received snapshot replaces the membership (paper §7, thesis §5.1).
 
+use crate::harness::{Cluster, Content, describe_membership, request, scripted_entry};
 use bytes::Bytes;
 use raft_core::{
-    Boot, Incarnation, LogId, Member, Membership, MembershipParts, Message, NodeId, RequestId,
-    RoleName, Snapshot,
+    Incarnation, LogId, Member, Membership, MembershipParts, Message, NodeId, RoleName, Snapshot,
 };
 
-use crate::harness::{Cluster, Content, describe_membership, scripted_entry};
-use crate::{config, say, status};
+use super::{config, say, status};
 
 fn parts(voters: &[u64], outgoing: &[u64], demoted: &[u64], learners: &[u64]) -> Membership {
     let ids = |list: &[u64]| list.iter().copied().map(NodeId).collect::<Vec<_>>();
@@ -48,10 +47,7 @@ fn a_snapshot_brings_its_membership_whole() {
     ] {
         let shown = describe_membership(&membership);
         let mut cluster = Cluster::scripted(config(), &vec![vec![1]; 3], &[2, 2, 2]);
-        let id = RequestId {
-            boot: Boot(1),
-            number: 1,
-        };
+        let id = request(1);
         let snapshot = Snapshot {
             last: LogId::new(6, 2),
             membership: membership.clone(),

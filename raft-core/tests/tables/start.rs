@@ -1,13 +1,13 @@
 //! How a node starts: what a disk may contain, what follows from it, and which settings are
 //! invalid.
 
+use crate::harness::{identity, member, membership};
 use raft_core::{
     Boot, ClusterId, Config, ConfigError, Effect, HardState, Identity, Index, LogId, Raft,
     RecoverError, Recovered, RoleName, Snapshot, SnapshotPolicy, StartError, Term,
 };
 
-use crate::harness::{member, membership};
-use crate::{command, config, recovered};
+use super::{command, config, recovered};
 
 fn log(disk: &mut Recovered, runs: &[(u64, u64)], last: u64) {
     disk.runs = runs.iter().map(|&(i, t)| (Index(i), Term(t))).collect();
@@ -41,7 +41,7 @@ fn a_recovered_node_only_applies() {
     let mut raft = recovered(|disk| {
         log(disk, &[(1, 1)], 2);
         disk.hard_state.commit = Index(1);
-        disk.hard_state.voted_for = Some(crate::harness::member(2));
+        disk.hard_state.voted_for = Some(member(2));
     })
     .unwrap();
     let effect = raft.next_effect();
@@ -52,7 +52,7 @@ fn a_recovered_node_only_applies() {
     assert_eq!(raft.next_effect(), None);
     let status = raft.status();
     assert_eq!((status.role, status.term), (RoleName::Follower, Term(1)));
-    assert_eq!(status.voted_for, Some(crate::harness::member(2)));
+    assert_eq!(status.voted_for, Some(member(2)));
 }
 
 /// The core cannot distinguish an empty answer from a broken log. It asks again, but not all the
@@ -156,6 +156,33 @@ fn a_disk_that_cannot_be() {
     }
 }
 
+/// A snapshot with a membership from after its end is refused, and so is one without voters.
+#[test]
+fn a_snapshot_that_cannot_be_is_not_recovered() {
+    let last = LogId::new(10, 2);
+    let nobody = Raft::join(config(), identity(4))
+        .unwrap()
+        .membership()
+        .clone();
+    let refused = Some(RecoverError::BadSnapshot(last));
+    for (membership, membership_at, error) in [
+        (membership(1..=2), last, None),
+        (membership(1..=2), LogId::new(50, 2), refused),
+        (nobody, last, refused),
+    ] {
+        let raft = recovered(|disk| {
+            (disk.hard_state.term, disk.hard_state.commit) = (Term(3), last.index);
+            (disk.base, disk.last, disk.applied) = (last, last.index, last.index);
+            disk.snapshot = Some(Snapshot {
+                last,
+                membership,
+                membership_at,
+            });
+        });
+        assert_eq!(raft.err(), error);
+    }
+}
+
 /// A node without a cluster id could accept no message, so it does not start.
 #[test]
 fn no_node_starts_without_a_cluster() {
@@ -233,14 +260,9 @@ fn applying_is_bounded_and_never_repeats() {
     let mut config = config();
     config.batch_bytes_max = 1;
     config.apply_bytes_max = 3 * (1 + raft_core::Entry::OVERHEAD_BYTES);
-    let identity = raft_core::Identity {
-        cluster: crate::harness::CLUSTER,
-        member: crate::harness::member(1),
-        boot: raft_core::Boot(1),
-    };
-    let mut raft = raft_core::Raft::bootstrap(config, identity, membership([1])).unwrap();
+    let mut raft = Raft::bootstrap(config, identity(1), membership([1])).unwrap();
     let mut handed: Vec<Index> = Vec::new();
-    let drain = |raft: &mut raft_core::Raft, handed: &mut Vec<Index>| {
+    let drain = |raft: &mut Raft, handed: &mut Vec<Index>| {
         while let Some(effect) = raft.next_effect() {
             match effect {
                 Effect::Persist(job) => raft.persisted(job.id).unwrap(),

@@ -2,24 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{Boot, Config, Effect, Identity, Message, Raft};
+use crate::harness::{Cluster, identity, membership, short_timeouts};
+use raft_core::{Effect, Message, Raft};
 
-use crate::harness::{Cluster, membership};
-use crate::{config, make_candidate, make_leader, status};
+use super::{config, make_candidate, make_leader, status};
 
 /// Node 1 of 5 after a restart, with this seed.
 fn fresh(seed: u64, node: u64) -> Raft {
-    let identity = Identity {
-        cluster: crate::harness::CLUSTER,
-        member: crate::harness::member(node),
-        boot: Boot(1),
-    };
-    let config = Config {
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 3,
-        ..Config::new(seed)
-    };
-    let mut raft = Raft::bootstrap(config, identity, membership(1..=5)).unwrap();
+    let mut raft =
+        Raft::bootstrap(short_timeouts(seed), identity(node), membership(1..=5)).unwrap();
     carry_out(&mut raft);
     raft
 }

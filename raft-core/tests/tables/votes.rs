@@ -2,8 +2,8 @@
 
 use raft_core::{LogId, Message, RequestId, RoleName};
 
+use super::{config, last_of, logs, make_candidate, say, status, vote_request};
 use crate::harness::{Cluster, member};
-use crate::{config, last_of, logs, make_candidate, say, status, vote_request};
 
 /// A candidate of one, three and five voters, with all possible answers. It leads with a majority
 /// of votes, becomes a follower when it can no longer win, and waits otherwise.

@@ -1,30 +1,23 @@
 //! Tests all combinations of a few small numbers, and compares them with the rules of the paper.
 //! Behaviours with several steps are in `tests/golden`.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 mod appends;
 mod commits;
-#[path = "../harness/mod.rs"]
-mod harness;
+
 mod snapshots;
 mod start;
 mod time;
 mod votes;
 
+use crate::harness::{self, Cluster, identity, short_timeouts};
 use bytes::Bytes;
-use harness::Cluster;
 use raft_core::{
     Boot, Config, Envelope, LogId, Message, Raft, Recovered, RequestId, Sender, Status, Term,
 };
 
 /// Settings with short timeouts.
 fn config() -> Config {
-    Config {
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 3,
-        ..Config::new(7)
-    }
+    short_timeouts(7)
 }
 
 fn status(cluster: &Cluster, id: u64) -> Status {
@@ -86,7 +79,7 @@ fn make_leader(cluster: &mut Cluster, id: u64) {
 }
 
 /// All possible logs with at most `len` entries and terms from 1 to `max`.
-fn logs(len: usize, max: u64) -> Vec<Vec<u64>> {
+pub(crate) fn logs(len: usize, max: u64) -> Vec<Vec<u64>> {
     let mut all = vec![Vec::new()];
     let mut longest = all.clone();
     for _ in 0..len {
@@ -108,7 +101,7 @@ fn last_of(log: &[u64]) -> LogId {
 }
 
 /// The terms of the log on a node's disk.
-fn terms_on_disk(cluster: &Cluster, id: u64) -> Vec<u64> {
+pub(crate) fn terms_on_disk(cluster: &Cluster, id: u64) -> Vec<u64> {
     let log = &cluster.nodes[&id].disk.log;
     log.iter().map(|entry| entry.id.term.0).collect()
 }
@@ -117,9 +110,8 @@ fn terms_on_disk(cluster: &Cluster, id: u64) -> Vec<u64> {
 fn recovered(change: impl FnOnce(&mut Recovered)) -> Result<Raft, raft_core::RecoverError> {
     let mut disk = Recovered {
         identity: raft_core::Identity {
-            cluster: harness::CLUSTER,
-            member: harness::member(1),
             boot: Boot(2),
+            ..identity(1)
         },
         hard_state: raft_core::HardState::default(),
         base: LogId::ZERO,
