@@ -13,5 +13,6 @@ mod listener;
 mod log;
 mod machine;
 mod peer;
+mod streams;
 #[cfg(feature = "tls")]
 mod tls;

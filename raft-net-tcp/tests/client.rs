@@ -1,59 +1,45 @@
 //! Requests and responses.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{address, dial, echo_client, listen, soon};
-use raft_net_tcp::{Client, CloseReason, Config, NotSent, Refusal, RequestError, Role, SendError};
+use raft_net_tcp::{
+    Client, CloseReason, Config, Link, NotSent, Refusal, RequestError, Role, SendError,
+};
 
-/// Thousands of concurrent requests on one connection each get their own response.
-#[tokio::test]
-async fn pipelining() {
-    let client = echo_client(Config::default()).await;
-    let requests: Vec<_> = (0..5000u32)
-        .map(|number| {
-            let client = client.clone();
-            tokio::spawn(async move {
-                (
-                    number,
-                    client.request(1, number.to_le_bytes().to_vec()).await,
-                )
-            })
-        })
-        .collect();
-    for request in requests {
-        let (number, answer) = soon(request).await.unwrap();
-        assert_eq!(answer.unwrap().body[..], number.to_le_bytes());
-    }
+/// Connects a client to a listener with these settings. Returns it with the other end.
+async fn connected(config: Config) -> (Client, Link) {
+    let mut listener = listen(1, config).await;
+    let client = Client::connect(&address(&listener), &dial(Role::Client)).await;
+    (client.unwrap(), soon(listener.accept()).await)
 }
 
-/// Requests beyond the limit in flight wait.
+/// Concurrent requests on one connection each get their own response. Those beyond the limit in
+/// flight wait.
 #[tokio::test]
-async fn the_limit_of_requests_in_flight() {
-    let client = echo_client(Config {
-        in_flight_max: 3,
-        ..Config::default()
-    })
-    .await;
-    let requests: Vec<_> = (0..100)
-        .map(|_| {
-            let client = client.clone();
-            tokio::spawn(async move { client.request(1, "x").await })
+async fn pipelining() {
+    for (in_flight_max, count) in [(Config::default().in_flight_max, 5000u32), (3, 100)] {
+        let client = echo_client(Config {
+            in_flight_max,
+            ..Config::default()
         })
-        .collect();
-    for request in requests {
-        soon(request).await.unwrap().unwrap();
+        .await;
+        let request = |number: u32| {
+            let client = client.clone();
+            tokio::spawn(async move { client.request(1, number.to_le_bytes().to_vec()).await })
+        };
+        let requests: Vec<_> = (0..count).map(request).collect();
+        for (number, request) in (0..count).zip(requests) {
+            let response = soon(request).await.unwrap().unwrap();
+            assert_eq!(response.body[..], number.to_le_bytes());
+        }
     }
 }
 
 /// Responses may come in another order than the requests.
 #[tokio::test]
 async fn answers_out_of_order() {
-    let mut listener = listen(1, Config::default()).await;
-    let client = Client::connect(&address(&listener), &dial(Role::Client))
-        .await
-        .unwrap();
-    let mut link = soon(listener.accept()).await;
+    let (client, mut link) = connected(Config::default()).await;
     tokio::spawn(async move {
         let (first, second) = (
             link.receiver.recv().await.unwrap(),
@@ -96,13 +82,7 @@ async fn a_dropped_request() {
 async fn not_sent_and_maybe_sent() {
     let mut config = Config::default();
     config.client.receive_queue_bytes = 1;
-    let mut listener = listen(1, config).await;
-    let client = Arc::new(
-        Client::connect(&address(&listener), &dial(Role::Client))
-            .await
-            .unwrap(),
-    );
-    let mut link = soon(listener.accept()).await;
+    let (client, mut link) = connected(config).await;
     // The server does not read, and 60 MiB exceed the buffers of both sockets.
     let requests: Vec<_> = (0..60)
         .map(|_| {
@@ -132,11 +112,7 @@ async fn not_sent_and_maybe_sent() {
 
 #[tokio::test]
 async fn an_open_request_learns_why_the_server_closed() {
-    let mut listener = listen(1, Config::default()).await;
-    let client = Client::connect(&address(&listener), &dial(Role::Client))
-        .await
-        .unwrap();
-    let mut link = soon(listener.accept()).await;
+    let (client, mut link) = connected(Config::default()).await;
     let request = tokio::spawn({
         let client = client.clone();
         async move { client.request(1, "shut down").await }
@@ -175,11 +151,7 @@ async fn a_request_above_the_limit() {
 /// The connection closes when the last clone of the client is dropped.
 #[tokio::test]
 async fn dropping_the_client_closes() {
-    let mut listener = listen(1, Config::default()).await;
-    let client = Client::connect(&address(&listener), &dial(Role::Client))
-        .await
-        .unwrap();
-    let mut link = soon(listener.accept()).await;
+    let (client, mut link) = connected(Config::default()).await;
     let clone = client.clone();
     drop(client);
     assert_eq!(clone.close_reason(), None);

@@ -7,20 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use crate::common::{address, dial, dial_node, listen, listen_on, local, pair, read_to_end, soon};
+use crate::common::{
+    address, dial, dial_node, listen, listen_on, local, pair, read_to_end, refused, soon, until,
+};
 use raft_net_tcp::{
     AdmitAll, CloseReason, Config, ConnectError, Dial, Hello, Identity, Link, Listener, Local,
     Plain, Policy, Refusal, Role, Secured, Socket, Transport, Versions,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-
-fn refused(result: Result<raft_net_tcp::Link, ConnectError>) -> CloseReason {
-    match result {
-        Err(ConnectError::Handshake { reason, .. }) => reason,
-        other => panic!("not refused: {other:?}"),
-    }
-}
 
 #[tokio::test]
 async fn frames_go_both_ways_in_order() {
@@ -140,27 +135,6 @@ async fn a_busy_connection_has_short_turns() {
     }
 }
 
-#[tokio::test]
-async fn versions_without_a_common_one_are_refused() {
-    let new = || Local::new(Versions { min: 5, max: 7 }, Identity::default());
-    let listener = Listener::bind("127.0.0.1:0", Config::default(), new, AdmitAll)
-        .await
-        .unwrap();
-    let reason = refused(soon(dial(Role::Client).connect(&address(&listener))).await);
-    assert_eq!(
-        reason,
-        CloseReason::Remote(Refusal::Version {
-            ours: Versions { min: 5, max: 7 }
-        })
-    );
-    soon(async {
-        while listener.stats().refused == 0 {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
-}
-
 /// The expected node moved, and another one listens at its address.
 #[tokio::test]
 async fn the_wrong_node_is_refused() {
@@ -175,6 +149,7 @@ async fn the_wrong_node_is_refused() {
             listener.local_addr()
         )
     );
+    until(|| listener.stats().refused > 0).await;
 }
 
 /// A policy may keep state between connections. This one remembers each node's highest boot number.
@@ -191,27 +166,21 @@ async fn a_lower_boot_number_is_refused() {
         Ok(())
     };
     let listener = listen_on("127.0.0.1:0", 1, Config::default(), policy).await;
+    let to = address(&listener);
     let with_boot = |boot| {
-        let local = move || {
-            Local::new(
-                Versions::only(1),
-                Identity {
-                    node: 2,
-                    boot,
-                    ..Identity::default()
-                },
-            )
-        };
-        Dial::new(Config::default(), Role::Peer, local)
+        connect_with(
+            Identity {
+                node: 2,
+                boot,
+                ..Identity::default()
+            },
+            &to,
+        )
     };
-    soon(with_boot(5).connect(&address(&listener)))
-        .await
-        .unwrap();
-    let reason = refused(soon(with_boot(4).connect(&address(&listener))).await);
+    with_boot(5).await.unwrap();
+    let reason = refused(with_boot(4).await);
     assert_eq!(reason, CloseReason::Remote(Refusal::StaleBoot { seen: 5 }));
-    soon(with_boot(5).connect(&address(&listener)))
-        .await
-        .unwrap();
+    with_boot(5).await.unwrap();
 }
 
 #[tokio::test]
@@ -299,6 +268,10 @@ async fn connect_as(node: u64, incarnation: u64, to: &str) -> Result<Link, Conne
         incarnation,
         ..Identity::default()
     };
+    connect_with(identity, to).await
+}
+
+async fn connect_with(identity: Identity, to: &str) -> Result<Link, ConnectError> {
     let local = move || Local::new(Versions::only(1), identity);
     soon(Dial::new(Config::default(), Role::Peer, local).connect(to)).await
 }
@@ -440,12 +413,7 @@ async fn a_slow_handshake_delays_no_connection() {
 
     let address = address(&listener);
     let second = tokio::spawn(async move { dial(Role::Peer).connect(&address).await });
-    soon(async {
-        while begins.try_recv().is_err() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    until(|| begins.try_recv().is_ok()).await;
     for id in 0..10 {
         near.sender.try_send(1, id, "frame").unwrap();
         assert_eq!(soon(far.receiver.recv()).await.unwrap().request_id, id);
@@ -541,12 +509,7 @@ async fn other_protocols_do_not_disturb_the_listener() {
         stream.shutdown().await.unwrap();
         assert!(read_to_end(&mut stream).await.is_empty());
     }
-    soon(async {
-        while listener.stats().refused < 3 {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    until(|| listener.stats().refused >= 3).await;
     pair(&mut listener, Role::Client).await;
 }
 

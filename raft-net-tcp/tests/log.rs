@@ -4,8 +4,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::common::{dial_node, listen_on, soon, status};
-use raft_net_tcp::{AdmitAll, Config, Overflow, Peer, Role};
+use crate::common::{dial_node, listen_on, soon, spawn_peer, status};
+use raft_net_tcp::{AdmitAll, Config, Role};
 use tokio::io::AsyncReadExt;
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -56,13 +56,7 @@ async fn a_proxy_without_a_node_is_logged_once() {
 
     let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = proxy.local_addr().unwrap().to_string();
-    let peer = Peer::spawn(
-        address.clone(),
-        dial_node(Role::Peer, 1),
-        Overflow::DropOldest,
-        1,
-    )
-    .unwrap();
+    let peer = spawn_peer(&address, dial_node(Role::Peer, 1));
     let begun = Instant::now();
     for attempt in 0..ATTEMPTS {
         let (mut stream, _) = soon(proxy.accept()).await.unwrap();

@@ -3,19 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use proptest::prelude::*;
 use raft_net_tcp::{
-    AdmitAll, BadHello, Body, CloseReason, ClusterId, Config, Connection, Event, Frame, Identity,
-    Local, OtherProtocol, Policy, Refusal, Role, SendError, Versions,
+    AdmitAll, BadHello, CloseReason, ClusterId, Config, Connection, Event, Hello, Identity, Local,
+    OtherProtocol, Policy, Refusal, Role, SendError, Versions,
 };
 
-const START: Duration = Duration::from_secs(100);
+pub(crate) const START: Duration = Duration::from_secs(100);
 
-fn ms(millis: u64) -> Duration {
+pub(crate) fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-fn local(node: u64) -> Local {
+pub(crate) fn local(node: u64) -> Local {
     let cluster = ClusterId(std::array::from_fn(|i| i as u8));
     let identity = Identity {
         cluster,
@@ -30,7 +29,7 @@ fn local(node: u64) -> Local {
     }
 }
 
-fn dialer() -> Connection {
+pub(crate) fn dialer() -> Connection {
     Connection::dial(
         Arc::new(Config::default()),
         Role::Peer,
@@ -40,11 +39,11 @@ fn dialer() -> Connection {
     )
 }
 
-fn acceptor() -> Connection {
+pub(crate) fn acceptor() -> Connection {
     Connection::accept(Arc::new(Config::default()), START)
 }
 
-fn out(connection: &mut Connection, now: Duration) -> Vec<u8> {
+pub(crate) fn out(connection: &mut Connection, now: Duration) -> Vec<u8> {
     connection.take_transmit(now).concat()
 }
 
@@ -52,7 +51,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn events(connection: &mut Connection) -> Vec<Event> {
+pub(crate) fn events(connection: &mut Connection) -> Vec<Event> {
     std::iter::from_fn(|| connection.next_event()).collect()
 }
 
@@ -63,16 +62,40 @@ fn closed(connection: &mut Connection) -> CloseReason {
     }
 }
 
-/// Two open connections. All events are already taken.
-fn pair() -> (Connection, Connection) {
-    let (mut dialer, mut acceptor) = (dialer(), acceptor());
-    acceptor.receive(&out(&mut dialer, START), START);
-    assert!(matches!(acceptor.next_event(), Some(Event::Hello(_))));
-    acceptor.admit(&local(2), |hello| AdmitAll.admit(hello), START);
-    dialer.receive(&out(&mut acceptor, START), START);
-    assert!(matches!(dialer.next_event(), Some(Event::Hello(_))));
-    assert_eq!((dialer.version(), acceptor.version()), (Some(3), Some(3)));
+/// Sends everything that waits in `from` to `to`.
+fn pass(from: &mut Connection, to: &mut Connection) {
+    to.receive(&out(from, START), START);
+}
+
+/// A dialer and an acceptor with these settings after the handshake. No event is taken.
+fn handshake(
+    config: Config,
+    local: &Local,
+    policy: impl FnOnce(&Hello) -> Result<(), Refusal>,
+) -> (Connection, Connection) {
+    let (mut dialer, mut acceptor) = (dialer(), Connection::accept(Arc::new(config), START));
+    pass(&mut dialer, &mut acceptor);
+    acceptor.admit(local, policy, START);
+    pass(&mut acceptor, &mut dialer);
     (dialer, acceptor)
+}
+
+/// Two open connections. All events are already taken.
+pub(crate) fn pair() -> (Connection, Connection) {
+    let (mut dialer, mut acceptor) =
+        handshake(Config::default(), &local(2), |hello| AdmitAll.admit(hello));
+    for side in [&mut dialer, &mut acceptor] {
+        assert!(matches!(side.next_event(), Some(Event::Hello(_))));
+        assert_eq!(side.version(), Some(3));
+    }
+    (dialer, acceptor)
+}
+
+/// An acceptor that has received the preamble and this frame.
+fn acceptor_after(frame: &[u8]) -> Connection {
+    let mut connection = acceptor();
+    connection.receive(&[&raft_net_tcp::PREAMBLE[..], frame].concat(), START);
+    connection
 }
 
 /// The bytes of the handshake and the first frames, as in `frame_format.rs`. An independent
@@ -123,7 +146,7 @@ fn golden_bytes() {
 #[test]
 fn each_side_learns_who_the_other_is() {
     let (mut dialer, mut acceptor) = (dialer(), acceptor());
-    acceptor.receive(&out(&mut dialer, START), START);
+    pass(&mut dialer, &mut acceptor);
     let Some(Event::Hello(hello)) = acceptor.next_event() else {
         panic!("no hello")
     };
@@ -134,7 +157,7 @@ fn each_side_learns_who_the_other_is() {
     );
 
     acceptor.admit(&local(2), |_| Ok(()), START);
-    dialer.receive(&out(&mut acceptor, START), START);
+    pass(&mut acceptor, &mut dialer);
     let Some(Event::Hello(hello)) = dialer.next_event() else {
         panic!("no hello")
     };
@@ -143,18 +166,12 @@ fn each_side_learns_who_the_other_is() {
 
 #[test]
 fn no_common_version_is_known_to_both_sides() {
-    let (mut dialer, mut acceptor) = (dialer(), acceptor());
-    acceptor.receive(&out(&mut dialer, START), START);
     let ours = Versions { min: 4, max: 9 };
-    acceptor.admit(
-        &Local {
-            versions: ours,
-            ..local(2)
-        },
-        |_| Ok(()),
-        START,
-    );
-    dialer.receive(&out(&mut acceptor, START), START);
+    let newer = Local {
+        versions: ours,
+        ..local(2)
+    };
+    let (mut dialer, mut acceptor) = handshake(Config::default(), &newer, |_| Ok(()));
     assert_eq!(
         closed(&mut acceptor),
         CloseReason::Refused(Refusal::Version { ours })
@@ -174,29 +191,18 @@ fn the_wrong_node_is_refused_by_either_side() {
         expected: 2,
         actual: 3,
     };
-    let (mut one, mut three) = (dialer(), acceptor());
-    three.receive(&out(&mut one, START), START);
-    three.admit(
-        &local(3),
-        |_| panic!("the policy is asked after the built-in checks"),
-        START,
-    );
-    one.receive(&out(&mut three, START), START);
+    let policy = |_: &Hello| panic!("the policy is asked after the built-in checks");
+    let (mut one, mut three) = handshake(Config::default(), &local(3), policy);
     assert_eq!(closed(&mut three), CloseReason::Refused(wrong.clone()));
     assert_eq!(closed(&mut one), CloseReason::Remote(wrong.clone()));
 
     // The acceptor answers although it is the wrong node, because it was not told which one is
     // expected.
     let (mut blind, mut three) = (dialer(), acceptor());
-    three.receive(
-        &out(
-            &mut Connection::dial(Arc::default(), Role::Peer, &local(1), None, START),
-            START,
-        ),
-        START,
-    );
+    let mut anyone = Connection::dial(Arc::default(), Role::Peer, &local(1), None, START);
+    pass(&mut anyone, &mut three);
     three.admit(&local(3), |_| Ok(()), START);
-    blind.receive(&out(&mut three, START), START);
+    pass(&mut three, &mut blind);
     assert_eq!(closed(&mut blind), CloseReason::Refused(wrong.clone()));
     let farewell = out(&mut blind, START);
     // The acceptor's hello comes first. Skip it.
@@ -206,18 +212,10 @@ fn the_wrong_node_is_refused_by_either_side() {
 
 #[test]
 fn the_policy_decides_and_its_reason_is_sent() {
-    let (mut dialer, mut acceptor) = (dialer(), acceptor());
-    acceptor.receive(&out(&mut dialer, START), START);
-    acceptor.admit(
-        &local(2),
-        |hello| {
-            Err(Refusal::StaleBoot {
-                seen: hello.identity.boot + 1,
-            })
-        },
-        START,
-    );
-    dialer.receive(&out(&mut acceptor, START), START);
+    let (mut dialer, _) = handshake(Config::default(), &local(2), |hello| {
+        let seen = hello.identity.boot + 1;
+        Err(Refusal::StaleBoot { seen })
+    });
     assert_eq!(
         closed(&mut dialer),
         CloseReason::Remote(Refusal::StaleBoot { seen: 8 })
@@ -258,11 +256,7 @@ fn other_protocols_are_named() {
 fn a_first_frame_that_is_no_hello() {
     let (mut sender, _) = pair();
     sender.send(5, 1, &"early".into()).unwrap();
-    let mut connection = acceptor();
-    connection.receive(
-        &[&raft_net_tcp::PREAMBLE[..], &out(&mut sender, START)].concat(),
-        START,
-    );
+    let mut connection = acceptor_after(&out(&mut sender, START));
     assert_eq!(closed(&mut connection), CloseReason::NoHello { kind: 5 });
 }
 
@@ -309,30 +303,17 @@ fn silence_closes_and_pings_prevent_it() {
     assert!(now <= stopped + ms(500));
 }
 
-/// The side with the longer timeout sends pings often enough for the other side.
+/// The side with the longer timeout sends pings often enough for the other side. But there is a
+/// limit, because otherwise many clients together could keep a node busy.
 #[test]
-fn pings_follow_the_other_sides_timeout() {
-    let mut impatient = Config::default();
-    impatient.peer.silence_timeout = ms(90);
-    impatient.peer.ping_interval = ms(40);
-    let (mut dialer, mut acceptor) = (dialer(), Connection::accept(Arc::new(impatient), START));
-    acceptor.receive(&out(&mut dialer, START), START);
-    acceptor.admit(&local(2), |_| Ok(()), START);
-    dialer.receive(&out(&mut acceptor, START), START);
-    assert_eq!(dialer.deadline(), Some(START + ms(30)));
-}
-
-/// Otherwise many clients together could keep a node busy.
-#[test]
-fn the_other_side_cannot_request_a_flood_of_pings() {
-    let mut impatient = Config::default();
-    impatient.peer.silence_timeout = ms(2);
-    impatient.peer.ping_interval = ms(1);
-    let (mut dialer, mut acceptor) = (dialer(), Connection::accept(Arc::new(impatient), START));
-    acceptor.receive(&out(&mut dialer, START), START);
-    acceptor.admit(&local(2), |_| Ok(()), START);
-    dialer.receive(&out(&mut acceptor, START), START);
-    assert_eq!(dialer.deadline(), Some(START + ms(15)));
+fn pings_follow_the_other_sides_timeout_up_to_a_limit() {
+    for (silence_timeout, ping_interval, next_ping) in [(90, 40, 30), (2, 1, 15)] {
+        let mut impatient = Config::default();
+        impatient.peer.silence_timeout = ms(silence_timeout);
+        impatient.peer.ping_interval = ms(ping_interval);
+        let (dialer, _) = handshake(impatient, &local(2), |_| Ok(()));
+        assert_eq!(dialer.deadline(), Some(START + ms(next_ping)));
+    }
 }
 
 /// A ping costs the sender nothing, and no quota of the caller counts it.
@@ -342,7 +323,7 @@ fn a_client_that_sends_a_flood_of_pings_is_closed() {
     let open = |role| {
         let mut dialer = Connection::dial(Arc::default(), role, &local(1), None, START);
         let mut acceptor = acceptor();
-        acceptor.receive(&out(&mut dialer, START), START);
+        pass(&mut dialer, &mut acceptor);
         acceptor.admit(&local(2), |_| Ok(()), START);
         acceptor
     };
@@ -406,27 +387,11 @@ fn a_stream_that_ends_within_a_frame() {
     let (mut sender, _) = pair();
     sender.send(1, 1, &vec![7; 1000].into()).unwrap();
     let bytes = out(&mut sender, START);
-    for (length, reason) in [
-        (10, CloseReason::Truncated { have: 10, need: 24 }),
-        (
-            24,
-            CloseReason::Truncated {
-                have: 24,
-                need: 1024,
-            },
-        ),
-        (
-            1023,
-            CloseReason::Truncated {
-                have: 1023,
-                need: 1024,
-            },
-        ),
-    ] {
+    for (have, need) in [(10, 24), (24, 1024), (1023, 1024)] {
         let (_, mut receiver) = pair();
-        receiver.receive(&bytes[..length], START);
+        receiver.receive(&bytes[..have as usize], START);
         receiver.handle_end();
-        assert_eq!(closed(&mut receiver), reason);
+        assert_eq!(closed(&mut receiver), CloseReason::Truncated { have, need });
     }
     let (_, mut receiver) = pair();
     receiver.receive(&bytes, START);
@@ -440,7 +405,7 @@ fn a_close_reason_arrives_last() {
     dialer.send(1, 1, &"before".into()).unwrap();
     dialer.close();
     assert_eq!(dialer.send(1, 2, &"after".into()), Err(SendError::Closed));
-    acceptor.receive(&out(&mut dialer, START), START);
+    pass(&mut dialer, &mut acceptor);
     let events = events(&mut acceptor);
     assert!(
         matches!(
@@ -460,10 +425,7 @@ fn a_close_reason_arrives_last() {
 fn the_lower_limit_of_both_sides_holds() {
     let mut small = Config::default();
     small.peer.frame_bytes_max = 100;
-    let (mut dialer, mut acceptor) = (dialer(), Connection::accept(Arc::new(small), START));
-    acceptor.receive(&out(&mut dialer, START), START);
-    acceptor.admit(&local(2), |_| Ok(()), START);
-    dialer.receive(&out(&mut acceptor, START), START);
+    let (mut dialer, _) = handshake(small, &local(2), |_| Ok(()));
     assert_eq!(dialer.send_bytes_max(), Some(100));
     assert_eq!(
         dialer.send(1, 1, &vec![0; 101].into()),
@@ -485,9 +447,7 @@ fn a_frame_above_the_limit_is_refused_at_its_header() {
     sender.send(1, 1, &vec![0; 3000].into()).unwrap();
     let mut small = Config::default();
     small.peer.frame_bytes_max = 100;
-    let mut receiver = Connection::accept(Arc::new(small), START);
-    receiver.receive(&out(&mut dialer(), START), START);
-    receiver.admit(&local(2), |_| Ok(()), START);
+    let (_, mut receiver) = handshake(small, &local(2), |_| Ok(()));
     receiver.receive(&out(&mut sender, START)[..24], START);
     assert_eq!(
         closed(&mut receiver),
@@ -504,165 +464,9 @@ fn a_frame_above_the_limit_is_refused_at_its_header() {
     );
 }
 
-/// Each range takes another path: empty, small enough to copy, larger than the read buffer, huge.
-fn body_bytes() -> impl Strategy<Value = usize> {
-    prop_oneof![4 => 0..600usize, 2 => 4000..20_000usize, 1 => 60_000..300_000usize]
-}
-
-fn frames() -> impl Strategy<Value = Vec<(u8, u64, usize)>> {
-    prop::collection::vec(
-        (0..=raft_net_tcp::KIND_MAX, any::<u64>(), body_bytes()),
-        1..12,
-    )
-}
-
-fn body(seed: u64, bytes: usize) -> Vec<u8> {
-    (0..bytes as u64)
-        .map(|i| (seed.wrapping_mul(31).wrapping_add(i * 7) >> 3) as u8)
-        .collect()
-}
-
-fn received(connection: &mut Connection) -> Vec<Frame> {
-    let frame = |event| match event {
-        Event::Frame(frame) => frame,
-        other => panic!("not a frame: {other:?}"),
-    };
-    events(connection).into_iter().map(frame).collect()
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
-
-    /// The frames are the same however the stream is split. A body in several chunks equals the
-    /// body in one.
-    #[test]
-    fn any_split_of_the_stream_gives_the_same_frames(
-        frames in frames(),
-        splits in prop::collection::vec(prop_oneof![1..40usize, 1..100_000usize], 1..40),
-    ) {
-        let (mut sender, mut receiver) = pair();
-        for &(kind, id, bytes) in &frames {
-            let whole = bytes::Bytes::from(body(id, bytes));
-            let (a, b) = (whole.slice(..bytes / 3), whole.slice(bytes / 3..));
-            sender.send(kind, id, &Body::from([a, b])).unwrap();
-        }
-        let stream = out(&mut sender, START);
-        let mut rest = &stream[..];
-        for size in splits.iter().cycle() {
-            let (now, later) = rest.split_at(rest.len().min(*size));
-            receiver.receive(now, START);
-            rest = later;
-            if rest.is_empty() {
-                break;
-            }
-        }
-        let received = received(&mut receiver);
-        prop_assert_eq!(received.len(), frames.len());
-        for (got, &(kind, id, bytes)) in received.iter().zip(&frames) {
-            prop_assert_eq!((got.kind, got.request_id), (kind, id));
-            prop_assert!(got.body == body(id, bytes));
-        }
-    }
-
-    /// After a partial write, sending continues where it stopped.
-    #[test]
-    fn partial_writes_lose_nothing(frames in frames(), writes in prop::collection::vec(1..50_000usize, 1..20)) {
-        let (mut sender, mut receiver) = pair();
-        let mut writes = writes.iter().cycle();
-        for &(kind, id, bytes) in &frames {
-            sender.send(kind, id, &body(id, bytes).into()).unwrap();
-            partial_write(&mut sender, &mut receiver, *writes.next().unwrap());
-        }
-        while sender.transmit_bytes() > 0 {
-            partial_write(&mut sender, &mut receiver, *writes.next().unwrap());
-        }
-        let received = received(&mut receiver);
-        prop_assert_eq!(received.len(), frames.len());
-        for (got, &(_, id, bytes)) in received.iter().zip(&frames) {
-            prop_assert!(got.body == body(id, bytes));
-        }
-    }
-
-    /// One flipped bit never yields a wrong frame. Either a checksum fails, or the receiver waits
-    /// for more bytes and reports a truncated frame at the end of the stream. F-N11.
-    #[test]
-    fn a_flipped_bit_never_yields_a_wrong_frame(frames in frames(), place in any::<prop::sample::Index>(), bit in 0..8u8) {
-        let (mut sender, mut receiver) = pair();
-        for &(kind, id, bytes) in &frames {
-            sender.send(kind, id, &body(id, bytes).into()).unwrap();
-        }
-        let mut stream = out(&mut sender, START);
-        let place = place.index(stream.len());
-        stream[place] ^= 1 << bit;
-        receiver.receive(&stream, START);
-        receiver.handle_end();
-        let mut events = events(&mut receiver);
-        let last = events.pop();
-        let noticed = matches!(
-            last,
-            Some(Event::Closed(CloseReason::HeaderChecksum | CloseReason::BodyChecksum { .. }))
-        );
-        prop_assert!(noticed, "{last:?}");
-        prop_assert!(events.len() < frames.len());
-        for (event, &(kind, id, bytes)) in events.iter().zip(&frames) {
-            let Event::Frame(frame) = event else { panic!("not a frame: {event:?}") };
-            prop_assert_eq!((frame.kind, frame.request_id), (kind, id));
-            prop_assert!(frame.body == body(id, bytes));
-        }
-    }
-
-    /// A flipped bit in the hello is always noticed.
-    #[test]
-    fn a_flipped_bit_in_the_hello_is_noticed(place in any::<prop::sample::Index>(), bit in 0..8u8) {
-        let mut stream = out(&mut dialer(), START);
-        let place = place.index(stream.len());
-        stream[place] ^= 1 << bit;
-        let mut connection = acceptor();
-        connection.receive(&stream, START);
-        connection.handle_end();
-        prop_assert!(!matches!(connection.next_event(), Some(Event::Hello(_))));
-    }
-
-    /// Arbitrary bytes never cause a panic, in any state.
-    #[test]
-    fn garbage_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..5000), prefix in 0..3usize) {
-        let (mut open_dialer, mut open_acceptor) = pair();
-        open_dialer.receive(&bytes, START);
-        open_acceptor.receive(&bytes, START);
-        let hello = out(&mut dialer(), START);
-        let start = [&[][..], &hello[..8], &hello[..]][prefix];
-        for mut connection in [acceptor(), dialer(), open_dialer] {
-            connection.receive(start, START);
-            connection.receive(&bytes, START);
-            connection.admit(&local(2), |_| Ok(()), START);
-            connection.receive(&bytes, START);
-            connection.handle_timeout(START + ms(100_000));
-            connection.handle_end();
-            while connection.next_event().is_some() {}
-            prop_assert!(connection.close_reason().is_some());
-        }
-    }
-
-    /// Valid frames of the protocol's own kinds, with arbitrary bodies, never cause a panic.
-    #[test]
-    fn arbitrary_control_frames_never_panic(
-        kind in prop_oneof![Just(0xF0u8), Just(0xF1), 0xE0..=0xFFu8],
-        body in prop::collection::vec(any::<u8>(), 0..200),
-    ) {
-        let stream = [&raft_net_tcp::PREAMBLE[..], &frame(kind, &body)].concat();
-        let (mut open, _) = pair();
-        open.receive(&stream[8..], START);
-        for mut connection in [acceptor(), dialer()] {
-            connection.receive(&stream, START);
-            connection.admit(&local(2), |_| Ok(()), START);
-            while connection.next_event().is_some() {}
-        }
-    }
-}
-
 /// A frame with valid checksums, built from the description in the document instead of the crate's
 /// code.
-fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut frame = [
         &(body.len() as u32).to_le_bytes()[..],
         &[kind, 0, 0, 0],
@@ -705,21 +509,13 @@ fn malformed_hellos() {
     ];
     bad.extend((0..68).map(|len| (hello[..len].to_vec(), BadHello::Short { body_bytes: len })));
     for (body, reason) in bad {
-        let mut connection = acceptor();
-        connection.receive(
-            &[&raft_net_tcp::PREAMBLE[..], &frame(0xF0, &body)].concat(),
-            START,
-        );
+        let mut connection = acceptor_after(&frame(0xF0, &body));
         assert_eq!(closed(&mut connection), CloseReason::BadHello(reason));
         assert_eq!(out(&mut connection, START)[8..], frame(0xF1, &[6, 0]));
     }
 
     let longer = [&hello[..], b"from a later version"].concat();
-    let mut connection = acceptor();
-    connection.receive(
-        &[&raft_net_tcp::PREAMBLE[..], &frame(0xF0, &longer)].concat(),
-        START,
-    );
+    let mut connection = acceptor_after(&frame(0xF0, &longer));
     assert!(
         matches!(connection.next_event(), Some(Event::Hello(_))),
         "what is appended later is ignored"
@@ -743,30 +539,4 @@ fn control_frames_out_of_place() {
         closed(&mut connection),
         CloseReason::Remote(Refusal::Unknown { code: 0x1234 })
     );
-}
-
-/// Every write takes a single byte.
-#[test]
-fn one_byte_at_a_time() {
-    let (mut sender, mut receiver) = pair();
-    let chunks = [5000, 3, 0, 4097].map(|bytes| bytes::Bytes::from(vec![bytes as u8; bytes]));
-    sender.send(1, 1, &Body::from(chunks)).unwrap();
-    while sender.transmit_bytes() > 0 {
-        partial_write(&mut sender, &mut receiver, 1);
-    }
-    let received = received(&mut receiver);
-    assert_eq!((received.len(), received[0].body.len()), (1, 9100));
-}
-
-fn partial_write(sender: &mut Connection, receiver: &mut Connection, bytes: usize) {
-    let mut slices = [std::io::IoSlice::new(&[]); 8];
-    let count = sender.transmit_slices(&mut slices);
-    let front: Vec<u8> = slices
-        .iter()
-        .take(count)
-        .flat_map(|slice| slice.iter().copied())
-        .take(bytes)
-        .collect();
-    receiver.receive(&front, START);
-    sender.handle_written(front.len(), START);
 }

@@ -3,20 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::common::{address, dial, dial_node, listen, listen_on, local, soon, status};
+use crate::common::{address, dial, dial_node, listen, listen_on, local, soon, spawn_peer, status};
 use raft_net_tcp::{
-    AdmitAll, CloseReason, Config, ConnectError, Dial, Link, Listener, Overflow, Peer, PeerError,
-    PeerStatus, Refusal, Role, SendError,
+    AdmitAll, CloseReason, Config, ConnectError, Dial, Link, Overflow, Peer, PeerError, PeerStatus,
+    Refusal, Role, SendError,
 };
 
-fn spawn(address: impl Into<String>, node: u64) -> Peer {
-    Peer::spawn(
-        address,
-        dial_node(Role::Peer, node),
-        Overflow::DropOldest,
-        1,
-    )
-    .unwrap()
+fn spawn(address: impl ToString, node: u64) -> Peer {
+    spawn_peer(address, dial_node(Role::Peer, node))
 }
 
 /// An address without a listener. A test can bind it later.
@@ -36,11 +30,15 @@ async fn frame_with(link: &mut Link, id: u64) {
     while soon(link.receiver.recv()).await.unwrap().request_id != id {}
 }
 
-/// The two sides may start in any order. Failed attempts at the start do not end the peer.
+/// The two sides may start in any order. Failed attempts at the start do not end the peer. They
+/// drop the frames that wait, so that none is delivered late.
 #[tokio::test]
 async fn the_peer_may_start_before_the_listener() {
     let address = free_address().await;
-    let peer = spawn(address.to_string(), 1);
+    let peer = spawn(address, 1);
+    peer.try_send(1, 1, "old").unwrap();
+    status(&peer, |status| status.failures >= 2).await;
+    assert!(peer.dropped_frames() >= 1);
     let before = status(&peer, |status| status.failures >= 3).await;
     assert!(matches!(
         before.last_error,
@@ -52,8 +50,8 @@ async fn the_peer_may_start_before_the_listener() {
     let mut listener = listen_on(&address.to_string(), 1, Config::default(), AdmitAll).await;
     let mut link = soon(listener.accept()).await;
     status(&peer, connected).await;
-    peer.try_send(1, 7, "hello").unwrap();
-    frame_with(&mut link, 7).await;
+    peer.try_send(1, 2, "new").unwrap();
+    assert_eq!(soon(link.receiver.recv()).await.unwrap().request_id, 2);
 }
 
 /// A restarted peer is connected again without delay, each time.
@@ -128,7 +126,7 @@ async fn a_peer_that_moves_is_followed() {
 async fn a_peer_is_tried_at_other_addresses() {
     let (first, third) = (free_address().await, listen(3, Config::default()).await);
     let mut other = listen(2, Config::default()).await;
-    let peer = spawn(first.to_string(), 2);
+    let peer = spawn(first, 2);
     let others = vec![address(&third), address(&other)];
     peer.set_addresses(first.to_string(), others.clone());
     let mut link = soon(other.accept()).await;
@@ -162,15 +160,9 @@ async fn a_black_hole_delays_nobody_else() {
             ..Config::default()
         };
         let dial = Dial::new(config, Role::Peer, local(9)).expect_node(1);
-        Peer::spawn(
-            hole.local_addr().unwrap().to_string(),
-            dial,
-            Overflow::DropOldest,
-            1,
-        )
-        .unwrap()
+        spawn_peer(hole.local_addr().unwrap(), dial)
     };
-    let absent = spawn(free_address().await.to_string(), 2);
+    let absent = spawn(free_address().await, 2);
     let mut listener = listen(3, Config::default()).await;
     let healthy = spawn(address(&listener), 3);
     let mut link = soon(listener.accept()).await;
@@ -204,13 +196,7 @@ async fn a_silent_peer_is_dialled_again() {
     config.peer.silence_timeout = Duration::from_millis(200);
     config.peer.ping_interval = Duration::from_millis(50);
     let dial = Dial::new(config, Role::Peer, local(9));
-    let peer = Peer::spawn(
-        server.local_addr().unwrap().to_string(),
-        dial,
-        Overflow::DropOldest,
-        1,
-    )
-    .unwrap();
+    let peer = spawn_peer(server.local_addr().unwrap(), dial);
     let mut held = Vec::new();
     for _ in 0..2 {
         let (mut stream, _) = soon(server.accept()).await.unwrap();
@@ -238,22 +224,6 @@ async fn answer_once(stream: &mut tokio::net::TcpStream) {
     for bytes in machine.take_transmit(now) {
         stream.write_all(&bytes).await.unwrap();
     }
-}
-
-/// Frames that wait too long are dropped with each failed attempt, and not delivered after
-/// reconnecting.
-#[tokio::test]
-async fn old_frames_are_not_delivered_late() {
-    let address = free_address().await.to_string();
-    let peer = spawn(&address, 1);
-    peer.try_send(1, 1, "old").unwrap();
-    status(&peer, |status| status.failures >= 2).await;
-    assert!(peer.dropped_frames() >= 1);
-    let mut listener = listen_on(&address, 1, Config::default(), AdmitAll).await;
-    let mut link = soon(listener.accept()).await;
-    status(&peer, connected).await;
-    peer.try_send(1, 2, "new").unwrap();
-    assert_eq!(soon(link.receiver.recv()).await.unwrap().request_id, 2);
 }
 
 /// Bulk frames have their own connection, whose full queue makes the sender wait. Heartbeats are
@@ -301,7 +271,7 @@ async fn bulk_does_not_delay_heartbeats() {
 
 #[tokio::test]
 async fn dropping_a_peer_closes_its_connection() {
-    let mut listener: Listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, Config::default()).await;
     let peer = spawn(address(&listener), 1);
     let mut link = soon(listener.accept()).await;
     status(&peer, connected).await;

@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use crate::common::{dial, dial_node, echo, local, read_to_end, refused, soon, status};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{
     AdmitAll, CloseReason, Config, ConnectError, Hello, Link, Listener, Local, Overflow, Peer,
@@ -19,7 +19,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::common::certificates::{Authority, replace};
-use crate::common::{dial, dial_node, echo, local, read_to_end, soon, status};
 
 const HTTP: &[&str] = &["http/1.1"];
 
@@ -78,14 +77,6 @@ async fn connect(
     soon(dial.transport(transport).connect(&address)).await
 }
 
-fn reason<T>(result: Result<T, ConnectError>) -> CloseReason {
-    match result {
-        Err(ConnectError::Handshake { reason, .. }) => reason,
-        Err(other) => panic!("{other}"),
-        Ok(_) => panic!("not refused"),
-    }
-}
-
 /// The results of both sides of a connection. The first is that of the acceptor.
 async fn both(
     acceptor: &Tls,
@@ -139,11 +130,11 @@ async fn both_sides_know_who_the_other_is() {
         raft_net_tcp::Dial::new(Config::default(), Role::Client, with)
     };
     for wrong in ["", "x"] {
-        let refused = connect(&listener, with(wrong), client(&token)).await;
-        let refused = reason(refused).to_string();
+        let result = connect(&listener, with(wrong), client(&token)).await;
+        let reason = refused(result).to_string();
         assert!(
-            refused.contains("log in with a certificate or a token"),
-            "{refused}"
+            reason.contains("log in with a certificate or a token"),
+            "{reason}"
         );
     }
     let _near = connect(&listener, with("token"), client(token))
@@ -172,8 +163,8 @@ async fn a_peer_needs_the_certificate_of_its_own_id() {
         (subject_only, "no name"),
     ] {
         for role in [Role::Peer, Role::PeerBulk] {
-            let refused = connect(&listener, dial(role), client(&dir)).await;
-            let CloseReason::Remote(Refusal::WrongCertificate { message }) = reason(refused) else {
+            let result = connect(&listener, dial(role), client(&dir)).await;
+            let CloseReason::Remote(Refusal::WrongCertificate { message }) = refused(result) else {
                 panic!("another reason");
             };
             assert!(message.contains("9.node.raft-kv.internal"), "{message}");
@@ -183,9 +174,9 @@ async fn a_peer_needs_the_certificate_of_its_own_id() {
     let ca_only = home.path().join("nothing");
     fs::create_dir(&ca_only).unwrap();
     fs::write(ca_only.join("ca.crt"), ca.pem()).unwrap();
-    let refused = connect(&listener, dial(Role::Peer), client(ca_only)).await;
+    let result = connect(&listener, dial(Role::Peer), client(ca_only)).await;
     assert!(matches!(
-        reason(refused),
+        refused(result),
         CloseReason::Remote(Refusal::WrongCertificate { .. })
     ));
 }
@@ -245,10 +236,10 @@ async fn a_removed_ca_is_refused_by_every_protocol() {
         ends.spawn(async move { certificate.ca_removed().await });
     }
     soon(ends.join_next()).await;
-    let refused = reason(connect(&listener, dial(Role::Client), client(&web)).await);
+    let reason = refused(connect(&listener, dial(Role::Client), client(&web)).await);
     assert!(
-        matches!(&refused, CloseReason::Tls(why) if why.contains("refuses the certificate")),
-        "{refused}"
+        matches!(&reason, CloseReason::Tls(why) if why.contains("refuses the certificate")),
+        "{reason}"
     );
     assert!(https(&listener, &web).await.is_err());
     assert!(pages.try_recv().is_err());
@@ -369,8 +360,8 @@ async fn connections_without_tls_are_refused_in_words() {
     let home = home();
     let ca = Authority::new(home.path());
     let mut listener = listen(node(ca.node(1), 1)).await;
-    let refused = reason(connect(&listener, dial(Role::Client), Arc::new(Plain)).await);
-    assert_eq!(refused, CloseReason::Remote(Refusal::TlsOnly));
+    let reason = refused(connect(&listener, dial(Role::Client), Arc::new(Plain)).await);
+    assert_eq!(reason, CloseReason::Remote(Refusal::TlsOnly));
 
     let mut browser = TcpStream::connect(listener.local_addr()).await.unwrap();
     browser.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
@@ -382,10 +373,10 @@ async fn connections_without_tls_are_refused_in_words() {
     );
 
     let plain = listen(Arc::new(Plain)).await;
-    let refused = reason(connect(&plain, dial(Role::Client), client(ca.user("web"))).await);
+    let reason = refused(connect(&plain, dial(Role::Client), client(ca.user("web"))).await);
     assert!(
-        matches!(&refused, CloseReason::Tls(why) if why.contains("the other side has no TLS")),
-        "{refused}"
+        matches!(&reason, CloseReason::Tls(why) if why.contains("the other side has no TLS")),
+        "{reason}"
     );
     let web = client(home.path().join("web"));
     connect(&listener, dial(Role::Client), web).await.unwrap();
@@ -417,12 +408,12 @@ async fn a_cluster_can_change_to_tls() {
 
     // A wrong certificate is never a reason to go on without TLS.
     let impostor = listen(migrating(&other, 1)).await;
-    let refused = reason(connect(&impostor, peer(), migrates).await);
-    assert!(matches!(refused, CloseReason::Tls(_)), "{refused}");
+    let reason = refused(connect(&impostor, peer(), migrates).await);
+    assert!(matches!(reason, CloseReason::Tls(_)), "{reason}");
     // A client that has certificates insists on them.
     let plain = listen(Arc::new(Plain)).await;
-    let refused = connect(&plain, dial(Role::Client), client(ca.user("web"))).await;
-    assert!(matches!(reason(refused), CloseReason::Tls(_)));
+    let result = connect(&plain, dial(Role::Client), client(ca.user("web"))).await;
+    assert!(matches!(refused(result), CloseReason::Tls(_)));
 }
 
 #[tokio::test]

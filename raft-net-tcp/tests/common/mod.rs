@@ -7,8 +7,8 @@ use std::future::Future;
 use std::time::Duration;
 
 use raft_net_tcp::{
-    AdmitAll, Client, Config, Dial, Identity, Link, Listener, Local, Peer, PeerStatus, Policy,
-    Role, Versions,
+    AdmitAll, Client, CloseReason, Config, ConnectError, Dial, Identity, Link, Listener, Local,
+    Overflow, Peer, PeerStatus, Policy, Role, Versions,
 };
 use tokio::io::AsyncRead;
 use tokio::time::timeout;
@@ -18,6 +18,24 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 pub(crate) async fn soon<T>(what: impl Future<Output = T>) -> T {
     timeout(PATIENCE, what).await.expect("it took too long")
+}
+
+/// Waits for something that other tasks of this thread do.
+pub(crate) async fn until(is_done: impl Fn() -> bool) {
+    soon(async {
+        while !is_done() {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+}
+
+/// Why the handshake failed.
+pub(crate) fn refused(result: Result<Link, ConnectError>) -> CloseReason {
+    match result {
+        Err(ConnectError::Handshake { reason, .. }) => reason,
+        other => panic!("not refused: {other:?}"),
+    }
 }
 
 pub(crate) fn local(node: u64) -> impl Fn() -> Local + Send + Sync + Clone + 'static {
@@ -61,6 +79,11 @@ pub(crate) fn dial(role: Role) -> Dial {
 
 pub(crate) fn dial_node(role: Role, node: u64) -> Dial {
     dial(role).expect_node(node)
+}
+
+/// A peer that drops the oldest frames if its queue is full.
+pub(crate) fn spawn_peer(address: impl ToString, dial: Dial) -> Peer {
+    Peer::spawn(address.to_string(), dial, Overflow::DropOldest, 1).unwrap()
 }
 
 /// Both ends of a new connection.
