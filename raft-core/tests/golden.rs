@@ -88,8 +88,6 @@
 //!
 //! `Script::expect` has the complete list.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing)]
-
 use std::error::Error;
 use std::fmt::Write as _;
 
