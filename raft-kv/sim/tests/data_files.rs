@@ -462,7 +462,7 @@ fn garbage_stays_limited_with_rare_checkpoints() {
     let mut node = Node::new();
     // A fifth of the keys in each file stays, between keys that are overwritten.
     let key = |round: usize, nth: usize| {
-        if nth % 5 == 0 {
+        if nth.is_multiple_of(5) {
             1000 * round + nth
         } else {
             nth
