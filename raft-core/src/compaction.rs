@@ -6,6 +6,10 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, JobId};
 
+/// After a transfer, a follower may take this many times as long to catch up, measured in entries.
+/// That is enough if it receives entries one and a half times as fast as clients write them.
+const CATCH_UP_FACTOR: u64 = 2;
+
 impl Raft {
     /// Writes up to `job` are on disk. If one of them recorded a snapshot, the log can be
     /// compacted.
@@ -51,26 +55,32 @@ impl Raft {
             let by_entries = Index(end.0.saturating_sub(policy.retained_entries));
             by_entries.max(sizes.first_within(end, policy.retained_bytes))
         };
-        let mut up_to = retained_from(snapshot.last.index);
+        let end = snapshot.last.index;
+        let mut up_to = retained_from(end);
         // Followers do not send entries, so they have nobody to keep them for.
-        if let Role::Leader(leadership) = &self.role {
+        if let Role::Leader(leadership) = &mut self.role {
             let timeout = u64::from(self.config.election_timeout_ticks);
-            let peers = || leadership.peers.values();
-            // Keep what live followers still need. The previous snapshot limits this, so that a
-            // slow follower cannot make the log grow forever.
-            let live = peers().filter(|peer| peer.heard && self.now - peer.heard_at < timeout);
-            let needed = live.map(|peer| peer.match_index).min().unwrap_or(up_to);
-            up_to = up_to.min(needed.max(retained_from(previous)));
-            // A follower that receives a snapshot needs the entries after it. Without them, it
-            // would need another snapshot.
-            let sending = peers().filter_map(|peer| match peer.mode {
-                Mode::Snapshot { last, .. } => Some(last),
-                Mode::Probe(_) | Mode::Replicate => None,
-            });
-            up_to = up_to.min(sending.min().unwrap_or(up_to));
+            for peer in leadership.peers.values_mut() {
+                // Keep what live followers still need. The previous snapshot limits this, so that a
+                // slow follower cannot make the log grow forever.
+                if peer.heard && self.now - peer.heard_at < timeout {
+                    let limit = match end <= peer.retain_until && !peer.full {
+                        true => Index::ZERO,
+                        false => retained_from(previous),
+                    };
+                    up_to = up_to.min(peer.match_index.max(limit));
+                }
+                // A follower that receives a snapshot needs the entries after it. Without them, it
+                // would need another snapshot. It also needs time to fetch them afterwards.
+                if let Mode::Snapshot { last, .. } = peer.mode {
+                    up_to = up_to.min(last);
+                    let backlog = end.0.saturating_sub(last.0);
+                    peer.retain_until = Index(end.0 + CATCH_UP_FACTOR * backlog);
+                }
+            }
         }
         // Damaged entries help no follower, and would cost the next start its log.
-        let up_to = up_to.max(self.snapshots.log_damaged_to.min(snapshot.last.index));
+        let up_to = up_to.max(self.snapshots.log_damaged_to.min(end));
         // The earlier snapshot may already have allowed more than this one.
         if up_to > self.log.base().index {
             self.log.compact(up_to);

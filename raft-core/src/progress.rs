@@ -79,6 +79,9 @@ pub(crate) struct Progress {
     pub(crate) fetching: bool,
     /// When the next such request is allowed.
     pub(crate) fetch_not_before: u64,
+    /// The peer catches up after a long transfer. Snapshots up to this entry compact nothing that it
+    /// needs.
+    pub(crate) retain_until: Index,
 }
 
 impl Progress {
@@ -103,6 +106,7 @@ impl Progress {
             delays: Delays::default(),
             fetching: false,
             fetch_not_before: 0,
+            retain_until: Index::ZERO,
         }
     }
 

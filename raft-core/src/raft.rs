@@ -353,6 +353,14 @@ impl Raft {
         self.step(|raft| raft.on_snapshot_failed(last))
     }
 
+    /// Asks for an [`Effect::TakeSnapshot`] as soon as an entry after the newest snapshot is
+    /// applied. A snapshot in progress counts as the answer. This needs [`Config::snapshots`].
+    ///
+    /// Use this if a snapshot would free much space, for example because the state has shrunk.
+    pub fn request_snapshot(&mut self) {
+        self.step(|raft| raft.snapshots.is_wanted = true);
+    }
+
     /// Reports that the file of the snapshot that ends at `last` is damaged or missing.
     ///
     /// If it is the newest snapshot, the core requests another one at once. That one may end at the

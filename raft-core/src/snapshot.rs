@@ -62,8 +62,9 @@ pub(crate) struct Snapshots {
     taking: Option<(Snapshot, usize)>,
     /// The number of failed attempts in a row.
     failed: u32,
-    /// Whether the last attempt has failed.
-    has_failed: bool,
+    /// Whether a snapshot is due before the next snapshot point: the driver has asked for one, or
+    /// the last attempt has failed.
+    pub(crate) is_wanted: bool,
     /// When the next attempt is allowed.
     pub(crate) retry_at: u64,
     /// Whether the newest snapshot file is damaged and must be replaced.
@@ -189,10 +190,10 @@ impl Raft {
         };
         let snapshots = &self.snapshots;
         let entries = (self.apply.handed.0).saturating_sub(snapshots.newest.0);
-        // Snapshot points have passed while the last snapshot was being taken, or it has failed.
+        // Snapshot points have passed while the last snapshot was being taken.
         let due = entries / 2 >= entries_max
             || snapshots.bytes_since / 2 >= bytes_max
-            || snapshots.has_failed
+            || snapshots.is_wanted
             || (snapshots.newest.next()..=self.apply.handed).contains(&snapshots.log_damaged_to);
         // A damaged file is replaced even if nothing was applied since.
         (due && entries > 0) || snapshots.damaged
@@ -247,13 +248,13 @@ impl Raft {
         let delay = u64::from(self.config.election_timeout_ticks) << self.snapshots.failed;
         self.snapshots.failed = (self.snapshots.failed + 1).min(RETRY_DOUBLINGS_MAX);
         self.snapshots.retry_at = self.now + delay;
-        self.snapshots.has_failed = true;
+        self.snapshots.is_wanted = true;
         Ok(())
     }
 
     pub(crate) fn on_snapshot_taken(&mut self, last: LogId) -> Result<(), CompletionError> {
         let (snapshot, bytes) = self.end_taking(last)?;
-        (self.snapshots.failed, self.snapshots.has_failed) = (0, false);
+        (self.snapshots.failed, self.snapshots.is_wanted) = (0, false);
         // A newer snapshot has arrived from the leader in the meantime. This one replaces nothing.
         if last.index < self.snapshots.newest {
             return Ok(());
@@ -403,7 +404,7 @@ impl Raft {
         }
         self.snapshots.installing = None;
         // A snapshot that the driver has given up for this one need not be repeated.
-        self.snapshots.has_failed = false;
+        self.snapshots.is_wanted = false;
         self.apply.replaced(last.index);
         Ok(())
     }

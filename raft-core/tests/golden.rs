@@ -33,6 +33,7 @@
 //! | `unusable N`, `usable N` | clients cannot connect to N; they can again |
 //! | `delays N… [sync=1] [wake-up=0]` | these nodes wait for their disks and processors for this many milliseconds |
 //! | `slow N`, `snapshot-work N [fails=yes]` | delay the snapshot work of N; take or install one snapshot, or fail to take it |
+//! | `request-snapshot N` | ask N for a snapshot before its next snapshot point |
 //! | `snapshot-interval N TIMES` | multiply the snapshot interval of N by TIMES |
 //! | `damaged N`, `log-damaged N INDEX` | report that the newest snapshot file of N is damaged, or its log up to INDEX |
 //! | `join N [INCARNATION]` | start a new, empty node |
@@ -122,7 +123,7 @@ impl goldenscript::Runner for Script {
             }
             "hold" | "save" | "crash" | "restart" | "slow" | "snapshot-work" | "disk-full"
             | "unusable" | "usable" | "has-space" | "damaged" | "log-damaged"
-            | "snapshot-interval" => self.disk(command)?,
+            | "snapshot-interval" | "request-snapshot" => self.disk(command)?,
             "lose" => self.lose(command)?,
             "repair" => self.repair(command)?,
             "delays" => self.delays(command)?,
@@ -499,6 +500,10 @@ impl Script {
                 cluster
                     .raft(id)
                     .set_snapshot_interval_factor(times.unwrap_or(1));
+            }
+            "request-snapshot" => {
+                cluster.raft(id).request_snapshot();
+                cluster.drain(id);
             }
             "disk-full" | "has-space" => {
                 cluster.raft(id).storage_full(command.name == "disk-full");

@@ -9,6 +9,7 @@
 
 mod history_harness;
 mod linearizability_harness;
+mod lone_replica;
 mod replica_harness;
 
 mod data_files;

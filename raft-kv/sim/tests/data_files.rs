@@ -21,6 +21,8 @@ use raft_kv::store::large_value::{LARGE_VALUE_BYTES, without_evicted};
 use raft_kv::store::{Item, Settings, Store};
 use raft_kv::wire::{self, SnapshotFile, SnapshotHead};
 
+use crate::lone_replica::LoneReplica;
+
 const CONFIG: DataConfig = DataConfig {
     file_bytes: 8_000,
     value_memory: 600,
@@ -477,6 +479,21 @@ fn garbage_stays_limited_with_rare_checkpoints() {
     }
 }
 
+/// Deletions take so little space in the log that the next regular checkpoint may never come.
+#[test]
+fn files_that_are_far_larger_than_the_state_cause_a_checkpoint() {
+    for (keys, checkpoints) in [(5, 0), (50, 1)] {
+        let mut files = Node::new();
+        files.apply((0..keys).map(|key| put(key, 1000)));
+        files.checkpoint().unwrap();
+        let mut node = LoneReplica::start(1000, |config| config.data = CONFIG);
+        node.replica.set_catalog(files.data.catalog.clone());
+        // Fewer writes than the history in memory holds, so nothing waits for its files.
+        node.write_during(1..=3);
+        assert_eq!(node.snapshots, checkpoints);
+    }
+}
+
 #[test]
 fn small_files_are_merged() {
     let mut node = Node::new();
@@ -723,20 +740,19 @@ fn on_a_full_disk_a_checkpoint_copies_nothing_and_still_frees_space() {
             vec![],
         )
     }));
-    node.apply([put(99, 5), put(99, 5), put(99, 5)]);
+    node.apply([put(99, 5), put(99, 5), put(99, 5000)]);
     let used = |node: &Node| {
-        node.disk
-            .files()
-            .iter()
-            .map(|file| node.disk.content(file).unwrap().len() as u64)
-            .sum::<u64>()
+        let length = |file: &PathBuf| node.disk.content(file).unwrap().len() as u64;
+        node.disk.files().iter().map(length).sum::<u64>()
     };
     let before = used(&node);
-    node.disk.set_capacity(Some(before + 2000));
-    assert!(node.checkpoint().is_none());
-    assert_eq!(used(&node), before);
+    // The new item fits, and so would the copies instead of it.
+    node.disk.set_capacity(Some(before + 7000));
     node.checkpoint().unwrap();
-    assert!(used(&node) < before - 30_000);
+    assert!(used(&node) < before - 25_000);
+    let expected = copy_of(&node.store);
+    let node = node.restart(Keep::Nothing).unwrap();
+    node.assert_equals(&expected);
 }
 
 #[test]

@@ -3,29 +3,26 @@
 //! what reads and writes cost.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_core::{Boot, ClusterId, Config, Incarnation, Index, MemberId, NodeId, SnapshotPolicy};
+use raft_core::{ClusterId, Index};
 use raft_kv::access::Caller;
 use raft_kv::api::{
-    Command, Compact, KeyRange, KeyValue, Operation, Put, Query, RequestError, Revision, SortBy,
-    Step, Transaction, Watch,
+    Compact, KeyRange, KeyValue, Operation, Put, Query, RequestError, Revision, SortBy, Step,
+    Transaction, Watch,
 };
 use raft_kv::internals::inbox::DiskEvent;
 use raft_kv::internals::snapshot::WorkerResult;
 use raft_kv::internals::watchers::Watchers;
-use raft_kv::node::history::{HistoryAction, HistoryConfig};
-use raft_kv::node::replica::{
-    Action, Origin, Replica, ReplicaConfig, SnapshotAction, Start, WorkerJob,
-};
+use raft_kv::node::history::HistoryConfig;
 use raft_kv::wire::{self, HistoryMessage};
 use raft_log_sim::{Fault, SimDisk};
 
 use crate::history_harness::{
     Cluster, Node, SMALL, all, at, delete, dir, empty_store, joined, key_of, put,
 };
+use crate::lone_replica::LoneReplica;
 
 fn random_key(rng: &mut Rng) -> Bytes {
     format!("{}{}", rng.char('a'..='d'), rng.u8(0..4)).into()
@@ -157,61 +154,34 @@ fn saved_changes_survive_a_power_loss_at_every_operation() {
 
 #[test]
 fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
-    let snapshots = Some(SnapshotPolicy {
-        entries_max: 10,
-        ..SnapshotPolicy::new()
-    });
-    let config = ReplicaConfig::new(Config {
-        snapshots,
-        ..Config::new(1)
-    });
-    let start = Start {
-        member: MemberId {
-            node: NodeId(1),
-            incarnation: Incarnation(1),
-        },
-        boot: Boot(1),
-        origin: Origin::Bootstrap([(NodeId(1), "node:1".into())].into()),
-        disk: None,
-    };
-    let mut replica = Replica::<_, (), ()>::start(config, start, empty_store(3)).unwrap();
+    let mut node = LoneReplica::start(10, |_| {});
+    node.write_during(1..=30);
+    assert!(node.snapshots == 0 && node.replica.machine().revision() > 20);
     let mut worker = Node::start(SimDisk::new(), SMALL, &empty_store(3)).worker;
-    let (mut tasks, mut snapshots) = (Vec::new(), 0);
-    for round in 1..=40 {
-        let now = Duration::from_secs(round);
-        replica.advance(now);
-        let command = wire::encode_command(&Command {
-            operation: Some(put("k", "v")),
-            ..Command::end_session(1)
-        });
-        replica.write(vec![(
-            wire::split_command(&command).unwrap().1.unwrap(),
-            (),
-        )]);
-        while let Some(action) = replica
-            .next_action()
-            .or_else(|| replica.next_deferred_action(|| now))
-        {
-            match action {
-                Action::Persist(job) => replica.persisted(job.id),
-                Action::History(HistoryAction::Do(task)) => tasks.push(task),
-                Action::Snapshot(SnapshotAction::Do(WorkerJob::Take { .. })) => snapshots += 1,
-                _ => {}
-            }
-        }
-        // The disk hangs for the first 30 rounds.
-        if round >= 30 {
-            assert!(round > 30 || (snapshots == 0 && replica.machine().revision() > 20));
-            for result in tasks
-                .drain(..)
-                .filter_map(|task| worker.run(task, &|| false))
-            {
+    for second in 31..=40 {
+        for task in node.history_tasks.drain(..) {
+            if let Some(result) = worker.run(task, &|| false) {
                 let event = DiskEvent::Snapshot(WorkerResult::History(result));
-                event.pass_to(&mut replica).unwrap();
+                event.pass_to(&mut node.replica).unwrap();
             }
         }
+        node.write_during(second..=second);
     }
-    assert_eq!(snapshots, 1);
+    assert_eq!(node.snapshots, 1);
+}
+
+/// Saving a deletion of many evicted values can take minutes.
+#[test]
+fn commands_go_on_while_a_checkpoint_waits_for_the_history_until_they_fill_the_memory() {
+    let mut node = LoneReplica::start(10, |config| {
+        (config.data.file_bytes, config.data.value_memory) = (100, 0);
+        config.history.unsaved_bytes_max = 50_000;
+    });
+    node.write_during(1..=40);
+    assert!(node.snapshots == 0 && node.replica.machine().revision() > 30);
+    node.write_during(41..=600);
+    assert_eq!(node.snapshots, 1);
+    assert!(node.replica.apply_waits_for_disk());
 }
 
 #[test]
@@ -336,7 +306,7 @@ fn the_history_gives_way_on_a_full_disk() {
 #[test]
 fn a_disk_that_hangs_costs_bounded_memory_and_others_fill_the_gap() {
     let config = HistoryConfig {
-        unsaved_bytes_max: 40_000,
+        unsaved_bytes_max: 15_000,
         ..SMALL
     };
     let mut cluster = Cluster::with_puts(2, config, 10);
@@ -361,12 +331,13 @@ fn a_disk_that_hangs_costs_bounded_memory_and_others_fill_the_gap() {
 #[test]
 fn a_slow_disk_holds_requests_back_only_once() {
     let config = HistoryConfig {
-        unsaved_bytes_max: 80_000,
+        unsaved_bytes_max: 30_000,
         ..SMALL
     };
     let mut cluster = Cluster::with_puts(1, config, 10);
     cluster.nodes[0].hangs = true;
     cluster.put_many(150);
+    assert!(cluster.nodes[0].keeper.is_behind());
     cluster.wait(2);
     cluster.nodes[0].hangs = false;
     while cluster.step() {

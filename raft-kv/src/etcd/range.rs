@@ -236,6 +236,8 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
     // One turn for each part, so that shorter lists do not wait for the end of this one.
     while let (_turn, Some(part)) = (call.large_read().await, parts.next(&call).await?) {
         bytes += only_keys(part).encoded_len();
+        // gRPC cannot send it, so reading the rest would only delay the error.
+        u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
     }
     let answer = response(&call, parts.answer(Vec::new()));
     // Protobuf merges the fields of messages that follow each other.

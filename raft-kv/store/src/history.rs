@@ -130,13 +130,20 @@ struct RevisionChanges {
     bytes: u64,
     /// The [size](History::size) of all earlier revisions that were in memory.
     size_before: u64,
+    /// The same for their [new items](History::added).
+    added_before: u64,
 }
 
 impl RevisionChanges {
+    /// The size of the new items.
+    fn added(&self) -> u64 {
+        let after = self.events.iter().flat_map(|change| &change.after);
+        after.map(Item::bytes).sum()
+    }
+
     /// The size of the changes with their old and new items.
     fn size(&self) -> u64 {
-        let after = self.events.iter().flat_map(|change| &change.after);
-        self.bytes + after.map(Item::bytes).sum::<u64>()
+        self.bytes + self.added()
     }
 }
 
@@ -174,6 +181,7 @@ pub struct History {
     hash: HashSum,
     /// The [size](Self::size) of all revisions that were in memory.
     size: u64,
+    added: u64,
     /// Whether changes stay until they are released. Not part of the state.
     pub(super) keeps: bool,
 }
@@ -203,6 +211,7 @@ impl History {
             bytes: 0,
             hash: HashSum::default(),
             size: 0,
+            added: 0,
             keeps: false,
         }
     }
@@ -248,6 +257,14 @@ impl History {
     pub fn size(&self, from: Revision, to: Revision) -> u64 {
         let before = |revision| self.starting_at(revision).next().map(|at| at.size_before);
         let before = |revision| before(revision).unwrap_or(self.size);
+        before(to).saturating_sub(before(from))
+    }
+
+    /// Like [`size`](Self::size), for only the new items. Keeping the revisions costs about this
+    /// much more memory, because each old item was there before them, or is one of the new items.
+    pub fn added(&self, from: Revision, to: Revision) -> u64 {
+        let before = |revision| self.starting_at(revision).next().map(|at| at.added_before);
+        let before = |revision| before(revision).unwrap_or(self.added);
         before(to).saturating_sub(before(from))
     }
 
@@ -319,9 +336,12 @@ impl History {
             hash: hashes.fold(0, u64::wrapping_add),
             bytes: events.iter().map(KeyChange::bytes).sum(),
             size_before: self.size,
+            added_before: self.added,
             events,
         };
-        self.size += changes.size();
+        let added = changes.added();
+        self.size += changes.bytes + added;
+        self.added += added;
         self.bytes += changes.bytes;
         self.hash.add(changes.hash);
         self.kept.push_back(changes);

@@ -10,7 +10,7 @@ use raft_core::Index;
 use raft_log::Files;
 
 use super::file::{DataFile, item_bytes};
-use super::{DataFiles, find_all, take};
+use super::{Catalog, DataConfig, DataFiles, find_all, take};
 use crate::api::Revision;
 use crate::node::blocks::{is_damage, is_full};
 use crate::store::large_value::ValueLocation;
@@ -31,10 +31,12 @@ const SMALL_FILES_MAX: usize = 16;
 pub(crate) struct Plan {
     /// The ids of all current items.
     pub(crate) ids: ItemIds,
-    /// The items to write, in the order of their ids.
-    written: Vec<Item>,
+    /// The items that no file has, in the order of their ids.
+    new: Vec<Item>,
+    /// The current items of the retired files, in the same order.
+    copied: Vec<Item>,
     /// The files that are not needed afterwards.
-    retired: Vec<Arc<DataFile>>,
+    retired: Vec<Usage>,
     /// The items whose values exceed the memory for values.
     evicted: Vec<Item>,
 }
@@ -57,6 +59,18 @@ struct Usage {
     is_retired: bool,
 }
 
+impl Catalog {
+    /// Whether the files are clearly larger than a checkpoint of this store would leave them.
+    pub(crate) fn has_excess_garbage(&self, store: &Store, config: DataConfig) -> bool {
+        let history = store.history();
+        // This is too much rather than too little, so that a checkpoint can always get below it.
+        let needed = store.state_bytes() + history.size(history.replicated(), Revision::MAX);
+        let lists = self.lists();
+        let bytes: u64 = lists.in_use.iter().map(|file| file.blocks.bytes).sum();
+        bytes > SPACE_FACTOR * needed + 2 * config.file_bytes
+    }
+}
+
 impl<F: Files> DataFiles<F> {
     /// Decides what the checkpoint of a store writes. None if its snapshot should contain the keys:
     /// a small state is written faster than the log between two snapshots.
@@ -74,25 +88,22 @@ impl<F: Files> DataFiles<F> {
             return Err(io::Error::other("two keys have the same id"));
         }
         let mut usages = assign_files(&mut current, files);
-        let new = current.iter().filter(|it| it.file.is_none());
-        let new_bytes: u64 = new.map(|it| it.bytes).sum();
-        let copied_max = match self.catalog.lists().was_full {
-            // Files without current items are still removed, which needs no space.
-            true => 0,
-            false => new_bytes.max(COPIED_FILES_MAX * config.file_bytes),
-        };
+        let new = || current.iter().filter(|it| it.file.is_none());
+        let new_bytes: u64 = new().map(|it| it.bytes).sum();
+        let copied_max = new_bytes.max(COPIED_FILES_MAX * config.file_bytes);
         retire(&mut usages, store.revision(), config.file_bytes, copied_max);
-        let stays = |file: u32| usages.get(file as usize).is_some_and(|it| !it.is_retired);
-        let written = current.iter().filter(|it| !it.file.is_some_and(stays));
-        let written = written.map(|it| it.item.clone()).collect();
-        let retired = usages.into_iter().filter(|usage| usage.is_retired);
+        let is_retired = |file: u32| usages.get(file as usize).is_some_and(|it| it.is_retired);
+        let copied = current.iter().filter(|it| it.file.is_some_and(is_retired));
+        let copied = copied.map(|it| it.item.clone()).collect();
+        usages.retain(|usage| usage.is_retired);
         let evicted = beyond_memory(&current, config.value_memory);
         // The node loop must know this before the first value is gone.
         self.catalog.lists().has_evicted |= !evicted.is_empty();
         Ok(Some(Plan {
             ids: current.iter().map(|it| it.id).collect(),
-            written,
-            retired: retired.map(|usage| usage.file).collect(),
+            new: new().map(|it| it.item.clone()).collect(),
+            copied,
+            retired: usages,
             evicted,
         }))
     }
@@ -104,24 +115,33 @@ impl<F: Files> DataFiles<F> {
     /// [`LostValues`](super::LostValues), or those of the file system.
     pub(crate) fn carry_out<T>(
         &self,
-        plan: Plan,
+        mut plan: Plan,
         at: Index,
         finish: impl FnOnce() -> io::Result<T>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<T> {
-        let finished = self
-            .write(&plan.written, is_cancelled)
-            .map_err(|error| match is_damage(&error) {
-                true => self.on_lost_value(&plan.written, &error, is_cancelled),
+        let save = |items: &[Item]| {
+            let written = self.write(items, is_cancelled);
+            written.map_err(|error| match is_damage(&error) {
+                true => self.on_lost_value(items, &error, is_cancelled),
                 false => error,
             })
-            .and_then(|()| finish());
+        };
+        // The copies come last, because the checkpoint needs its space more than they do.
+        let finished = save(&plan.new).and_then(|()| match save(&plan.copied) {
+            Err(error) if is_full(&error) => {
+                // Files without current items are still removed, which makes space for next time.
+                plan.retired.retain(|usage| usage.needed_bytes == 0);
+                finish()
+            }
+            copied => copied.and_then(|()| finish()),
+        });
         // Values that are in no file stay in memory.
         plan.evicted.iter().for_each(Item::evict_value);
         let lists = &mut *self.catalog.lists();
-        lists.was_full = finished.as_ref().is_err_and(is_full);
         if finished.is_ok() {
-            let is_retired = |file: &mut _| plan.retired.iter().any(|it| Arc::ptr_eq(it, file));
+            let is_retired =
+                |file: &mut _| plan.retired.iter().any(|it| Arc::ptr_eq(&it.file, file));
             // They are removed only when the log no longer refers to an earlier checkpoint.
             let retired = lists.in_use.extract_if(.., is_retired);
             lists.retired.extend(retired.map(|file| (at, file)));

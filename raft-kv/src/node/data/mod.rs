@@ -76,8 +76,6 @@ struct Lists {
     marked: Vec<PathBuf>,
     /// The highest number in a name.
     last_number: u64,
-    /// Whether the last checkpoint has found the disk full.
-    was_full: bool,
     /// Whether a checkpoint or a start has decided to keep a value out of memory.
     has_evicted: bool,
 }

@@ -118,8 +118,6 @@ pub struct Keeper {
     warned_percent: u64,
     /// Since when many changes have been waiting for the disk.
     behind_since_ms: Option<u64>,
-    /// The largest size of all keys and values since the files were last up to date.
-    state_bytes_peak: u64,
     /// A change before this revision has an evicted value that cannot be read.
     unreadable_before: Revision,
     fetch: Fetch,
@@ -146,7 +144,6 @@ impl Keeper {
             lowered: None,
             warned_percent: 0,
             behind_since_ms: None,
-            state_bytes_peak: 0,
             unreadable_before: 0,
             fetch: Fetch::default(),
             sending: BTreeSet::new(),
@@ -268,21 +265,14 @@ impl Keeper {
         let memory = store.history();
         let unsaved = self.archive.first_unsaved(memory);
         let mut before = unsaved.min(memory.replicated());
-        if memory.size(unsaved, Revision::MAX) < self.config.file_bytes {
-            self.state_bytes_peak = 0;
-        }
-        self.state_bytes_peak = self.state_bytes_peak.max(store.state_bytes());
-        // Deleted keys were in memory before, so they may wait however many they are. They count
-        // up to twice as much in the history.
-        let deleted_bytes = 2 * (self.state_bytes_peak - store.state_bytes());
         // The file that is being written does not count as backlog. Otherwise, one large revision
         // could exceed the limit by itself.
         let waiting = match self.pending {
             Some(Pending::Write { last }) => before.max(last + 1),
             _ => before,
         };
-        let waiting_bytes = memory.size(waiting, memory.replicated());
-        let waiting_bytes = waiting_bytes.saturating_sub(deleted_bytes);
+        // Deletions add nothing to the memory, so they may wait however many they are.
+        let waiting_bytes = memory.added(waiting, memory.replicated());
         self.behind_since_ms = match waiting_bytes > self.config.unsaved_bytes_max / 8 {
             true => self.behind_since_ms.or(Some(self.now_ms)),
             false => None,

@@ -24,11 +24,14 @@ const OVERTAKEN_MAX: u32 = 3;
 const RETRY_TICKS: u64 = 50;
 /// The interval between two looks at the catalog, in ticks.
 const POLL_TICKS: u64 = 10;
+/// The pause between two checkpoints that are taken only to remove garbage, in ticks.
+const COLLECT_TICKS: u64 = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct Data {
     catalog: Catalog,
     poll_at: u64,
+    collect_at: u64,
     /// Whether the state has ever exceeded the memory for values, or a value has been evicted.
     may_have_evicted: bool,
     is_loading: bool,
@@ -86,7 +89,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.data.is_loading
             || (self.data.blocked.as_ref())
                 .is_some_and(|blocked| blocked.retry_at > Some(self.ticks))
-            || self.data.may_have_evicted && self.data.unsaved_bytes > Some(unsaved_max)
+            // A checkpoint may wait for the history for minutes, after many keys were deleted.
+            || self.snapshots.waiting.is_none()
+                && self.data.may_have_evicted
+                && self.data.unsaved_bytes > Some(unsaved_max)
     }
 
     /// Call it before entries are applied. Values can be evicted although the state fits into the
@@ -217,12 +223,31 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         store.lost_value_for(command, &self.data.lost_keys)
     }
 
+    /// Requests a checkpoint if many keys were deleted. Deletions take little space in the log, so
+    /// the next regular one may be far away.
+    fn collect_garbage(&mut self) {
+        // Received items are no garbage, although the store does not have them yet.
+        let is_busy = self.snapshots.receiving.is_some() || self.data.unsaved_bytes.is_some();
+        if is_busy || self.ticks < self.data.collect_at {
+            return;
+        }
+        let (catalog, config) = (&self.data.catalog, self.config.data);
+        let store = self.machine.store_mut();
+        if store.is_some_and(|store| catalog.has_excess_garbage(store, config))
+            && let Some(core) = self.raft_mut()
+        {
+            core.request_snapshot();
+            self.data.collect_at = self.ticks + COLLECT_TICKS;
+        }
+    }
+
     /// Removes the files that are no longer needed, and requests a checkpoint while one is damaged.
     pub(super) fn poll_data(&mut self) {
         if self.ticks < self.data.poll_at || self.stopped {
             return;
         }
         self.data.poll_at = self.ticks + POLL_TICKS;
+        self.collect_garbage();
         let catalog = &self.data.catalog;
         let (retired_at, damage) = (catalog.oldest_retirement(), catalog.damage());
         // A checkpoint has replaced the file, so the value is no longer needed.

@@ -52,8 +52,12 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             .extend(actions.into_iter().map(Action::History));
         // A snapshot lets the log be compacted. It waits for the files, or a crash could lose
         // changes that are only in memory.
-        let waiting = &mut self.snapshots.waiting;
-        let ready = waiting.take_if(|(before, _)| self.history.has_saved(store.history(), *before));
+        // But only a snapshot evicts new values, so it cannot wait while they fill the memory.
+        let is_overdue = self.data.unsaved_bytes > Some(self.config.history.unsaved_bytes_max);
+        let ready = self
+            .snapshots
+            .waiting
+            .take_if(|(before, _)| is_overdue || self.history.has_saved(store.history(), *before));
         if let Some((_, job)) = ready {
             self.start_job(job);
         }

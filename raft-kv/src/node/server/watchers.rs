@@ -515,19 +515,23 @@ impl<C: Ord + Copy> Watchers<C> {
         };
         let (first, keys) = (watcher.next, Some(&watcher.keys));
         let (history, want_previous) = (store.history(), watcher.watch.want_previous);
-        let found = history.changes(first, keys, want_previous, chunk_bytes, scanned_max);
-        let is_usable =
-            |it: &FoundChanges| !it.incomplete.contains(&first) && watcher.next_nth == 0;
+        // A revision that was begun in parts continues on another thread.
+        let found = (watcher.next_nth == 0)
+            .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
+            .and_then(Result::ok);
+        let scanned = found
+            .as_ref()
+            .map_or(0, |it| store.count_changes(first, it.next));
         let Some(FoundChanges {
             changes,
             next,
             incomplete,
-        }) = found.ok().filter(is_usable)
+        }) = found.filter(|it| !it.incomplete.contains(&first))
         else {
             // The changes or their values are no longer in memory.
             self.connections.remove(id);
             self.old.add(id, watcher);
-            return 0;
+            return scanned;
         };
         let last = incomplete
             .first()
@@ -537,7 +541,7 @@ impl<C: Ord + Copy> Watchers<C> {
         watcher.next = to;
         self.send(id, changes, false, notifications);
         self.sync_if_possible(id);
-        store.count_changes(first, next)
+        scanned
     }
 
     /// The most bytes of the history that an unsynced watcher receives now. When clients that do
