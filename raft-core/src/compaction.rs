@@ -1,7 +1,7 @@
 //! Log compaction (paper §7): removes the entries that a durable snapshot covers.
 
 use crate::effect::Effect;
-use crate::progress::Mode;
+use crate::progress::{CatchUp, Mode};
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, JobId};
@@ -61,13 +61,13 @@ impl Raft {
         if let Role::Leader(leadership) = &mut self.role {
             let timeout = u64::from(self.config.election_timeout_ticks);
             for peer in leadership.peers.values_mut() {
+                peer.catch_up
+                    .take_if(|it| end > it.until || peer.full || self.full);
                 // Keep what live followers still need. The previous snapshot limits this, so that a
                 // slow follower cannot make the log grow forever.
                 if peer.heard && self.now - peer.heard_at < timeout {
-                    let limit = match end <= peer.retain_until && !peer.full {
-                        true => Index::ZERO,
-                        false => retained_from(previous),
-                    };
+                    let limit = retained_from(previous);
+                    let limit = peer.catch_up.map_or(limit, |it| limit.min(it.from));
                     up_to = up_to.min(peer.match_index.max(limit));
                 }
                 // A follower that receives a snapshot needs the entries after it. Without them, it
@@ -75,7 +75,8 @@ impl Raft {
                 if let Mode::Snapshot { last, .. } = peer.mode {
                     up_to = up_to.min(last);
                     let backlog = end.0.saturating_sub(last.0);
-                    peer.retain_until = Index(end.0 + CATCH_UP_FACTOR * backlog);
+                    let until = Index(end.0 + CATCH_UP_FACTOR * backlog);
+                    peer.catch_up = Some(CatchUp { from: last, until });
                 }
             }
         }

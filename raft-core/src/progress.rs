@@ -25,6 +25,15 @@ pub(crate) struct ProbeSent {
     pub(crate) sent_at: u64,
 }
 
+/// The part of the log that a peer needs after a long transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct CatchUp {
+    /// The last entry of the snapshot that it has received.
+    pub(crate) from: Index,
+    /// Snapshots after this entry no longer wait for the peer.
+    pub(crate) until: Index,
+}
+
 /// How the leader sends entries to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Mode {
@@ -79,9 +88,8 @@ pub(crate) struct Progress {
     pub(crate) fetching: bool,
     /// When the next such request is allowed.
     pub(crate) fetch_not_before: u64,
-    /// The peer catches up after a long transfer. Snapshots up to this entry compact nothing that it
-    /// needs.
-    pub(crate) retain_until: Index,
+    /// Set while the peer catches up after a long transfer.
+    pub(crate) catch_up: Option<CatchUp>,
 }
 
 impl Progress {
@@ -106,7 +114,7 @@ impl Progress {
             delays: Delays::default(),
             fetching: false,
             fetch_not_before: 0,
-            retain_until: Index::ZERO,
+            catch_up: None,
         }
     }
 

@@ -255,8 +255,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             self.data.lost.clear();
             self.data.lost_keys.clear();
         }
-        if retired_at.is_none() && damage.is_none() {
+        // The next checkpoint may end at the same entry, if it replaces a damaged file.
+        if retired_at.is_none() {
             self.data.removed_for = Index::ZERO;
+        }
+        if retired_at.is_none() && damage.is_none() {
             return;
         }
         let Some(recorded) = self.raft().map(Raft::status).map(|status| status.snapshot) else {
