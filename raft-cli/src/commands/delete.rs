@@ -15,8 +15,8 @@ use crate::values::LockCondition;
 
 /// Delete keys, and print how many
 ///
-/// Delete more than 10,000 keys in several steps, so others can see a part of them meanwhile. With
-/// --prev or --if-lock, fail instead, and delete nothing.
+/// More than 10,000 keys are deleted in several steps, so others can see a part of them meanwhile.
+/// With --prev or --if-lock, the command fails instead, and deletes nothing.
 #[derive(Args, Debug)]
 #[command(
     visible_aliases = ["del", "rm"],

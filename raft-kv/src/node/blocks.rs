@@ -24,7 +24,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Buf;
 use crc32c::{crc32c, crc32c_append};
-use raft_log::FileHandle;
+use raft_log::{FileHandle, Files};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -186,6 +186,15 @@ pub(super) fn append(file: &dyn FileHandle, offset: u64, bytes: &[u8]) -> io::Re
         file.sync_data()?;
     }
     Ok(())
+}
+
+/// Removes a file if it exists. If this fails, or a crash undoes it, the next start finds it again.
+pub(super) fn remove(files: &impl Files, path: &Path) {
+    if let Err(error) = files.remove(path)
+        && error.kind() != ErrorKind::NotFound
+    {
+        tracing::warn!(file = %path.display(), %error, "cannot remove a file");
+    }
 }
 
 /// Returns a handle for one read of a file.

@@ -25,6 +25,9 @@ const READ_BYTES: usize = 1 << 20;
 /// The hint if there is no log.
 const NO_LOG_HINT: &str = "give the --data-dir of a stopped node";
 
+/// The hint if a data file is damaged or missing.
+const DAMAGED_DATA_HINT: &str = "check the disk, and start the node; it fetches damaged keys from the other nodes when it reads them";
+
 /// Lists the entries of an intact log.
 pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
     let (from, to) = (flags.from.unwrap_or(0), flags.to.unwrap_or(u64::MAX));
@@ -128,21 +131,20 @@ pub(crate) fn not_open(error: InspectError) -> Failure {
 /// Checks the log.
 pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     let inspection = open(&flags.dir)?;
-    match inspection.verify().map(|mut verified| node(&mut verified)) {
-        Ok(Ok((line, checkpoint))) => {
-            match checkpoint.map(|it| check_data_files(&flags.dir, &it)) {
-                Some(Err(error)) => refused(
-                    flags.output,
-                    false,
-                    error.to_string(),
-                    json!({ "code": "damaged_data" }),
-                ),
-                _ => printed(line.print(&mut io::stdout().lock(), flags.output)),
-            }
-        }
-        Ok(Err(message)) => refused(flags.output, true, message, json!({ "code": "not_a_node" })),
-        Err(error) => refused(flags.output, false, error.to_string(), damage(&error)),
+    let format = flags.output;
+    let (line, checkpoint) = match inspection.verify().map(|mut verified| node(&mut verified)) {
+        Ok(Ok(found)) => found,
+        Ok(Err(message)) => return refused(format, true, message, json!({ "code": "not_a_node" })),
+        Err(error) => return refused(format, false, error.to_string(), damage(&error)),
+    };
+    if let Some(Err(error)) = checkpoint.map(|it| check_data_files(&flags.dir, &it)) {
+        let code = json!({ "code": "damaged_data" });
+        return refused(format, false, error.to_string(), code).map_err(|failure| Failure {
+            hint: Some(DAMAGED_DATA_HINT.into()),
+            ..failure
+        });
     }
+    printed(line.print(&mut io::stdout().lock(), format))
 }
 
 /// The directory of a checkpoint, and its items.
@@ -162,8 +164,8 @@ fn check_data_files(dir: &Path, (incarnation, ids): &Checkpoint) -> io::Result<(
     data.load(ids, &|| false).map(drop)
 }
 
-/// Reports a log from which no node can start, intact or not: with a line for programs, a message
-/// and an exit status.
+/// Reports a directory that is damaged, or is not that of a node: with a line for programs, a
+/// message and an exit status.
 fn refused(
     format: LogFormat,
     sound: bool,

@@ -18,15 +18,14 @@ mod load;
 mod transfer;
 
 use std::fmt;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use raft_core::{Incarnation, Index};
 use raft_log::{FileHandle, Files};
-use tracing::warn;
 
-use super::blocks::{BlockFile, BlockWriter};
+use super::blocks::{self, BlockFile, BlockWriter};
 use crate::store::large_value::ValueAddress;
 use crate::store::{Item, ItemId};
 use file::DataFile;
@@ -282,14 +281,8 @@ impl<F: Files> DataFiles<F> {
         }
     }
 
-    /// If this fails, or a crash undoes it, the next start finds the file again.
     fn remove(&self, path: &Path) {
-        match self.files.remove(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                warn!(file = %path.display(), %error, "cannot remove a data file");
-            }
-            _ => {}
-        }
+        blocks::remove(&self.files, path);
     }
 
     /// Records which files are damaged. The next start then checks their values, and does not use a

@@ -232,13 +232,7 @@ impl<F: Files> HistoryWorker<F> {
         Ok(file)
     }
 
-    /// If this fails, or a crash undoes it, the next start finds the file again.
     fn remove(&self, path: &Path) {
-        match self.files.remove(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(file = %path.display(), %error, "cannot remove a history file");
-            }
-            _ => {}
-        }
+        blocks::remove(&self.files, path);
     }
 }

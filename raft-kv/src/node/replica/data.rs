@@ -208,7 +208,9 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let store = self.machine.store_mut()?;
         let mut keys = self.data.lost_keys.iter();
         Some(match keys.find_map(|key| store.lost_value(key)) {
-            Some(lost) => format!("{lost}. Until then, backups fail and the log grows"),
+            Some(lost) => format!(
+                "{lost}. Then run `raft-cli status` again: backups fail and the log grows as long as it shows a damaged value"
+            ),
             // A compaction keeps the change at its revision, which includes the value before it.
             None => format!(
                 "the history has a damaged value of \"{}\", {NO_COPY}; put any other key, and run `raft-cli compact` with the revision of that put. The damage is gone a minute later",
