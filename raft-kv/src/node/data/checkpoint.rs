@@ -20,8 +20,8 @@ use crate::wire::ItemIds;
 /// The files may take this many times the size of the current items. With less, a checkpoint would
 /// have to copy more items to free the same space.
 const SPACE_FACTOR: u64 = 2;
-/// A checkpoint copies at most the size of this many files, so that it ends soon. If it has more new
-/// items, it may copy as much as these, or the garbage would grow faster than it is collected.
+/// A checkpoint copies at most the size of this many files, so that it ends soon. If it has more
+/// new items, it may copy as much as these, or the garbage would grow faster than it is collected.
 const COPIED_FILES_MAX: u64 = 2;
 /// If there are more files with less than a quarter of the usual size, they are merged. Each needs
 /// a file descriptor.

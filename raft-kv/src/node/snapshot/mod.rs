@@ -1,7 +1,7 @@
 //! Snapshot files: writes and restores them, and sends and receives them in chunks.
 //!
-//! These functions may wait for the disk, so the [`workers`](super::workers) run them on separate threads. The
-//! [`replica`](super::replica) decides when to take, send and install a snapshot.
+//! These functions may wait for the disk, so the [`workers`](super::workers) run them on separate
+//! threads. The [`replica`](super::replica) decides when to take, send and install a snapshot.
 
 pub(super) mod repair;
 
