@@ -392,24 +392,24 @@ pub fn restore<F: Files, S: ReplicaState>(
     };
     // Nothing can cancel this, because the node has not started yet.
     let (snapshots, data) = (directory.log.snapshots(), &directory.data);
-    let restored = snapshot::restore(&snapshots, data, *file, machine, &|| false);
-    // After a repair, the node must not rely on these files when it receives a snapshot.
-    if restored.is_err() {
-        data.mark_damaged()
-            .map_err(|source| data_failure("mark a damaged data file", dir, source))?;
-    }
-    restored.map_err(|source| {
-        if let Some(damage) = snapshot_damage(&directory.log, dir) {
-            return damage;
-        }
+    let Err(source) = snapshot::restore(&snapshots, data, *file, machine, &|| false) else {
+        return Ok(None);
+    };
+    let error = snapshot_damage(&directory.log, dir).unwrap_or_else(|| {
         let (dir, last) = (dir.to_path_buf(), file.last);
         match source.kind() {
             // The file is sound, but it holds the state of another program.
             ErrorKind::Unsupported => DirectoryError::OtherState { dir, source },
             _ => DirectoryError::Snapshot { dir, last, source },
         }
-    })?;
-    Ok(None)
+    });
+    // After a repair, the node must not rely on these files when it receives a snapshot. Another
+    // failure, such as a release that is too old, must not make the next start give them up.
+    if repair::Found::in_error(&error).is_some() {
+        data.mark_damaged()
+            .map_err(|source| data_failure("mark a damaged data file", dir, source))?;
+    }
+    Err(error)
 }
 
 /// Whether the directory contains no data of a node yet.
