@@ -61,6 +61,7 @@ impl Raft {
         if let Role::Leader(leadership) = &mut self.role {
             let timeout = u64::from(self.config.election_timeout_ticks);
             for peer in leadership.peers.values_mut() {
+                // Its time is over, or a full disk keeps it from catching up or needs the space.
                 peer.catch_up
                     .take_if(|it| end > it.until || peer.full || self.full);
                 // Keep what live followers still need. The previous snapshot limits this, so that a

@@ -47,7 +47,7 @@ impl SpareSegments {
         others.iter().map(|file| file.0).chain(surplus).collect()
     }
 
-    /// Keeps a file that has the name of the next segment. It does not count towards the limit.
+    /// Keeps a file that has the name of the next segment.
     pub(crate) fn keep_next(&mut self, number: u64) {
         self.numbers.push_front(number);
     }

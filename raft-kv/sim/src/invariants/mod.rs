@@ -347,9 +347,9 @@ impl Checks {
         }
     }
 
-    /// A node has become the leader (I1, I4).
-    pub(crate) fn on_leader(&mut self, host: usize, member: MemberId, raft: &Raft) -> Checked {
-        let term = raft.term();
+    /// A node has become the leader of this term (I1, I4). It may be in a later term already, if
+    /// it has received more messages in the same round.
+    pub(crate) fn on_leader(&mut self, host: usize, member: MemberId, term: Term) -> Checked {
         let known = *self.leaders.entry(term).or_insert(member);
         hold(known == member, "I1 a term has one leader", || {
             format!("{known} and {member} lead in term {term}")

@@ -27,9 +27,7 @@ impl<A: App> World<A> {
                 let member = process.replica.identity().member;
                 let (role, term) = (*role, *term);
                 if leads && !led {
-                    if let Some(raft) = process.replica.raft() {
-                        self.checks.on_leader(host, member, raft)?;
-                    }
+                    self.checks.on_leader(host, member, term)?;
                     self.marks.hit(Mark::Election);
                 }
                 if deposed {

@@ -115,7 +115,10 @@ impl<A: App> World<A> {
     /// Checks that a node stops for lack of items only if a fault has damaged its disk (I25).
     pub(crate) fn check_data_files(&self, host: usize, exit: &Exit) -> Checked {
         let lacks_items = matches!(exit, Exit::ValueLost(_) | Exit::Snapshot(_));
-        let has_cause = self.hosts[host].damaged || lost_power(&exit.to_string());
+        let (machine, why) = (&self.hosts[host], exit.to_string());
+        // After a downgrade, a received snapshot may be too new. The next start checks that.
+        let is_too_new = why.contains("the cluster is at version");
+        let has_cause = machine.damaged || lost_power(&why) || is_too_new;
         match lacks_items && !has_cause && self.setup.tuning.has_large_values {
             true => Err(Violation {
                 invariant: "I25 the data files have all items of the snapshot",

@@ -51,8 +51,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.actions
             .extend(actions.into_iter().map(Action::History));
         // A snapshot lets the log be compacted. It waits for the files, or a crash could lose
-        // changes that are only in memory.
-        // But only a snapshot evicts new values, so it cannot wait while they fill the memory.
+        // changes that are only in memory. But only a snapshot evicts new values, so it cannot wait
+        // while they fill the memory.
         let is_overdue = self.data.unsaved_bytes > Some(self.config.history.unsaved_bytes_max);
         let ready = self
             .snapshots
