@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use raft_kv::client::Client;
+use raft_kv::node::NodeConfig;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
@@ -189,7 +190,11 @@ async fn connections_above_the_limit_get_status_503() {
 }
 
 /// Repeats a request until the answer is as wanted.
-async fn until(address: &str, path: &'static str, wanted: impl Fn(&Answer) -> bool) -> Answer {
+pub(crate) async fn until(
+    address: &str,
+    path: &'static str,
+    wanted: impl Fn(&Answer) -> bool,
+) -> Answer {
     found(async || {
         let address = address.to_owned();
         let answer = spawn_blocking(move || get(&address, path)).await;
@@ -222,36 +227,79 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
     // Followers answer linearizable reads too.
     for address in cluster.values() {
         let ready = until(address, "/readyz?verbose", |answer| answer.status == 200).await;
-        assert_eq!(ready.body.matches("[+]").count(), 4, "{}", ready.body);
+        assert!(ready.body.ends_with("[+]linearizable_read ok\nok\n"));
         let healthy = until(address, "/health", |answer| answer.status == 200).await;
         let said: Value = serde_json::from_str(&healthy.body).unwrap();
         assert_eq!(said, json!({ "health": "true", "reason": "" }));
-        let checks = until(address, "/health?verbose", |answer| answer.status == 200).await;
-        let passed = "[+] linearizable read took";
-        assert!(checks.body.contains(passed), "{}", checks.body);
         shows(address, &["etcd_server_has_leader 1"]).await;
     }
     nodes.stop(2).await;
     nodes.stop(3).await;
-    let ready = until(first, "/readyz?verbose", |answer| answer.status == 503).await;
-    assert!(ready.body.contains("[+] loop turned"), "{}", ready.body);
-    assert!(ready.body.contains("[-] no leader for"), "{}", ready.body);
+    let unready = |answer: &Answer| {
+        answer
+            .body
+            .contains("[-]linearizable_read failed: no leader")
+    };
+    let ready = until(first, "/readyz", unready).await;
+    assert_eq!(ready.status, 503);
+    assert!(ready.body.contains("[+]loop ok"), "{}", ready.body);
     let ill = until(first, "/health", |answer| answer.status == 503).await;
-    assert!(ill.body.contains(r#""health":"false""#), "{}", ill.body);
-    let checks = until(first, "/health?verbose", |answer| answer.status == 503).await;
-    let failed = "[-] linearizable read failed";
-    assert!(checks.body.contains(failed), "{}", checks.body);
-    until(first, "/livez", |answer| answer.status == 200).await;
+    assert_eq!(ill.body, r#"{"health":"false","reason":"RAFT NO LEADER"}"#);
+    for (path, status) in [
+        ("/livez", 200),
+        ("/livez/serializable_read", 200),
+        ("/livez/linearizable_read", 404),
+        ("/health?exclude=NOSPACE&serializable=true", 200),
+        ("/health?serializable=false", 503),
+        ("/readyz?exclude=unknown&exclude=linearizable_read", 200),
+        ("/readyz?exclude=serializable_read", 503),
+        ("/readyz/data_corruption", 200),
+        ("/readyz/non_learner", 200),
+        ("/readyz/serializable_read?verbose=1", 200),
+        ("/readyz/linearizable_read", 503),
+    ] {
+        until(first, path, |answer| answer.status == status).await;
+    }
     shows(first, &["etcd_server_has_leader 0", "raft_kv_is_leader 0"]).await;
     // Health checks accept any host name. The other rules apply.
     let address = first.clone();
     spawn_blocking(move || {
         let host = "Host: kv.example\r\n";
         assert_eq!(ask(&address, "GET /livez", host).status, 200);
+        assert_eq!(ask(&address, "GET /readyz/member", host).status, 200);
         assert_eq!(ask(&address, "POST /livez", host).status, 405);
     })
     .await
     .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_store_is_ready_but_not_healthy() {
+    let mut nodes = Nodes::new(1);
+    let state_max = 10_000;
+    nodes
+        .start_all(|config| NodeConfig {
+            state_max,
+            ..config
+        })
+        .await;
+    let client = nodes.client();
+    let mut keys = 0;
+    while client.put(keys.to_string(), vec![0; 1_000]).await.is_ok() {
+        keys += 1;
+    }
+
+    let address = &nodes.cluster[&1];
+    for path in ["/health", "/health?serializable=true&exclude=CORRUPT"] {
+        let full = until(address, path, |answer| {
+            answer.body.contains("ALARM NOSPACE")
+        })
+        .await;
+        assert_eq!(full.status, 503);
+    }
+    for path in ["/health?exclude=NOSPACE", "/readyz"] {
+        until(address, path, |answer| answer.status == 200).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

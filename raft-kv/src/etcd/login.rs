@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::Uri;
-use hyper::header::{self, HeaderMap};
+use hyper::header::HeaderMap;
 use raft_net_tcp::Security;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout_at};
@@ -21,7 +21,7 @@ use super::maintenance::status_when;
 use super::proto::etcdserverpb::{
     AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse,
 };
-use super::{Call, ClientConnection, RUNNING_MAX, password};
+use super::{Call, ClientConnection, RUNNING_MAX, metadata, password};
 use crate::access::{ADMIN, Caller, Token, encode_hello};
 use crate::api::{Header, KeyRange};
 use crate::client::Client;
@@ -71,8 +71,7 @@ impl Login {
         headers: &HeaderMap,
         connection: &ClientConnection,
     ) -> Result<Identity, Status> {
-        // Clients of etcd send the first header. The second one is for JSON requests.
-        let token = headers.get("token").or(headers.get(header::AUTHORIZATION));
+        let token = metadata(headers, "token").or_else(|| metadata(headers, "authorization"));
         if !connection.security.tls {
             return match token {
                 // Anyone could read the token, and anyone could send the request.
@@ -257,7 +256,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-    use hyper::header::HeaderValue;
+    use hyper::header::{HeaderName, HeaderValue};
     use raft_net_tcp::Security;
     use tokio::sync::watch;
 
@@ -294,11 +293,12 @@ mod tests {
             let (closing, group) = (watch::channel(()).1, GroupSlot::default());
             ClientConnection::new(security, closing, Arc::default(), group)
         };
-        let identify = |tls, token: &str| {
+        let identify_by = |name, tls, token: &str| {
             let token = HeaderValue::from_str(token).unwrap();
-            let headers = HeaderMap::from_iter([(header::AUTHORIZATION, token)]);
+            let headers = HeaderMap::from_iter([(HeaderName::from_static(name), token)]);
             clients.login().identify(&headers, &connection(tls))
         };
+        let identify = |tls, token: &str| identify_by("authorization", tls, token);
         let secret = token.secret();
         let made_up = Token::generate("web").unwrap();
         assert_eq!(identify(true, made_up.secret()), Err(INVALID_TOKEN));
@@ -312,7 +312,17 @@ mod tests {
         assert_eq!(made.load(Ordering::Relaxed), 1);
 
         let web = identify(true, secret).unwrap();
-        assert_eq!(identify(true, &format!("Bearer {secret}")), Ok(web.clone()));
+        for name in [
+            "token",
+            "authorization",
+            "grpc-metadata-token",
+            "grpc-metadata-authorization",
+        ] {
+            for text in [secret.to_owned(), format!("Bearer {secret}")] {
+                assert_eq!(identify_by(name, true, &text), Ok(web.clone()), "{name}");
+            }
+            assert_eq!(identify_by(name, true, "x"), Err(INVALID_TOKEN), "{name}");
+        }
         // Other nodes may have no TLS, so this node keeps the token to itself.
         takes_plain.store(true, Ordering::Relaxed);
         assert!(clients.of(&web).is_ok());

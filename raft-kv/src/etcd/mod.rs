@@ -395,7 +395,7 @@ impl FrontEnd {
             // Unlike `ends`, this has no default. Without a deadline of the caller, a wait for a
             // lock or a read in parts has no time limit.
             deadline: timeout.map(|timeout| now + timeout),
-            needs_leader: headers.get("hasleader").is_some_and(|has| has == "true"),
+            needs_leader: metadata(headers, "hasleader").is_some_and(|has| has == "true"),
             response_capacity: ResponseCapacity {
                 left: self.response_capacity.clone(),
                 unread: connection.unread.clone(),
@@ -640,6 +640,13 @@ where
 fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// The metadata of gRPC with this name. In JSON requests, its header has a prefix.
+fn metadata<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a HeaderValue> {
+    let is_named = |header: &str| header.strip_prefix("grpc-metadata-").unwrap_or(header) == name;
+    let found = headers.iter().find(|(header, _)| is_named(header.as_str()));
+    found.map(|(_, value)| value)
 }
 
 /// Reads the header `grpc-timeout`: up to 8 digits and a unit.

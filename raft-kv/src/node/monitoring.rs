@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::histogram::Histogram;
-use super::replica::NotDone;
+use super::replica::{Freshness, NotDone};
 use super::server::metrics::StoreMetrics;
 use crate::api::NodeStatus;
 
@@ -20,8 +20,8 @@ pub(crate) enum MonitorRequest {
     State(oneshot::Sender<NodeState>),
     /// Get the values of the metrics.
     Metrics(oneshot::Sender<NodeMetrics>),
-    /// Check whether a linearizable read succeeds.
-    Read(oneshot::Sender<Result<(), NotDone>>),
+    /// Check whether a read succeeds.
+    Read(Freshness, oneshot::Sender<Result<(), NotDone>>),
 }
 
 /// The state of the node, read by the node loop.

@@ -14,8 +14,8 @@ use tokio::task::block_in_place;
 use super::client::{Etcd, b64, number};
 use super::traps::alone;
 use crate::binary::{is_installed, refused, run};
-use crate::free_ports;
 use crate::nodes::{Nodes, restore_node, until};
+use crate::{free_ports, http};
 
 fn error(etcd: &Etcd, path: &str, body: Value) -> String {
     let (_, answer) = etcd.post(path, &body.to_string());
@@ -113,6 +113,17 @@ async fn an_alarm_refuses_writes_until_it_is_disarmed() {
 
     alarm("ACTIVATE", "CORRUPT");
     assert!(refused("kv/deleterange").ends_with("corrupt cluster"));
+    for (path, expected) in [
+        ("/health", "ALARM CORRUPT"),
+        ("/health?exclude=CORRUPT", "ALARM NOSPACE"),
+        ("/health?exclude=CORRUPT&exclude=NOSPACE", "true"),
+        (
+            "/readyz",
+            "[-]data_corruption failed: alarm activated: CORRUPT",
+        ),
+    ] {
+        http::until(&etcd.address, path, |answer| answer.body.contains(expected)).await;
+    }
     alarm("DEACTIVATE", "CORRUPT");
     assert_eq!(alarm("DEACTIVATE", "NOSPACE"), raised);
     assert_eq!(alarm("DEACTIVATE", "NOSPACE"), Value::Null);

@@ -13,6 +13,7 @@ use crate::api::NodeStatus;
 use crate::client::{Client, Health, Member, MemberProblem, Options, Overview, shell_word};
 use crate::node::config::reachable;
 use crate::node::monitoring::NodeState;
+use crate::node::replica::Freshness;
 
 /// How long the members may take to answer, as in `raft-cli status`.
 const ASK_MAX: Duration = Duration::from_millis(900);
@@ -112,7 +113,8 @@ impl Members {
 
     /// Tries a linearizable read: here if possible, because the reads of clients are counted.
     async fn read(&self, state: &NodeState, send: &SendRequest) -> Result<(), String> {
-        if state.node.leader.is_some() && health::read(send).await.is_ok() {
+        let here = health::read(send, Freshness::LinearizableHere);
+        if state.node.leader.is_some() && here.await.is_ok() {
             return Ok(());
         }
         // This node may be cut off while the others serve all clients.

@@ -1,145 +1,257 @@
-//! Health checks. Each path answers one question:
+//! Health checks, with the paths, parameters and answers of etcd. Each path answers one question:
 //!
 //! - `/livez`: does the node's loop work? If not, restart the process.
 //! - `/readyz`: can this node serve requests?
-//! - `/health`: does a linearizable read succeed?
+//! - `/health`: does a read succeed, and is no alarm raised?
+//!
+//! `?exclude=NAME` leaves out a check, and `/livez/NAME` or `/readyz/NAME` runs only that one.
 
-use std::fmt::Write;
+use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::StatusCode;
+use hyper::{StatusCode, Uri};
 use serde_json::json;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use super::routes::{self, HttpResponse, SendRequest};
+use super::routes::{self, HttpResponse, SendRequest, Site};
+use crate::api::{AlarmKind, NodeStatus};
 use crate::node::monitoring::{Liveness, MonitorRequest, NodeState};
+use crate::node::replica::Freshness;
 
-/// Time limit for the read of `/health`.
+/// Time limit for a read.
 const READ_MAX: Duration = Duration::from_secs(1);
 /// Why a node without a loop does not answer.
 pub(super) const STOPPING: &str = "the node is stopping";
 /// How late a ready node may apply committed entries.
 const BEHIND_MAX: Duration = Duration::from_secs(1);
 
-/// The results of all checks: whether each passed, and a line about it.
-#[derive(Debug, Default)]
-pub(super) struct Report(Vec<(bool, String)>);
+/// The checks of `/livez`, by their names. They must depend on nothing that a restart cannot fix,
+/// such as other members, a leader or the disk. So the one that etcd has only looks at the loop.
+const LIVEZ: &[(&str, Check)] = &[("serializable_read", Check::Loop)];
 
-impl Report {
-    fn add(&mut self, good: bool, line: String) {
-        self.0.push((good, line));
-    }
+/// The checks of `/readyz`. They must depend on no single other member, or one failed node would
+/// take the others out of service.
+const READYZ: &[(&str, Check)] = &[
+    ("loop", Check::Loop),
+    ("member", Check::Member),
+    ("non_learner", Check::Voter),
+    ("data_corruption", Check::NoAlarm(AlarmKind::Corrupt)),
+    ("serializable_read", Check::SerializableRead),
+    ("linearizable_read", Check::LinearizableRead),
+];
 
-    /// The first failed check, or `ok`. If `verbose`, all checks.
-    pub(super) fn answer(&self, verbose: bool) -> HttpResponse {
-        let wrong = self.0.iter().find(|(good, _)| !good);
-        let status = match wrong {
-            Some(_) => StatusCode::SERVICE_UNAVAILABLE,
-            None => StatusCode::OK,
-        };
-        if !verbose {
-            return routes::text(status, wrong.map_or("ok", |(_, line)| line.as_str()));
+#[derive(Clone, Copy, Debug)]
+enum Check {
+    Loop,
+    Member,
+    Voter,
+    NoAlarm(AlarmKind),
+    SerializableRead,
+    LinearizableRead,
+}
+
+/// The error says why a check has failed.
+pub(super) type Verdict = Result<(), String>;
+
+impl Check {
+    async fn run(self, site: &Arc<Site>) -> Verdict {
+        let state = async || site.node_state().await.ok_or(routes::NO_RESPONSE);
+        match self {
+            Self::Loop => is_live(&site.liveness),
+            Self::Member => is_member(&*state().await?),
+            Self::Voter => is_voter(&state().await?.node),
+            Self::NoAlarm(kind) => has_no_alarm(&state().await?.node, kind),
+            Self::SerializableRead => site.shared_read(Freshness::Stale).await,
+            Self::LinearizableRead => {
+                // The state gives a better reason than a read that takes too long.
+                follows_leader(&*state().await?)?;
+                site.shared_read(Freshness::LinearizableHere).await
+            }
         }
-        let mut text = String::new();
-        for (good, line) in &self.0 {
-            let sign = if *good { '+' } else { '-' };
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "[{sign}] {line}");
-        }
-        routes::answer(status, routes::TEXT, text)
     }
 }
 
-/// Checks that the node's loop works. This must depend on nothing that a restart cannot fix, such
-/// as other members, a leader or the disk.
-pub(super) fn livez(liveness: &Liveness) -> Report {
-    let mut report = Report::default();
-    let silence = liveness.since_last_round();
-    report.add(
-        liveness.is_live(),
-        format!("loop turned {} ago", words(silence)),
-    );
-    report
+fn is_live(liveness: &Liveness) -> Verdict {
+    if liveness.is_live() {
+        return Ok(());
+    }
+    let silence = words(liveness.since_last_round());
+    Err(format!("the main loop has not turned for {silence}"))
 }
 
-/// Checks that this node can serve requests. This must not depend on the health of other members,
-/// or one failed node would take the others out of service.
-pub(super) fn readyz(state: Option<&NodeState>, liveness: &Liveness) -> Report {
-    let mut report = livez(liveness);
-    let Some(state) = state else {
-        report.add(false, routes::NO_RESPONSE.into());
-        return report;
-    };
+fn is_member(state: &NodeState) -> Verdict {
     // Fail early, so that load balancers take the node out before it has stopped.
     if state.stopping {
-        report.add(false, STOPPING.into());
+        return Err(STOPPING.into());
     }
     match state.member_by {
-        Some(entry) => {
-            report.add(true, format!("member of the cluster (log entry {entry})"));
-        }
-        None if state.node.is_forming() => report.add(false, state.node.error.clone()),
-        None => report.add(false, "not a member of the cluster".into()),
+        Some(_) => Ok(()),
+        None if state.node.is_forming() => Err(state.node.error.clone()),
+        None => Err("not a member of the cluster".into()),
     }
-    let since = words(state.same_leader_for);
-    match &state.node.leader {
-        Some(leader) => report.add(true, format!("node {} leads for {since}", leader.node)),
-        None => report.add(false, format!("no leader for {since}")),
-    }
-    match state.behind_for {
-        Some(late) if late <= BEHIND_MAX => {
-            report.add(true, "all known commits are applied".into());
-        }
-        Some(late) => report.add(false, format!("entries are applied {} late", words(late))),
-        None => {
-            let left = state.node.last.saturating_sub(state.node.applied);
-            let why = format!("the node has just started; {left} log entries are not applied yet");
-            report.add(false, why);
-        }
-    }
-    report
 }
 
-/// How long a linearizable read took here; or why it failed.
-pub(super) async fn read(send: &SendRequest) -> Result<Duration, String> {
-    let started = Instant::now();
+fn is_voter(node: &NodeStatus) -> Verdict {
+    if node.is_learner() {
+        return Err("this node has no vote".into());
+    }
+    Ok(())
+}
+
+fn has_no_alarm(node: &NodeStatus, kind: AlarmKind) -> Verdict {
+    if has_alarm(node, kind) {
+        return Err(format!("alarm activated: {}", alarm_name(kind)));
+    }
+    Ok(())
+}
+
+/// Whether an admin has raised this alarm, or this node has it by itself.
+fn has_alarm(node: &NodeStatus, kind: AlarmKind) -> bool {
+    let is_raised = node.alarms.iter().any(|alarm| alarm.kind == kind);
+    is_raised || (kind == AlarmKind::NoSpace && node.has_no_space())
+}
+
+fn alarm_name(kind: AlarmKind) -> &'static str {
+    match kind {
+        AlarmKind::NoSpace => "NOSPACE",
+        AlarmKind::Corrupt => "CORRUPT",
+    }
+}
+
+fn follows_leader(state: &NodeState) -> Verdict {
+    if state.node.leader.is_none() {
+        return Err(format!("no leader for {}", words(state.same_leader_for)));
+    }
+
+    match state.behind_for {
+        Some(late) if late <= BEHIND_MAX => Ok(()),
+        Some(late) => Err(format!("entries are applied {} late", words(late))),
+        None => {
+            let left = state.node.last.saturating_sub(state.node.applied);
+            Err(format!(
+                "the node has just started; {left} log entries are not applied yet"
+            ))
+        }
+    }
+}
+
+/// Tries a read at this node.
+pub(super) async fn read(send: &SendRequest, freshness: Freshness) -> Verdict {
     let (sender, read) = oneshot::channel();
-    send(MonitorRequest::Read(sender));
+    send(MonitorRequest::Read(freshness, sender));
     match timeout(READ_MAX, read).await {
-        Ok(Ok(Ok(()))) => Ok(started.elapsed()),
-        Ok(Ok(Err(failure))) => Err(failure.to_string()),
+        Ok(Ok(read)) => read.map_err(|failure| failure.to_string()),
         Ok(Err(_)) => Err(STOPPING.into()),
         Err(_) => Err(format!("it took more than {READ_MAX:?}")),
     }
 }
 
-/// Whether the cluster serves requests that come here, according to a [`read`]. The answer has the
-/// form of etcd's, which many tools know. If `verbose`, it lists the checks instead.
-pub(super) fn health(
-    read: &Result<Duration, String>,
-    liveness: &Liveness,
-    verbose: bool,
-) -> HttpResponse {
-    if verbose {
-        let mut report = livez(liveness);
-        let line = match read {
-            Ok(time) => format!("linearizable read took {}", words(*time)),
-            Err(why) => format!("linearizable read failed: {why}"),
+/// What the path of a health check asks for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Probe(Scope);
+
+#[derive(Clone, Copy, Debug)]
+enum Scope {
+    Health,
+    All(&'static [(&'static str, Check)]),
+    One(&'static (&'static str, Check)),
+}
+
+impl Probe {
+    /// None if the path is not that of a health check.
+    pub(super) fn of(path: &str) -> Option<Self> {
+        let one = |checks: &'static [(&str, Check)], wanted| {
+            let check = checks.iter().find(|(name, _)| *name == wanted);
+            check.map(Scope::One)
         };
-        report.add(read.is_ok(), line);
-        return report.answer(true);
+        let scope = match path.rsplit_once('/')? {
+            ("", "health") => Scope::Health,
+            ("", "livez") => Scope::All(LIVEZ),
+            ("", "readyz") => Scope::All(READYZ),
+            ("/livez", name) => one(LIVEZ, name)?,
+            ("/readyz", name) => one(READYZ, name)?,
+            _ => return None,
+        };
+        Some(Self(scope))
     }
-    let (status, health, reason) = match read {
-        Ok(_) => (StatusCode::OK, "true", String::new()),
-        Err(why) => {
-            let reason = format!("a linearizable read failed: {why}");
-            (StatusCode::SERVICE_UNAVAILABLE, "false", reason)
+
+    /// Runs the checks. As in etcd, unknown parameters and names have no effect.
+    pub(super) async fn answer(self, site: &Arc<Site>, uri: &Uri) -> HttpResponse {
+        let mut checks = Vec::new();
+        match self.0 {
+            Scope::Health => return health_response(health(site, uri).await),
+            Scope::All(all) => checks.extend(all.iter().filter(|(name, _)| !excludes(uri, name))),
+            Scope::One(check) => checks.push(check),
         }
+
+        let mut lines = String::new();
+        let mut has_failed = false;
+        for (name, check) in checks {
+            let verdict = check.run(site).await;
+            has_failed |= verdict.is_err();
+            lines += &match &verdict {
+                Ok(()) => format!("[+]{name} ok\n"),
+                Err(why) => format!("[-]{name} failed: {why}\n"),
+            };
+            // Each further check would wait for the loop in vain.
+            if verdict.is_err_and(|why| why == routes::NO_RESPONSE) {
+                break;
+            }
+        }
+
+        if has_failed {
+            return routes::answer(StatusCode::SERVICE_UNAVAILABLE, routes::TEXT, lines);
+        }
+        if values(uri, "verbose").next().is_none() {
+            lines.clear();
+        }
+        routes::answer(StatusCode::OK, routes::TEXT, lines + "ok\n")
+    }
+}
+
+/// The checks of `/health`. Scripts compare the reasons with those of etcd.
+async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
+    let state = site.node_state().await.ok_or(routes::NO_RESPONSE)?;
+    for kind in [AlarmKind::Corrupt, AlarmKind::NoSpace] {
+        let name = alarm_name(kind);
+        if has_alarm(&state.node, kind) && !excludes(uri, name) {
+            return Err(format!("ALARM {name}"));
+        }
+    }
+
+    let freshness = if values(uri, "serializable").next() == Some("true") {
+        Freshness::Stale
+    } else if state.node.leader.is_some() {
+        Freshness::LinearizableHere
+    } else {
+        return Err("RAFT NO LEADER".into());
     };
+    let read = site.shared_read(freshness).await;
+    read.map_err(|why| format!("RANGE ERROR:{why}"))
+}
+
+fn health_response(verdict: Verdict) -> HttpResponse {
     // etcd sends "true" and "false" as strings.
+    let (status, health, reason) = match verdict {
+        Ok(()) => (StatusCode::OK, "true", String::new()),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, "false", reason),
+    };
     let body = json!({ "health": health, "reason": reason });
     routes::answer(status, routes::JSON, body.to_string())
+}
+
+fn excludes(uri: &Uri, name: &str) -> bool {
+    values(uri, "exclude").any(|excluded| excluded == name)
+}
+
+/// The values of a parameter. One without `=` is empty.
+fn values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let parameters = uri.query().unwrap_or_default().split('&');
+    parameters.filter_map(move |parameter| {
+        let (found, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        (found == name).then_some(value)
+    })
 }
 
 /// Formats a duration for people.
@@ -155,7 +267,7 @@ mod tests {
     use raft_core::ClusterId;
 
     use super::*;
-    use crate::api::{LeaderHint, NodeStatus};
+    use crate::api::LeaderHint;
 
     fn ready() -> NodeState {
         let leader = LeaderHint {
@@ -180,32 +292,26 @@ mod tests {
     }
 
     #[test]
-    fn each_failed_check_makes_a_node_unready() {
-        let live = Liveness::new();
-        let status = |state| readyz(Some(&state), &live).answer(false).status();
-        assert_eq!(status(ready()), StatusCode::OK);
-        let stopping = NodeState {
-            stopping: true,
-            ..ready()
+    fn each_of_these_states_fails_a_check() {
+        let verdict = |state: &NodeState| {
+            is_member(state)?;
+            is_voter(&state.node)?;
+            follows_leader(state)
         };
-        let behind = NodeState {
-            behind_for: Some(BEHIND_MAX + Duration::from_millis(10)),
-            ..ready()
-        };
-        let starting = NodeState {
-            behind_for: None,
-            ..ready()
-        };
-        let removed = NodeState {
-            member_by: None,
-            ..ready()
-        };
-        let without_leader = NodeState {
-            node: NodeStatus::default(),
-            ..ready()
-        };
-        for state in [stopping, behind, starting, removed, without_leader] {
-            assert_eq!(status(state), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(verdict(&ready()), Ok(()));
+
+        let changes: [fn(&mut NodeState); 6] = [
+            |state| state.stopping = true,
+            |state| state.behind_for = Some(BEHIND_MAX + Duration::from_millis(10)),
+            |state| state.behind_for = None,
+            |state| state.member_by = None,
+            |state| state.node.leader = None,
+            |state| state.node.role = "learner".into(),
+        ];
+        for change in changes {
+            let mut state = ready();
+            change(&mut state);
+            assert!(verdict(&state).is_err(), "{state:?}");
         }
     }
 }

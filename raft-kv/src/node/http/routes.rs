@@ -17,9 +17,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::cluster::Members;
+use super::health::{self, Probe, Verdict};
 use super::host::KnownHosts;
 use super::metrics::{self, All, Process};
-use super::{health, page};
+use super::page;
 use crate::access::{Caller, NODE, Token, may_monitor};
 use crate::api::base64;
 use crate::client::{Member, MemberRow, Overview};
@@ -27,6 +28,7 @@ use crate::node::config::NodeConfig;
 use crate::node::disk_use::{Cached, DiskUse};
 use crate::node::handshake::HandshakePolicy;
 use crate::node::monitoring::{Liveness, MonitorRequest, NodeState};
+use crate::node::replica::Freshness;
 use crate::node::security::NodeSecurity;
 
 /// How long to wait for an answer of the node's loop, which usually takes a few milliseconds.
@@ -51,10 +53,6 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; scr
 pub(super) const UNKNOWN_HOST: &str = "unknown host name: use the IP address, localhost, the host name of a member, or a name in \
     the certificate of this node";
 
-const LIVEZ: &str = "/livez";
-const READYZ: &str = "/readyz";
-const HEALTH: &str = "/health";
-
 pub(super) type HttpResponse = Response<Full<Bytes>>;
 
 /// Sends a question to the node's loop. The question is dropped if the loop has ended.
@@ -63,7 +61,7 @@ pub(crate) type SendRequest = Box<dyn Fn(MonitorRequest) + Send + Sync>;
 /// State shared by all HTTP connections of a node.
 pub(crate) struct Site {
     send: SendRequest,
-    liveness: Arc<Liveness>,
+    pub(super) liveness: Arc<Liveness>,
     handshake: Arc<HandshakePolicy>,
     pub(super) node_security: Arc<NodeSecurity>,
     hosts: KnownHosts,
@@ -72,8 +70,8 @@ pub(crate) struct Site {
     /// Asks the node's loop for health checks, also while other requests keep their thread busy.
     health_runtime: Handle,
     state: Cached<Option<Arc<NodeState>>>,
-    /// The result of a linearizable read.
-    read: Cached<Result<Duration, String>>,
+    linearizable_read: Cached<Verdict>,
+    stale_read: Cached<Verdict>,
     metrics: Cached<Option<Bytes>>,
     status_page: Cached<Option<StatusPage>>,
     /// None if the node does not run the key-value store.
@@ -121,7 +119,8 @@ impl Site {
             members,
             health_runtime,
             state: Cached::new(STATE_FRESH),
-            read: Cached::new(STATE_FRESH),
+            linearizable_read: Cached::new(STATE_FRESH),
+            stale_read: Cached::new(STATE_FRESH),
             metrics: Cached::new(PAGE_FRESH),
             status_page: Cached::new(PAGE_FRESH),
             #[cfg(feature = "etcd")]
@@ -269,20 +268,10 @@ impl Site {
     }
 
     async fn page(self: &Arc<Self>, uri: &Uri) -> HttpResponse {
-        let verbose = uri.query() == Some("verbose");
+        if let Some(probe) = Probe::of(uri.path()) {
+            return probe.answer(self, uri).await;
+        }
         match uri.path() {
-            LIVEZ => health::livez(&self.liveness).answer(verbose),
-            READYZ => {
-                health::readyz(self.node_state().await.as_deref(), &self.liveness).answer(verbose)
-            }
-            HEALTH => {
-                let site = self.clone();
-                let read = || async move { health::read(&site.send).await };
-                // Checks that arrive together share one read, so they cannot load the cluster.
-                let read = self.read.get(self.health_runtime.clone(), read).await;
-                let read = read.unwrap_or_else(|| Err(health::STOPPING.into()));
-                health::health(&read, &self.liveness, verbose)
-            }
             "/status.json" => self.status().await,
             "/metrics" => {
                 let site = self.clone();
@@ -382,7 +371,19 @@ impl Site {
         Some(text.await.ok()?.into())
     }
 
-    async fn node_state(self: &Arc<Self>) -> Option<Arc<NodeState>> {
+    /// Tries a read. Checks that arrive together share one, so they cannot load the cluster.
+    pub(super) async fn shared_read(self: &Arc<Self>, freshness: Freshness) -> Verdict {
+        let shared = match freshness {
+            Freshness::Stale => &self.stale_read,
+            Freshness::Linearizable | Freshness::LinearizableHere => &self.linearizable_read,
+        };
+        let site = self.clone();
+        let read = || async move { health::read(&site.send, freshness).await };
+        let verdict = shared.get(self.health_runtime.clone(), read).await;
+        verdict.unwrap_or_else(|| Err(health::STOPPING.into()))
+    }
+
+    pub(super) async fn node_state(self: &Arc<Self>) -> Option<Arc<NodeState>> {
         let site = self.clone();
         let ask = || async move { site.ask(MonitorRequest::State).await.map(Arc::new) };
         self.state
@@ -413,7 +414,7 @@ fn token_in(value: &str) -> Option<Token> {
 /// Health checks are exempt from some rules: probes use any host name, have no certificate, and
 /// need an answer even when too many connections are open.
 fn is_about_health(path: &str) -> bool {
-    [LIVEZ, READYZ, HEALTH].contains(&path)
+    Probe::of(path).is_some()
 }
 
 /// Whether a connection begins with a health check. `start` is what arrived first, and may end

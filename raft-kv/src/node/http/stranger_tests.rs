@@ -74,7 +74,7 @@ impl Server {
         let asked = questions.clone();
         let answer = move |question| {
             asked.fetch_add(1, Ordering::Relaxed);
-            if let MonitorRequest::Read(answer) = question {
+            if let MonitorRequest::Read(_, answer) = question {
                 answer.send(Ok(())).unwrap();
             }
         };
@@ -185,10 +185,10 @@ async fn a_flood_of_strangers_costs_little() {
         let answers = answers.unwrap();
         assert!(answers <= 100, "{answers} answers");
     }
-    // Two kinds of questions are possible. Each is asked again after a tenth of a second.
+    // Three kinds of questions are possible. Each is asked again after a tenth of a second.
     let periods = started.elapsed().as_millis() / 100 + 1;
     let questions = server.questions.load(Ordering::Relaxed);
-    assert!(questions as u128 <= 2 * periods, "{questions} questions");
+    assert!(questions as u128 <= 3 * periods, "{questions} questions");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,7 +10,7 @@ use crate::node::config::tick_times;
 use crate::node::monitoring::{
     HistoryMetrics, MonitorRequest, NodeMetrics, NodeState, PeerMetrics,
 };
-use crate::node::replica::{Freshness, ReadRequest, standbys};
+use crate::node::replica::{ReadRequest, standbys};
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::status::Inspection;
 use crate::node::{NodeMachine, StateMachine, status};
@@ -117,11 +117,11 @@ impl NodeLoop {
             // After a pause, the queue may have many requests whose senders have stopped waiting.
             MonitorRequest::State(answer) if answer.is_closed() => {}
             MonitorRequest::Metrics(answer) if answer.is_closed() => {}
-            MonitorRequest::Read(answer) if answer.is_closed() => {}
+            MonitorRequest::Read(_, answer) if answer.is_closed() => {}
             MonitorRequest::State(answer) => drop(answer.send(self.node_state())),
             MonitorRequest::Metrics(answer) => drop(answer.send(self.metrics())),
-            MonitorRequest::Read(answer) => self.parts.replica.read(vec![ReadRequest {
-                freshness: Freshness::LinearizableHere,
+            MonitorRequest::Read(freshness, answer) => self.parts.replica.read(vec![ReadRequest {
+                freshness,
                 min_applied: Index::ZERO,
                 waiter: ClientRead::notify(answer),
             }]),
