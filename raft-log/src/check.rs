@@ -1,5 +1,6 @@
 //! Finds damage in an open log.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::error::{Damage, Failure, OpenError};
@@ -37,6 +38,14 @@ impl<F: Files> Reader<F> {
             }
         }
         Ok(())
+    }
+
+    /// The files of the segments in use. The log keeps some open, so it may not notice that another
+    /// program has deleted one.
+    #[must_use]
+    pub fn segment_files(&self) -> Vec<PathBuf> {
+        let view = self.shared.view();
+        view.segments.values().map(|it| it.path.clone()).collect()
     }
 
     fn segment(&self, number: u64) -> Option<Arc<SegmentInfo>> {

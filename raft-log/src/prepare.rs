@@ -1,6 +1,7 @@
 //! Prepares the next segment before it is needed, from a spare file if there is one. A thread does
 //! this, or the caller itself if [`Options::background`](crate::Options::background) is off.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -275,10 +276,14 @@ fn prepare<F: Files>(
     size: u32,
     stop: &AtomicBool,
 ) -> Prepared<F> {
-    match order.spare {
-        Some(spare) => segment_dir.recycle(order.number, size, spare),
-        None => segment_dir.create(order.number, size, stop),
+    if let Some(spare) = order.spare {
+        match segment_dir.recycle(order.number, size, spare) {
+            // Another program has deleted the spare file, which had nothing that the log needs.
+            Err(failure) if failure.source.kind() == ErrorKind::NotFound => {}
+            recycled => return recycled,
+        }
     }
+    segment_dir.create(order.number, size, stop)
 }
 
 fn is_full<F: Files>(prepared: &Prepared<F>) -> bool {
@@ -305,18 +310,31 @@ mod tests {
     use crate::files::OsFiles;
     use crate::segment::segment_name;
 
-    /// A failure stays until it is reported, even if another attempt would succeed.
-    #[test]
-    fn a_failed_segment_is_not_prepared_again() {
-        let home = tempfile::tempdir().unwrap();
-        let segment_dir = SegmentDir {
+    fn segment_dir(dir: &std::path::Path) -> SegmentDir<OsFiles> {
+        SegmentDir {
             files: OsFiles,
-            dir: home.path().to_path_buf(),
+            dir: dir.to_path_buf(),
             identity: b"test".as_slice().into(),
             epoch: 1,
             payload_max: 100,
             newest_epoch: None,
-        };
+        }
+    }
+
+    #[test]
+    fn a_spare_file_that_was_deleted_is_not_needed() {
+        let home = tempfile::tempdir().unwrap();
+        let mut spares = SpareSegments::default();
+        spares.keep_next(1);
+        let mut preparer = Preparer::new(segment_dir(home.path()), 4096, spares);
+        assert!(preparer.take(2, 0).is_ok());
+    }
+
+    /// A failure stays until it is reported, even if another attempt would succeed.
+    #[test]
+    fn a_failed_segment_is_not_prepared_again() {
+        let home = tempfile::tempdir().unwrap();
+        let segment_dir = segment_dir(home.path());
         // A directory in the place of the file lets its creation fail.
         let obstacle = home.path().join(segment_name(1));
         std::fs::create_dir(&obstacle).unwrap();
