@@ -103,6 +103,25 @@ groups:
           summary: "{{ $labels.instance }} has found damaged files"
           description: "The node repairs them by itself. Its log names the damage. Check the disk, then restart the node to end this alert."
 
+      - alert: RaftKvDiskHangs
+        expr: raft_kv_disk_hanging_seconds{job="etcd-raft-kv"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "a disk operation of {{ $labels.instance }} has not returned for {{ $value | humanizeDuration }}"
+          description: "`raft-cli status` names the file. Check the disk, or replace the node."
+
+      - alert: RaftKvTaskFailing
+        # A task that fails again and again may seem to work in between.
+        expr: >-
+          raft_kv_task_failing{job="etcd-raft-kv"} == 1
+          or increase(raft_kv_task_failures_total{job="etcd-raft-kv"}[15m]) >= 3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the background task {{ $labels.task }} fails on {{ $labels.instance }}"
+          description: "The node tries again, but its log may grow, or a node may stay behind. `raft-cli status` and the log say why."
+
       - alert: RaftKvHistoryFullSoon
         expr: raft_kv_history_bytes{job="etcd-raft-kv"} > 0.8 * raft_kv_history_limit_bytes{job="etcd-raft-kv"}
         for: 1m

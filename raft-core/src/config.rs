@@ -42,8 +42,8 @@ pub struct Config {
     /// The most open reads. Then further ones are refused with
     /// [`ReadError::Busy`](crate::ReadError::Busy). The default is 65,536.
     pub reads_max: usize,
-    /// A leader steps down if its disk completes no write for this many ticks, unless it is the
-    /// only voter. The default is 200.
+    /// A leader steps down if its disk makes no progress for this many ticks, unless no other voter
+    /// is better off. See [`Raft::set_disk_wait`](crate::Raft::set_disk_wait). The default is 200.
     pub disk_stall_ticks: u32,
     /// When to take snapshots. The default is none: the log grows forever, and the driver needs no
     /// support for snapshots.

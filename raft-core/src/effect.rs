@@ -177,11 +177,12 @@ pub enum Event {
         /// The term that it led.
         term: Term,
     },
-    /// The leader's disk does not complete writes. The leader has stepped down, unless it is the
-    /// only voter.
+    /// The leader's disk holds up requests, and makes no progress.
     DiskStalled {
-        /// The oldest pending write.
-        job: JobId,
+        /// For how long.
+        ticks: u64,
+        /// Whether the leader has stepped down. It continues if no other voter is better off.
+        stepped_down: bool,
     },
     /// The leader has found that a member is much slower than a majority. If that is the leader
     /// itself, a leadership transfer usually follows. See

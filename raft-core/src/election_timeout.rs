@@ -6,9 +6,14 @@ use crate::role::Role;
 /// The most election timeouts that a voter adds because other voters have higher priorities.
 const PRIORITY_DELAYS_MAX: u32 = 3;
 
+/// The election timeouts that a voter adds while its disk has stalled. It comes after all
+/// priorities.
+const STALL_DELAYS: u32 = PRIORITY_DELAYS_MAX + 1;
+
 impl Raft {
     /// Draws the time of the next election from [T, 2T), where T is the configured timeout (paper
-    /// §5.2). A lower priority, a full disk, and clients that cannot connect add multiples of T.
+    /// §5.2). A lower priority, a full or stalled disk, and clients that cannot connect add
+    /// multiples of T.
     pub(crate) fn draw_election_timeout(&mut self) {
         let timeout = u64::from(self.config.election_timeout_ticks);
         self.election_at = self.now + timeout + self.draw_delay();
@@ -43,7 +48,8 @@ impl Raft {
             .outranked_by(self.me())
             .min(PRIORITY_DELAYS_MAX);
         // As the leader, this node could not serve all requests. Another voter may.
-        by_priority + u32::from(self.full) + u32::from(self.unusable)
+        let by_stall = STALL_DELAYS * u32::from(self.is_driver_stalled());
+        by_priority + by_stall + u32::from(self.full) + u32::from(self.unusable)
     }
 
     /// Starts an election soon, because the driver has lost its connection to the leader.

@@ -151,6 +151,7 @@ impl Raft {
                 match_index,
                 full: self.full,
                 unusable: self.unusable,
+                stall_ticks: self.stall_ticks(),
                 delays: self.delays,
             },
             Some(match_index),

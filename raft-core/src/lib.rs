@@ -25,6 +25,7 @@
 //! | [`change_membership`], [`transfer_leadership`] | an operator wants a change |
 //! | [`storage_full`] | the disk is full, or has space again |
 //! | [`set_unusable`] | clients cannot connect to this node, or can again |
+//! | [`set_disk_wait`] | a disk operation other than a write to the log holds up requests (optional) |
 //! | [`set_delays`] | how long this node waits for its disk and its processor (optional) |
 //!
 //! After each input, or better after each batch of inputs, call [`next_effect`] until it returns
@@ -57,6 +58,7 @@
 //! [`read`]: Raft::read
 //! [`receive`]: Raft::receive
 //! [`set_delays`]: Raft::set_delays
+//! [`set_disk_wait`]: Raft::set_disk_wait
 //! [`set_unusable`]: Raft::set_unusable
 //! [`snapshot_failed`]: Raft::snapshot_failed
 //! [`snapshot_installed`]: Raft::snapshot_installed
@@ -149,6 +151,7 @@ mod commit;
 mod compaction;
 mod config;
 mod disk_full;
+mod disk_stall;
 mod effect;
 mod election;
 mod election_timeout;

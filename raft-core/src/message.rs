@@ -160,6 +160,9 @@ pub enum Message {
         full: bool,
         /// Whether clients cannot connect to the follower.
         unusable: bool,
+        /// The longest time in which the follower's disk has recently made no progress, in ticks.
+        /// 0 if that was short.
+        stall_ticks: u32,
         /// How long the follower waits for its machine.
         delays: Delays,
     },

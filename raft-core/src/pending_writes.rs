@@ -41,7 +41,7 @@ pub(crate) struct PendingWrites {
     open_state: bool,
     open_from: Option<Index>,
     open_snapshot: Option<SnapshotRecord>,
-    /// When a write was last completed, or the disk was last reported as stalled.
+    /// When a write was last completed.
     pub(crate) completed_at: u64,
     /// The last index of the log on disk when all pending writes are complete.
     issued_last: Index,
@@ -206,12 +206,11 @@ impl PendingWrites {
         self.lowest.map_or(last, |from| from.previous().min(last))
     }
 
-    /// The oldest pending write, and how long the disk has completed nothing since then. A slow
-    /// disk that still makes progress does not count as stalled.
-    pub(crate) fn oldest(&self) -> Option<(JobId, u64)> {
-        self.pending
-            .front()
-            .map(|write| (write.id, write.issued_at.max(self.completed_at)))
+    /// Since when a write has been pending, and the disk has completed nothing. A slow disk that
+    /// still makes progress does not count as stalled.
+    pub(crate) fn waiting_since(&self) -> Option<u64> {
+        let oldest = self.pending.front()?;
+        Some(oldest.issued_at.max(self.completed_at))
     }
 }
 

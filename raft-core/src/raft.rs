@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::apply::ApplyState;
 use crate::config::Config;
+use crate::disk_stall::DiskStall;
 use crate::effect::{Effect, Event, FetchId, ProposalId, ProposalIds, ReadId};
 use crate::entry::{Entry, Payload};
 use crate::error::{CompletionError, ProposeError, ReadError, Rejected};
@@ -64,6 +65,7 @@ pub struct Raft {
     pub(crate) snapshots: Snapshots,
     /// Whether the disk has no space for commands.
     pub(crate) full: bool,
+    pub(crate) disk_stall: DiskStall,
     /// Whether clients cannot connect to this node.
     pub(crate) unusable: bool,
     /// How long this node waits for its machine.

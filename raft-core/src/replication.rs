@@ -17,19 +17,8 @@ use crate::types::{Index, LogId, MemberId, NodeId};
 
 impl Raft {
     pub(crate) fn on_leader_tick(&mut self) {
-        // Until its disk completes a write, new entries collect in this leader's memory, and it
-        // soon has to refuse proposals. A voter with a working disk should lead instead.
-        if let Some((job, waiting_since)) = self.pending_writes.oldest()
-            && self.now - waiting_since >= u64::from(self.config.disk_stall_ticks)
-        {
-            self.outbox.push(Effect::Event(Event::DiskStalled { job }));
-            if self.membership().voters().len() > 1 {
-                self.transfer_at_once();
-                self.become_follower(self.term, None);
-                return;
-            }
-            // Nobody else could lead. Report the disk again after the same time.
-            self.pending_writes.completed_at = self.now;
+        if self.step_down_if_stalled() {
+            return;
         }
         self.find_slow_members();
         self.transfer_if_impaired();

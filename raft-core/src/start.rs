@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 
 use crate::apply::ApplyState;
 use crate::config::Config;
+use crate::disk_stall::DiskStall;
 use crate::entry::{Entry, Payload};
 use crate::error::{RecoverError, StartError};
 use crate::follower_read::ForwardedReads;
@@ -260,6 +261,7 @@ impl Raft {
             memberships: MembershipLog::new(memberships),
             snapshots: Snapshots::new(None, applied),
             full: false,
+            disk_stall: DiskStall::default(),
             unusable: false,
             delays: Delays::default(),
             keeps_leading_until: 0,

@@ -15,6 +15,7 @@ const NUMBER_MAX: u64 = 1 << 62;
 
 impl Raft {
     pub(crate) fn on_tick(&mut self) {
+        self.remember_disk_stall();
         // Reads on a follower have deadlines of their own.
         self.on_forwarded_reads_tick();
         match &self.role {
@@ -89,6 +90,7 @@ impl Raft {
                         match_index: Index::ZERO,
                         full: self.full,
                         unusable: self.unusable,
+                        stall_ticks: self.stall_ticks(),
                         delays: self.delays,
                     };
                     self.send(from, message, None);
@@ -242,8 +244,10 @@ impl Raft {
                 match_index,
                 full,
                 unusable,
+                stall_ticks,
                 delays,
             } => {
+                self.with_peer(from.node, |peer| peer.stall_ticks = stall_ticks);
                 self.on_heartbeat_response(from, id, match_index, full, unusable, delays);
             }
             _ => {}

@@ -42,8 +42,9 @@ impl Raft {
     /// Transfers leadership to `to`, or to the best voter if `to` is none. Returns the target.
     ///
     /// The best voter has answered recently, is open to clients, has free disk space, has all
-    /// committed entries, has not failed to take over, has the highest priority, has the shortest
-    /// [delays](Raft::set_delays), and has the longest log, in this order.
+    /// committed entries, has had no stall of its disk, has not failed to take over, has the
+    /// highest priority, has the shortest [delays](Raft::set_delays), and has the longest log, in
+    /// this order.
     ///
     /// The leader refuses proposals and membership changes until the target leads, for at most an
     /// election timeout. It still serves reads. If the transfer fails, [`Event::TransferAborted`]
@@ -96,7 +97,7 @@ impl Raft {
     }
 
     /// The best voter that has answered within an election timeout and meets the condition.
-    fn best_transfer_target_where(
+    pub(crate) fn best_transfer_target_where(
         &self,
         condition: impl Fn(&Progress) -> bool,
     ) -> Option<MemberId> {
@@ -116,6 +117,7 @@ impl Raft {
                     !peer.full,
                     // A priority must not select a target that first needs many entries.
                     peer.match_index >= self.commit,
+                    core::cmp::Reverse(peer.stall_ticks),
                     // After a failure, try each of the others first.
                     core::cmp::Reverse(self.last_attempt(peer.member).map(|last| last.at)),
                     member.map_or(0, |member| member.priority),
@@ -204,12 +206,13 @@ impl Raft {
         self.send(to, Message::TimeoutNow { id, slow }, None);
     }
 
-    /// Asks the best voter that has the whole log to start an election, for a leader that is about
-    /// to step down. This avoids an election timeout without a leader.
-    pub(crate) fn transfer_at_once(&mut self) {
+    /// Asks the best voter that has the whole log and meets the condition to start an election, for
+    /// a leader that is about to step down. This avoids an election timeout without a leader.
+    pub(crate) fn transfer_at_once(&mut self, condition: impl Fn(&Progress) -> bool) {
         let last = self.log.last().index;
         // There is no time to send missing entries.
-        if let Some(to) = self.best_transfer_target_where(|peer| peer.match_index >= last) {
+        let is_ready = |peer: &Progress| peer.match_index >= last && condition(peer);
+        if let Some(to) = self.best_transfer_target_where(is_ready) {
             self.send_timeout_now(to);
         }
     }
@@ -322,6 +325,7 @@ impl Raft {
             && self.claim.is_none()
             // Without its state machine, a leader could not answer clients.
             && !self.snapshots.replaces_state()
+            && !self.is_driver_stalled()
             && matches!(self.role, Role::Follower)
             // The requests would have to wait for the disk, and might leave too late.
             && self.pending_writes.state_job().is_none()

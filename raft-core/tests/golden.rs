@@ -31,6 +31,7 @@
 //! | `repair N from=M index=INDEX` | offer N this entry from the disk of M, or the snapshot that covers it |
 //! | `disk-full N`, `has-space N` | the disk of N has no space for commands; it has space again |
 //! | `unusable N`, `usable N` | clients cannot connect to N; they can again |
+//! | `disk-wait N TICKS` | a read of N has made no progress for this long |
 //! | `delays N… [sync=1] [wake-up=0]` | these nodes wait for their disks and processors for this many milliseconds |
 //! | `slow N`, `snapshot-work N [fails=yes]` | delay the snapshot work of N; take or install one snapshot, or fail to take it |
 //! | `request-snapshot N` | ask N for a snapshot before its next snapshot point |
@@ -122,7 +123,7 @@ impl goldenscript::Runner for Script {
                 self.network(command)?
             }
             "hold" | "save" | "crash" | "restart" | "slow" | "snapshot-work" | "disk-full"
-            | "unusable" | "usable" | "has-space" | "damaged" | "log-damaged"
+            | "unusable" | "usable" | "disk-wait" | "has-space" | "damaged" | "log-damaged"
             | "snapshot-interval" | "request-snapshot" => self.disk(command)?,
             "lose" => self.lose(command)?,
             "repair" => self.repair(command)?,
@@ -510,6 +511,10 @@ impl Script {
                 cluster.drain(id);
             }
             "unusable" | "usable" => cluster.raft(id).set_unusable(command.name == "unusable"),
+            "disk-wait" => {
+                let ticks = count.ok_or("for how many ticks?")?;
+                cluster.raft(id).set_disk_wait(ticks as u32);
+            }
             "damaged" => {
                 let newest = cluster.raft(id).status().snapshot;
                 cluster.raft(id).snapshot_damaged(newest);

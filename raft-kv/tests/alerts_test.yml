@@ -22,7 +22,12 @@ tests:
       - {series: 'raft_kv_state_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '100x120'}
       - {series: 'raft_kv_share_used_percent{job="etcd-raft-kv", instance="a"}', values: '80x120'}
       - {series: 'raft_kv_last_backup_seconds{job="etcd-raft-kv", instance="a"}', values: '0x120'}
+      - {series: 'raft_kv_disk_hanging_seconds{job="etcd-raft-kv", instance="a"}', values: '0x120'}
+      - {series: 'raft_kv_task_failing{job="etcd-raft-kv", instance="a", task="send"}', values: '0x120'}
+      - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="send"}', values: '0x90 1x30'}
     alert_rule_test: &silent
+      - {eval_time: 100m, alertname: RaftKvDiskHangs}
+      - {eval_time: 100m, alertname: RaftKvTaskFailing}
       - {eval_time: 100m, alertname: RaftKvNoLeader}
       - {eval_time: 100m, alertname: RaftKvMemberDown}
       - {eval_time: 100m, alertname: RaftKvUnstableLeader}
@@ -69,6 +74,9 @@ tests:
       - {series: 'raft_kv_share_used_percent{job="etcd-raft-kv", instance="a"}', values: '81x3000'}
       - {series: 'raft_kv_last_backup_seconds{job="etcd-raft-kv", instance="a"}', values: '0x3000'}
       - {series: 'raft_kv_last_backup_seconds{job="etcd-raft-kv", instance="b"}', values: '60x3000'}
+      - {series: 'raft_kv_disk_hanging_seconds{job="etcd-raft-kv", instance="a"}', values: '3+60x3000'}
+      - {series: 'raft_kv_task_failing{job="etcd-raft-kv", instance="a", task="snapshot"}', values: '1x3000'}
+      - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="send"}', values: '0+1x3000'}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 2960m
@@ -80,6 +88,8 @@ tests:
           - {labels: '{alertname="RaftKvSlowMember"}', value: 1}
           - {labels: '{alertname="RaftKvSlowNetwork"}', value: 1}
           - {labels: '{alertname="RaftKvDiskFullSoon"}', value: 2}
+          - {labels: '{alertname="RaftKvDiskHangs"}', value: 1}
+          - {labels: '{alertname="RaftKvTaskFailing"}', value: 2}
           - {labels: '{alertname="RaftKvCertificateEnds"}', value: 1}
           - {labels: '{alertname="RaftKvCertificatesFailed"}', value: 1}
           - {labels: '{alertname="RaftKvStateFullSoon"}', value: 1}

@@ -31,6 +31,8 @@ mod diverged;
 #[cfg(feature = "etcd")]
 mod etcd;
 mod evicted_values;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod failing_disk;
 mod http;
 mod log_binary;
 mod metrics;

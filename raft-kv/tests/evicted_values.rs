@@ -480,3 +480,38 @@ async fn incremental_backups_have_only_the_changes_and_restore_everything() {
     assert!(refused.to_string().contains("needs a new full backup") && !foreign.exists());
     new.stop_all().await;
 }
+
+/// The node still has them open, but the next start would not find them.
+#[tokio::test]
+async fn a_running_node_replaces_files_that_were_deleted() {
+    for kind in ["/data-", ".snap", ".seg"] {
+        let (mut nodes, client) = filled(1).await;
+        let dir = nodes.config(1).data_dir;
+        // Otherwise, a checkpoint in progress could replace the files by chance.
+        nodes.run(evicting(nodes.config(1))).await;
+        client.put("other", "last").await.unwrap();
+        for file in fs::read_dir(&dir).unwrap().map(|it| it.unwrap().path()) {
+            if file.to_string_lossy().contains(kind) {
+                let _ = fs::remove_file(file);
+            }
+        }
+
+        // The directory is locked, so a copy shows when it is complete again.
+        let address = nodes.cluster[&1].clone();
+        let copy = tempfile::tempdir().unwrap();
+        let data_dir = copy.path().join("copy");
+        until(async || {
+            let _ = fs::remove_dir_all(&data_dir);
+            let mut cp = Command::new("cp");
+            cp.arg("-r").arg(&dir).arg(&data_dir).output().unwrap();
+            let verified = run(&["log", "verify", data_dir.to_str().unwrap()]);
+            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+            verified.status.success()
+        })
+        .await;
+
+        nodes.run(evicting(nodes.config(1))).await;
+        has_all_keys(&address).await;
+        assert_eq!(client.get("other").await.unwrap().kv.unwrap().value, "last");
+    }
+}

@@ -149,6 +149,7 @@ fn message() -> impl Strategy<Value = Message> {
                     match_index: index,
                     full: granted,
                     unusable: index.0 % 2 == 1,
+                    stall_ticks: index.0 as u32,
                     delays: raft_core::Delays {
                         sync_micros: (index.0 % 3 == 1).then_some(index.0 as u32),
                         wake_up_micros: id.number as u32

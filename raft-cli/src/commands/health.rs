@@ -32,7 +32,7 @@ pub(crate) struct HealthArgs {
     /// Wait until the cluster works, at most this long, such as 30s or 5m
     #[arg(long, value_name = "TIME", value_parser = duration)]
     wait: Option<Duration>,
-    /// Require that every member answers and has caught up, learners too
+    /// Require that every member answers, has caught up and has no disk fault, learners too
     #[arg(long)]
     all: bool,
 }
@@ -99,6 +99,10 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
                 warnings = find_warnings(context, &overview, leader).await;
             }
         }
+    }
+    // With `--all`, these are problems too.
+    if committed.is_none() {
+        warnings.extend(overview.disk_faults());
     }
     let mut problems: Vec<String> = overview.ending_certificates().collect();
     problems.extend(overview.different_data());

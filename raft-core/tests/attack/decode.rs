@@ -160,6 +160,7 @@ impl Source<'_> {
                 match_index: self.index(),
                 full: granted,
                 unusable: id.number % 2 == 1,
+                stall_ticks: id.number as u32,
                 delays: raft_core::Delays {
                     sync_micros: u32::MAX.checked_shr((id.number % 40) as u32),
                     wake_up_micros: u32::MAX >> (id.number % 31),

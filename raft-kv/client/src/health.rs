@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 
 use super::failure::EndpointState;
 use super::status::{Member, Overview, is_same};
-use crate::api::{
-    CERTIFICATES_UNUSED, DATA_FILE_DAMAGED, MemberStatus, NodeStatus, counted, ends_in, host_of,
-};
+use crate::api::{CERTIFICATES_UNUSED, MemberStatus, NodeStatus, counted, ends_in, host_of};
 
 /// Whether a cluster works, as its members have answered.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -179,9 +177,9 @@ impl Overview {
         }
         // Otherwise, people might notice these only when the old certificate expires, or when the
         // log has filled the disk.
-        let starts = [CERTIFICATES_UNUSED, DATA_FILE_DAMAGED];
-        let is_serious = |line: &&str| starts.iter().any(|start| line.starts_with(start));
-        if let Some(line) = status.error.lines().find(is_serious) {
+        let mut lines = status.error.lines();
+        let unused = lines.find(|line| line.starts_with(CERTIFICATES_UNUSED));
+        if let Some(line) = unused.or(status.disk_faults().next().map(|(_, line)| line)) {
             return problem(format!("node {id}: {line}"), ask_it());
         }
         match committed.saturating_sub(status.applied) {
@@ -208,6 +206,14 @@ impl Overview {
         };
         let address = shell_word(address);
         format!("raft-kv serve --id {id} --listen {address} --data-dir DIR{options}{tls}")
+    }
+
+    /// Names the nodes whose disk hangs or whose background tasks fail, a line for each fault.
+    pub fn disk_faults(&self) -> impl Iterator<Item = String> {
+        self.answered().flat_map(|status| {
+            let faults = status.disk_faults();
+            faults.map(|(_, line)| format!("node {}: {line}", status.id))
+        })
     }
 
     /// Names the nodes whose certificate expires within a week.
@@ -388,7 +394,7 @@ pub fn shell_word(address: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::DISK_IS_FULL;
+    use crate::api::{DISK_HANGS, DISK_IS_FULL, TASK_FAILED};
 
     /// Node 1 of three leads, and all of them answer.
     fn healthy() -> Overview {
@@ -533,6 +539,17 @@ mod tests {
         status(&mut overview, 3).error = format!("{CERTIFICATES_UNUSED}: tls.key is old");
         let what = "node 3: the new certificates are not used: tls.key is old";
         assert_eq!(problems(&overview)[0].0, what);
+    }
+
+    #[test]
+    fn a_fault_of_the_disk_is_a_problem() {
+        for kind in [DISK_HANGS, TASK_FAILED] {
+            let mut overview = healthy();
+            status(&mut overview, 3).error = format!("something else\n{kind}: why");
+            let what = format!("node 3: {kind}: why");
+            assert_eq!(problems(&overview)[0].0, what);
+            assert_eq!(overview.disk_faults().collect::<Vec<_>>(), [what]);
+        }
     }
 
     #[test]

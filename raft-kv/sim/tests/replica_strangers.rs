@@ -114,6 +114,7 @@ fn messages(to: &Status, term: Term) -> Vec<Message> {
             match_index,
             full: true,
             unusable: true,
+            stall_ticks: 0,
             delays: Delays::default(),
         },
         Message::TimeoutNow {

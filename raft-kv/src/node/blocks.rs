@@ -229,6 +229,16 @@ impl BlockFile {
         io::Error::new(ErrorKind::InvalidData, Damage(what))
     }
 
+    /// Marks the file as damaged if another program has deleted or replaced it.
+    pub(super) fn check_name(&self, files: &impl Files) {
+        let why = match files.open_read(&self.path).and_then(|file| file.len()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => "it was deleted or moved",
+            Ok(bytes) if bytes != self.bytes => "its length has changed",
+            _ => return,
+        };
+        self.damaged(why);
+    }
+
     /// Reads some bytes, which `is_sound` must accept.
     pub(super) fn read_at(
         &self,

@@ -279,7 +279,7 @@ impl NodeConfig {
             election_timeout_ticks,
             heartbeat_ticks,
             // If all disks are slow, a longer election timeout makes the cluster work.
-            disk_stall_ticks: config.disk_stall_ticks.max(2 * election_timeout_ticks),
+            disk_stall_ticks: config.disk_stall_ticks.max(3 * election_timeout_ticks),
             command_bytes_max: COMMAND_BYTES_MAX,
             batch_bytes_max: BATCH_BYTES_MAX,
             log_cache_bytes_max: LOG_CACHE_BYTES_MAX,

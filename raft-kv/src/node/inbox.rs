@@ -5,11 +5,16 @@
 //! full, and `server::quota` limits the number and size of requests. Messages of other nodes hold
 //! permits for their size. The node's threads send one answer for each job.
 
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::thread::{self, JoinHandle};
+
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::NodeMachine;
 use super::monitoring::MonitorRequest;
 use super::replica::events::{DiskEvent, PeerEvent};
+use super::replica::panic_message;
 use super::server::requests::{LoopRequest, RequestQueue};
 
 /// Limit on the number of request batches in the queue, and on that of messages.
@@ -47,6 +52,21 @@ pub(crate) struct InboxReceivers {
     pub requests: mpsc::Receiver<LoopRequest>,
     pub peers: mpsc::Receiver<QueuedPeerEvent>,
     pub local: mpsc::UnboundedReceiver<LocalEvent>,
+}
+
+/// Starts a thread that the node cannot do without. If it panics, the node stops.
+pub(crate) fn spawn_thread(
+    name: &'static str,
+    events: mpsc::UnboundedSender<LocalEvent>,
+    work: impl FnOnce() + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.into()).spawn(move || {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
+            let why = format!("thread {name}: {}", panic_message(&*panic));
+            // This fails only if the node has stopped.
+            let _ = events.send(LocalEvent::Disk(DiskEvent::Panicked(why)));
+        }
+    })
 }
 
 /// Creates the queues of a node.

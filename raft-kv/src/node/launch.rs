@@ -4,11 +4,11 @@ use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
+use std::sync::mpsc::{Sender, SyncSender};
 
 use raft_core::{FetchJob, Identity, Membership, NodeId, Raft};
+use raft_log::Log;
 use raft_log::writer::Writer;
-use raft_log::{Log, OsFiles};
 use raft_net_tcp::{BindError, Listener, Secured};
 use tokio::net::{TcpSocket, lookup_host};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,11 +19,12 @@ use super::accept::Port;
 use super::bootstrap::NodeAddresses;
 use super::config::{NodeConfig, NodeConfigError};
 use super::data::{DataConfig, DataFiles};
+use super::disk::names::NodeFiles;
 use super::disk::restored_state::LoadedState;
 use super::disk::{self, Directory, DirectoryError, OpenedDirectory};
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use super::handshake_thread::HandshakeThread;
-use super::history::HistoryConfig;
+use super::history::{Archive, HistoryConfig};
 #[cfg(feature = "http")]
 use super::http::{self, Members, Site};
 use super::inbox::{Inbox, LocalEvent, inbox};
@@ -37,6 +38,7 @@ use super::server::admission::MachineKind;
 use super::server::{ClientRead, ClientWrite, LocalClients, Service};
 use super::status::ClusterView;
 use super::wake_up_timer::WakeUpTimer;
+use super::watched_files::WatchedFiles;
 use super::workers::Workers;
 use super::{Exit, NodeMachine, random};
 
@@ -67,7 +69,8 @@ pub(crate) async fn launch(
     let security = Arc::new(NodeSecurity::load(&config)?);
     // Check this before anything is created on the disk.
     let socket = bind(&config).await?;
-    let (directory, loaded, machine) = open_directory(&config, machine).await?;
+    let files = WatchedFiles::default();
+    let (directory, loaded, machine) = open_directory(&config, files.clone(), machine).await?;
     let member = directory.member;
     let restored_state_in = loaded.as_ref().map(|_| config.data_dir.clone());
     let start = Start {
@@ -97,8 +100,8 @@ pub(crate) async fn launch(
         replica.hold_bootstrap();
     }
     log_list_differences(&config, replica.raft().map(Raft::membership));
-    let threads = disk_threads(&config, directory.log, directory.data, &inbox.local);
-    let (workers, writer, fetches, _checks) = threads.map_err(StartError::Thread)?;
+    let threads = disk_threads(&config, &files, directory.log, directory.data, &inbox.local);
+    let (workers, writer, fetches, _checks, name_checks) = threads.map_err(StartError::Thread)?;
     let (view, view_seen) = watch::channel(ClusterView::default());
     let queue = &inbox.requests;
     let clients = LocalClients::new(&config, local_addr, &service, queue, &security, &view_seen);
@@ -123,6 +126,8 @@ pub(crate) async fn launch(
         reader: directory.reader,
         fetches,
         _checks,
+        name_checks,
+        files,
         workers,
         restored_state_in,
         repaired: directory.repaired,
@@ -154,23 +159,36 @@ fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig
 }
 
 /// The threads that read and write the data directory.
-type DiskThreads = (Workers, Writer, Sender<FetchJob>, Sender<()>);
+type DiskThreads = (
+    Workers,
+    Writer<WatchedFiles>,
+    Sender<FetchJob>,
+    Sender<()>,
+    SyncSender<Archive>,
+);
 
 /// Starts the threads that read and write the data directory. They report to the node loop.
 fn disk_threads(
     config: &NodeConfig,
-    log: Log,
-    data: DataFiles<OsFiles>,
+    files: &WatchedFiles,
+    log: Log<WatchedFiles>,
+    data: DataFiles<WatchedFiles>,
     events: &mpsc::UnboundedSender<LocalEvent>,
 ) -> io::Result<DiskThreads> {
     let dir = Arc::new(OpenedDirectory::new(config.data_dir.clone())?);
-    let (reader, interval) = (log.reader(), config.check_interval);
-    let files = (log.reader(), log.snapshots(), data.clone());
+    let node = NodeFiles {
+        files: files.clone(),
+        reader: log.reader(),
+        snapshots: log.snapshots(),
+        data,
+    };
+    let (path, interval) = (config.data_dir.clone(), config.check_interval);
     Ok((
-        Workers::spawn(&log.snapshots(), &data, &config.data_dir, events)?,
+        Workers::spawn(&node, &path, events)?,
         disk::writer(log, dir.clone(), events.clone())?,
-        disk::fetcher(reader, dir, events.clone())?,
-        disk::check::spawn(files, config.data_dir.clone(), interval, events.clone())?,
+        disk::fetcher(node.reader.clone(), dir.clone(), events.clone())?,
+        disk::check::spawn(node.clone(), path, interval, events.clone())?,
+        disk::names::spawn(node, dir, events.clone())?,
     ))
 }
 
@@ -192,8 +210,9 @@ fn handshake_policy(
 /// the restored state into the state machine.
 async fn open_directory(
     config: &NodeConfig,
+    files: WatchedFiles,
     mut machine: NodeMachine,
-) -> Result<(Directory, Option<LoadedState>, NodeMachine), StartError> {
+) -> Result<(Directory<WatchedFiles>, Option<LoadedState>, NodeMachine), StartError> {
     // Check this before anything is created on the disk.
     let nowhere = config.cluster.is_empty() && !config.join;
     if nowhere && disk::is_new(&config.data_dir)? {
@@ -203,7 +222,7 @@ async fn open_directory(
     let data = DataConfig::new(config.value_memory);
     // Loading a large state takes long, and must not block the tasks of the runtime.
     let opened = tokio::task::spawn_blocking(move || {
-        let (directory, loaded) = disk::open(&dir, id, segment_bytes, data, &mut machine)?;
+        let (directory, loaded) = disk::open(&files, &dir, id, segment_bytes, data, &mut machine)?;
         Ok::<_, DirectoryError>((directory, loaded, machine))
     });
     let opened = opened.await;

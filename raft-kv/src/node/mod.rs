@@ -4,7 +4,7 @@
 //!
 //! 1. The files of the store: `history` (old revisions) and `data` (the keys of a large store),
 //!    which consist of `blocks`. The `members_file`. Settings: `config`, `network`.
-//!    `replica_state` gives access to the store.
+//!    `replica_state` gives access to the store, and `watched_files` to the disk.
 //! 2. Decisions, without a clock, a file or a socket: [`bootstrap`] (the first membership) and
 //!    [`replica`] (the core, the state machine, and the clients that wait).
 //! 3. Other nodes: `security` (certificates), `handshake` (which nodes may connect) and `peers`
@@ -50,6 +50,7 @@ pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 mod wake_up_timer;
+mod watched_files;
 pub(crate) mod workers;
 
 use std::hash::{BuildHasher, Hasher, RandomState};

@@ -91,12 +91,24 @@ pub(crate) struct NodeMetrics {
     pub(crate) unusable: bool,
     /// Whether the node has found damage, at its start or since.
     pub(crate) repaired: bool,
+    /// The age of the oldest disk operation, if it hangs. Otherwise 0.
+    pub(crate) hanging_seconds: u64,
+    pub(crate) tasks: Vec<TaskMetrics>,
     /// Whether the node still lacks entries that it has lost to damage.
     pub(crate) lacks_entries: bool,
     pub(crate) store: StoreMetrics,
     pub(crate) history: HistoryMetrics,
     /// The number and the size of the data files.
     pub(crate) data_files: (usize, u64),
+}
+
+/// Values for a task in the background.
+#[derive(Clone, Debug)]
+pub(crate) struct TaskMetrics {
+    pub(crate) name: &'static str,
+    pub(crate) is_failing: bool,
+    /// The number of its failures since the start.
+    pub(crate) failures: u64,
 }
 
 /// Values for another node.

@@ -1,7 +1,6 @@
 //! How a node secures its connections: with the certificates in a directory, or not at all.
 
 use std::fmt;
-use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raft_core::{MemberId, Membership};
+use raft_log::{FileHandle, Files as _};
 use raft_net_tcp::{OnlyTls, Plain, Security, Transport};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 use super::config::{NodeConfig, NodeConfigError};
+use super::watched_files::WatchedFiles;
 use crate::api::{CERTIFICATES_UNUSED, days_until, ends_in};
 
 /// How often a node looks for new certificates.
@@ -184,7 +185,7 @@ impl NodeSecurity {
     }
 
     /// Notes whether access is closed. If so, connections without TLS end.
-    pub(crate) fn set_closed(self: &Arc<Self>, closed: bool) {
+    pub(crate) fn set_closed(self: &Arc<Self>, closed: bool, disk: &WatchedFiles) {
         // This is called after each round, but access is rarely closed or opened.
         if closed == self.is_closed() {
             return;
@@ -193,30 +194,33 @@ impl NodeSecurity {
             error!("{NEEDS_TLS}");
         }
         self.closed.send_replace(closed);
-        let security = self.clone();
+        let (security, disk) = (self.clone(), disk.clone());
         // On another thread, because the disk may hang.
         spawn_blocking(move || {
-            if let Err(error) = security.remember_closed() {
-                error!(%error, "cannot note in the data directory whether access is closed");
+            if let Err(error) = security.remember_closed(&disk) {
+                let what = "cannot note in the data directory whether access is closed";
+                error!(%error, "{what}");
+                disk.report_failure(format!("{what}: {error}"));
             }
         });
     }
 
     /// Creates or removes the file for the next start.
-    fn remember_closed(&self) -> io::Result<()> {
+    fn remember_closed(&self, disk: &WatchedFiles) -> io::Result<()> {
         let file = self.closed_file.lock();
         let file = file.unwrap_or_else(PoisonError::into_inner);
         // There may be several of these calls, and the last one sees the last state.
         if self.is_closed() {
-            File::create(&*file)?.sync_all()?;
-        } else if let Err(error) = fs::remove_file(&*file)
+            // Creating it again would remove it for a moment.
+            let opened = disk.open(&file).or_else(|_| disk.create(&file));
+            opened?.sync_all()?;
+        } else if let Err(error) = disk.remove(&file)
             && error.kind() != ErrorKind::NotFound
         {
             return Err(error);
         }
         // Only this makes the new file, or its removal, durable.
-        let dir = file.parent().map(File::open).transpose()?;
-        dir.map_or(Ok(()), |dir| dir.sync_all())
+        file.parent().map_or(Ok(()), |dir| disk.sync_dir(dir))
     }
 
     /// Notes the members, if node `me` is one of them. Their certificates are good for clients,

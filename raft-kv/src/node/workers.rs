@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use raft_log::{Files, OsFiles, SnapshotReader, Snapshots};
+use raft_log::{Files, SnapshotReader, Snapshots};
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
@@ -16,11 +16,13 @@ use super::snapshot::repair::RepairWorker;
 use super::snapshot::{Receiver, Sender};
 use crate::convert;
 use crate::node::data::{DataFiles, LostValues, MissingItems};
+use crate::node::disk::names::NodeFiles;
 use crate::node::history::{HistoryTask, HistoryWorker};
-use crate::node::inbox::LocalEvent;
+use crate::node::inbox::{LocalEvent, spawn_thread};
 use crate::node::replica::WorkerJob;
 use crate::node::replica::events::{DiskEvent, WorkerResult, Written};
 use crate::node::replica::repair::RepairJob;
+use crate::node::watched_files::WatchedFiles;
 use crate::node::{NodeMachine, ReplicaState, StateSnapshot, snapshot};
 use crate::store::Item;
 use crate::wire::{SnapshotFile, SnapshotHead};
@@ -253,23 +255,19 @@ pub(crate) struct Workers {
 
 impl Workers {
     pub(crate) fn spawn(
-        snapshots: &Snapshots,
-        data: &DataFiles<OsFiles>,
+        node: &NodeFiles,
         dir: &Path,
         answers: &UnboundedSender<LocalEvent>,
     ) -> std::io::Result<Self> {
         let stopping = Arc::new(AtomicBool::new(false));
         let mut threads = Vec::with_capacity(5);
         // A thread for each lane, so that a long task does not delay the others.
-        let mut lane = |name: &str, low_priority: bool| {
+        let mut lane = |name: &'static str, low_priority: bool| {
             let (tasks, to_do) = mpsc::channel();
-            let (worker, answers) = (
-                Worker::new(snapshots.clone(), data.clone(), OsFiles, dir),
-                answers.clone(),
-            );
-            let stopping = stopping.clone();
-            let thread = std::thread::Builder::new().name(name.into());
-            threads.push(thread.spawn(move || {
+            let node = node.clone();
+            let worker = Worker::new(node.snapshots, node.data, node.files, dir);
+            let (answers, stopping) = (answers.clone(), stopping.clone());
+            threads.push(spawn_thread(name, answers.clone(), move || {
                 // Taking a snapshot can wait, but requests cannot.
                 if low_priority {
                     lower_priority();
@@ -328,7 +326,7 @@ impl Drop for Workers {
 }
 
 fn run_tasks(
-    mut worker: Worker<OsFiles>,
+    mut worker: Worker<WatchedFiles>,
     tasks: &mpsc::Receiver<Task<NodeMachine>>,
     answers: &UnboundedSender<LocalEvent>,
     stopping: &AtomicBool,

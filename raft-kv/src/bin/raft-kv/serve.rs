@@ -174,6 +174,7 @@ fn start_status(error: &StartError) -> u8 {
 fn exit_status(exit: &Exit) -> u8 {
     match exit {
         Exit::Log(_)
+        | Exit::Sync(_)
         | Exit::DirectoryLost(_)
         | Exit::Snapshot(_)
         | Exit::Fatal(

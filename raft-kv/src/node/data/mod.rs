@@ -295,6 +295,14 @@ impl<F: Files> DataFiles<F> {
         Ok(())
     }
 
+    /// Checks that the files in use still have their names. If not, they count as damaged, and the
+    /// next checkpoint copies their items from the open files.
+    pub(crate) fn check_names(&self) {
+        for file in self.catalog.in_use() {
+            file.blocks.check_name(&self.files);
+        }
+    }
+
     /// Reads all files in use. The [catalog](Catalog::damage) then knows which are damaged. `pace`
     /// gets the number of bytes after each read, and returns whether to go on.
     pub fn verify(&self, mut pace: impl FnMut(u64) -> bool) {

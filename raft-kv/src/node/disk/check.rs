@@ -7,16 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use raft_log::{
-    Failure, Files, OpenError, OsFiles, Reader, SnapshotId, SnapshotReadError, Snapshots,
-};
+use raft_log::{Failure, Files, OpenError, Reader, SnapshotId, SnapshotReadError, Snapshots};
 use rustix::io::Errno;
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::names::NodeFiles;
 use super::repair::describe;
 use crate::convert;
-use crate::node::data::DataFiles;
-use crate::node::inbox::LocalEvent;
+use crate::node::inbox::{LocalEvent, spawn_thread};
 use crate::node::replica::events::{DiskEvent, FoundDamage};
 
 /// The check pauses after this many bytes, and so reads at most 8 MiB a second.
@@ -75,13 +73,13 @@ fn lacks_descriptors(failure: &Failure) -> bool {
 
 /// Starts the thread that checks the files. It ends when the returned sender is dropped.
 pub(crate) fn spawn(
-    (reader, snapshots, data): (Reader, Snapshots<OsFiles>, DataFiles<OsFiles>),
+    node: NodeFiles,
     dir: PathBuf,
     interval: Duration,
     events: UnboundedSender<LocalEvent>,
 ) -> io::Result<mpsc::Sender<()>> {
     let (running, stopped) = mpsc::channel();
-    let work = move || {
+    spawn_thread("file-check", events.clone(), move || {
         let sleep = |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
         // The start has just read everything.
         let mut wait = interval;
@@ -94,7 +92,7 @@ pub(crate) fn spawn(
                 unpaused %= BURST_BYTES;
                 pauses == 0 || sleep(PAUSE * pauses)
             };
-            let found = check(&reader, &snapshots, &mut pace);
+            let found = check(&node.reader, &node.snapshots, &mut pace);
             wait = interval;
             if let Some(found) = found {
                 wait = interval.min(AGAIN_AFTER);
@@ -102,12 +100,9 @@ pub(crate) fn spawn(
                 let _ = events.send(LocalEvent::Disk(DiskEvent::Damage(found)));
             }
             // The replica learns about their damage from the catalog.
-            data.verify(pace);
+            node.data.verify(pace);
         }
-    };
-    std::thread::Builder::new()
-        .name("file-check".into())
-        .spawn(work)?;
+    })?;
     Ok(running)
 }
 

@@ -4,6 +4,7 @@
 //! and syncs once. The log reader's thread reads entries.
 
 pub(crate) mod check;
+pub(crate) mod names;
 mod recovered;
 pub(crate) mod repair;
 pub(crate) mod restored_state;
@@ -13,8 +14,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::sync::mpsc;
 
 use raft_core::{Boot, FetchJob, Incarnation, Index, JobId, LogId, MemberId, NodeId};
 use raft_log::writer::{Completion, Writer, WriterOptions};
@@ -26,9 +26,10 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::{info, warn};
 
 use super::data::{DataConfig, DataFiles};
-use super::inbox::LocalEvent;
+use super::inbox::{LocalEvent, spawn_thread};
 use super::replica::FormedDisk;
 use super::replica::events::DiskEvent;
+use super::watched_files::WatchedFiles;
 use super::{ReplicaState, members_file, random, snapshot};
 use crate::convert;
 use crate::wire::{self, DecodeError, DirectoryIdentity};
@@ -157,14 +158,15 @@ pub struct Directory<F: Files = OsFiles> {
 /// Opens the data directory of node `id`, or creates it, and loads its state into a new state
 /// machine. The new boot number is durable when this returns.
 pub(crate) fn open<S: ReplicaState>(
+    files: &WatchedFiles,
     dir: &Path,
     id: u64,
     segment_bytes: u64,
     data: DataConfig,
     machine: &mut S,
-) -> Result<(Directory, Option<LoadedState>), DirectoryError> {
+) -> Result<(Directory<WatchedFiles>, Option<LoadedState>), DirectoryError> {
     let opened = load(
-        &OsFiles,
+        files,
         dir,
         id,
         (options(segment_bytes), data),
@@ -434,10 +436,10 @@ pub(crate) fn draw_incarnation() -> Incarnation {
 /// Starts the thread that writes the log. It reports through `answers` what is durable, and whether
 /// it failed.
 pub(crate) fn writer(
-    log: Log,
+    log: Log<WatchedFiles>,
     dir: Arc<OpenedDirectory>,
     answers: UnboundedSender<LocalEvent>,
-) -> std::io::Result<Writer> {
+) -> std::io::Result<Writer<WatchedFiles>> {
     let mut was_full = false;
     // The queue needs no limit: `Replica::takes_requests` limits the commands of clients, and the
     // core limits the entries from the leader.
@@ -470,9 +472,6 @@ pub(crate) fn writer(
         }
     })
 }
-
-/// How often a node checks that its data directory is still there.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// Tells whether the data directory was deleted or replaced. The log writes to open files, so
 /// writes succeed until it needs a new one.
@@ -511,41 +510,22 @@ impl OpenedDirectory {
     }
 }
 
-/// Starts the thread that reads the log, and checks that the data directory is still there. It ends
-/// when the returned sender is dropped.
+/// Starts the thread that reads the log. It ends when the returned sender is dropped.
 pub(crate) fn fetcher(
-    reader: Reader,
+    reader: Reader<WatchedFiles>,
     dir: Arc<OpenedDirectory>,
     answers: UnboundedSender<LocalEvent>,
 ) -> std::io::Result<mpsc::Sender<FetchJob>> {
     let (jobs, inbox) = mpsc::channel::<FetchJob>();
-    std::thread::Builder::new()
-        .name("log-reader".into())
-        .spawn(move || {
-            // The node loop must not touch the disk, so this thread also checks the directory.
-            let mut check_at = Instant::now() + CHECK_EVERY;
-            loop {
-                let is_due = Instant::now() >= check_at;
-                if is_due {
-                    check_at = Instant::now() + CHECK_EVERY;
-                }
-                let answer = if is_due && dir.is_lost() {
-                    DiskEvent::DirectoryLost(dir.path.clone())
-                } else {
-                    // The wait ends in time for the next check, even if no job arrives.
-                    let wait = check_at.saturating_duration_since(Instant::now());
-                    match inbox.recv_timeout(wait) {
-                        Ok(job) => fetch(&reader, job).unwrap_or_else(|why| dir.failed(why)),
-                        Err(RecvTimeoutError::Timeout) => continue,
-                        Err(RecvTimeoutError::Disconnected) => return,
-                    }
-                };
-                // The node loop has ended.
-                if answers.send(LocalEvent::Disk(answer)).is_err() {
-                    return;
-                }
+    spawn_thread("log-reader", answers.clone(), move || {
+        for job in inbox {
+            let answer = fetch(&reader, job).unwrap_or_else(|why| dir.failed(why));
+            // The node loop has ended.
+            if answers.send(LocalEvent::Disk(answer)).is_err() {
+                return;
             }
-        })?;
+        }
+    })?;
     Ok(jobs)
 }
 

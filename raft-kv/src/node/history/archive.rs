@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use raft_log::Files;
+
 use super::file::HistoryFile;
 use crate::api::{RequestError, Revision, RevisionError};
 use crate::store::history::History;
@@ -49,6 +51,11 @@ impl Archive {
 
     pub(super) fn files(&self) -> &[Arc<HistoryFile>] {
         &self.files
+    }
+
+    /// Checks that the files still have their names. If not, they count as damaged.
+    pub(crate) fn check_names(&self, files: &impl Files) {
+        self.files.iter().for_each(|file| file.check_name(files));
     }
 
     /// The oldest revision that can be read and watched, from these files and from memory.

@@ -120,6 +120,8 @@ pub struct Keeper {
     behind_since_ms: Option<u64>,
     /// A change before this revision has an evicted value that cannot be read.
     unreadable_before: Revision,
+    /// The last damage that was found in a file, in words.
+    damage: Option<String>,
     fetch: Fetch,
     /// The members for which a chunk is being read.
     sending: BTreeSet<NodeId>,
@@ -145,6 +147,7 @@ impl Keeper {
             warned_percent: 0,
             behind_since_ms: None,
             unreadable_before: 0,
+            damage: None,
             fetch: Fetch::default(),
             sending: BTreeSet::new(),
             now_ms: 0,
@@ -167,6 +170,16 @@ impl Keeper {
     pub fn is_behind(&self) -> bool {
         let is_recent = |since_ms| self.now_ms < since_ms + HOLD_MS_MAX;
         self.retry_at_ms.is_none() && self.behind_since_ms.is_some_and(is_recent)
+    }
+
+    /// Whether many changes wait for the disk, however long they have done so.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.behind_since_ms.is_some()
+    }
+
+    /// Takes the description of the last damaged file, if one was found since the last call.
+    pub(crate) fn take_damage(&mut self) -> Option<String> {
+        self.damage.take()
     }
 
     /// Whether a snapshot may replace the log before this revision: the files have all older
@@ -354,6 +367,7 @@ impl Keeper {
             for file in &damaged {
                 let (error, file) = (file.damage.get(), file.path.display());
                 warn!(%file, error, "a history file is damaged; fetching it from another member");
+                self.damage = error.map(|error| format!("{file}: {error}"));
             }
             self.remove(damaged);
         }

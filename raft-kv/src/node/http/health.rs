@@ -2,7 +2,7 @@
 //!
 //! - `/livez`: does the node's loop work? If not, restart the process.
 //! - `/readyz`: can this node serve requests?
-//! - `/health`: does a read succeed, and is no alarm raised?
+//! - `/health`: does a read succeed, is no alarm raised, and does the disk of this node work?
 //!
 //! `?exclude=NAME` leaves out a check, and `/livez/NAME` or `/readyz/NAME` runs only that one.
 
@@ -220,7 +220,14 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
         }
     }
 
-    let freshness = if values(uri, "serializable").next() == Some("true") {
+    // Probes restart a node that fails a serializable check, and all nodes may have this fault.
+    let is_serializable = values(uri, "serializable").next() == Some("true");
+    if !is_serializable && let Some((kind, _)) = state.node.disk_faults().next() {
+        // Only its kind, because strangers may ask.
+        return Err(format!("{kind}; see `raft-cli status`"));
+    }
+
+    let freshness = if is_serializable {
         Freshness::Stale
     } else if state.node.leader.is_some() {
         Freshness::LinearizableHere

@@ -5,7 +5,7 @@ use raft_log::OsFiles;
 use raft_log::writer::SubmitError;
 use tokio::time::Instant;
 
-use super::{NodeLoop, Parts, log};
+use super::{NodeLoop, Parts, failures, log};
 use crate::node::disk::restored_state;
 use crate::node::history::HistoryAction;
 use crate::node::replica::{Action, Freshness, Notice, ReadRequest, SnapshotAction};
@@ -127,6 +127,11 @@ impl NodeLoop {
         log::notice(notice);
         self.counts.notice(notice);
         self.note_contradiction(notice);
+        if let Notice::SnapshotNotSent { to, why } = notice {
+            let why = format!("cannot send a snapshot to node {}: {why}", to.node);
+            let now = self.parts.replica.ticks();
+            self.failures.add(failures::Task::Transfer, why, now);
+        }
         if let Notice::Formed { .. } = notice
             && let Some(dir) = self.parts.restored_state_in.take()
         {

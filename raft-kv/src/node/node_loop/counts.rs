@@ -138,6 +138,7 @@ mod tests {
                 match_index: Index(1),
                 full: false,
                 unusable: false,
+                stall_ticks: 0,
                 delays: raft_core::Delays::default(),
             };
             counts.heard(&envelope(2, 1, message));

@@ -4,6 +4,7 @@ use raft_core::{Event, MemberId, NodeId, RoleName};
 use tracing::{debug, info, warn};
 
 use super::problems::slow_member;
+use crate::node::config::tick_times;
 use crate::node::replica::Notice;
 use crate::store::AUDIT;
 
@@ -58,8 +59,17 @@ fn core_event(event: &Event) {
         Event::QuorumLost { term } => {
             warn!(%term, "no majority answers; stepping down as leader");
         }
-        Event::DiskStalled { job } => {
-            warn!(%job, "a disk write is taking too long; the disk may be overloaded or failing");
+        Event::DiskStalled {
+            ticks,
+            stepped_down,
+        } => {
+            let then = if *stepped_down {
+                "stepping down as leader"
+            } else {
+                "still leading, because no other voter is better off"
+            };
+            let waited = tick_times(*ticks);
+            warn!("the disk has held up requests for {waited:.1?} without any progress; {then}");
         }
         Event::MemberSlow { node, delays } => warn!("{}", slow_member(*node, *delays)),
         Event::MemberNoLongerSlow { node } => info!("node {node} no longer counts as slow"),

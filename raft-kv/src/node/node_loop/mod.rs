@@ -9,6 +9,7 @@
 mod actions;
 mod close;
 mod counts;
+mod failures;
 mod health;
 mod load;
 mod log;
@@ -17,6 +18,7 @@ mod problems;
 mod report;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,6 +35,7 @@ use tokio::time::{Instant, sleep_until};
 use super::accept::Port;
 use super::config::tick_times;
 use super::handshake::HandshakePolicy;
+use super::history::Archive;
 use super::inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
 use super::monitoring::Liveness;
 use super::peers::Peers;
@@ -42,13 +45,16 @@ use super::server::requests::{ChangeOutcome, Context, LoopRequest};
 use super::server::{ClientRead, ClientWrite, LongWrites, Service, authorize_admin};
 use super::status::ClusterView;
 use super::wake_up_timer::WakeUpTimer;
+use super::watched_files::WatchedFiles;
 use super::workers::{Task, Workers};
 use super::{EntryReply, Exit, NodeMachine};
 use close::CLOSE_MAX;
 use counts::Counts;
+use failures::Failures;
 use health::Health;
 use load::Load;
 use problems::Problems;
+use watchdog::Watchdog;
 
 /// The number of waiting events of each other kind that one round takes.
 const ROUND_MAX: usize = 1024;
@@ -64,8 +70,9 @@ pub(crate) struct Parts {
     pub(crate) service: Arc<Service>,
     pub(crate) peers: Peers,
     pub(crate) handshake: Arc<HandshakePolicy>,
-    pub(crate) writer: Writer,
-    pub(crate) reader: Reader,
+    pub(crate) files: WatchedFiles,
+    pub(crate) writer: Writer<WatchedFiles>,
+    pub(crate) reader: Reader<WatchedFiles>,
     pub(crate) fetches: mpsc::Sender<FetchJob>,
     pub(crate) workers: Workers,
     /// Set while the data directory holds a restored state. The file with that state is removed
@@ -73,6 +80,8 @@ pub(crate) struct Parts {
     pub(crate) restored_state_in: Option<PathBuf>,
     /// The thread that checks the files ends when this is dropped.
     pub(crate) _checks: std::sync::mpsc::Sender<()>,
+    /// Starts a check that the files are still there, with these history files.
+    pub(crate) name_checks: mpsc::SyncSender<Archive>,
     /// Whether this start has repaired the data directory.
     pub(crate) repaired: bool,
     pub(crate) wake_up_timer: WakeUpTimer,
@@ -102,6 +111,8 @@ pub(crate) struct NodeLoop {
     service_is_busy: bool,
     long_writes: LongWrites,
     problems: Problems,
+    failures: Failures,
+    watchdog: Watchdog,
     health: Health,
     counts: Counts,
     load: Load,
@@ -129,6 +140,8 @@ impl NodeLoop {
             service_is_busy: false,
             long_writes: LongWrites::default(),
             problems: Problems::default(),
+            failures: Failures::default(),
+            watchdog: Watchdog::default(),
             health: Health::default(),
             counts: Counts::default(),
             load: Load::default(),
@@ -207,6 +220,10 @@ impl NodeLoop {
 
     /// Passes everything that has arrived to the replica, and then the time.
     fn on_events(&mut self) -> Result<(), Exit> {
+        if let Some(why) = self.parts.files.failed_sync() {
+            return Err(Exit::Sync(why.clone()));
+        }
+
         for event in std::mem::take(&mut self.round.local) {
             match event {
                 LocalEvent::Disk(event) => self.on_disk_event(event)?,
@@ -296,6 +313,7 @@ impl NodeLoop {
         if let DiskEvent::Full(full) = event {
             self.problems.full(full);
         }
+        self.failures.observe(&event, self.parts.replica.ticks());
         if let Some(replaced) = event.pass_to(&mut self.parts.replica)? {
             // Dropping the old state may take long, so another thread does it.
             self.parts.workers.submit(Task::Forget(replaced));
@@ -346,7 +364,10 @@ impl NodeLoop {
         let service = self.parts.service.clone();
         self.service_is_busy = service.observe(&self.context());
         if let Some(is_closed) = service.is_closed(self.parts.replica.machine()) {
-            self.parts.port.security.set_closed(is_closed);
+            self.parts
+                .port
+                .security
+                .set_closed(is_closed, &self.parts.files);
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 
 use super::NodeLoop;
+use super::failures::Task;
 use super::problems::slow_member;
 use crate::api::{DATA_FILE_DAMAGED, LeaderHint, days_until};
 use crate::convert;
@@ -43,6 +44,8 @@ impl NodeLoop {
             .lost_entries(replica.raft(), replica.not_found(), ticks);
         let lost_value = self.parts.replica.lost_value_problem();
         self.problems.lost_value(lost_value);
+        self.watch_disk(elapsed);
+        self.note_failures();
         self.sample();
         let wake_up_micros = self.parts.wake_up_timer.delay_micros();
         self.parts.replica.set_wake_up_delay(wake_up_micros);
@@ -50,6 +53,18 @@ impl NodeLoop {
         for node in self.parts.peers.connected_without_cluster() {
             self.parts.replica.on_node_without_cluster(node);
         }
+    }
+
+    /// Records the failures that no event reports, and forgets those that have ended.
+    fn note_failures(&mut self) {
+        let now = self.parts.replica.ticks();
+        if let Some(why) = self.parts.files.take_failure() {
+            self.failures.add(Task::Files, why, now);
+        }
+        if let Some(what) = self.parts.replica.take_history_damage() {
+            self.failures.add_damage(&what, now);
+        }
+        self.failures.expire(self.parts.replica.raft(), now);
     }
 
     /// Looks once a second at what takes too long for each tick, and for each request of a client.
@@ -100,6 +115,9 @@ impl NodeLoop {
         let damage = self.parts.replica.catalog().damage();
         let damage = damage.map(|what| format!("{DATA_FILE_DAMAGED}; check the disk: {what}"));
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
+        let problems = problems
+            .chain(self.watchdog.problem())
+            .chain(self.failures.problems());
         Inspection {
             replica: &self.parts.replica,
             counters: self.parts.reader.counters(),
@@ -192,7 +210,11 @@ impl NodeLoop {
             certificate_ends: self.parts.port.security.certificate_ends(),
             certificates_failed: self.parts.port.security.has_failed(),
             unusable: self.parts.port.security.unusable().is_some(),
-            repaired: self.parts.repaired || replica.has_found_damage(),
+            repaired: self.parts.repaired
+                || replica.has_found_damage()
+                || self.failures.has_found_damage(),
+            hanging_seconds: self.watchdog.hanging_seconds(),
+            tasks: self.failures.metrics(),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
             history: self.history_metrics(),
             data_files: replica.catalog().size(),

@@ -1,6 +1,7 @@
 //! The rounds of the loop.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +10,8 @@ use raft_core::{Index, LogId};
 use super::*;
 use crate::access::Caller;
 use crate::api::RequestError;
-use crate::node::launch::launch;
+use crate::node::inbox::spawn_thread;
+use crate::node::launch::{Running, launch};
 use crate::node::monitoring::MonitorRequest;
 use crate::node::replica::{Freshness, NotDone, ReadRequest};
 use crate::node::server::requests::ReadCallback;
@@ -70,25 +72,25 @@ fn backup() -> (LoopRequest, oneshot::Receiver<BackupState>) {
     (LoopRequest::Backup { caller, answer }, state)
 }
 
-/// Sends requests to a node, with an event before them. Returns whether the loop has processed the
-/// event before the last request, so not all of them in one round.
-async fn gives_turns(requests: impl IntoIterator<Item = LoopRequest>) -> bool {
-    let home = tempfile::tempdir().unwrap();
+async fn start(dir: &Path, closing: watch::Receiver<bool>) -> Running {
     let config = NodeConfig {
         segment_bytes: 1 << 20,
         listen: "127.0.0.1:0".into(),
-        ..NodeConfig::new(
-            1,
-            home.path(),
-            BTreeMap::from([(1, "127.0.0.1:1".to_owned())]),
-        )
+        ..NodeConfig::new(1, dir, BTreeMap::from([(1, "127.0.0.1:1".to_owned())]))
     };
-    let (_closing, closing) = watch::channel(false);
     let alive = tokio::sync::mpsc::channel(1).0;
     let second = Duration::from_secs(1);
     let service = Service::new(&config, second, &Nothing, closing, alive);
     let machine = Sessions::of_any(Nothing, SessionSettings::default());
-    let node = launch(config, machine, Arc::new(service)).await.unwrap();
+    launch(config, machine, Arc::new(service)).await.unwrap()
+}
+
+/// Sends requests to a node, with an event before them. Returns whether the loop has processed the
+/// event before the last request, so not all of them in one round.
+async fn gives_turns(requests: impl IntoIterator<Item = LoopRequest>) -> bool {
+    let home = tempfile::tempdir().unwrap();
+    let (_closing, closing) = watch::channel(false);
+    let node = start(home.path(), closing).await;
     let (inbox, local) = (&node.inbox.requests, node.inbox.local.clone());
     // Until the cluster is formed.
     loop {
@@ -128,4 +130,14 @@ async fn a_round_takes_a_limited_number_of_requests() {
 #[tokio::test]
 async fn a_round_takes_requests_for_a_limited_time() {
     assert!(gives_turns([backup().0, backup().0]).await);
+}
+
+#[tokio::test]
+async fn a_node_stops_if_one_of_its_threads_panics() {
+    let home = tempfile::tempdir().unwrap();
+    let (_closing, closing) = watch::channel(false);
+    let node = start(home.path(), closing).await;
+    spawn_thread("history", node.inbox.local.clone(), || panic!("a bug")).unwrap();
+    let why = "thread history: a bug".into();
+    assert_eq!(node.exit.await.unwrap(), Exit::Panicked(why));
 }

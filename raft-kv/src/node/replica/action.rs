@@ -441,6 +441,10 @@ pub enum Exit {
         "cannot use the log, so this node stopped; check the disk and start the node again: {0}"
     )]
     Log(String),
+    /// A sync has failed, so any file may lack what was written to it. The node has made nothing
+    /// durable since.
+    #[error("a sync failed, so this node stopped; check the disk and start the node again: {0}")]
+    Sync(String),
     /// An entry is damaged that the node has not applied. The next start repairs the log.
     #[error("the log is damaged, so this node stopped; start it again, which repairs the log: {0}")]
     Damaged(String),
@@ -463,7 +467,7 @@ pub enum Exit {
     /// The node cannot continue.
     #[error(transparent)]
     Fatal(#[from] Fatal),
-    /// The node loop panicked outside of `apply`. The log is intact.
+    /// A thread of the node panicked, outside of `apply`. The log is intact.
     #[error("the node panicked: {0}")]
     Panicked(String),
     /// The tokio runtime of the node was shut down.

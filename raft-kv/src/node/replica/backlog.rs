@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use raft_core::{Entry, JobId, PersistJob, RoleName};
+use raft_core::{Entry, JobId, PersistJob, Raft, RoleName};
 
 use super::Replica;
 use crate::node::ReplicaState;
@@ -41,16 +41,37 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// without an answer, and a node that ignores its leader would start an election.
     #[must_use]
     pub fn takes_requests(&self) -> bool {
-        // Any other node writes nothing for a client. It names the leader, and should do so at
-        // once.
-        self.role() != RoleName::Leader
-            || (!self.is_log_busy()
-                && self.unapplied.is_empty()
-                && !self.history.is_behind())
+        !self.has_backlog()
             // They are refused, which needs no disk either.
             || self.is_shutting_down()
             // This may last, and operators need the status to learn why.
             || self.is_blocked()
+            || self.is_stalled()
+    }
+
+    fn has_backlog(&self) -> bool {
+        // Any other node writes nothing for a client. It names the leader, and should do so at
+        // once.
+        self.role() == RoleName::Leader
+            && (self.is_log_busy() || !self.unapplied.is_empty() || self.history.is_behind())
+    }
+
+    /// Whether this node still leads, although its disk hangs and it has a backlog.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.has_backlog() && self.raft().is_some_and(Raft::is_disk_stalled)
+    }
+
+    /// Sets for how many ticks a disk operation has held up requests without any progress. See
+    /// [`Raft::set_disk_wait`].
+    pub fn set_disk_wait(&mut self, ticks: u32) {
+        if let Some(core) = self.raft_mut() {
+            core.set_disk_wait(ticks);
+        }
+    }
+
+    /// After how many ticks without progress a disk counts as hanging.
+    pub(crate) fn disk_stall_ticks(&self) -> u32 {
+        self.config.core.disk_stall_ticks
     }
 
     /// Whether the log has too much to write.

@@ -85,14 +85,19 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// checkpoint.
     #[must_use]
     pub fn apply_waits_for_disk(&self) -> bool {
-        let unsaved_max = UNSAVED_FILES_MAX * self.config.data.file_bytes;
         self.data.is_loading
             || (self.data.blocked.as_ref())
                 .is_some_and(|blocked| blocked.retry_at > Some(self.ticks))
-            // A checkpoint may wait for the history for minutes, after many keys were deleted.
-            || self.snapshots.waiting.is_none()
-                && self.data.may_have_evicted
-                && self.data.unsaved_bytes > Some(unsaved_max)
+            || self.apply_waits_for_checkpoint()
+    }
+
+    /// Whether so much was applied during a checkpoint that the next entry waits for its end.
+    pub(crate) fn apply_waits_for_checkpoint(&self) -> bool {
+        let unsaved_max = UNSAVED_FILES_MAX * self.config.data.file_bytes;
+        // A checkpoint may wait for the history for minutes, after many keys were deleted.
+        self.snapshots.waiting.is_none()
+            && self.data.may_have_evicted
+            && self.data.unsaved_bytes > Some(unsaved_max)
     }
 
     /// Call it before entries are applied. Values can be evicted although the state fits into the

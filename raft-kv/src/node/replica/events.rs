@@ -69,6 +69,8 @@ pub enum DiskEvent<S> {
     Full(bool),
     /// The log has failed.
     Failed(String),
+    /// A thread has ended with a panic.
+    Panicked(String),
     /// The check of the files has found damage.
     Damage(FoundDamage),
     /// The entry at `index`, which a fetch needs, is damaged.
@@ -155,6 +157,7 @@ pub enum RepairResult {
     MembersNotRecorded {
         at: Index,
         membership: Membership,
+        why: String,
     },
 }
 
@@ -185,6 +188,7 @@ impl<S: ReplicaState> DiskEvent<S> {
             }
             Self::Full(full) => replica.storage_full(full),
             Self::Failed(why) => return Err(Exit::Log(why)),
+            Self::Panicked(why) => return Err(Exit::Panicked(why)),
             Self::Damage(found) => replica.on_damage(found),
             Self::DamagedEntry { id, index, what } => replica.on_damaged_entry(id, index, what)?,
             Self::SegmentsRetired(last) => replica.on_segments_retired(last),

@@ -20,6 +20,19 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         (&mut self.machine, self.history.archive())
     }
 
+    /// Whether requests depend on the thread that writes history files: many changes wait for it,
+    /// or old revisions cannot be read until it has stored them.
+    pub(crate) fn waits_for_history(&mut self) -> bool {
+        let archive = self.history.archive();
+        let store = self.machine.store_mut();
+        self.history.has_backlog() || store.is_some_and(|it| archive.is_fetching(it.history()))
+    }
+
+    /// See [`Keeper::take_damage`].
+    pub(crate) fn take_history_damage(&mut self) -> Option<String> {
+        self.history.take_damage()
+    }
+
     /// Lets a new state machine keep its changes until they are in files.
     pub(super) fn keep_history(&mut self) {
         if let Some(store) = self.machine.store_mut() {

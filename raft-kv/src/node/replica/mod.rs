@@ -341,6 +341,14 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 if let Event::PeerReplaced { now, .. } = event {
                     self.on_wiped(now);
                 }
+                // This node may not apply them for a long time, so their clients should ask the
+                // next leader.
+                if let Event::DiskStalled {
+                    stepped_down: true, ..
+                } = event
+                {
+                    self.give_up_writes(Index(u64::MAX));
+                }
                 // From now on, only the membership says where the other nodes are.
                 if let Event::ClaimEnded { .. } = event {
                     self.refresh_addresses();
@@ -370,8 +378,9 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return self.next_action();
         }
         self.unapplied.end_round();
-        // The next round takes them before it passes the time. A blocked leader renews no lease.
-        self.took_requests |= self.takes_requests() && !self.is_blocked();
+        // The next round takes them before it passes the time. A blocked or stalled leader renews
+        // no lease.
+        self.took_requests |= self.takes_requests() && !self.is_blocked() && !self.is_stalled();
         None
     }
 

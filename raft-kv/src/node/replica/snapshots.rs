@@ -6,7 +6,7 @@ use raft_core::{Index, LogId, Membership, NodeId, Snapshot};
 use raft_log::writer::SnapshotMark;
 
 use super::snapshot_transfer::{Receiving, Sending};
-use super::{Action, Fatal, Phase, Replica, SnapshotAction, WorkerJob, WriteFailure};
+use super::{Action, Fatal, Phase, Replica, SnapshotAction, WorkerJob};
 use crate::api::Revision;
 use crate::node::ReplicaState;
 use crate::wire::{SnapshotFile, SnapshotHead};
@@ -240,10 +240,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.data.forget_values();
         (self.applied, self.applied_term) = (last.index, last.term);
         // The results of these commands are not known here.
-        for waiter in self.writes.covered(last.index) {
-            let why = WriteFailure::Unknown;
-            self.actions.push_back(Action::WriteFailed { waiter, why });
-        }
+        self.give_up_writes(last.index);
         let ready = self.reads.applied(self.applied);
         self.admit_reads(ready);
         if let Some(core) = self.raft_mut() {

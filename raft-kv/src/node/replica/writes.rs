@@ -7,6 +7,7 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, Outcome, ProposalId, ProposalIds, ProposeError};
 
 use super::{Action, NotDone, Phase, Replica, WriteFailure};
+use crate::api::DISK_HANGS;
 use crate::node::ReplicaState;
 
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
@@ -17,6 +18,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
         if self.is_blocked() {
             let why = NotDone::NotNow(self.lost_value_problem().unwrap_or_default());
+            return self.refuse_writes(batch, &why);
+        }
+        if self.is_stalled() {
+            let why = NotDone::NotNow(format!("{DISK_HANGS}; see `raft-cli status`"));
             return self.refuse_writes(batch, &why);
         }
         if self.has_lost_values() {
@@ -67,6 +72,14 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 };
                 self.refuse_writes(batch, &why);
             }
+        }
+    }
+
+    /// Answers the committed writes up to this entry as unknown, without applying them.
+    pub(super) fn give_up_writes(&mut self, up_to: Index) {
+        for waiter in self.writes.covered(up_to) {
+            let why = WriteFailure::Unknown;
+            self.actions.push_back(Action::WriteFailed { waiter, why });
         }
     }
 
@@ -154,9 +167,8 @@ impl<W> Writes<W> {
         Some(waiter)
     }
 
-    /// A snapshot has replaced all entries up to this one. Returns the waiters of the committed
-    /// ones, whose results are not known here.
-    pub(super) fn covered(&mut self, up_to: Index) -> Vec<W> {
+    /// Removes the committed writes up to this entry, and returns their waiters.
+    fn covered(&mut self, up_to: Index) -> Vec<W> {
         let committed = &mut self.committed.0;
         let count = committed.partition_point(|(index, _)| *index <= up_to);
         committed

@@ -81,7 +81,12 @@ impl<F: Files> RepairWorker<F> {
                 // Only a failure needs a result, which makes the replica try again.
                 let error = members_file::write(&self.disk, &self.dir, at, &membership).err()?;
                 debug!(%error, "cannot write the file `members`; trying again later");
-                RepairResult::MembersNotRecorded { at, membership }
+                let why = error.to_string();
+                RepairResult::MembersNotRecorded {
+                    at,
+                    membership,
+                    why,
+                }
             }
         })
     }

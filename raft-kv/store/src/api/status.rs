@@ -13,6 +13,12 @@ pub const DISK_IS_FULL: &str = "the disk is full";
 /// The start of the line in [`NodeStatus::error`] about a data file that is not replaced yet.
 pub const DATA_FILE_DAMAGED: &str = "a data file is damaged";
 
+/// The start of the line in [`NodeStatus::error`] about a disk operation that does not return.
+pub const DISK_HANGS: &str = "the disk hangs";
+
+/// The start of a line in [`NodeStatus::error`] about a failure of a task in the background.
+pub const TASK_FAILED: &str = "a background task has failed";
+
 /// The start of the line in [`NodeStatus::error`] about a renewal that failed.
 pub const CERTIFICATES_UNUSED: &str = "the new certificates are not used";
 
@@ -149,6 +155,15 @@ impl NodeStatus {
     #[must_use]
     pub fn has_full_disk(&self) -> bool {
         self.error.lines().any(|problem| problem == DISK_IS_FULL)
+    }
+
+    /// The lines of [`error`](Self::error) that make the node unhealthy because of its disk, even
+    /// if it still serves requests. Each comes after its kind, which names no file and no key.
+    pub fn disk_faults(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        self.error.lines().filter_map(|line| {
+            let mut kinds = [DISK_HANGS, TASK_FAILED, DATA_FILE_DAMAGED].into_iter();
+            Some((kinds.find(|kind| line.starts_with(kind))?, line))
+        })
     }
 
     /// Hides how much data there is, except for what [`state_warning`](Self::state_warning) says

@@ -99,12 +99,14 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             match_index,
             full,
             unusable,
+            stall_ticks,
             delays,
             ..
         } => {
             out.put_u64_le(match_index.0);
             out.put_u8(u8::from(*full));
             out.put_u8(u8::from(*unusable));
+            out.put_u32_le(*stall_ticks);
             put_delays(&mut out, *delays);
         }
         // `Message` is non-exhaustive, so the compiler does not report a new kind here.
@@ -281,21 +283,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
         },
         APPEND_RESPONSE => Message::AppendResponse {
             id,
-            result: match reader.u8()? {
-                MATCHED => AppendResult::Matched(Index(reader.u64()?)),
-                FULL => AppendResult::Full(Index(reader.u64()?)),
-                kind @ (CONFLICT | CONFLICT_WITH_CLAIM) => AppendResult::Conflict {
-                    prev: Index(reader.u64()?),
-                    hint: read_log_id(reader)?,
-                    has_claim: kind == CONFLICT_WITH_CLAIM,
-                },
-                kind => {
-                    return Err(DecodeError::UnknownKind {
-                        what: "result of an append",
-                        kind,
-                    });
-                }
-            },
+            result: read_append_result(reader)?,
         },
         READ_REQUEST => Message::ReadRequest { id },
         READ_RESPONSE => Message::ReadResponse {
@@ -324,10 +312,27 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             match_index: Index(reader.u64()?),
             full: reader.bool()?,
             unusable: reader.bool()?,
+            stall_ticks: reader.u32()?,
             delays: read_delays(reader)?,
         },
         // A newer release sends new messages only to nodes that know them.
         kind => return Err(DecodeError::UnknownKind { what: WHAT, kind }),
+    })
+}
+
+fn read_append_result(reader: &mut Reader) -> Result<AppendResult, DecodeError> {
+    Ok(match reader.u8()? {
+        MATCHED => AppendResult::Matched(Index(reader.u64()?)),
+        FULL => AppendResult::Full(Index(reader.u64()?)),
+        kind @ (CONFLICT | CONFLICT_WITH_CLAIM) => AppendResult::Conflict {
+            prev: Index(reader.u64()?),
+            hint: read_log_id(reader)?,
+            has_claim: kind == CONFLICT_WITH_CLAIM,
+        },
+        kind => {
+            let what = "result of an append";
+            return Err(DecodeError::UnknownKind { what, kind });
+        }
     })
 }
 

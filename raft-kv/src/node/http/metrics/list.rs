@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::{All, Sample, Value};
 use crate::node::histogram::Histogram;
-use crate::node::monitoring::{NodeMetrics, PeerMetrics};
+use crate::node::monitoring::{NodeMetrics, PeerMetrics, TaskMetrics};
 use crate::node::server::metrics::StoreMetrics;
 
 /// A metric, and how to read its samples. A metric without samples is left out.
@@ -353,6 +353,21 @@ pub(super) const METRICS: &[Metric] = &[
         |all| one(u64::from(all.node.repaired)),
     ),
     gauge(
+        &["raft_kv_disk_hanging_seconds"],
+        "Age of a disk operation that has not returned for three election timeouts; otherwise 0",
+        |all| one(all.node.hanging_seconds),
+    ),
+    gauge(
+        &["raft_kv_task_failing"],
+        "1 while a background task fails (snapshot, send, transfer, receive, history, check, files); `status` says why",
+        |all| tasks(all, |task| u64::from(task.is_failing)),
+    ),
+    counter(
+        &["raft_kv_task_failures_total"],
+        "Failures of a background task",
+        |all| tasks(all, |task| task.failures),
+    ),
+    gauge(
         &["raft_kv_entries_lost"],
         "1 until the leader has sent this node what it lost to damage",
         |all| one(u64::from(all.node.lacks_entries)),
@@ -426,6 +441,11 @@ fn store(all: &All, read: fn(&StoreMetrics) -> u64) -> Vec<Sample> {
 
 fn peers(all: &All, read: fn(&PeerMetrics) -> Sample) -> Vec<Sample> {
     all.node.peers.iter().map(read).collect()
+}
+
+fn tasks(all: &All, read: fn(&TaskMetrics) -> u64) -> Vec<Sample> {
+    let sample = |task: &TaskMetrics| Sample::number(format!("task=\"{}\"", task.name), read(task));
+    all.node.tasks.iter().map(sample).collect()
 }
 
 /// One sample for each cause. Only the main cause of a slow member is above 0.

@@ -151,6 +151,12 @@ mod tests {
                 certificates_failed: false,
                 unusable: false,
                 repaired: false,
+                hanging_seconds: 0,
+                tasks: vec![crate::node::monitoring::TaskMetrics {
+                    name: "snapshot",
+                    is_failing: false,
+                    failures: 1 << 50,
+                }],
                 lacks_entries: false,
                 slow_members: Vec::new(),
                 wake_up_micros: 100,

@@ -212,7 +212,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 self.order(SnapshotAction::SendRepair { to, message });
             }
             RepairResult::Written(written) => self.on_repair_written(written),
-            RepairResult::MembersNotRecorded { at, membership } => {
+            RepairResult::MembersNotRecorded { at, membership, .. } => {
                 let job = RepairJob::RecordMembers { at, membership };
                 self.repair.record_again = Some((job, self.in_timeouts(PATIENCE_TIMEOUTS)));
             }

@@ -1,0 +1,227 @@
+//! Failures of tasks in the background. No client waits for these tasks, so only the status, the
+//! health checks and the metrics can show that they fail.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+
+use raft_core::{Index, Raft};
+
+use crate::api::TASK_FAILED;
+use crate::node::history::HistoryResult;
+use crate::node::monitoring::TaskMetrics;
+use crate::node::replica::events::{DiskEvent, RepairResult, WorkerResult, Written};
+
+/// How long a failure is shown if its task may never run again, in ticks.
+const SHOWN_TICKS: u64 = 1_500;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Task {
+    /// Take a snapshot.
+    Snapshot,
+    /// Read a snapshot for a follower.
+    Send,
+    /// Get a snapshot to a follower. The fault is often the follower's.
+    Transfer,
+    /// Store the snapshot of another node.
+    Receive,
+    History,
+    /// Find the files intact.
+    Check,
+    /// Write a small file, or remove any.
+    Files,
+}
+
+const TASKS: [(Task, &str); 7] = [
+    (Task::Snapshot, "snapshot"),
+    (Task::Send, "send"),
+    (Task::Transfer, "transfer"),
+    (Task::Receive, "receive"),
+    (Task::History, "history"),
+    (Task::Check, "check"),
+    (Task::Files, "files"),
+];
+
+/// What ends a failure, apart from a success of its task.
+#[derive(Clone, Copy, Debug)]
+enum End {
+    /// This time, in ticks since the start.
+    At(u64),
+    /// The node has a later snapshot than this one.
+    SnapshotAfter(Index),
+    /// The node has these entries, and has lost none.
+    Committed(Index),
+}
+
+#[derive(Debug)]
+struct Failure {
+    why: String,
+    end: End,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Failures {
+    present: BTreeMap<Task, Failure>,
+    counts: BTreeMap<Task, u64>,
+}
+
+impl Failures {
+    /// Records a failure. It ends by itself unless it happens again.
+    pub(super) fn add(&mut self, task: Task, why: String, now: u64) {
+        self.add_until(task, why, End::At(now + SHOWN_TICKS));
+    }
+
+    fn add_until(&mut self, task: Task, why: String, end: End) {
+        *self.counts.entry(task).or_default() += 1;
+        // The first reason stays, because later ones often only follow from it.
+        self.present.entry(task).or_insert(Failure { why, end }).end = end;
+    }
+
+    fn succeed(&mut self, task: Task) {
+        self.present.remove(&task);
+    }
+
+    /// Records the failure or the success that an event reports.
+    pub(super) fn observe<S>(&mut self, event: &DiskEvent<S>, now: u64) {
+        match event {
+            DiskEvent::Damage(found) => self.add_damage(&found.what, now),
+            DiskEvent::DamagedEntry { what, .. } => self.add_damage(what, now),
+            DiskEvent::Snapshot(result) => self.observe_result(result, now),
+            _ => {}
+        }
+    }
+
+    pub(super) fn add_damage(&mut self, what: &str, now: u64) {
+        let why = format!("a file is damaged, and is being replaced: {what}");
+        self.add(Task::Check, why, now);
+    }
+
+    fn observe_result<S>(&mut self, result: &WorkerResult<S>, now: u64) {
+        match result {
+            WorkerResult::Taken { last, finished } => match finished {
+                Ok(_) => self.succeed(Task::Snapshot),
+                Err(error) => {
+                    let why = format!("cannot take a snapshot, so the log grows: {error}");
+                    self.add_until(Task::Snapshot, why, End::SnapshotAfter(last.index));
+                }
+            },
+            WorkerResult::Read { bytes, .. } | WorkerResult::ItemsRead { bytes, .. } => match bytes
+            {
+                Ok(_) => self.succeed(Task::Send),
+                Err(error) => {
+                    let why = format!("cannot read a snapshot for a follower: {error}");
+                    self.add(Task::Send, why, now);
+                }
+            },
+            WorkerResult::Verified {
+                sound: Err(what), ..
+            } => self.add_damage(what, now),
+            WorkerResult::Written { file, written, .. } => {
+                self.observe_received(written, file.last.index);
+            }
+            WorkerResult::Repair(RepairResult::Written(written)) => {
+                self.observe_received(written, Index::ZERO);
+            }
+            WorkerResult::Repair(RepairResult::MembersNotRecorded { why, .. }) => {
+                let why = format!("cannot write the file `members`: {why}");
+                self.add(Task::Files, why, now);
+            }
+            WorkerResult::History(result) => self.observe_history(result, now),
+            _ => {}
+        }
+    }
+
+    fn observe_received(&mut self, written: &Written, last: Index) {
+        match written {
+            Written::Part(_) | Written::Lacks { .. } => {}
+            Written::Whole(..) => self.succeed(Task::Receive),
+            Written::Failed { why, .. } => {
+                let why = format!("cannot store a snapshot, so this node stays behind: {why}");
+                self.add_until(Task::Receive, why, End::Committed(last));
+            }
+        }
+    }
+
+    fn observe_history(&mut self, result: &HistoryResult, now: u64) {
+        match result {
+            HistoryResult::Opened(Ok(_))
+            | HistoryResult::Written(Ok(_))
+            | HistoryResult::Received(Ok(Some(_))) => self.succeed(Task::History),
+            // The file of the other member is damaged.
+            HistoryResult::Received(Err(error)) if error.kind() == ErrorKind::InvalidData => {}
+            HistoryResult::Opened(Err(error))
+            | HistoryResult::Written(Err(error))
+            | HistoryResult::Received(Err(error)) => {
+                let why = format!("cannot save the history: {error}");
+                self.add(Task::History, why, now);
+            }
+            HistoryResult::Received(Ok(None)) | HistoryResult::Reply(..) => {}
+        }
+    }
+
+    /// Forgets the failures that have ended.
+    pub(super) fn expire(&mut self, raft: Option<&Raft>, now: u64) {
+        self.present.retain(|_, failure| match (failure.end, raft) {
+            (End::At(end), _) => now < end,
+            (End::SnapshotAfter(last), Some(raft)) => raft.status().snapshot.index <= last,
+            (End::Committed(last), Some(raft)) => raft.commit() < last || raft.claim().is_some(),
+            (_, None) => true,
+        });
+    }
+
+    /// The lines for the status.
+    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+        self.present.iter().map(|(task, failure)| match task {
+            // A node must not count as unhealthy because of another one.
+            Task::Transfer => failure.why.clone(),
+            _ => format!("{TASK_FAILED}: {}; check the disk", failure.why),
+        })
+    }
+
+    pub(super) fn has_found_damage(&self) -> bool {
+        self.counts.contains_key(&Task::Check)
+    }
+
+    pub(super) fn metrics(&self) -> Vec<TaskMetrics> {
+        let of_task = |(task, name)| TaskMetrics {
+            name,
+            is_failing: self.present.contains_key(&task),
+            failures: self.counts.get(&task).copied().unwrap_or(0),
+        };
+        TASKS.map(of_task).to_vec()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::NodeStatus;
+
+    fn status(failures: &Failures) -> NodeStatus {
+        NodeStatus {
+            error: failures.problems().collect::<Vec<_>>().join("\n"),
+            ..NodeStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_failure_shows_its_first_reason_until_it_stops_happening() {
+        let mut failures = Failures::default();
+        failures.add(Task::Files, "first".into(), 0);
+        failures.add(Task::Files, "second".into(), 10);
+        failures.expire(None, SHOWN_TICKS);
+        assert!(status(&failures).error.contains("first"));
+
+        failures.expire(None, SHOWN_TICKS + 10);
+        assert_eq!(status(&failures).error, "");
+        let files = failures.metrics().pop().unwrap();
+        assert_eq!((files.is_failing, files.failures), (false, 2));
+    }
+
+    #[test]
+    fn a_follower_that_takes_no_snapshot_does_not_make_its_leader_unhealthy() {
+        let mut failures = Failures::default();
+        failures.add(Task::Transfer, "why".into(), 0);
+        assert_eq!(status(&failures).error, "why");
+        assert_eq!(status(&failures).disk_faults().count(), 0);
+    }
+}

@@ -1,0 +1,113 @@
+//! The watchdog for the disk. It tells the core how long requests have waited for a call that does
+//! not return, and the core decides whether a leader steps down.
+//!
+//! `docs/operations.md` lists all waits.
+
+use tracing::{info, warn};
+
+use super::NodeLoop;
+use crate::api::DISK_HANGS;
+use crate::node::config::tick_times;
+use crate::node::watched_files::Call;
+
+/// How often a node checks that its files are still there, in ticks.
+const NAME_CHECK_TICKS: u64 = 200;
+
+#[derive(Debug, Default)]
+pub(super) struct Watchdog {
+    /// The oldest call, if it has taken too long.
+    hanging: Option<Call>,
+    check_names_at: u64,
+}
+
+/// The work in the background that requests wait for at present.
+#[derive(Clone, Copy, Debug)]
+struct Awaited {
+    checkpoint: bool,
+    history: bool,
+}
+
+impl Awaited {
+    /// Whether requests wait for the thread with this name.
+    fn includes(self, thread: &str) -> bool {
+        match thread {
+            // The core watches the writes to the log itself.
+            "raft-log-write" | "raft-log-prepare" => false,
+            "file-check" | "name-check" | "snapshot-receive" => false,
+            "snapshot-take" => self.checkpoint,
+            "history" => self.history,
+            // All others read for commands, clients or followers.
+            _ => true,
+        }
+    }
+}
+
+impl Watchdog {
+    /// The line for the status.
+    pub(super) fn problem(&self) -> Option<String> {
+        let call = self.hanging.as_ref()?;
+        Some(format!(
+            "{DISK_HANGS}: for {} s, {call}; check the disk",
+            self.hanging_seconds()
+        ))
+    }
+
+    /// 0 unless a call hangs.
+    pub(super) fn hanging_seconds(&self) -> u64 {
+        let ticks = self.hanging.as_ref().map_or(0, |call| call.ticks);
+        tick_times(ticks.into()).as_secs()
+    }
+
+    fn set_hanging(&mut self, call: Option<Call>) {
+        let before = std::mem::replace(&mut self.hanging, call);
+        match (before, self.problem()) {
+            (None, Some(problem)) => warn!("{problem}"),
+            (Some(_), None) => info!("the disk answers again"),
+            _ => {}
+        }
+    }
+}
+
+impl NodeLoop {
+    /// Looks at the calls in progress, after the clock has moved on by `elapsed` ticks.
+    pub(super) fn watch_disk(&mut self, elapsed: u32) {
+        let replica = &mut self.parts.replica;
+        let awaited = Awaited {
+            checkpoint: replica.apply_waits_for_checkpoint(),
+            history: replica.waits_for_history(),
+        };
+        // A node that sleeps always wakes up slightly late, so a pause is longer than that.
+        let awake = elapsed.min(2 * replica.sleep_ticks_max());
+        let waits = self.parts.files.advance(awake, |it| awaited.includes(it));
+
+        replica.set_disk_wait(waits.held_ticks);
+        let limit = replica.disk_stall_ticks();
+        let hanging = waits.oldest.filter(|call| call.ticks >= limit);
+        self.watchdog.set_hanging(hanging);
+
+        if replica.ticks() >= self.watchdog.check_names_at {
+            self.watchdog.check_names_at = replica.ticks() + NAME_CHECK_TICKS;
+            // This fails while an earlier check still waits.
+            let archive = replica.history().archive().clone();
+            let _ = self.parts.name_checks.try_send(archive);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_writer_in_the_background_counts_only_while_its_backlog_holds_up_requests() {
+        let awaited = |checkpoint, history| {
+            let awaited = Awaited {
+                checkpoint,
+                history,
+            };
+            ["snapshot-take", "history"].map(|thread| awaited.includes(thread))
+        };
+        assert_eq!(awaited(true, false), [true, false]);
+        assert_eq!(awaited(false, true), [false, true]);
+    }
+}

@@ -1,0 +1,200 @@
+//! Disks that hang or fail, on each thread of a node.
+
+mod cluster;
+
+use crate::nodes::{soon, until};
+use cluster::{Cluster, HANGS, IO_ERROR, NO_SPACE, VALUE};
+
+/// No test writes this number of entries.
+const NEVER: u64 = 1_000_000;
+const MIB: usize = 1 << 20;
+const STEPS_DOWN: &str = "without any progress; stepping down as leader";
+const STAYS: &str = "still leading, because no other voter is better off";
+const HANGING: &str = "raft_kv_disk_hanging_seconds ";
+
+/// Lets a call hang on the leader, and returns its id.
+async fn hang_leader(cluster: &Cluster, call: &str, name: &str) -> u64 {
+    let leader = cluster.leader().await;
+    cluster.inject(leader, call, name, HANGS);
+    leader
+}
+
+/// Checks that a leader has stepped down because of this wait, and that the cluster works.
+async fn is_replaced(cluster: &Cluster, old: u64, wait: &str) {
+    cluster.nodes[&old].says(STEPS_DOWN);
+    cluster.write(1, 1).await;
+    assert_ne!(cluster.leader().await, old);
+    cluster.shows(old, wait, HANGING).await;
+}
+
+/// F-P16.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_steps_down_if_a_write_to_its_log_hangs() {
+    let cluster = Cluster::working(3, NEVER).await;
+    let old = hang_leader(&cluster, "sync", ".seg").await;
+    cluster.write(1, 1).await;
+    is_replaced(&cluster, old, "waits to sync").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_steps_down_if_it_cannot_load_a_value_for_a_command() {
+    let cluster = Cluster::evicted(3).await;
+    let old = hang_leader(&cluster, "read", "data-").await;
+    let put = cluster.client.put("k", "new").previous().await.unwrap();
+    assert_eq!(put.previous.unwrap().value, VALUE[..]);
+    is_replaced(&cluster, old, "thread value-load waits to read").await;
+
+    cluster.heal(old);
+    cluster.becomes_healthy(old).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_steps_down_if_it_cannot_read_a_value_for_a_client() {
+    let cluster = Cluster::evicted(3).await;
+    let old = hang_leader(&cluster, "read", "data-").await;
+    let found = cluster.client.get("k").await.unwrap();
+    assert_eq!(found.kv.unwrap().value, VALUE[..]);
+    is_replaced(&cluster, old, "waits to read").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_steps_down_if_it_cannot_read_an_old_revision() {
+    let cluster = Cluster::working(3, NEVER).await;
+    let revision = cluster.client.put("other", "old").await.unwrap().revision;
+    // More than the history keeps in memory.
+    cluster.write(20, MIB).await;
+    let old = hang_leader(&cluster, "read", "history-").await;
+
+    let found = cluster.client.get("other").at(revision).await.unwrap();
+    assert_eq!(found.kv.unwrap().value, "old");
+    is_replaced(&cluster, old, "/history-").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_steps_down_if_it_cannot_read_its_log_for_a_follower() {
+    let mut cluster = Cluster::working(3, NEVER).await;
+    let follower = cluster.kill_follower().await;
+    // More than the log keeps in memory.
+    cluster.write(10, MIB).await;
+    let old = hang_leader(&cluster, "read", ".seg").await;
+    cluster.start(follower);
+    is_replaced(&cluster, old, "thread log-reader waits to read").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_steps_down_if_it_cannot_read_a_snapshot_for_a_follower() {
+    let (mut cluster, follower) = with_follower_far_behind().await;
+    let old = hang_leader(&cluster, "read", "data-").await;
+    cluster.start(follower);
+    is_replaced(&cluster, old, "waits to read").await;
+}
+
+/// A cluster with a follower that is down, and will need a snapshot.
+async fn with_follower_far_behind() -> (Cluster, u64) {
+    let mut cluster = Cluster::working(3, 20).await;
+    let follower = cluster.kill_follower().await;
+    let last = cluster.status(cluster.leader().await).await.last;
+    while cluster.status(cluster.leader().await).await.first <= last + 1 {
+        cluster.write(5, 20_000).await;
+    }
+    (cluster, follower)
+}
+
+/// F-O17.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_that_hangs_on_all_voters_causes_no_election() {
+    for count in [1, 3] {
+        let cluster = Cluster::evicted(count).await;
+        let leader = cluster.leader().await;
+        (1..=count).for_each(|id| cluster.inject(id, "read", "data-", HANGS));
+        let client = cluster.client.clone();
+        let put = tokio::spawn(async move { client.put("k", "new").previous().await });
+
+        cluster.nodes[&leader].says(STAYS);
+        cluster.shows(leader, "thread value-load", HANGING).await;
+        assert!(cluster.status(leader).await.is_leader());
+
+        (1..=count).for_each(|id| cluster.heal(id));
+        let put = soon(put).await.unwrap().unwrap();
+        assert_eq!(put.previous.unwrap().value, VALUE[..]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_checkpoint_that_hangs_is_reported_and_a_leader_without_a_backlog_stays() {
+    let cluster = Cluster::working(3, 20).await;
+    let leader = hang_leader(&cluster, "write", "data-").await;
+    cluster.write(20, 1).await;
+    cluster.shows(leader, "thread snapshot-take", HANGING).await;
+    cluster.write(1, 1).await;
+    assert_eq!(cluster.leader().await, leader);
+}
+
+/// F-L8.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_stops_if_the_sync_of_any_file_fails() {
+    for name in ["data-", "history-", ".snap", "members"] {
+        let mut cluster = Cluster::new(1, 20);
+        cluster.inject(1, "sync", name, IO_ERROR);
+        cluster.start(1);
+        let client = cluster.client.clone();
+        let writes =
+            tokio::spawn(async move { while client.put("k", vec![0; 100_000]).await.is_ok() {} });
+
+        let node = cluster.nodes.remove(&1).unwrap();
+        let why = node.says("a sync failed, so this node stopped");
+        assert!(why.contains(name), "{why}");
+        assert_eq!(node.status(), Some(3));
+        writes.abort();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_cannot_be_written_is_reported_until_it_can() {
+    for (name, words, task) in [
+        ("data-", "cannot take a snapshot", "snapshot"),
+        ("history-", "cannot save the history", "history"),
+    ] {
+        let cluster = Cluster::working(1, 20).await;
+        cluster.inject(1, "write", name, IO_ERROR);
+        cluster.write(20, 100_000).await;
+        cluster.shows(1, words, &failing(task)).await;
+        cluster.heal(1);
+        cluster.becomes_healthy(1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_list_of_members_that_cannot_be_written_is_reported() {
+    let mut cluster = Cluster::new(1, NEVER);
+    cluster.inject(1, "write", "members", NO_SPACE);
+    cluster.start(1);
+    cluster.shows(1, "`members`", &failing("files")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_history_file_that_was_deleted_is_reported() {
+    let cluster = Cluster::working(1, NEVER).await;
+    cluster.write(2, MIB).await;
+    until(async || cluster.delete(1, "history-") > 0).await;
+    cluster.shows(1, "it was deleted", &failing("check")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_without_space_for_a_snapshot_says_so() {
+    let (mut cluster, follower) = with_follower_far_behind().await;
+    cluster.inject(follower, "write", "data-", NO_SPACE);
+    cluster.start(follower);
+    let words = "No space left on device";
+    cluster.shows(follower, words, &failing("receive")).await;
+    let leader = cluster.leader().await;
+    let problems = cluster.status(leader).await.error;
+    assert!(problems.contains("could not store it"), "{problems}");
+
+    cluster.heal(follower);
+    cluster.becomes_healthy(follower).await;
+}
+
+fn failing(task: &str) -> String {
+    format!("raft_kv_task_failing{{task=\"{task}\"}} ")
+}
