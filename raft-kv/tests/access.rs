@@ -357,7 +357,7 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     let hello = encode_hello("worker", None);
     let worker = Raw::connect(&leader.address, &certificates, hello);
     let mut worker = worker.await.unwrap();
-    for (number, id) in [(1, 4), (2, 5), (3, 6), (4, 7)] {
+    for (number, id) in [(1, 1), (2, 2), (3, 3), (4, 1)] {
         let address = silent.local_addr().unwrap().to_string();
         let voter = true;
         let add = Admin::AddMember {

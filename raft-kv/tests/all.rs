@@ -54,6 +54,7 @@ mod store_snapshot;
 mod store_transactions;
 #[cfg(feature = "tls")]
 mod tls;
+mod unstarted_members;
 #[cfg(feature = "tls")]
 mod unusable_leader;
 mod wire_golden;

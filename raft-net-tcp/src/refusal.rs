@@ -105,7 +105,7 @@ impl fmt::Display for Refusal {
             Refusal::WrongNode { expected, actual } => {
                 write!(
                     f,
-                    "node {expected} was expected, but node {actual} is there; correct the address of node {expected}"
+                    "node {expected} was expected, but node {actual} is there; correct the address of node {expected}, or the id of the node there"
                 )
             }
             Refusal::StaleBoot { seen } => write!(

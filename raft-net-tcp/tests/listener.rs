@@ -145,7 +145,7 @@ async fn the_wrong_node_is_refused() {
     assert_eq!(
         error.to_string(),
         format!(
-            "{}: closed by the other side: node 2 was expected, but node 3 is there; correct the address of node 2",
+            "{}: closed by the other side: node 2 was expected, but node 3 is there; correct the address of node 2, or the id of the node there",
             listener.local_addr()
         )
     );

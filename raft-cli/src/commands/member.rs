@@ -15,6 +15,9 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{add, printable, table};
 use crate::values::duration;
 
+/// How long `member add` waits for a node that may have been started just before.
+const START_MAX: Duration = Duration::from_secs(2);
+
 /// Add, update, remove or list members
 ///
 /// Each change prints the new list of members. Only one change runs at a time. Repeating a
@@ -22,7 +25,7 @@ use crate::values::duration;
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:
-  # on the new machine
+  # on the new machine, before or after `member add`
   raft-kv serve --id 4 --join --listen 10.0.0.4:7101 --data-dir data --tls-dir node-4
   # anywhere
   raft-cli member add 4 10.0.0.4:7101 --voter
@@ -31,7 +34,11 @@ pub(crate) enum MemberCommand {
     /// List the members
     #[command(visible_alias = "ls")]
     List,
-    /// Add a node that was started with --join, or replace one that lost its disk
+    /// Add a node, or replace one that lost its disk
+    ///
+    /// Start the node with --join, before or after this command. If it runs, the command waits
+    /// until a new voter can vote. If not, the member is unstarted and has no vote yet; after its
+    /// start, `member promote` waits for that. A node that replaces a member must run already.
     Add {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
@@ -108,6 +115,12 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
                 force,
             };
             let (changed, members) = change(context, admin).await?;
+            let (members, advice) = wait_for_start(context, id, members).await;
+            if let Some(advice) = advice {
+                print(context, Some(changed), &members)?;
+                return print_notes(context, [format!("node {id}: {advice}")]);
+            }
+
             // A voter that lost its disk becomes a voter again, also without --voter.
             let promotable = |member: &MemberStatus| member.id == id && member.promotable;
             match voter || members.iter().any(promotable) {
@@ -144,7 +157,16 @@ async fn list(context: &mut Context, changed: Option<bool>) -> Outcome {
     let overview = wait_for_leader(context).await?;
     let members = overview.leader().map_or(&[][..], |leader| &leader.members);
     print(context, changed, members)?;
-    let notes: Vec<String> = overview.replacements().map(printable).collect();
+
+    let unstarted = members.iter().filter(|member| member.is_unstarted());
+    let advice = unstarted.map(|it| format!("node {}: {}", it.id, overview.how_to_start(it)));
+    let replacements = overview.replacements().map(str::to_owned);
+    print_notes(context, advice.chain(replacements))
+}
+
+/// Prints lines below the table of members.
+fn print_notes(context: &mut Context, notes: impl IntoIterator<Item = String>) -> Outcome {
+    let notes: Vec<String> = notes.into_iter().map(|note| printable(&note)).collect();
     if !notes.is_empty() && !context.output.is_json() {
         context.output.text(format!("\n{}\n", notes.join("\n")))?;
     }
@@ -162,6 +184,34 @@ async fn change(context: &Context, admin: Admin) -> Result<(bool, Vec<MemberStat
     match context.client().admin(admin).await? {
         AdminReply::Members { changed, members } => Ok((changed, members)),
         other => Err(unexpected_answer(&other)),
+    }
+}
+
+/// Waits a moment for the node of an unstarted member. Returns the members, and how to start the
+/// node if it still does not run.
+async fn wait_for_start(
+    context: &Context,
+    id: u64,
+    mut members: Vec<MemberStatus>,
+) -> (Vec<MemberStatus>, Option<String>) {
+    let is_awaited = |member: &&MemberStatus| member.id == id && member.is_unstarted();
+    if !members.iter().any(|member| is_awaited(&member)) {
+        return (members, None);
+    }
+
+    let until = context.deadline.min(Instant::now() + START_MAX);
+    loop {
+        let overview = overview(context, context.status_timeout()).await;
+        if let Some(leader) = overview.leader() {
+            members.clone_from(&leader.members);
+        }
+
+        let advice = members.iter().find(is_awaited);
+        let advice = advice.map(|member| overview.how_to_start(member));
+        if advice.is_none() || Instant::now() + RETRY_INTERVAL >= until {
+            return (members, advice);
+        }
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -229,6 +279,7 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberStatus])
                 "voter": member.voter,
                 "promotable": member.promotable,
                 "standby": member.standby,
+                "started": !member.is_unstarted(),
                 // As text, because many programs read numbers of this size inexactly.
                 "incarnation": format!("{:016x}", member.incarnation),
             })
@@ -242,11 +293,11 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberStatus])
         return Ok(());
     }
     let row = |member: &MemberStatus| {
-        vec![
-            member.id.to_string(),
-            member.address.clone(),
-            role(member).to_owned(),
-        ]
+        let mut role = role(member).to_owned();
+        if member.is_unstarted() {
+            role.insert_str(0, "unstarted ");
+        }
+        vec![member.id.to_string(), member.address.clone(), role]
     };
     let rows: Vec<Vec<String>> = members.iter().map(row).collect();
     output.text(table(&["ID", "ADDRESS", "ROLE"], &["ID"], &rows))?;

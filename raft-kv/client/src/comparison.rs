@@ -115,7 +115,9 @@ fn compare(overview: &Overview) -> Result<Option<Comparison>, ComparisonError> {
     match statuses.as_slice() {
         [] => return Err(ComparisonError::NoAnswer(overview.clone())),
         // A cluster of one node has nothing to compare, but that is no error.
-        [only] if only.members.len() > 1 => return Err(ComparisonError::OnlyOne(only.id)),
+        [only] if super::status::started_members(only).count() > 1 => {
+            return Err(ComparisonError::OnlyOne(only.id));
+        }
         _ => {}
     }
     Ok(newest_common(&statuses).map(|(at, hashes)| Comparison {

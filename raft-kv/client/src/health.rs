@@ -139,6 +139,11 @@ impl Overview {
         let address = shell_word(&member.address);
         let problem = |what: String, command: String| Some(MemberProblem { what, command });
         let ask_it = || format!("raft-cli --endpoints {address} status");
+        if member.is_unstarted() {
+            let command = self.join_command(member).unwrap_or_else(ask_it);
+            return problem(format!("node {id} has not started yet"), command);
+        }
+
         let leader = self.leader();
         let answers: Vec<&NodeStatus> = self.answered().filter(|status| status.id == id).collect();
         let itself = answers.iter().find(|status| is_same(member, status));
@@ -216,6 +221,22 @@ impl Overview {
         })
     }
 
+    /// The command that starts the node of an unstarted member. None if the cluster belongs to
+    /// another program.
+    fn join_command(&self, member: &MemberStatus) -> Option<String> {
+        let command = || self.start_command(member.id, &member.address, " --join");
+        self.is_store().then(command)
+    }
+
+    /// Says that the node of a member has not started yet, and how to start it.
+    pub fn how_to_start(&self, member: &MemberStatus) -> String {
+        let advice = match self.join_command(member) {
+            Some(command) => format!("run `{command}`"),
+            None => "start its program with `NodeConfig::joining`".to_owned(),
+        };
+        format!("not started yet, and without a vote; {advice}")
+    }
+
     /// Names the nodes whose certificate expires within a week.
     pub fn ending_certificates(&self) -> impl Iterator<Item = String> {
         self.answered().filter_map(|status| {
@@ -255,6 +276,10 @@ impl Overview {
     /// What is wrong with a member: what the leader and this client see of it, then what it says
     /// itself.
     pub fn problems(&self, member: &Member) -> Vec<String> {
+        if let Some(seen) = member.seen.as_ref().filter(|seen| seen.is_unstarted()) {
+            return vec![self.how_to_start(seen)];
+        }
+
         let known = self.leader().and_then(|leader| {
             let mut known = leader.members.iter();
             let known = known.find(|known| Some(known.id) == member.id)?;

@@ -71,14 +71,20 @@ pub struct MemberRow<'a> {
 }
 
 impl Member {
-    /// The member's role as it says itself, `standby`, or `unreachable`.
+    /// The member's role as it says itself, `standby`, `unstarted`, or `unreachable`.
     pub fn role(&self) -> &str {
         let is_standby = self.seen.as_ref().is_some_and(|seen| seen.standby);
         match &self.status {
             Ok(status) if is_standby && status.is_learner() => "standby",
             Ok(status) => &status.role,
+            Err(_) if self.is_unstarted() => "unstarted",
             Err(_) => "unreachable",
         }
+    }
+
+    /// Whether it is a member that was added before its node ran, and has not joined yet.
+    pub fn is_unstarted(&self) -> bool {
+        self.seen.as_ref().is_some_and(MemberStatus::is_unstarted)
     }
 }
 
@@ -268,7 +274,7 @@ impl Client {
         let mut to_ask: Vec<String> = client.known_addresses();
         if let Some((address, status)) = own {
             visited.insert(address.clone());
-            let others = status.members.iter().filter(|m| !is_same(m, &status));
+            let others = started_members(&status).filter(|m| !is_same(m, &status));
             to_ask.extend(others.map(|member| member.address.clone()));
             answers.push((address, Ok(status)));
         }
@@ -296,7 +302,7 @@ impl Client {
                 let has_answered = |m: &&MemberStatus| {
                     is_same(m, status) || known().any(|other| is_same(m, other))
                 };
-                let others = status.members.iter().filter(|m| !has_answered(m));
+                let others = started_members(status).filter(|m| !has_answered(m));
                 to_ask.extend(others.map(|member| member.address.clone()));
             }
             answers.push((address, status));
@@ -326,6 +332,12 @@ impl Client {
             address,
         })
     }
+}
+
+/// The members that can answer. The machine of an unstarted one may not even exist.
+pub(super) fn started_members(status: &NodeStatus) -> impl Iterator<Item = &MemberStatus> {
+    let members = status.members.iter();
+    members.filter(|member| !member.is_unstarted())
 }
 
 /// Whether this node is the member, and not another one with its id.
@@ -393,6 +405,8 @@ fn merge(answers: Vec<(String, Result<NodeStatus, EndpointState>)>) -> Vec<Membe
             members.push(member);
         }
     }
+    let newest = statuses.first().into_iter().flat_map(|it| &it.members);
+    silent.extend(newest.filter(|it| it.is_unstarted()).map(not_asked));
     // A node that has answered at one address is not missing because it is silent at another.
     for member in silent {
         if member.id.is_none() || !members.iter().any(|other| other.id == member.id) {
@@ -401,6 +415,15 @@ fn merge(answers: Vec<(String, Result<NodeStatus, EndpointState>)>) -> Vec<Membe
     }
     members.sort_by_key(|member| (member.id.is_none(), member.id));
     members
+}
+
+fn not_asked(member: &MemberStatus) -> Member {
+    Member {
+        address: member.address.clone(),
+        id: Some(member.id),
+        seen: Some(member.clone()),
+        status: Err(EndpointState::NotAsked),
+    }
 }
 
 impl Client {

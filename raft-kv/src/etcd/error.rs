@@ -101,6 +101,8 @@ statuses! {
     BAD_URLS = InvalidArgument "etcdserver: given member URLs are invalid";
     PEER_URL_EXISTS = FailedPrecondition "etcdserver: Peer URLs already exists";
     MEMBER_NOT_FOUND = NotFound "etcdserver: member not found";
+    NOT_ENOUGH_MEMBERS = FailedPrecondition "etcdserver: re-configuration failed due to not enough started members";
+    UNHEALTHY = Unavailable "etcdserver: unhealthy cluster";
     NOT_A_LEARNER = FailedPrecondition "etcdserver: can only promote a learner member";
     LEARNER_NOT_READY = FailedPrecondition "etcdserver: can only promote a learner member which is in sync with leader";
     INVALID_DOWNGRADE = InvalidArgument "etcdserver: invalid downgrade target version";

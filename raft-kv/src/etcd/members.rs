@@ -4,15 +4,15 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Call;
 use super::error::{
-    BAD_URLS, Code, LEARNER_NOT_READY, MEMBER_NOT_FOUND, NO_LEADER, NOT_A_LEARNER, PEER_URL_EXISTS,
-    Status, TIMED_OUT, UNEXPECTED,
+    BAD_URLS, Code, LEARNER_NOT_READY, MEMBER_NOT_FOUND, NO_LEADER, NOT_A_LEARNER,
+    NOT_ENOUGH_MEMBERS, PEER_URL_EXISTS, Status, TIMED_OUT, UNEXPECTED, UNHEALTHY,
 };
-use super::maintenance::status_when;
+use super::maintenance::{own_status, status_when};
 use super::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
-use crate::api::{Admin, AdminReply, Header, MemberStatus, RequestError};
+use crate::api::{Admin, AdminReply, Header, MemberStatus, NodeStatus, RequestError};
 use crate::client::AdminError;
 
 /// A learner that lacks more committed entries is not promoted.
@@ -32,7 +32,8 @@ pub(super) async fn list(
     Ok(response(&call, &header, &status.members))
 }
 
-/// Adds a node that waits to join. It has its id already, and is a learner until it has caught up.
+/// Adds a node. If it runs, it has its id already. Otherwise it has to be started with the id in
+/// the response. It has no vote until it has caught up.
 pub(super) async fn add(
     call: Call,
     request: MemberAddRequest,
@@ -42,6 +43,14 @@ pub(super) async fn add(
     if before.iter().any(|member| member.address == address) {
         return Err(PEER_URL_EXISTS);
     }
+
+    // As in etcd, the voters that answer must be a majority also with one more voter.
+    let leader = leader_status(&call).await?;
+    let voters = leader.members.iter().filter(|member| member.voter).count();
+    if voters > 1 && 2 * leader.voters_heard().count() <= voters + 1 {
+        return Err(UNHEALTHY);
+    }
+
     let add = Admin::AddMember {
         id: 0,
         address: address.clone(),
@@ -65,6 +74,10 @@ pub(super) async fn remove(
 ) -> Result<MemberListResponse, Status> {
     let (header, before) = current(&call).await?;
     find(&before, id)?;
+    if !before.iter().any(|other| other.voter && other.id != id) {
+        return Err(NOT_ENOUGH_MEMBERS);
+    }
+
     let members = change(&call, Admin::RemoveMember { id, force: false }).await?;
     Ok(response(&call, &header, &members))
 }
@@ -91,10 +104,9 @@ pub(super) async fn promote(
     call: Call,
     MemberPromoteRequest { id }: MemberPromoteRequest,
 ) -> Result<MemberListResponse, Status> {
-    let overview = call.client.overview().await;
-    let leader = overview.leader().ok_or(NO_LEADER)?;
+    let leader = leader_status(&call).await?;
     let learner = find(&leader.members, id)?;
-    if learner.voter {
+    if !is_learner(learner) {
         return Err(NOT_A_LEARNER);
     }
     if !leader.hears(learner) || learner.match_index + LAG_MAX < leader.commit {
@@ -116,22 +128,53 @@ async fn current(call: &Call) -> Result<(Header, Vec<MemberStatus>), Status> {
     Ok((header, status.members))
 }
 
+/// The status of the leader. Only that says how far the members are.
+async fn leader_status(call: &Call) -> Result<NodeStatus, Status> {
+    // After this, a new leader has heard from a majority, and this node knows it.
+    current(call).await?;
+    let (_, own) = own_status(&call.client).await?;
+    if own.is_leader() {
+        return Ok(own);
+    }
+
+    let address = own.leader.ok_or(NO_LEADER)?.address;
+    let status = call.client.status(&address).await;
+    status.ok().filter(NodeStatus::is_leader).ok_or(NO_LEADER)
+}
+
 /// Changes the membership, and returns the new one.
 async fn change(call: &Call, change: Admin) -> Result<Vec<MemberStatus>, Status> {
     // The reason for a refusal must arrive before the caller gives up.
     let now = Instant::now();
     let ends = now + call.ends.saturating_duration_since(now) * 4 / 5;
+    let removes = matches!(change, Admin::RemoveMember { .. });
+
     match call.client.until(ends).admin(change).await {
         Ok(AdminReply::Members { members, .. }) => Ok(members),
         Ok(_) => Err(UNEXPECTED),
+        Err(AdminError::Refused(RequestError::NotNow(_))) if removes => Err(UNHEALTHY),
         Err(AdminError::Refused(RequestError::NotNow(why) | RequestError::Invalid(why))) => {
             Err(Status {
                 code: Code::FailedPrecondition,
-                text: why.into(),
+                text: without_raft_cli(&why).to_owned().into(),
             })
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Leaves out the end of a refusal if it names an option or a command that `etcdctl` lacks.
+fn without_raft_cli(why: &str) -> &str {
+    let starts = [", or use --force", ", see `raft-cli"];
+    let cut = starts.iter().find_map(|start| why.split_once(start));
+    cut.map_or(why, |(before, _)| before)
+}
+
+/// Whether a member is listed as a learner. As in etcd, an unstarted one that was added as a voter
+/// is not. So a member that is listed as started and as no learner really votes.
+fn is_learner(member: &MemberStatus) -> bool {
+    let is_unstarted_voter = member.is_unstarted() && member.promotable;
+    !member.voter && !is_unstarted_voter
 }
 
 fn find(members: &[MemberStatus], id: u64) -> Result<&MemberStatus, Status> {
@@ -161,13 +204,32 @@ fn response(call: &Call, header: &Header, members: &[MemberStatus]) -> MemberLis
 fn member(call: &Call, member: &MemberStatus) -> Member {
     let scheme = if call.uses_tls { "https" } else { "http" };
     let url = vec![format!("{scheme}://{}", member.address)];
-    Member {
+    let mut listed = Member {
         id: member.id,
-        // Nodes have no names here, but tools of etcd print them.
-        name: format!("node-{}", member.id),
-        // Nodes and clients use the same port.
         peer_ur_ls: url.clone(),
-        client_ur_ls: url,
-        is_learner: !member.voter,
+        is_learner: is_learner(member),
+        ..Member::default()
+    };
+
+    // Tools of etcd recognize an unstarted member by its empty name.
+    if !member.is_unstarted() {
+        listed.name = format!("node-{}", member.id);
+        // Nodes and clients use the same port.
+        listed.client_ur_ls = url;
+    }
+    listed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_name_no_options_of_raft_cli() {
+        let forced = "it still answers; give it another id, or use --force to replace it";
+        let expected = "it still answers; give it another id";
+        assert_eq!(without_raft_cli(forced), expected);
+        assert_eq!(without_raft_cli("wait, see `raft-cli status`"), "wait");
+        assert_eq!(without_raft_cli("use --join"), "use --join");
     }
 }

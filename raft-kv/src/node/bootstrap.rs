@@ -35,6 +35,7 @@ use std::fmt;
 use bytes::Bytes;
 use raft_core::{ClusterId, Incarnation, MemberId, Membership, NodeId};
 
+use super::unstarted::is_unstarted;
 use crate::wire::{self, RestoredState};
 
 pub use crate::wire::{BootstrapMessage, Formed, Hello};
@@ -53,7 +54,7 @@ pub enum Verdict {
     /// Start the cluster with this first membership.
     Bootstrap(Membership),
     /// Join the cluster. It was bootstrapped without this node, but has added it since, in its
-    /// current incarnation.
+    /// current incarnation or before its start.
     Join,
 }
 
@@ -338,6 +339,10 @@ impl Bootstrap {
         if stranger && self.restored.is_some() {
             let cluster = formed.cluster;
             return Err(BootstrapError::AnotherRuns { cluster, node });
+        }
+        // The cluster expects this node, and its leader is about to bind the member to it.
+        if is_unstarted(&formed.current, node) {
+            return Ok(Verdict::Join);
         }
         // A member of both memberships gave its promise and was not removed since. In all other
         // cases, the node cannot start.

@@ -502,9 +502,9 @@ impl<M: StateMachine> NodeHandle<M> {
         self.node.view.clone()
     }
 
-    /// Adds the node that runs at `address` with [`NodeConfig::joining`]. It votes as soon as it
-    /// has caught up. If a member with this id lost its disk, the node replaces it. Returns all
-    /// members.
+    /// Adds the node that runs at `address` with [`NodeConfig::joining`], now or later. It votes as
+    /// soon as it has caught up. If a member with this id lost its disk, the node replaces it, and
+    /// must run already. Returns all members.
     ///
     /// # Errors
     /// See [`NodeError`]. It is refused if a member with this id still answers.

@@ -5,8 +5,9 @@
 //! 1. The files of the store: `history` (old revisions) and `data` (the keys of a large store),
 //!    which consist of `blocks`. The `members_file`. Settings: `config`, `network`.
 //!    `replica_state` gives access to the store, and `watched_files` to the disk.
-//! 2. Decisions, without a clock, a file or a socket: [`bootstrap`] (the first membership) and
-//!    [`replica`] (the core, the state machine, and the clients that wait).
+//! 2. Decisions, without a clock, a file or a socket: `unstarted` (members before their nodes run),
+//!    [`bootstrap`] (the first membership) and [`replica`] (the core, the state machine, and the
+//!    clients that wait).
 //! 3. Other nodes: `security` (certificates), `handshake` (which nodes may connect) and `peers`
 //!    (outgoing connections).
 //! 4. Clients: `status`, `server` (their requests) and `monitoring`.
@@ -49,6 +50,7 @@ mod security;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+mod unstarted;
 mod wake_up_timer;
 mod watched_files;
 pub(crate) mod workers;

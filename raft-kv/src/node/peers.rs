@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use raft_core::{Envelope, Incarnation, MemberId, NodeId};
+use raft_core::{Boot, Envelope, Incarnation, MemberId, NodeId};
 use raft_net_tcp::{ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Role, Transport};
 use tokio::runtime::Handle;
 use tracing::{debug, trace};
@@ -13,6 +13,7 @@ use tracing::{debug, trace};
 use super::bootstrap::{BootstrapMessage, NodeAddresses};
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use crate::convert;
+use crate::release::Release;
 use crate::wire::{self, HistoryMessage, MEMBERS_MAX, PingMessage, RepairMessage, Transfer, kind};
 
 /// How a node connects to others.
@@ -37,6 +38,26 @@ impl Dialer {
         Dial::new(self.config.clone(), role, move || handshake.local())
             .transport(self.transport.clone())
             .handshakes_in(self.runtime.clone())
+    }
+}
+
+/// A node that was contacted.
+#[derive(Clone, Debug)]
+pub(crate) struct FoundNode {
+    pub(crate) member: MemberId,
+    pub(crate) boot: Boot,
+    pub(crate) release: Release,
+}
+
+impl FoundNode {
+    /// The node that has sent this handshake.
+    pub(crate) fn of(hello: &raft_net_tcp::Hello) -> Self {
+        let (release, _) = convert::node_info(hello);
+        Self {
+            member: convert::member_from_net(&hello.identity),
+            boot: Boot(hello.identity.boot),
+            release,
+        }
     }
 }
 
@@ -361,6 +382,13 @@ impl Peers {
     pub(crate) fn connected_member(&self, of: impl Fn(MemberId) -> bool) -> Option<MemberId> {
         let mut all = self.peers.values().filter_map(connected_identity);
         all.find(|member| of(*member))
+    }
+
+    /// What a node has said about itself, if it is connected.
+    pub(crate) fn found(&self, node: NodeId) -> Option<FoundNode> {
+        let status = self.peers.get(&node)?.status();
+        let status = status.borrow();
+        Some(FoundNode::of(&status.connected.as_ref()?.hello))
     }
 
     /// Explains why a bootstrap may never finish: another node belongs to a cluster already. If

@@ -134,6 +134,8 @@
 //! | outgoing voters whose number now belongs to another incarnation | node `u64`, incarnation `u64` |
 //! | nodes that were removed and not added again, in the order of their removal | node `u64` |
 //!
+//! A learner with the incarnation 0 was added before its node ran.
+//!
 //! The **context** of a member is its address. More follows only for a standby, and while the
 //! leader must not replace a voter: a zero byte, version 1, and these fields in packed form:
 //!
@@ -212,9 +214,8 @@
 //! data. The limit is a byte from 0 to 100, in percent. A grant is 0 read, 1 write or 2 both, and
 //! keys as above. A token is its SHA-256 hash (32 bytes without a length), the Unix time of its
 //! creation `u64`, an `Option` of the Unix time of its end `u64`, and an `Option` of the salt
-//! `u128` with which it is derived from a password. A user has a name of 1 to 63 letters `a` to
-//! `z`, digits and hyphens, with no hyphen at either end. Users and roles are at most 10,000
-//! together.
+//! `u128` with which it is derived from a password. A name has 1 to 63 ASCII letters, digits and
+//! signs of `-_.@:/+=`, with no hyphen at the start. Users and roles are at most 10,000 together.
 //!
 //! # Request
 //!

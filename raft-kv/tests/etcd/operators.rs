@@ -28,8 +28,6 @@ async fn members_are_added_promoted_moved_and_removed() {
     let free = free_ports::addresses(3);
     let url = |at: u64| json!([format!("http://{}", free[&at])]);
     let add = |at: u64| json!({ "peerURLs": url(at), "isLearner": true });
-    let why = block_in_place(|| error(&etcd, "cluster/member/add", add(1)));
-    assert!(why.contains("start it first: raft-kv serve"), "{why}");
     for (id, at) in [(7, 1), (8, 2)] {
         let dir = nodes.home.path().join(id.to_string());
         nodes.run(NodeConfig::joining(id, dir, &free[&at])).await;
@@ -60,6 +58,47 @@ async fn members_are_added_promoted_moved_and_removed() {
         let left = etcd.ok("cluster/member/remove", eight);
         assert_eq!(left["members"].as_array().map(Vec::len), Some(2));
     });
+}
+
+/// The steps of kubeadm and Kubespray.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_are_added_before_their_nodes_run() {
+    let (mut nodes, etcd) = alone().await;
+    let free = free_ports::addresses(3);
+    let url = |at: u64| json!([format!("http://{}", free[&at])]);
+    let path = |command: &str| format!("cluster/member/{command}");
+    let ok = |command, body| block_in_place(|| etcd.ok(&path(command), body));
+    let refused = |command, body| block_in_place(|| error(&etcd, &path(command), body));
+
+    let voter = ok("add", json!({ "peerURLs": url(1) }));
+    assert_eq!(voter["member"], json!({ "ID": "2", "peerURLs": url(1) }));
+    let learner = ok("add", json!({ "peerURLs": url(2), "isLearner": true }));
+    let expected = json!({ "ID": "3", "peerURLs": url(2), "isLearner": true });
+    assert_eq!(learner["member"], expected);
+    assert!(refused("add", json!({ "peerURLs": url(1) })).ends_with("already exists"));
+    assert!(refused("promote", json!({ "ID": 3 })).ends_with("in sync with leader"));
+    assert!(refused("remove", json!({ "ID": 1 })).ends_with("not enough started members"));
+
+    ok("update", json!({ "ID": 3, "peerURLs": url(3) }));
+    for (id, at) in [(2, 1), (3, 3)] {
+        let dir = nodes.home.path().join(id.to_string());
+        nodes.run(NodeConfig::joining(id, dir, &free[&at])).await;
+    }
+    until(async || refused("promote", json!({ "ID": 3 })) == "no error").await;
+    until(async || {
+        let started = ok("list", json!({}))["members"][1].clone();
+        started["name"] == "node-2" && started["isLearner"].is_null()
+    })
+    .await;
+
+    // With a voter away, neither one more nor one less would leave a majority.
+    nodes.stop(3).await;
+    let client = nodes.client();
+    until(async || client.overview().await.voters() == Some((3, 2))).await;
+    let unhealthy = "etcdserver: unhealthy cluster";
+    assert_eq!(refused("add", json!({ "peerURLs": url(2) })), unhealthy);
+    let head = "POST /v3/cluster/member/remove HTTP/1.1\r\nHost: localhost\r\nGrpc-Timeout: 1S";
+    until(async || block_in_place(|| etcd.raw(head, br#"{"ID":2}"#).1.contains(unhealthy))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -170,6 +170,19 @@ fn adding_a_voter_fails_until_it_votes() {
     assert_eq!(listed.matches("voter").count(), 2, "{listed}");
 }
 
+/// The command says how to start the node, and does not wait for it.
+#[test]
+fn a_voter_can_be_added_before_its_node_runs() {
+    let cluster = started(1);
+    let client = cluster.client().with_timeout(PATIENCE);
+    let added = client.run(&["member", "add", "2", "127.0.0.1:1", "--voter"]);
+    let printed = added.unwrap().success().unwrap();
+    for part in ["unstarted learner", "raft-kv serve --id 2", "--join"] {
+        assert!(printed.contains(part), "{printed}");
+    }
+    cluster.put("alone", "1");
+}
+
 /// A leader that is told to stop transfers leadership first. So no request has to wait for an
 /// election timeout, and none fails. F-O13.
 #[test]

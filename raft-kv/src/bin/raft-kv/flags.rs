@@ -204,7 +204,8 @@ pub(crate) struct Flags {
     /// does not answer at its own
     #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_CLUSTER")]
     pub(crate) cluster: Option<Addresses>,
-    /// Join an existing cluster: wait for `raft-cli member add`. Ignored after the first start
+    /// Join an existing cluster, before or after `raft-cli member add`. Ignored after the first
+    /// start
     #[arg(long, env = "RAFT_KV_JOIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) join: bool,
     /// Address for the other members, if it differs from the one this node listens on

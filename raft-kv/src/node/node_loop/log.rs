@@ -6,6 +6,7 @@ use tracing::{debug, info, warn};
 use super::problems::slow_member;
 use crate::node::config::tick_times;
 use crate::node::replica::Notice;
+use crate::node::unstarted::UNSTARTED;
 use crate::store::AUDIT;
 
 /// Logs a notice.
@@ -35,6 +36,11 @@ pub(super) fn notice(notice: &Notice) {
             let node = standby.node.0;
             warn!("standby {node} has a new data directory; adding it again");
             info!(target: AUDIT, action = "add standby again", node);
+        }
+        Notice::MemberStarted { member } => {
+            let node = member.node.0;
+            info!("node {node} has started, and joins the cluster");
+            info!(target: AUDIT, action = "bind member", node);
         }
         Notice::PauseEnded => info!("the pause has ended; standbys replace dead voters again"),
         Notice::Wiped { member, now } => lost(*member, *now),
@@ -98,5 +104,9 @@ fn core_event(event: &Event) {
 }
 
 fn lost(member: MemberId, now: MemberId) {
+    // This node does not know yet that the member was bound.
+    if member.incarnation == UNSTARTED {
+        return;
+    }
     warn!(%member, %now, "node rejoined with a different data directory; ignoring its votes");
 }

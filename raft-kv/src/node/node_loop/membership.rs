@@ -4,14 +4,17 @@ use raft_core::{Outcome, ProposalId, RoleName};
 use tokio::sync::oneshot;
 
 use super::NodeLoop;
+use crate::node::peers::FoundNode;
 use crate::node::replica::NotDone;
 use crate::node::server::MemberCommand;
 use crate::node::server::requests::ChangeOutcome;
+use crate::node::unstarted::is_unstarted;
 
 impl NodeLoop {
     /// Changes the membership as planned on the one in force.
     pub(super) fn change(&mut self, change: MemberCommand, answer: oneshot::Sender<ChangeOutcome>) {
         let unreachable_after_ticks = self.parts.service.unreachable_after_ticks;
+        let is_connected = |node| self.parts.peers.found(node).is_some();
         let replica = &mut self.parts.replica;
         if let MemberCommand::Add { node, .. } = &change {
             // The cluster must not raise its version beyond that of the new member.
@@ -27,7 +30,7 @@ impl NodeLoop {
                 {
                     ChangeOutcome::InProgress
                 } else {
-                    match change.plan(&status, unreachable_after_ticks) {
+                    match change.plan(&status, unreachable_after_ticks, is_connected) {
                         Err(why) => ChangeOutcome::NotMade(why),
                         Ok(None) => ChangeOutcome::Done {
                             changed: false,
@@ -48,6 +51,35 @@ impl NodeLoop {
             }
         };
         let _ = answer.send(done);
+    }
+
+    /// On the leader: binds the unstarted members whose nodes answer.
+    pub(super) fn bind_started_nodes(&mut self) {
+        let mut problem = None;
+        for found in self.started_nodes() {
+            let replica = &mut self.parts.replica;
+            replica.hear_release(found.member, found.boot, found.release);
+            // All other obstacles pass, and the next tick tries again.
+            if let Err(NotDone::Refused(why)) = replica.bind_member(found.member) {
+                problem = Some(why);
+            }
+        }
+        self.problems.cannot_join(problem);
+    }
+
+    /// The nodes that answer for unstarted members, if this node leads. The handshake has checked
+    /// their ids, and that they belong to no other cluster.
+    fn started_nodes(&self) -> Vec<FoundNode> {
+        let raft = self.parts.replica.raft();
+        let Some(raft) = raft.filter(|raft| raft.role() == RoleName::Leader) else {
+            return Vec::new();
+        };
+
+        let membership = raft.membership();
+        let learners = membership.learners();
+        let unstarted = learners.filter(|node| is_unstarted(membership, *node));
+        let found = unstarted.filter_map(|node| self.parts.peers.found(node));
+        found.collect()
     }
 
     /// Answers who waits for a change of the membership.

@@ -40,6 +40,8 @@ pub(super) struct Problems {
     /// Since when it has waited for these entries without a leader, and whether that was logged.
     no_sender: Option<(u64, bool)>,
     lost_value: Option<String>,
+    /// Why the node of an unstarted member is refused.
+    cannot_join: Option<String>,
     state_size: StateSize,
     /// The same for the user who has used most of its share.
     share_size: StateSize,
@@ -201,6 +203,14 @@ impl Problems {
         self.lost_value = problem;
     }
 
+    /// Records why the node of an unstarted member is refused, if one is.
+    pub(super) fn cannot_join(&mut self, problem: Option<String>) {
+        if let Some(new) = problem.as_ref().filter(|_| problem != self.cannot_join) {
+            warn!("{new}");
+        }
+        self.cannot_join = problem;
+    }
+
     /// Records that the data of a member contradicts that of this node. Such signs can follow each
     /// other quickly.
     pub(super) fn contradiction(&mut self, member: MemberId, what: String, now_ticks: u64) {
@@ -269,6 +279,7 @@ impl Problems {
             .chain(slow)
             .chain(self.lost_entries.clone())
             .chain(self.lost_value.clone())
+            .chain(self.cannot_join.clone())
     }
 }
 

@@ -14,6 +14,7 @@ use crate::node::monitoring::{
 use crate::node::replica::{ReadRequest, standbys};
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::status::Inspection;
+use crate::node::unstarted::{UNSTARTED, started_members};
 use crate::node::{NodeMachine, StateMachine, status};
 
 /// A node warns that no member reaches it after this number of election timeouts in which it heard
@@ -53,6 +54,7 @@ impl NodeLoop {
         for node in self.parts.peers.connected_without_cluster() {
             self.parts.replica.on_node_without_cluster(node);
         }
+        self.bind_started_nodes();
     }
 
     /// Records the failures that no event reports, and forgets those that have ended.
@@ -244,14 +246,15 @@ impl NodeLoop {
             Some(member.incarnation)
         };
         // A node that has just joined has no membership yet, but it knows addresses of members.
-        let known_members = |raft: &Raft| raft.membership().members().count();
+        let known_members = |raft: &Raft| started_members(raft.membership()).count();
         let members = replica.raft().map_or(0, known_members);
         let matters = |node| members == 0 || known(node).is_some();
         let is_standby = |node| {
             let raft = replica.raft();
             raft.is_some_and(|raft| standbys(raft.membership()).any(|it| it.node == node))
         };
-        let mut problems = self.parts.peers.problems(matters, known, is_standby);
+        let expected = |node| known(node).filter(|known| *known != UNSTARTED);
+        let mut problems = self.parts.peers.problems(matters, expected, is_standby);
         if members > 1 && self.parts.peers.connected_member(|_| true).is_none() {
             let me = replica.identity().member.node;
             problems.push(format!(

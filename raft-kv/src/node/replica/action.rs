@@ -367,6 +367,11 @@ pub enum Notice {
         /// The standby as it is now.
         standby: MemberId,
     },
+    /// This leader binds a member to its node, which has started.
+    MemberStarted {
+        /// The member as it is now.
+        member: MemberId,
+    },
     /// The time of an operator's pause of replacements is over.
     PauseEnded,
     /// The cluster is formed, and this disk holds its first membership.

@@ -19,6 +19,7 @@ use super::{Action, Fatal, Member, Phase, Replica};
 use crate::api::MemberAddresses;
 use crate::node::ReplicaState;
 use crate::node::bootstrap::{BootstrapMessage, Formed, NodeAddresses};
+use crate::node::unstarted::is_unstarted;
 use crate::{convert, wire};
 
 /// The number of former members that this node still connects to.
@@ -258,10 +259,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Sends the addresses of a committed membership to the clients, and records it for
     /// repairs. `at` is its log index.
     pub(super) fn announce_members(&mut self, at: Index, membership: &Membership) {
-        let addresses = addresses(membership).into_values().collect();
+        let mut started = addresses(membership);
+        started.retain(|node, _| !is_unstarted(membership, *node));
         let members = MemberAddresses {
             at: at.0,
-            addresses,
+            addresses: started.into_values().collect(),
         };
         self.actions.push_back(Action::Members(members));
         let membership = membership.clone();

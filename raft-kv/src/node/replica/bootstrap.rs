@@ -8,6 +8,7 @@ use raft_core::{Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
 
 use super::{Action, Fatal, Member, Notice, Phase, Replica, WorkerJob};
 use crate::node::bootstrap::{BootstrapMessage, Hello, Verdict};
+use crate::node::unstarted::UNSTARTED;
 use crate::node::{ReplicaState, StateSnapshot};
 use crate::wire::{RestoredState, SnapshotHead};
 
@@ -122,7 +123,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         };
         let MemberId { node, .. } = now;
         let incarnation = member.core.membership().member(node)?.incarnation;
-        (member.durable && incarnation != now.incarnation).then_some(MemberId { node, incarnation })
+        let is_wiped = ![now.incarnation, UNSTARTED].contains(&incarnation);
+        (member.durable && is_wiped).then_some(MemberId { node, incarnation })
     }
 
     /// Sends this node's hello when it is due, and starts the cluster once all nodes agree.

@@ -6,6 +6,7 @@ use super::{Action, Phase, Replica};
 use crate::node::ReplicaState;
 use crate::node::config::tick_times;
 use crate::node::history::{Archive, Keeper};
+use crate::node::unstarted::started_members;
 use crate::wire::HistoryMessage;
 
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
@@ -50,7 +51,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return false;
         };
         let me = self.identity.member.node;
-        let members = member.core.membership().members().map(|(id, _)| id.node);
+        let members = started_members(member.core.membership()).map(|id| id.node);
         // Without a leader, this node may be partitioned. It must not conclude from unanswered
         // requests that no member has a revision.
         let others = member

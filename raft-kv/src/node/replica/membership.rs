@@ -5,8 +5,9 @@ use raft_core::{
     ChangeError, LogId, MemberId, MembershipChange, NodeId, ProposalId, TransferError,
 };
 
-use super::{NotDone, Replica};
+use super::{Action, NotDone, Notice, Replica};
 use crate::node::ReplicaState;
+use crate::node::unstarted::{UNSTARTED, binding};
 
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
@@ -48,6 +49,25 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
     }
 
+    /// Binds an unstarted member to the node that has answered with its id. Pass the release of
+    /// that node before. Does nothing for any other node.
+    ///
+    /// # Errors
+    /// Those of [`change_membership`](Self::change_membership).
+    pub fn bind_member(&mut self, found: MemberId) -> Result<(), NotDone> {
+        let Some(status) = self.status() else {
+            return Ok(());
+        };
+        let Some(change) = binding(&status.membership, found) else {
+            return Ok(());
+        };
+
+        self.change_membership(change, status.membership_at)?;
+        let notice = Notice::MemberStarted { member: found };
+        self.actions.push_back(Action::Notice(notice));
+        Ok(())
+    }
+
     /// Begins to transfer leadership to this node, or to the most suitable one. Returns the node.
     /// If the transfer fails, this node continues to lead.
     ///
@@ -71,7 +91,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     pub fn wiped(&self) -> impl Iterator<Item = MemberId> {
         let known = |node| {
             let member = self.raft()?.membership().member(node)?;
-            Some(member.incarnation)
+            Some(member.incarnation).filter(|known| *known != UNSTARTED)
         };
         self.new_data_directories
             .iter()

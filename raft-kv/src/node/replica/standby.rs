@@ -30,6 +30,7 @@ use super::{Action, Notice, Replica};
 use crate::convert;
 use crate::node::ReplicaState;
 use crate::node::config::millis;
+use crate::node::unstarted::is_unstarted;
 use crate::wire::{Countdown, MemberContext};
 
 /// The wait after a replacement, as a multiple of the time that a voter has to be silent.
@@ -202,7 +203,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 },
             );
         }
-        let is_promoted = |node| membership.member(node).is_some_and(|it| it.promote);
+        // A node that has not started may never do so.
+        let is_promoted = |node| {
+            membership.member(node).is_some_and(|it| it.promote) && !is_unstarted(membership, node)
+        };
         if !is_settled(status) || membership.learners().any(is_promoted) {
             return Err(Obstacle::Change);
         }

@@ -20,6 +20,7 @@ use raft_core::{
 
 use super::{Action, NotDone, Notice, Phase, Replica};
 use crate::node::ReplicaState;
+use crate::node::unstarted::{UNSTARTED, started_members};
 use crate::release::Release;
 
 /// The number of nodes whose release is remembered: all possible members, and some others.
@@ -123,7 +124,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if !is_settled(&status) {
             return Some("a membership change is in progress".into());
         }
-        let holds = status.membership.members().filter_map(|(member, _)| {
+        let holds = started_members(&status.membership).filter_map(|member| {
             let node = member.node;
             match (
                 self.supported_version(&status, member),
@@ -186,9 +187,9 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if !is_settled(status) {
             return None;
         }
-        let members = status.membership.members();
+        let members = started_members(&status.membership);
         members
-            .map(|(member, _)| self.supported_version(status, member))
+            .map(|member| self.supported_version(status, member))
             .min()?
     }
 
@@ -210,7 +211,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     pub(super) fn reason_not_to_add(&self, change: &MembershipChange) -> Option<NotDone> {
         let in_force = self.machine.version();
         let mut added = change.steps.iter().filter_map(|step| match step {
-            ChangeStep::Add { member, .. } => Some(*member),
+            // The release of an unstarted member is checked when it is bound.
+            ChangeStep::Add { member, .. } if member.incarnation != UNSTARTED => Some(*member),
             _ => None,
         });
         // Without a new member, no node can lack the version.

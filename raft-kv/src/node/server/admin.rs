@@ -1,19 +1,20 @@
 //! Commands of operators: membership changes and leadership transfers.
 //!
 //! A node is added with the incarnation that it reports itself, over a connection made for this
-//! purpose, so an operator cannot enter a wrong one. Each change is computed from the membership in
-//! force when it is proposed. A removal that would leave no reachable majority of the voters is
-//! refused, unless it is forced.
+//! purpose, so an operator cannot enter a wrong one. If no node answers, the member is unstarted
+//! until one does (`node/unstarted.rs`). Each change is computed from the membership in force
+//! when it is proposed. A removal that would leave no reachable majority of the voters is refused,
+//! unless it is forced.
 
 use std::time::Duration;
 
-use raft_core::{Boot, Index, NodeId};
+use raft_core::{Index, NodeId};
 use raft_net_tcp::{CloseReason, ClusterId, ConnectError, Refusal, Role};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
-use super::membership_change::{FoundNode, MemberCommand, NewRole};
+use super::membership_change::{MemberCommand, NewRole};
 use super::requests::{ChangeOutcome, LoopRequest, RequestQueue};
 use super::response::not_done;
 use super::{ClientRead, ClientWrite, Service};
@@ -21,14 +22,24 @@ use crate::access::Caller;
 use crate::access::need::Need;
 use crate::api::{Admin, AdminReply, Command, RequestError};
 use crate::node::config::check_address;
+use crate::node::peers::FoundNode;
 use crate::node::replica::{Freshness, NotDone, ReadRequest, WriteFailure};
-use crate::node::server::admission::MachineKind;
 use crate::node::{NodeMachine, status};
 use crate::store::AUDIT;
-use crate::{convert, wire};
+use crate::wire;
 
 /// How long a change waits for an earlier one. After that, the client has to try again.
 const EARLIER_CHANGE_MAX: Duration = Duration::from_millis(500);
+
+/// How long a node that is added may take to answer. `etcdctl` waits 5 s for the whole command.
+const NEW_NODE_MAX: Duration = Duration::from_secs(2);
+
+/// What was found at an address.
+enum Search {
+    Found(FoundNode),
+    /// No node answers there. Contains the reason.
+    Silent(String),
+}
 
 /// Runs a command of a user.
 pub(super) async fn run(
@@ -43,6 +54,13 @@ pub(super) async fn run(
         authorize_admin(machine, &user)
     })
     .await??;
+
+    // The read has shown that this node leads, so there is nothing to transfer.
+    let me = service.observed().header.node;
+    if admin == (Admin::TransferLeadership { to: me }) {
+        return Ok(AdminReply::Transferring { to: me });
+    }
+
     let command = admin.clone();
     let reply = carry_out(service, inbox, caller, admin).await?;
     audit(caller, &command, &reply);
@@ -94,31 +112,16 @@ async fn carry_out(
                 (true, false) => NewRole::Voter,
                 (true, true) => return Err(RequestError::Invalid("a standby is no voter".into())),
             };
-            let shown = if id == 0 { "N".into() } else { id.to_string() };
-            let start = match service.machine {
-                MachineKind::Store => format!(
-                    "start it first: raft-kv serve --id {shown} --join --listen {address} --data-dir … (with --tls-dir … if this cluster uses TLS)"
-                ),
-                MachineKind::Custom { .. } => {
-                    "start its program first, with `NodeConfig::joining`".into()
-                }
-            };
-            // Only the node itself knows the incarnation of its data directory.
-            let node = find_node(service, id, &address, &start).await;
-            MemberCommand::Add {
-                node: node.map_err(not_done)?,
-                address,
-                role,
-                force,
-            }
+            let command = addition(service, id, address, role, force).await;
+            command.map_err(not_done)?
         }
         Admin::PromoteMember { id } => MemberCommand::Promote { id },
         Admin::UpdateMember { id, address, force } => {
             // A wrong address would cut the member off.
-            let start = "start it there first, or use --force";
-            let node = match force {
-                true => None,
-                false => Some(find_node(service, id, &address, start).await),
+            let node = if force {
+                None
+            } else {
+                Some(find_moved_node(service, id, &address).await)
             };
             check_address(&address).map_err(|error| RequestError::Invalid(error.to_string()))?;
             MemberCommand::Update { id, address, node }
@@ -166,14 +169,49 @@ pub(crate) fn authorize_admin(machine: &NodeMachine, caller: &Caller) -> Result<
     Ok(())
 }
 
-/// Connects to the node at an address, to learn which one it is. It must have the `id`, unless that
-/// is 0. `advice` tells the operator what to do if the node cannot be reached.
-async fn find_node(
+/// The command that adds the node at an address, whether it runs or not.
+async fn addition(
     service: &Service,
     id: u64,
-    address: &str,
-    advice: &str,
-) -> Result<FoundNode, NotDone> {
+    address: String,
+    role: NewRole,
+    force: bool,
+) -> Result<MemberCommand, NotDone> {
+    // Only the node itself knows the incarnation of its data directory.
+    let search = timeout(NEW_NODE_MAX, find_node(service, id, &address)).await;
+    let no_answer = |_| Ok(Search::Silent(format!("{address}: no answer")));
+
+    Ok(match search.unwrap_or_else(no_answer)? {
+        Search::Found(node) => MemberCommand::Add {
+            node,
+            address,
+            role,
+            force,
+        },
+        Search::Silent(why_silent) => MemberCommand::AddUnstarted {
+            id: (id != 0).then_some(NodeId(id)),
+            address,
+            role,
+            force,
+            why_silent,
+        },
+    })
+}
+
+/// Finds a member at its new address.
+async fn find_moved_node(service: &Service, id: u64, address: &str) -> Result<FoundNode, NotDone> {
+    match find_node(service, id, address).await? {
+        Search::Found(node) => Ok(node),
+        // The node may have just been started, so the client should try again.
+        Search::Silent(why) => Err(NotDone::NotNow(format!(
+            "node {id} cannot be reached: {why}; start it there first, or use --force"
+        ))),
+    }
+}
+
+/// Connects to the node at an address, to learn which one it is. It must have the `id`, unless that
+/// is 0.
+async fn find_node(service: &Service, id: u64, address: &str) -> Result<Search, NotDone> {
     check_address(address).map_err(|error| NotDone::Refused(error.to_string()))?;
     let cluster = ClusterId(service.observed().header.cluster);
     let node = match id {
@@ -192,38 +230,29 @@ async fn find_node(
         0 => dialer.dial(Role::Client),
         id => dialer.dial(Role::Client).expect_node(id),
     };
-    let link = dial.connect(address).await.map_err(|error| {
-        let refusal = match &error {
-            ConnectError::Handshake {
-                reason: CloseReason::Remote(refusal),
-                ..
-            } => Some(refusal),
-            // Its certificate is for another node, for example.
-            ConnectError::Handshake {
-                reason: CloseReason::Tls(_),
-                ..
-            } => return NotDone::Refused(error.to_string()),
-            _ => None,
-        };
-        match refusal {
-            Some(Refusal::WrongCluster { ours: theirs }) => foreign(*theirs),
-            Some(Refusal::WrongNode { .. } | Refusal::Version { .. }) => {
-                NotDone::Refused(error.to_string())
-            }
-            // The node may have just been started, so the client should try again.
-            _ => NotDone::NotNow(format!("{node} cannot be reached: {error}; {advice}")),
+
+    let error = match dial.connect(address).await {
+        Ok(link) if link.hello.identity.cluster.may_equal(&cluster) => {
+            return Ok(Search::Found(FoundNode::of(&link.hello)));
         }
-    })?;
-    let identity = link.hello.identity;
-    if !identity.cluster.may_equal(&cluster) {
-        return Err(foreign(identity.cluster));
+        Ok(link) => return Err(foreign(link.hello.identity.cluster)),
+        Err(error) => error,
+    };
+    let ConnectError::Handshake { reason, .. } = &error else {
+        return Ok(Search::Silent(error.to_string()));
+    };
+    match reason {
+        CloseReason::Remote(Refusal::WrongCluster { ours: theirs }) => Err(foreign(*theirs)),
+        // Its certificate is for another node, for example.
+        CloseReason::Tls(_)
+        | CloseReason::Remote(Refusal::WrongNode { .. } | Refusal::Version { .. }) => {
+            Err(NotDone::Refused(error.to_string()))
+        }
+        // A node runs there, and may be too busy at the moment.
+        CloseReason::Remote(_) => Err(NotDone::NotNow(error.to_string())),
+        // A proxy accepts connections even if nothing runs behind it.
+        _ => Ok(Search::Silent(error.to_string())),
     }
-    let (release, _) = convert::node_info(&link.hello);
-    Ok(FoundNode {
-        member: convert::member_from_net(&identity),
-        boot: Boot(identity.boot),
-        release,
-    })
 }
 
 /// Proposes a membership change and waits until it is committed.

@@ -1,13 +1,14 @@
 //! Computes the membership changes for the commands of operators.
 
 use raft_core::{
-    Boot, ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
+    ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
 };
 
 use crate::api::PAUSE_MS_MAX;
 use crate::convert;
+use crate::node::peers::FoundNode;
 use crate::node::replica::{NotDone, pause_replacements};
-use crate::release::Release;
+use crate::node::unstarted::{UNSTARTED, is_unstarted};
 use crate::wire::MemberContext;
 
 /// A change that an operator asks for.
@@ -20,6 +21,16 @@ pub(crate) enum MemberCommand {
         role: NewRole,
         /// Whether to replace a member that still answers.
         force: bool,
+    },
+    /// Adds a member at an address at which no node answers.
+    AddUnstarted {
+        /// None to let the cluster choose.
+        id: Option<NodeId>,
+        address: String,
+        role: NewRole,
+        force: bool,
+        /// Why no node was found.
+        why_silent: String,
     },
     Promote {
         id: u64,
@@ -53,21 +64,19 @@ pub(crate) enum NewRole {
     Learner,
 }
 
-/// A node that was contacted.
-#[derive(Clone, Debug)]
-pub(crate) struct FoundNode {
-    pub(crate) member: MemberId,
-    pub(crate) boot: Boot,
-    pub(crate) release: Release,
-}
-
 /// The change, or none if the membership is already as requested.
 type Planned = Result<Option<MembershipChange>, NotDone>;
 
 impl MemberCommand {
     /// Computes the change from the status of the leader. A member that has been silent for
-    /// `unreachable_after_ticks` does not count as reachable.
-    pub(crate) fn plan(&self, status: &Status, unreachable_after_ticks: u64) -> Planned {
+    /// `unreachable_after_ticks` does not count as reachable. `is_connected` tells whether the
+    /// leader has a connection to another member.
+    pub(crate) fn plan(
+        &self,
+        status: &Status,
+        unreachable_after_ticks: u64,
+        is_connected: impl Fn(NodeId) -> bool,
+    ) -> Planned {
         let now = &status.membership;
         let answers = |node| answers(status, node, unreachable_after_ticks);
         match self {
@@ -83,6 +92,19 @@ impl MemberCommand {
                 let keeps = |node| !force && answers(node);
                 add(now, node.member, address, *role, keeps)
             }
+            Self::AddUnstarted {
+                id,
+                address,
+                role,
+                force,
+                why_silent,
+            } => {
+                let node = id.map_or_else(|| id_for(now, address), Ok)?;
+                if !force {
+                    check_return(now, node, answers)?;
+                }
+                add_unstarted(now, node, address, *role, why_silent)
+            }
             Self::Promote { id } => promote(now, *id),
             Self::Update { id, address, node } => {
                 let change = update(now, *id, address)?;
@@ -92,7 +114,12 @@ impl MemberCommand {
                 }
                 Ok(change)
             }
-            Self::Remove { id, force } => remove(now, *id, *force, answers),
+            Self::Remove { id, force } => {
+                // A voter that has just stopped was heard a moment ago, but cannot help to commit.
+                let me = status.identity.member.node;
+                let runs = |node| node == me || answers(node) && is_connected(node);
+                remove(now, *id, *force, runs)
+            }
             Self::SetStandby { id, standby } => set_standby(now, *id, *standby),
             Self::Pause { pause_ms } if *pause_ms > PAUSE_MS_MAX => {
                 refuse("a pause lasts at most 24h; pause again before it ends".into())
@@ -117,7 +144,8 @@ fn answers(status: &Status, member: NodeId, unreachable_after_ticks: u64) -> boo
 /// Checks that the node at the new address of a member is that member, and not one with another
 /// data directory.
 fn check_found(now: &Membership, found: MemberId, address: &str) -> Result<(), NotDone> {
-    match (now.contains(found), found.node) {
+    let is_member = now.contains(found) || is_unstarted(now, found.node);
+    match (is_member, found.node) {
         (true, _) => Ok(()),
         (false, id) => refuse(format!(
             "node {id} at {address} has a different data directory than the member; to replace the member, run `raft-cli member add {id} {address}`"
@@ -192,6 +220,43 @@ fn add(
     }))
 }
 
+/// The id for a node that does not run: that of the member with its address, or the one after the
+/// highest that the cluster remembers.
+fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotDone> {
+    if let Some(node) = node_at(now, address) {
+        return Ok(node);
+    }
+
+    let members = now.members().map(|(member, _)| member.node);
+    let highest = members.chain(now.removed().iter().copied()).max();
+    match highest.unwrap_or_default().0.checked_add(1) {
+        Some(id) => Ok(NodeId(id)),
+        None => refuse("no higher id is left; start the node first, with --join".into()),
+    }
+}
+
+/// Adds a member whose node does not run. It never replaces one that has a data directory.
+fn add_unstarted(
+    now: &Membership,
+    node: NodeId,
+    address: &str,
+    role: NewRole,
+    why_silent: &str,
+) -> Planned {
+    if now.member(node).is_some() && !is_unstarted(now, node) {
+        // Refuse it only for now: the node may have just been started.
+        return Err(NotDone::NotNow(format!(
+            "node {node} is a member already, and cannot be reached: {why_silent}; to replace the member, start the new node with --join first, or remove the member"
+        )));
+    }
+
+    let member = MemberId {
+        node,
+        incarnation: UNSTARTED,
+    };
+    add(now, member, address, role, |_| false)
+}
+
 /// Refuses to add a removed node again while a voter is away. That voter may only know of the
 /// removal. It would then refuse its vote until another member tells it that the node has returned.
 fn check_return(
@@ -256,6 +321,9 @@ fn check_not_voter(now: &Membership, member: MemberId) -> Result<(), NotDone> {
 
 /// `answers` tells whether a voter was heard from recently.
 fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bool) -> Planned {
+    if now.removed().contains(&NodeId(id)) {
+        return Ok(None);
+    }
     let (member, _) = find_member(now, id)?;
     let left: Vec<NodeId> = now
         .voters()
@@ -306,13 +374,17 @@ fn address_of(member: &Member) -> String {
     convert::address(&member.context).unwrap_or_default()
 }
 
+fn node_at(now: &Membership, address: &str) -> Option<NodeId> {
+    let is_there = |context| convert::address(context).as_deref() == Some(address);
+    let (member, _) = now.members().find(|(_, context)| is_there(context))?;
+    Some(member.node)
+}
+
 /// Refuses an address that another member has.
 fn check_address_unused(now: &Membership, node: NodeId, address: &str) -> Result<(), NotDone> {
-    let there = |context| convert::address(context).as_deref() == Some(address);
-    let mut others = now.members().filter(|(other, _)| other.node != node);
-    match others.find(|(_, context)| there(context)) {
-        None => Ok(()),
-        Some((other, _)) => refuse(format!("{address} is the address of node {}", other.node)),
+    match node_at(now, address) {
+        Some(other) if other != node => refuse(format!("{address} is the address of node {other}")),
+        _ => Ok(()),
     }
 }
 
@@ -455,6 +527,23 @@ mod tests {
         refused(set_standby(&now, 3, true), "is a voter");
         refused(add(&now, id(3, 9), HERE, Standby, |_| false), "is a voter");
         refused(promote(&now, 4), "the members are 1, 2, 3");
+    }
+
+    #[test]
+    fn a_node_that_does_not_run_gets_a_new_id_and_replaces_nobody() {
+        let now = Membership::from_parts(MembershipParts {
+            members: vec![(NodeId(1), Member::new(Incarnation(1), HERE.into()))],
+            voters: vec![NodeId(1)],
+            removed: vec![NodeId(5), NodeId(2)],
+            ..MembershipParts::default()
+        })
+        .unwrap();
+        assert_eq!(id_for(&now, "h:1"), Ok(NodeId(6)));
+
+        for address in [HERE, "h:1"] {
+            let refused = add_unstarted(&now, NodeId(1), address, Voter, "no answer");
+            assert!(matches!(refused, Err(NotDone::NotNow(_))), "{refused:?}");
+        }
     }
 
     #[test]

@@ -333,12 +333,15 @@ pub const PAUSE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// fulfilled changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Admin {
-    /// Add the node at this address. It must run with this id and not belong to another cluster. It
+    /// Add the node at this address. It must have this id and not belong to another cluster. It
     /// becomes a learner. With `voter`, the leader promotes it when it has caught up. It replaces a
     /// member with the same id that lost its disk. Only `force` replaces a member that still
     /// answers.
+    ///
+    /// If no node answers there, the member is [unstarted](MemberStatus::is_unstarted) until one
+    /// does. It replaces no other member then.
     AddMember {
-        /// The id of the node; 0 for whichever node answers at the address.
+        /// The id of the node; 0 for whichever node answers at the address, or else a new one.
         id: u64,
         /// The address at which the other nodes reach it.
         address: String,

@@ -244,7 +244,7 @@ pub struct MemberAddresses {
 pub struct MemberStatus {
     /// The id of the node.
     pub id: u64,
-    /// The incarnation of its data directory.
+    /// The incarnation of its data directory; 0 while it is unstarted.
     pub incarnation: u64,
     /// The address at which the other nodes reach it.
     pub address: String,
@@ -262,11 +262,18 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
+    /// Whether it was added before its node ran, and the leader has not reached the node yet.
+    #[must_use]
+    pub fn is_unstarted(&self) -> bool {
+        !self.voter && self.incarnation == 0
+    }
+
     /// Says when the leader last heard from the member.
     #[must_use]
     pub fn silence(&self) -> String {
         match self.silent_ms {
             Some(ms) => format!("the leader last heard from it {} s ago", ms.div_ceil(1000)),
+            None if self.is_unstarted() => "it has not started yet".to_owned(),
             None => "the current leader has not heard from it".to_owned(),
         }
     }

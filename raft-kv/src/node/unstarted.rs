@@ -1,0 +1,56 @@
+//! Members that were added before their nodes run.
+//!
+//! Such a member is a learner with the incarnation [`UNSTARTED`], which no data directory has. So
+//! nobody answers for it, it never catches up, and it counts in no majority. The core needs no rule
+//! for it.
+//!
+//! When the leader reaches a node with the member's id, it *binds* the member: one change replaces
+//! the incarnation by that of the node, and keeps everything else. No change leads back, so a node
+//! with another data directory never follows without an operator. If the entry is truncated, the
+//! node has never been a voter, and the next leader binds the member again.
+
+use raft_core::{
+    ChangeStep, Incarnation, MemberId, MemberRole, Membership, MembershipChange, NodeId,
+};
+
+/// The incarnation of a member whose node has not started yet.
+pub(crate) const UNSTARTED: Incarnation = Incarnation::ZERO;
+
+/// Whether a node is a member that is not bound to a data directory yet.
+pub(crate) fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
+    let member = membership.member(node);
+    member.is_some_and(|member| member.incarnation == UNSTARTED)
+}
+
+/// The members that are bound to a data directory.
+pub(crate) fn started_members(membership: &Membership) -> impl Iterator<Item = MemberId> {
+    let members = membership.members().map(|(member, _)| member);
+    members.filter(|member| member.incarnation != UNSTARTED)
+}
+
+/// The change that binds a member to a node. None unless the member is unstarted.
+pub(crate) fn binding(membership: &Membership, found: MemberId) -> Option<MembershipChange> {
+    let member = membership.member(found.node)?;
+    if member.incarnation != UNSTARTED {
+        return None;
+    }
+
+    let unstarted = MemberId {
+        incarnation: UNSTARTED,
+        ..found
+    };
+    let role = if member.promote {
+        MemberRole::Promotable
+    } else {
+        MemberRole::Learner
+    };
+    let add = ChangeStep::Add {
+        member: found,
+        context: member.context.clone(),
+        role,
+        priority: member.priority,
+    };
+    Some(MembershipChange {
+        steps: vec![ChangeStep::Remove(unstarted), add],
+    })
+}

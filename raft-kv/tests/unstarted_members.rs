@@ -1,0 +1,138 @@
+//! Members that are added before their nodes run.
+
+use std::time::Duration;
+
+use raft_kv::api::{Admin, AdminReply, MemberStatus};
+use raft_kv::client::Client;
+use raft_kv::node::NodeConfig;
+
+use crate::free_ports::port;
+use crate::nodes::{Nodes, found, until};
+
+fn add(id: u64, address: &str, voter: bool) -> Admin {
+    Admin::AddMember {
+        id,
+        address: address.to_owned(),
+        voter,
+        standby: false,
+        force: false,
+    }
+}
+
+/// Returns whether the membership has changed.
+async fn change(client: &Client, admin: Admin) -> bool {
+    match client.admin(admin).await.unwrap() {
+        AdminReply::Members { changed, .. } => changed,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Waits until the leader has a member that fulfils a condition.
+async fn member_when(client: &Client, id: u64, holds: fn(&MemberStatus) -> bool) -> MemberStatus {
+    found(async || {
+        let overview = client.overview().await;
+        let mut members = overview.leader()?.members.iter();
+        members.find(|it| it.id == id && holds(it)).cloned()
+    })
+    .await
+}
+
+/// Chooses the address of a further node.
+fn plan_node(nodes: &mut Nodes, id: u64) -> String {
+    let address = format!("127.0.0.1:{}", port());
+    nodes.cluster.insert(id, address.clone());
+    address
+}
+
+fn joining(nodes: &Nodes, id: u64) -> NodeConfig {
+    let mut config = nodes.config(id);
+    config.cluster.clear();
+    config.join = true;
+    config
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_counts_in_no_majority_until_its_node_has_joined() {
+    let (mut nodes, client) = Nodes::working(3).await;
+    let address = plan_node(&mut nodes, 4);
+    assert!(change(&client, add(4, &address, true)).await);
+    assert!(!change(&client, add(4, &address, true)).await);
+
+    // Two of four voters would be no majority.
+    let leader = nodes.leader(&client).await;
+    nodes.stop(leader).await;
+    client.put("k", "w").await.unwrap();
+    member_when(&client, 4, MemberStatus::is_unstarted).await;
+    let notes = client.overview().await.notes().join("\n");
+    let command = format!("raft-kv serve --id 4 --listen {address} --data-dir DIR --join");
+    assert!(notes.contains(&command), "{notes}");
+
+    // The next leader binds it.
+    nodes.run(joining(&nodes, 4)).await;
+    member_when(&client, 4, |member| member.voter).await;
+    assert!(!change(&client, add(4, &address, true)).await);
+    client.put("k", "x").await.unwrap();
+    nodes.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_is_bound_to_one_data_directory() {
+    let (mut nodes, client) = Nodes::working(1).await;
+    let address = plan_node(&mut nodes, 2);
+    change(&client, add(2, &address, false)).await;
+
+    // As in etcd, the node may be started with the list of all members.
+    nodes.again(2).await;
+    let bound = member_when(&client, 2, |member| member.match_index > 0).await;
+    assert!(!bound.voter && !bound.promotable, "{bound:?}");
+
+    // The member is not unstarted again because its node is away.
+    nodes.stop(2).await;
+    let quick = client.timeout(Duration::from_secs(2));
+    quick.admin(add(2, &address, false)).await.unwrap_err();
+
+    std::fs::remove_dir_all(nodes.config(2).data_dir).unwrap();
+    nodes.run(joining(&nodes, 2)).await;
+    until(async || {
+        let status = client.status(&nodes.cluster[&1]).await.unwrap();
+        status.error.contains("node 2 has a new data directory")
+    })
+    .await;
+    // The leader looks for nodes to bind at every tick.
+    for _ in 0..20 {
+        let member = member_when(&client, 2, |_| true).await;
+        assert_eq!(member.incarnation, bound.incarnation);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    nodes.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_commands_change_nothing() {
+    let (mut nodes, client) = Nodes::working(1).await;
+    let (first, second) = (plan_node(&mut nodes, 2), plan_node(&mut nodes, 3));
+    let id = 2;
+    let update = Admin::UpdateMember {
+        id,
+        address: second,
+        force: true,
+    };
+    for command in [
+        // The cluster chooses the id.
+        add(0, &first, false),
+        update,
+        Admin::SetStandby { id, standby: true },
+        Admin::PromoteMember { id },
+        Admin::RemoveMember { id, force: false },
+    ] {
+        assert!(change(&client, command.clone()).await, "{command:?}");
+        assert!(!change(&client, command.clone()).await, "{command:?}");
+    }
+
+    let before = client.status(&nodes.cluster[&1]).await.unwrap();
+    let moved = client.admin(Admin::TransferLeadership { to: 1 }).await;
+    assert_eq!(moved.unwrap(), AdminReply::Transferring { to: 1 });
+    let after = client.status(&nodes.cluster[&1]).await.unwrap();
+    assert_eq!((after.term, after.last), (before.term, before.last));
+    nodes.stop_all().await;
+}
