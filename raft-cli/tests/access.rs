@@ -59,7 +59,7 @@ backend  rw:/app/*  20 %
         ),
         (&["user", "allow", "other", "r:a"], 3, ""),
         (&["user", "remove", "admin"], 9, ""),
-        (&["user", "add", "Web"], 2, ""),
+        (&["user", "add", "a b"], 2, ""),
         (&["user", "allow", "web", "x:a"], 2, ""),
         (&["user", "allow", "web"], 2, ""),
     ] {
@@ -85,6 +85,9 @@ backend  rw:/app/*  20 %
     let mut document: Value = serde_json::from_str(&shown.out).unwrap();
     document.as_object_mut().unwrap().remove("version");
     std::fs::write(file.path(), document.to_string()).unwrap();
+    cli(&["access", "set", path]).ok(&format!("2 users, 1 role\n{closed}"));
+    // A file that is in force can be set again, even with its old version.
+    std::fs::write(file.path(), &shown.out).unwrap();
     cli(&["access", "set", path]).ok(&format!("2 users, 1 role\n{closed}"));
     document.as_object_mut().unwrap().remove("closed");
     std::fs::write(file.path(), document.to_string()).unwrap();

@@ -231,8 +231,8 @@ pub fn user_name(user: &str) -> String {
     format!("{user}{USERS}")
 }
 
-/// Whether this can be the name of a user: 1 to 63 characters from `a` to `z`, `0` to `9` and `-`,
-/// without `-` at either end.
+/// Whether this can be the name of a user in a certificate: 1 to 63 characters from `a` to `z`, `0`
+/// to `9` and `-`, without `-` at either end.
 pub fn is_user_name(name: &str) -> bool {
     let fits = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     (1..=63).contains(&name.len())

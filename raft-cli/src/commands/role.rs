@@ -18,7 +18,7 @@ Example:
 pub(crate) enum RoleCommand {
     /// Create a role
     Add {
-        /// Name of the role: a to z, 0 to 9 and -
+        /// Name of the role: letters, digits and -_.@:/+=
         name: String,
         /// Grant of the role: r:, w: or rw: and a key; * at the end means "begins with"
         #[arg(long, value_name = "GRANT", value_parser = grant())]

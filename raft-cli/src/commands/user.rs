@@ -28,7 +28,8 @@ Example:
 pub(crate) enum UserCommand {
     /// Add a user
     Add {
-        /// Name of the user, as in the certificate: a to z, 0 to 9 and -
+        /// Name of the user: letters, digits and -_.@:/+=; for a certificate, only a to z, 0 to 9
+        /// and -
         name: String,
         /// Grant of the user, such as 'rw:/app/*'
         #[arg(long, value_name = "GRANT", value_parser = grant())]

@@ -20,6 +20,7 @@ use super::error::{
 use super::maintenance::status_when;
 use super::proto::etcdserverpb::{
     AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse,
+    ResponseHeader,
 };
 use super::{Call, ClientConnection, RUNNING_MAX, metadata, password};
 use crate::access::{ADMIN, Caller, Token, encode_hello};
@@ -43,6 +44,20 @@ pub(crate) enum Identity {
     Token(Token),
 }
 
+impl Identity {
+    /// The name of the user. None for the node.
+    pub(super) fn user(&self) -> Option<&str> {
+        match self {
+            Self::Node => None,
+            Self::User(user) => Some(user),
+            Self::Token(token) => Some(token.user()),
+        }
+    }
+}
+
+/// Finds the salt of a user's password, as far as this node knows it.
+pub(crate) type PasswordSalt = dyn Fn(&str) -> Option<u128> + Send + Sync;
+
 /// Makes a client for a user, or none if that is not possible.
 type Connect = dyn Fn(&Identity) -> Option<Client> + Send + Sync;
 
@@ -57,6 +72,7 @@ pub(crate) struct Login {
     pub(crate) admits: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
     /// Whether a token is valid now.
     pub(crate) has_token: Box<dyn Fn(&Token) -> bool + Send + Sync>,
+    pub(crate) password_salt: Arc<PasswordSalt>,
     /// Whether users may do only what is granted to them.
     pub(crate) is_closed: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether connections without TLS are possible.
@@ -179,6 +195,12 @@ impl Clients {
 }
 
 impl Call {
+    /// A client that may read everything. The sender must learn only what it may know.
+    pub(super) fn as_admin(&self) -> Result<Client, Status> {
+        let admin = self.front_end.clients.of(&Identity::User(ADMIN.into()))?;
+        Ok(admin.client.until(self.ends))
+    }
+
     /// The state of the cluster at a time after the call.
     ///
     /// # Errors
@@ -243,10 +265,19 @@ pub(super) async fn auth_status(
     call: Call,
     _: AuthStatusRequest,
 ) -> Result<AuthStatusResponse, Status> {
-    let header = call.now().await?;
+    let login = call.front_end.clients.login();
+    // Scripts ask this before they log in. They learn nothing else, and cause no work for others.
+    let needs_login = call.uses_tls || !(login.takes_plain)();
+    let header = if needs_login && call.sender == Identity::Node {
+        Some(ResponseHeader::default())
+    } else {
+        let now = call.now().await?;
+        call.header(&now, now.revision)
+    };
+
     Ok(AuthStatusResponse {
-        header: call.header(&header, header.revision),
-        enabled: (call.front_end.clients.login().is_closed)(),
+        header,
+        enabled: (login.is_closed)(),
         auth_revision: 1,
     })
 }
@@ -271,6 +302,7 @@ mod tests {
             knows_host: Box::new(|_, _| Ok(())),
             admits: Box::new(|_| true),
             has_token: Box::new(move |token| *token == known),
+            password_salt: Arc::new(|_| None),
             is_closed: Box::new(|| true),
             takes_plain: Box::new(move || takes_plain.load(Ordering::Relaxed)),
             connect: Box::new(move |_| {

@@ -49,13 +49,13 @@ use crate::api::{Header, KeyRange, Query, Revision};
 use crate::client::Client;
 use crate::client::raw::{NO_KEYS, read};
 use body::{Encoded, Format, Messages, Requests, ResponseCapacity, encode, encode_later};
-use error::{INVALID_TOKEN, NO_LEADER, STOPPING, Status, TOO_MANY_REQUESTS};
+use error::{INVALID_TOKEN, NO_LEADER, STOPPING, Status, TOO_MANY_REQUESTS, USER_EMPTY};
 use login::{Agent, Clients};
 use proto::etcdserverpb::ResponseHeader;
 
 pub(crate) use body::{Body, HEAD_BYTES, frame};
 pub(crate) use fair_io::{FairIo, GroupSlot, Groups};
-pub(crate) use login::{Identity, Login};
+pub(crate) use login::{Identity, Login, PasswordSalt};
 
 /// The release of etcd whose requests this API answers.
 const VERSION: &str = "3.7.0";
@@ -74,6 +74,8 @@ const RENEWALS_MAX: usize = 1_024;
 const LARGE_READS_MAX: usize = 4;
 /// This method gives a client its token, so it needs none.
 const AUTHENTICATE: &str = "etcdserverpb.Auth/Authenticate";
+/// This method tells a client whether it needs a token, so it works without one.
+const AUTH_STATUS: &str = "etcdserverpb.Auth/AuthStatus";
 /// The time limit of a request without the header `grpc-timeout`.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a refusal waits until the request has arrived.
@@ -281,8 +283,8 @@ impl FrontEnd {
             Err(answer) => return at_once(answer, &head.headers, body),
         };
         let mut requests = Requests::new(body, format.clone(), capacity, call.decoding.clone());
-        // Anyone may send this request, so it must not take much memory.
-        if method == AUTHENTICATE {
+        // Anyone may send these requests, so they must not take much memory.
+        if method == AUTHENTICATE || method == AUTH_STATUS {
             requests.only_small();
         }
         Box::pin(async move {
@@ -363,10 +365,14 @@ impl FrontEnd {
             connection
                 .is_proven
                 .store(sender.is_ok(), Ordering::Relaxed);
-            let sender = sender?;
             // When a connection has used all of its slots, it can take one that all share.
             let shared = |_| self.slots.clone().try_acquire_owned();
-            (sender, slot.or_else(shared))
+            match sender {
+                Err(refused) if refused == USER_EMPTY && method == AUTH_STATUS => {
+                    (Identity::Node, slot)
+                }
+                sender => (sender?, slot.or_else(shared)),
+            }
         };
         let slot = slot.map_err(|_| TOO_MANY_REQUESTS)?;
         Ok((self.call(sender, headers, connection)?, slot))

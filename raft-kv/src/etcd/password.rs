@@ -11,13 +11,15 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
 use super::error::{STOPPING, Status, TOO_MANY_REQUESTS, UNEXPECTED};
-use super::{Call, Identity};
-use crate::access::{ADMIN, AccessToken, Token};
+use super::{Call, ClientConnection, FrontEnd, TIMEOUT};
+use crate::access::{AccessToken, Token};
+use crate::api::base64;
 
 /// The memory in KiB, the passes and the lanes of Argon2id, as OWASP recommends. A change would
 /// invalidate all passwords.
@@ -57,8 +59,7 @@ pub(super) async fn check(
 ) -> Result<Option<Token>, Status> {
     let turn = turn(call).await?;
     // While access is closed, only admins may read the salt. The sender learns nothing of it.
-    let admin = call.front_end.clients.of(&Identity::User(ADMIN.into()))?;
-    let known = admin.client.until(call.ends).access().await?;
+    let known = call.as_admin()?.access().await?;
     let checked = spawn_blocking(move || {
         let (_turn, access) = (turn, known.access().ok()?);
         let mut tokens = access
@@ -72,6 +73,38 @@ pub(super) async fn check(
         (token.hash() == known?.0).then_some(token)
     });
     checked.await.map_err(|_| STOPPING)
+}
+
+impl FrontEnd {
+    /// Replaces the password in a request for a page by the token that is derived from it. The page
+    /// checks that token like any other. This needs no leader, because metrics matter most without
+    /// one.
+    pub(crate) async fn replace_password(
+        &self,
+        headers: &mut HeaderMap,
+        connection: &ClientConnection,
+    ) -> Option<()> {
+        let basic = headers.get(AUTHORIZATION)?.to_str().ok()?;
+        let basic = base64::decode(basic.strip_prefix("Basic ")?.trim())?;
+        let (user, password) = str::from_utf8(&basic).ok()?.split_once(':')?;
+        if !connection.security.tls || Token::parse(password).is_some() {
+            return None;
+        }
+
+        // Also without a password, so that the time does not tell which users exist.
+        let salt = (self.clients.login().password_salt)(user).unwrap_or_default();
+        let (user, password) = (user.to_owned(), password.to_owned());
+        let turn = timeout(TIMEOUT, self.passwords.wait(connection.remote));
+        let turn = turn.await.ok()??;
+        let derived = spawn_blocking(move || {
+            let _turn = turn;
+            derive(&user, &password, salt)
+        });
+
+        let token = derived.await.ok()??;
+        headers.insert(AUTHORIZATION, HeaderValue::from_str(token.secret()).ok()?);
+        Some(())
+    }
 }
 
 /// Anyone may try to log in, so passwords take at most one thread, and addresses take turns.

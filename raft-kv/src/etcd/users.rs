@@ -3,15 +3,13 @@
 use bytes::Bytes;
 use tokio::time::timeout_at;
 
-use super::Call;
 use super::error::{
-    INVALID_MANAGEMENT, NEEDS_TLS, NO_ROOT_ROLE, NO_ROOT_USER, NODE_WITHOUT_TLS,
+    INVALID_MANAGEMENT, NEEDS_TLS, NO_ROOT_ROLE, NO_ROOT_USER, NODE_WITHOUT_TLS, PERMISSION_DENIED,
     PERMISSION_NOT_GIVEN, PERMISSION_NOT_GRANTED, ROLE_EMPTY, ROLE_EXISTS, ROLE_NOT_FOUND,
     ROLE_NOT_GRANTED, Status, UNEXPECTED, USER_EMPTY, USER_EXISTS, USER_NOT_FOUND,
 };
 use super::keys::key_range;
 use super::maintenance::status_when;
-use super::password;
 use super::proto::etcdserverpb::permission::Type;
 use super::proto::etcdserverpb::{
     AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleListResponse,
@@ -19,6 +17,7 @@ use super::proto::etcdserverpb::{
     AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
     EmptyRequest, HeaderResponse, NameRequest, Permission, ResponseHeader, RoleRequest,
 };
+use super::{Call, password};
 use crate::access::{ADMIN, Access, KeyGrant, ROOT, Rights, Role, User, check_name};
 use crate::api::{CommandReply, KeyRange, Operation, Refusal, SetAccess};
 use crate::client::raw::write;
@@ -34,7 +33,32 @@ async fn read(call: &Call) -> Result<(Option<ResponseHeader>, Access), Status> {
     Ok((header, access.map_err(|_| UNEXPECTED)?))
 }
 
-/// Changes the access document. Tries again if somebody else has changed it meanwhile.
+/// Reads the access document for an answer about one user or role. Admins may ask about any of
+/// them. For other users, `is_own` decides from their name and entry.
+async fn read_own(
+    call: &Call,
+    is_own: impl Fn(&str, &User) -> bool,
+) -> Result<(Option<ResponseHeader>, Access), Status> {
+    match read(call).await {
+        Err(refused) if refused == PERMISSION_DENIED => {}
+        other => return other,
+    }
+
+    // This fails if the sender may not send any requests.
+    let now = call.now().await?;
+    let known = call.as_admin()?.access().await?;
+    let access = known.access().map_err(|_| UNEXPECTED)?;
+
+    let name = call.sender.user().ok_or(PERMISSION_DENIED)?;
+    let sender = access.users.get(name);
+    if !sender.is_some_and(|sender| is_own(name, sender)) {
+        return Err(PERMISSION_DENIED);
+    }
+    Ok((call.header(&now, now.revision), access))
+}
+
+/// Changes the access document. Tries again if somebody else has changed it meanwhile. If `edit`
+/// changes nothing, the store only checks that the sender is an admin.
 async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -> Changed {
     let header = loop {
         let known = call.client.access().await?;
@@ -63,9 +87,15 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
 
 /// Closes access.
 pub(super) async fn enable(call: Call, _: EmptyRequest) -> Changed {
+    let (header, access) = read(&call).await?;
+    if access.closed {
+        return Ok(HeaderResponse { header });
+    }
+
     // A node that accepts connections without TLS may have no certificate, and would be cut off.
     let members = call.client.overview().await.members;
-    let mut statuses = members.iter().map(|member| member.status.as_ref());
+    let started = members.iter().filter(|member| !member.is_unstarted());
+    let mut statuses = started.map(|member| member.status.as_ref());
     let takes_plain = !statuses.all(|status| status.is_ok_and(|status| !status.takes_plain));
     change(&call, |access| {
         let root = access.users.get(ROOT).ok_or(NO_ROOT_USER)?;
@@ -106,8 +136,8 @@ pub(super) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed
         false => password::new_token(&call, &name, request.password).await?,
     };
     change(&call, |access| {
-        // `admin` always exists, even if the document does not list it.
-        if name == ADMIN || access.users.contains_key(&name) {
+        // `admin` has no entry before its first password or token.
+        if access.users.contains_key(&name) {
             return Err(USER_EXISTS);
         }
         let user = User {
@@ -124,8 +154,11 @@ pub(super) async fn get_user(
     call: Call,
     NameRequest { name }: NameRequest,
 ) -> Result<AuthUserGetResponse, Status> {
-    let (header, mut access) = read(&call).await?;
-    let roles = user(&mut access, &name)?.roles.iter().cloned().collect();
+    let (header, mut access) = read_own(&call, |sender, _| sender == name).await?;
+    let mut roles: Vec<String> = user(&mut access, &name)?.roles.iter().cloned().collect();
+    if name == ADMIN {
+        roles.push(ROOT.to_owned());
+    }
     Ok(AuthUserGetResponse { header, roles })
 }
 
@@ -152,9 +185,21 @@ pub(super) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -
 }
 
 pub(super) async fn change_password(call: Call, request: AuthUserChangePasswordRequest) -> Changed {
-    let token = password::new_token(&call, &request.name, request.password).await?;
+    let (name, password) = (request.name, request.password);
+    let unchanged = password::check(&call, name.clone(), password.clone()).await?;
+    let unchanged = unchanged.map(|token| token.hash());
+    let token = password::new_token(&call, &name, password).await?;
+
     change(&call, |access| {
-        let tokens = &mut user(access, &request.name)?.tokens;
+        if name == ADMIN {
+            access.users.entry(name.clone()).or_default();
+        }
+        let tokens = &mut user(access, &name)?.tokens;
+        // The same password with a new salt would end all logins of the user.
+        if tokens.iter().any(|token| Some(token.hash) == unchanged) {
+            return Ok(());
+        }
+
         tokens.retain(|token| token.password_salt.is_none());
         tokens.extend(token);
         Ok(())
@@ -164,11 +209,16 @@ pub(super) async fn change_password(call: Call, request: AuthUserChangePasswordR
 
 pub(super) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) -> Changed {
     change(&call, |access| {
+        // This user has the rights of that role anyway.
+        if request.user == ADMIN && request.role == ROOT {
+            return Ok(());
+        }
+
         let roles = &mut user(access, &request.user)?.roles;
         roles.insert(request.role.clone());
-        // In etcd, this role need not be added first.
+        // This role need not be added first.
         if request.role == ROOT {
-            access.roles.entry(ROOT.to_owned()).or_default();
+            return Ok(());
         }
         role(access, &request.role).map(drop)
     })
@@ -192,8 +242,7 @@ pub(super) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> C
     }
     check_name(&name).map_err(Status::invalid)?;
     change(&call, |access| {
-        // `grant_role` may have added `root`, which the client cannot know.
-        if name != ROOT && access.roles.contains_key(&name) {
+        if access.roles.contains_key(&name) {
             return Err(ROLE_EXISTS);
         }
         access.roles.entry(name.clone()).or_default();
@@ -206,7 +255,8 @@ pub(super) async fn get_role(
     call: Call,
     request: RoleRequest,
 ) -> Result<AuthRoleGetResponse, Status> {
-    let (header, mut access) = read(&call).await?;
+    let is_own = |_: &str, sender: &User| sender.roles.contains(&request.role);
+    let (header, mut access) = read_own(&call, is_own).await?;
     let mut grants = role(&mut access, &request.role)?.grants.clone();
     // The root role may read and write all keys, whatever grants it has.
     if request.role == ROOT {
@@ -257,7 +307,13 @@ pub(super) async fn grant_permission(
     let keys = granted_keys(permission.key, permission.range_end).ok_or(INVALID_MANAGEMENT)?;
     change(&call, |access| {
         let grants = &mut role(access, &request.name)?.grants;
-        grants.retain(|grant| grant.keys.bounds() != keys.bounds());
+        let is_replaced = |grant: &KeyGrant| grant.keys.bounds() == keys.bounds();
+        let replaced = grants.iter().filter(|grant| is_replaced(grant));
+        if replaced.map(|grant| grant.rights).eq([rights]) {
+            return Ok(());
+        }
+
+        grants.retain(|grant| !is_replaced(grant));
         let keys = keys.clone();
         grants.push(KeyGrant { rights, keys });
         Ok(())

@@ -356,6 +356,7 @@ fn etcd(config: &NodeConfig, dialer: &Dialer, clients: &LocalClients) -> http::E
         handshake,
         security,
         Arc::new(clients.connector()),
+        clients.password_salts(),
         super::network::client_connections_max(config),
     )
 }

@@ -147,6 +147,11 @@ impl Store {
             .map(|(id, lease)| (id, lease.ttl_ms))
     }
 
+    /// Whether a lease exists.
+    pub fn has_lease(&self, lease: LeaseId) -> bool {
+        self.leases.get(lease).is_some()
+    }
+
     /// Describes a lease. Lists its keys after `after` that the user may read, up to about this
     /// many bytes.
     pub fn lease_for(

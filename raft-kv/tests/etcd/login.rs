@@ -76,6 +76,23 @@ impl Curl {
         serde_json::from_str(first).unwrap_or_else(|_| panic!("{path}: {output:?}"))
     }
 
+    /// Logs in with a password. None if that is refused.
+    fn login(&self, ca: &Path, name: &str, password: &str) -> Option<Self> {
+        let (nobody, body) = (self.with_token(ca, None), with_password(name, password));
+        let answer = block_in_place(|| nobody.post("auth/authenticate", &body));
+        Some(self.with_token(ca, Some(answer["token"].as_str()?)))
+    }
+
+    /// The HTTP status of a request for the metrics, with `NAME:PASSWORD`.
+    fn metrics_status(&self, user: &str) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--max-time", "30", "--output", "/dev/null"]);
+        curl.args(["--write-out", "%{http_code}", "--user", user]);
+        curl.args(&self.arguments);
+        curl.arg(self.url.replace("/v3", "/metrics"));
+        String::from_utf8(block_in_place(|| curl.output()).unwrap().stdout).unwrap()
+    }
+
     /// The code of the error, or null.
     fn code(&self, path: &str, body: &Value) -> Value {
         self.post(path, body)["code"].clone()
@@ -83,8 +100,7 @@ impl Curl {
 }
 
 /// Calls that need no rights to keys, and one that does.
-const CALLS: [&str; 5] = [
-    "auth/status",
+const CALLS: [&str; 4] = [
     "cluster/member/list",
     "maintenance/alarm",
     "maintenance/status",
@@ -249,11 +265,7 @@ async fn users_and_roles_are_managed_as_in_etcd() {
         .unwrap();
     let [admin, certified] = ["admin", "web"].map(|user| curl.certified(&nodes.ca.user(user)));
     let ca = nodes.ca.user("admin").join("ca.crt");
-    let login = |name: &str, password: &str| {
-        let body = json!({ "name": name, "password": password });
-        let answer = block_in_place(|| curl.with_token(&ca, None).post("auth/authenticate", &body));
-        Some(curl.with_token(&ca, Some(answer["token"].as_str()?)))
-    };
+    let login = |name: &str, password: &str| curl.login(&ca, name, password);
     enable(&admin, &certified);
 
     assert!(login("root", "wrong").is_none() && login("nobody", "r").is_none());
@@ -317,6 +329,101 @@ async fn users_and_roles_are_managed_as_in_etcd() {
         "ok"
     );
     assert_eq!(put(&web), "permission denied");
+}
+
+/// Sends requests about users and roles that must succeed.
+fn send_all(sender: &Curl, requests: &[(&str, Value)]) {
+    for (path, body) in requests {
+        let result = send(sender, &format!("auth/{path}"), body.clone());
+        assert_eq!(result, "ok", "{path} {body}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_setup_script_for_etcd_works_and_can_be_repeated() {
+    let nodes = Nodes::start(|config| config).await;
+    let Some(curl) = Curl::new(&nodes, 1) else {
+        return;
+    };
+    let client = nodes.client(Some(nodes.ca.user("admin")));
+    soon(client.confirm()).await.unwrap();
+    let admin = curl.certified(&nodes.ca.user("admin"));
+    let ca = nodes.ca.user("admin").join("ca.crt");
+    let (name, role) = ("winnerDev_1@example.com", "app:read_only");
+    let read = |key| json!({ "name": role, "perm": { "permType": "READ", "key": b64(key) } });
+
+    let once = [
+        ("user/add", with_password("root", "")),
+        ("user/add", with_password(name, "1")),
+        ("role/add", json!({ "name": role })),
+    ];
+    let repeatable = [
+        ("user/grant", with_role("root", "root")),
+        ("role/grant", read("a")),
+        ("role/grant", read("b")),
+        ("user/grant", with_role(name, role)),
+        ("user/changepw", with_password(name, "1")),
+        ("enable", json!({})),
+    ];
+    send_all(&admin, &once);
+    send_all(&admin, &repeatable);
+    let user = curl.login(&ca, name, "1").unwrap();
+
+    // Scripts ask this before they log in.
+    let status = block_in_place(|| curl.with_token(&ca, None).post("auth/status", &json!({})));
+    assert_eq!(status["enabled"], true);
+    assert_eq!(status["header"]["revision"], Value::Null);
+
+    let version = client.access().await.unwrap().version;
+    send_all(&admin, &repeatable);
+    assert_eq!(client.access().await.unwrap().version, version);
+    assert_eq!(send(&user, "kv/range", json!({ "key": b64("a") })), "ok");
+
+    // A user can read about itself, and about nobody else.
+    let found = |sender: &Curl, path, body| block_in_place(|| sender.post(path, &body));
+    let own = found(&user, "auth/user/get", json!({ "name": name }));
+    assert_eq!(own["roles"], json!([role]));
+    let own = found(&user, "auth/role/get", json!({ "role": role }));
+    assert_eq!(own["perm"][1]["key"], b64("b"));
+    for other in ["root", "nobody"] {
+        for path in ["auth/user/get", "auth/role/get", "auth/user/list"] {
+            let body = json!({ "name": other, "role": other });
+            assert_eq!(send(&user, path, body), "permission denied", "{path}");
+        }
+    }
+    let roles = found(&admin, "auth/role/list", json!({}));
+    assert_eq!(roles["roles"], json!([role]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_and_monitor_can_have_passwords() {
+    let mut nodes = Nodes::start(|config| config).await;
+    let Some(curl) = Curl::new(&nodes, 1) else {
+        return;
+    };
+    let client = nodes.client(Some(nodes.ca.user("admin")));
+    soon(client.confirm()).await.unwrap();
+    let [admin, web] = ["admin", "web"].map(|user| curl.certified(&nodes.ca.user(user)));
+    let ca = nodes.ca.user("admin").join("ca.crt");
+
+    enable(&admin, &web);
+    let script = [
+        ("user/add", with_password("admin", "old")),
+        ("user/grant", with_role("admin", "root")),
+        ("user/changepw", with_password("admin", "a")),
+    ];
+    send_all(&admin, &script);
+    let admin = curl.login(&ca, "admin", "a").unwrap();
+    send_all(&admin, &[("user/add", with_password("monitor", "m:m"))]);
+
+    // Metrics matter most while there is no leader.
+    nodes.stop(2).await;
+    nodes.stop(3).await;
+    let nobody = curl.with_token(&ca, None);
+    assert_eq!(nobody.metrics_status("monitor:m:m"), "200");
+    for refused in ["monitor:a", "root:r"] {
+        assert_eq!(nobody.metrics_status(refused), "401", "{refused}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

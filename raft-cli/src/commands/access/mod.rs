@@ -173,6 +173,10 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
     }
     // When access closes, connections without TLS end.
     for member in overview(context, context.status_timeout()).await.members {
+        // It can be started with TLS.
+        if member.is_unstarted() {
+            continue;
+        }
         let name = member.id.map_or(member.address, |id| format!("node {id}"));
         let (what, hint) = match member.status {
             Ok(status) if !status.takes_plain => continue,
@@ -197,6 +201,14 @@ async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
         let (known, access) = read(context).await?;
         let (next, made_from) = format::from_json(&text, &access)
             .map_err(|why| Failure::usage(format!("{}: {why}", file.display())))?;
+        let users = counted(next.users.len(), "user");
+        let roles = counted(next.roles.len(), "role");
+        let summary = format!("{users}, {roles}\n{}", state(&next));
+        // The file is in force, also if the command is repeated and its version is old by now.
+        if next == access {
+            return print(context, known.version, &summary);
+        }
+
         if next.closed && !access.closed && !force {
             check_closing(context, &known, &next).await?;
         }
@@ -206,12 +218,7 @@ async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
             Err(WriteError::Refused(WriteRefusal::Store(Refusal::AccessChanged { .. })))
                 // The file does not name a version, so it can replace the changed document too.
                 if made_from.is_none() => {}
-            set => {
-                let users = counted(next.users.len(), "user");
-                let roles = counted(next.roles.len(), "role");
-                let text = format!("{users}, {roles}\n{}", state(&next));
-                return print(context, set?, &text);
-            }
+            set => return print(context, set?, &summary),
         }
     }
 }

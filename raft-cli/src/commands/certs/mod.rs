@@ -170,7 +170,9 @@ fn days() -> clap::builder::RangedI64ValueParser<u32> {
 /// Parses the name of a user. It is also the name of a directory next to those of the nodes.
 fn user(name: &str) -> Result<String, &'static str> {
     if !is_user_name(name) {
-        return Err("expected 1 to 63 letters from a to z, digits or hyphens");
+        return Err(
+            "expected 1 to 63 letters from a to z, digits or hyphens; a user with another name needs `raft-cli user token`",
+        );
     }
     match name == "ca" || name.starts_with("node-") {
         true => Err("the CA and the nodes use directories with such names"),

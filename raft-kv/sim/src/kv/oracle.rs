@@ -150,8 +150,10 @@ impl Oracle {
             return Ok(CommandReply::Refused(Refusal::AccessChanged { version }));
         }
         let access = set.access().map_err(|error| wrong(error.to_string()))?;
-        self.access = (version + 1, access);
-        Ok(CommandReply::AccessSet(version + 1))
+        if access != self.access.1 {
+            self.access = (version + 1, access);
+        }
+        Ok(CommandReply::AccessSet(self.access.0))
     }
 
     /// Returns the state after an entry, or the last state if `index` is later.

@@ -12,7 +12,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use raft_net_tcp::Security;
+use raft_net_tcp::{Security, Stream};
+use tokio::io::BufReader;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
@@ -22,7 +23,9 @@ use super::host::KnownHosts;
 use super::routes::{self, UNKNOWN_HOST};
 use super::{Connection, HEAD_BYTES_MAX, LAST_RESPONSE_MAX, Site};
 use crate::client::Options;
-use crate::etcd::{Body, ClientConnection, FairIo, FrontEnd, Groups, Identity, Login};
+use crate::etcd::{
+    Body, ClientConnection, FairIo, FrontEnd, Groups, Identity, Login, PasswordSalt,
+};
 use crate::node::handshake::HandshakePolicy;
 use crate::node::security::NodeSecurity;
 
@@ -51,6 +54,7 @@ pub(crate) struct Etcd {
     handshake: Arc<HandshakePolicy>,
     security: Arc<NodeSecurity>,
     connect: Arc<Connect>,
+    password_salt: Arc<PasswordSalt>,
     /// Made for the first request, because it needs a runtime.
     front_end: OnceLock<Option<Arc<FrontEnd>>>,
     connections: Arc<Groups>,
@@ -65,6 +69,7 @@ impl Etcd {
         handshake: Arc<HandshakePolicy>,
         security: Arc<NodeSecurity>,
         connect: Arc<Connect>,
+        password_salt: Arc<PasswordSalt>,
         connections_max: usize,
     ) -> Self {
         Self {
@@ -73,6 +78,7 @@ impl Etcd {
             handshake,
             security,
             connect,
+            password_salt,
             front_end: OnceLock::new(),
             connections: Arc::new(Groups::new(connections_max)),
         }
@@ -102,6 +108,7 @@ impl Etcd {
             }),
             admits: Box::new(move |caller| users.admits(caller)),
             has_token: Box::new(move |token| handshake.has_token(token)),
+            password_salt: self.password_salt.clone(),
             is_closed: Box::new(move || closed.is_closed()),
             takes_plain: Box::new(move || plain.takes_plain()),
             connect: Box::new(move |identity| {
@@ -132,7 +139,7 @@ pub(super) fn is_start(start: &[u8]) -> bool {
 pub(super) async fn answer(
     site: Arc<Site>,
     client: Arc<ClientConnection>,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
     has_slot: bool,
 ) -> Response<Either<Full<Bytes>, Body>> {
     let front_end = site.etcd.as_ref().and_then(Etcd::front_end);
@@ -143,8 +150,13 @@ pub(super) async fn answer(
         }
         // Requests for other pages take a slot too, because HTTP/2 lets one connection send many at
         // once.
-        _ => match client.own_slot() {
+        front_end => match client.own_slot() {
             Some(_slot) => {
+                let needs_user = !routes::is_about_health(request.uri().path());
+                if let Some(front_end) = front_end.filter(|_| needs_user) {
+                    Box::pin(front_end.replace_password(request.headers_mut(), &client)).await;
+                }
+
                 // In a box, or every etcd request would need the memory for a page.
                 let answer = Box::pin(site.answer(&request, &client.security, has_slot));
                 answer.await.map(Either::Left)
@@ -155,6 +167,16 @@ pub(super) async fn answer(
             }
         },
     }
+}
+
+/// Notes the address of a client, so that addresses can take turns with their passwords.
+pub(super) fn with_remote(
+    mut stream: BufReader<Box<dyn Stream>>,
+    mut client: ClientConnection,
+) -> (BufReader<Box<dyn Stream>>, Arc<ClientConnection>) {
+    let remote = stream.get_mut().socket().remote();
+    client.remote = remote.map(|remote| remote.ip());
+    (stream, Arc::new(client))
 }
 
 /// Waits until a connection should end, because it may not be secure any more.
@@ -185,11 +207,9 @@ pub(super) async fn serve(
     if let Err(error) = stream.get_mut().socket().end_after_silence(SILENCE_MAX) {
         return debug!(%error, "the connection of an etcd client has ended");
     }
-    let remote = stream.get_mut().socket().remote();
-    let stream = FairIo::new(stream, is_proven.clone(), group.clone());
-    let mut client = ClientConnection::new(security, closing.clone(), is_proven, group);
-    client.remote = remote.map(|remote| remote.ip());
-    let client = Arc::new(client);
+    let client = ClientConnection::new(security, closing.clone(), is_proven.clone(), group.clone());
+    let (stream, client) = with_remote(stream, client);
+    let stream = FairIo::new(stream, is_proven, group);
     let answer = service_fn(|request| {
         client.begin_request();
         let answer = answer(site.clone(), client.clone(), request, true);

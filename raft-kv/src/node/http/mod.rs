@@ -228,7 +228,7 @@ async fn serve(
         GroupSlot::default(),
     );
     #[cfg(feature = "etcd")]
-    let client = Arc::new(client);
+    let (stream, client) = etcd::with_remote(stream, client);
     let answer = service_fn(|request| {
         let site = site.clone();
         #[cfg(feature = "etcd")]

@@ -413,7 +413,7 @@ fn token_in(value: &str) -> Option<Token> {
 
 /// Health checks are exempt from some rules: probes use any host name, have no certificate, and
 /// need an answer even when too many connections are open.
-fn is_about_health(path: &str) -> bool {
+pub(super) fn is_about_health(path: &str) -> bool {
     Probe::of(path).is_some()
 }
 

@@ -84,6 +84,7 @@ impl Server {
             handshake.clone(),
             node_security.clone(),
             Arc::new(|endpoints, options| Client::connect(endpoints, options).ok()),
+            Arc::new(|_| None),
             1000,
         );
         let members = Members::new(local_addr, BTreeMap::new(), Box::new(|_, _| None));

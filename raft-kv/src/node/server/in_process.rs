@@ -43,6 +43,16 @@ pub(crate) struct LocalClients {
 }
 
 impl LocalClients {
+    /// Finds the salts of passwords in the rules that this node knows.
+    #[cfg(feature = "etcd")]
+    pub(crate) fn password_salts(&self) -> Arc<crate::etcd::PasswordSalt> {
+        let service = self.service.clone();
+        Arc::new(move |user: &str| {
+            let rules = service.upgrade()?.rules.borrow().clone();
+            rules?.password_salt(user)
+        })
+    }
+
     pub(crate) fn new(
         config: &NodeConfig,
         local_addr: SocketAddr,

@@ -4,7 +4,7 @@
 use raft_core::Term;
 
 use super::response::{REPLY_BYTES_MAX, not_done};
-use crate::access::need;
+use crate::access::{DeniedAction, need};
 use crate::api::{
     AccessReply, KeyRange, LeaseReply, LeaseRequest, Query, QueryReply, Reply, RequestError,
 };
@@ -85,7 +85,7 @@ pub(super) fn read_store_with(
         return Ok(Reply::Query(QueryReply::default()));
     };
     match (authorize(store, user, request), request) {
-        // The lease of another user looks as if it did not exist.
+        // Nobody owns a lease that does not exist.
         (Err(RequestError::NoSuchLease), StoreRead::Lease(LeaseRequest::Info { .. })) => {
             return Ok(Reply::Lease(LeaseReply::Info(None)));
         }
@@ -107,12 +107,18 @@ fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), Requ
     if store.rules().is_idle() {
         return Ok(());
     }
-    store.authorize(user, |check| match request {
+    let allowed = store.authorize(user, |check| match request {
         StoreRead::Query(query) => need::of_query(query, check),
         StoreRead::Lease(request) => need::of_lease_request(request, check),
         StoreRead::Access => check(need::Need::Admin),
-    })?;
-    Ok(())
+    });
+
+    allowed.map_err(|denied| match denied.action {
+        // Otherwise, the user would conclude that the owner is dead. It learns no secret: a grant
+        // with this id would be refused too.
+        DeniedAction::UseLease(lease) if store.has_lease(lease) => RequestError::Forbidden(denied),
+        _ => denied.into(),
+    })
 }
 
 fn answer_lease_request(

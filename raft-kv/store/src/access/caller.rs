@@ -142,6 +142,9 @@ mod tests {
         // The certificate of another user, no certificate, and no TLS.
         assert_eq!(identify(&encode_hello("admin", None), &web), None);
         assert_eq!(identify(&named, &nobody), None);
+        // DNS ignores case, and `Web` is another user.
+        let like_web = certified(&["Web.user.raft-kv.internal"]);
+        assert_eq!(identify(&encode_hello("Web", None), &like_web), None);
         assert_eq!(identify(&named, &plain), None);
         assert_eq!(identify(&by_token, &plain), None);
         // etcd CVE-2018-16886, NATS CVE-2026-33248: only complete DNS names count.
@@ -180,7 +183,7 @@ mod tests {
             &b"\x02\x03web\x00"[..],
             b"\x01\x03web",
             b"\x01\x03web\x00x",
-            b"\x01\x03WEB\x00",
+            b"\x01\x03w b\x00",
             b"\x01\x00\x00",
             b"\x01\x03web\x01\x01x",
             &[1; HELLO_BYTES_MAX + 1],

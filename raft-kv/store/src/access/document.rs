@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
-use raft_net_tcp::is_user_name;
 use serde::{Deserialize, Serialize};
 
-use super::{ADMIN, TokenHash};
+use super::{ADMIN, ROOT, TokenHash};
 use crate::api::{KeyRange, RequestError};
 use crate::validate_range;
 use crate::wire::{DecodeError, packed};
@@ -138,18 +137,21 @@ impl Rights {
     }
 }
 
-/// Checks the name of a user or a role: 1 to 63 letters `a` to `z`, digits and hyphens, with no
-/// hyphen at either end.
+/// Checks the name of a user or a role: 1 to 63 ASCII letters, digits and signs of `-_.@:/+=`, with
+/// no `-` at the start. Such a name needs no quotes in a shell, a log or an HTTP header. Only
+/// [some names](raft_net_tcp::is_user_name) fit into a certificate.
 ///
 /// # Errors
 /// What is wrong, in words.
 pub fn check_name(name: &str) -> Result<(), String> {
-    match is_user_name(name) {
-        true => Ok(()),
-        false => Err(format!(
-            "{name:?} is not a name; use 1 to 63 of a to z, 0 to 9 and -, with no - at either end"
-        )),
+    const SIGNS: &str = "-_.@:/+=";
+    let fits = |c: char| c.is_ascii_alphanumeric() || SIGNS.contains(c);
+    if (1..=63).contains(&name.len()) && name.chars().all(fits) && !name.starts_with('-') {
+        return Ok(());
     }
+    Err(format!(
+        "{name:?} is not a name; use 1 to 63 of a to z, A to Z, 0 to 9 and {SIGNS}, with no - at the start"
+    ))
 }
 
 impl Access {
@@ -196,11 +198,9 @@ impl Access {
                     "the user {ADMIN} may do everything; it has no grants, roles and limits"
                 ));
             }
-            if let Some(role) = user
-                .roles
-                .iter()
-                .find(|&role| !self.roles.contains_key(role))
-            {
+            // As in etcd, the role `root` need not be defined.
+            let is_missing = |role: &&String| *role != ROOT && !self.roles.contains_key(*role);
+            if let Some(role) = user.roles.iter().find(is_missing) {
                 return invalid(format!(
                     "user {name} has the role {role}, which does not exist"
                 ));

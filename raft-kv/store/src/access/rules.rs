@@ -233,6 +233,12 @@ impl Rules {
         !removed.is_empty() && str::from_utf8(user).is_ok_and(|user| removed.contains(user))
     }
 
+    /// The salt of a user's password. None if there is no such user, or it has no password.
+    pub fn password_salt(&self, user: &str) -> Option<u128> {
+        let mut tokens = self.access.users.get(user)?.tokens.iter();
+        tokens.find_map(|token| token.password_salt)
+    }
+
     /// Whether an admin has set limits on data.
     pub(crate) fn limits_data(&self) -> bool {
         self.limits_data

@@ -68,7 +68,8 @@ impl Token {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
-        let (user, secret) = text.strip_prefix(PREFIX)?.split_once('_')?;
+        // The name may contain underscores, and the secret does not.
+        let (user, secret) = text.strip_prefix(PREFIX)?.rsplit_once('_')?;
         let is_secret = secret.len() == SECRET_LETTERS
             && secret.bytes().all(|letter| letter.is_ascii_alphanumeric());
         (is_secret && check_name(user).is_ok()).then(|| Self {
@@ -171,13 +172,15 @@ mod tests {
             TokenHash::from_hex(&token.hash().to_hex()),
             Some(token.hash())
         );
+        let other = Token::generate("My_app_").unwrap();
+        assert_eq!(Token::parse(other.secret()), Some(other));
         // etcd CVE-2020-15115: a password may have one character. Nobody can choose a token.
         for bad in [
             "",
             "rkv_web_x",
             &text[1..],
             &format!("{text}x"),
-            &text.replace("my-app", "My"),
+            &text.replace("my-app", "my app"),
             &text.replace("my-app", ""),
         ] {
             assert_eq!(Token::parse(bad), None, "{bad}");

@@ -11,7 +11,8 @@ use crate::access::{Access, Rules};
 use crate::api::RequestError;
 use crate::wire::{DecodeError, packed};
 
-/// Replaces the access document. Only admins may do that, also while access is open.
+/// Replaces the access document. Only admins may do that, also while access is open. If the new one
+/// is the same, its version stays.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetAccess {
     /// The version of the document that this one replaces.
@@ -64,6 +65,11 @@ impl Execute for SetAccess {
         };
         if let Some(name) = store.rules.access().forgotten_by(&access) {
             return CommandReply::Refused(Refusal::UserForgotten(name.to_owned()));
+        }
+        // A new version would outdate the documents that others have read, and all connections and
+        // watches would be checked again.
+        if access == *store.rules.access() {
+            return CommandReply::AccessSet(version);
         }
         // A user in both lists is a new one with an old name. That takes two changes.
         let mut removed = access.removed.difference(&store.rules.access().removed);

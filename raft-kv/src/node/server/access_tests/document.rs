@@ -23,6 +23,8 @@ fn only_admin_changes_the_document_even_while_access_is_open() {
     }
     assert_eq!(node.write(ADMIN, set(0)), Ok(CommandReply::AccessSet(1)));
     assert!(is_forbidden(&node.write("web", set(1))));
+    // The same document again is no change.
+    assert_eq!(node.write(ADMIN, set(1)), Ok(CommandReply::AccessSet(1)));
     let changed = Refusal::AccessChanged { version: 1 };
     assert_eq!(
         node.write(ADMIN, set(0)),
@@ -84,7 +86,13 @@ fn an_invalid_document_is_refused() {
         (named("web", user(&["r:a"])), true),
         (named(ADMIN, User::default()), true),
         (named(ADMIN, user(&["r:a"])), false),
-        (named("Web", User::default()), false),
+        (named("winnerDev", User::default()), true),
+        (named("patroni_user@example.com", User::default()), true),
+        (named("system:serviceaccount/a", User::default()), true),
+        (named("-web", User::default()), false),
+        (named("a b", User::default()), false),
+        (named("a\"\n", User::default()), false),
+        (named(crate::access::NODE, User::default()), false),
         (named("web", role), false),
         (removed("web", named("web", User::default())), true),
         (removed(ADMIN, Access::default()), false),

@@ -4,7 +4,7 @@ use super::*;
 
 /// etcd CVE-2023-32082: keys of a lease shown to others.
 #[test]
-fn the_lease_of_another_user_looks_as_if_it_did_not_exist() {
+fn a_user_can_neither_use_nor_inspect_the_lease_of_another() {
     let mut node = Node::closed(&["rw:/web"]);
     let lease = node.grant_lease("web");
     let bind = |key, lease| {
@@ -26,16 +26,21 @@ fn the_lease_of_another_user_looks_as_if_it_did_not_exist() {
         let revoke = Operation::Revoke(Revoke { lease: missing });
         assert_eq!(node.write("other", revoke), no_lease);
         assert_eq!(node.write("other", bind("/other/a", missing)), no_lease);
-        let keep_alive = Request::Lease(LeaseRequest::KeepAlive { lease: missing });
-        assert_eq!(
-            node.read("other", &keep_alive),
-            Err(RequestError::NoSuchLease)
-        );
-        assert_eq!(
-            node.read("other", &info(missing)),
-            Ok(Reply::Lease(LeaseReply::Info(None)))
-        );
     }
+
+    // Only a lease that is gone is reported so.
+    let keep_alive = |lease| Request::Lease(LeaseRequest::KeepAlive { lease });
+    assert!(is_forbidden(&node.read("other", &keep_alive(lease))));
+    assert!(is_forbidden(&node.read("other", &info(lease))));
+    assert_eq!(
+        node.read("other", &keep_alive(12345)),
+        Err(RequestError::NoSuchLease)
+    );
+    assert_eq!(
+        node.read("other", &info(12345)),
+        Ok(Reply::Lease(LeaseReply::Info(None)))
+    );
+
     let list = Request::Lease(LeaseRequest::List { after: 0, limit: 0 });
     let mut seen = |user| match node.read(user, &list) {
         Ok(Reply::Lease(LeaseReply::List { leases, .. })) => leases.len(),
