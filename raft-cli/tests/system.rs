@@ -147,10 +147,23 @@ fn standard_output_has_only_the_backup() {
         let file = home.join("backup.snap");
         let verified = || Backup::read(&file).unwrap().summary().keys;
 
-        let saved = run(&mut cli(&["snapshot", "save", "-"]), "");
+        let mut save = cli(&["snapshot", "save", "-"]);
+        let saved = run(save.env("TMPDIR", "/no/such/directory"), "");
         assert_eq!((saved.status, saved.err.as_str()), (0, ""));
         std::fs::write(&file, saved.raw).unwrap();
         assert_eq!(verified(), Some(1));
+
+        // A base can come from standard input, and a backup can be verified from a pipe.
+        let mut save = cli(&["snapshot", "save", "-", "--base", "-"]);
+        save.stdin(File::open(&file).unwrap())
+            .stdout(Stdio::piped());
+        let mut save = save.spawn().unwrap();
+        let mut verify = cli(&["snapshot", "verify", "-", "--base"]);
+        verify.arg(&file).stdin(save.stdout.take().unwrap());
+        let checked = verify.output().unwrap();
+        assert!(save.wait().unwrap().success());
+        assert!(String::from_utf8_lossy(&checked.stdout).contains("incremental"));
+
         // As with `> backup.snap` in a shell: /dev/stdout is a link to an existing file.
         for json in [false, true] {
             let mut save = cli(&["snapshot", "save", "/dev/stdout", "--force"]);

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
@@ -15,8 +16,8 @@ use raft_kv::store::{self, Settings, Store};
 use raft_kv::wire::{self, SnapshotHead};
 use raft_log::SnapshotEncoder;
 
-use crate::free_ports;
 use crate::nodes::{client_of, stop};
+use crate::{binary, free_ports};
 
 fn command(session: u64, sequence: u64, operation: Operation) -> Command {
     Command {
@@ -141,6 +142,68 @@ fn missing_newer_and_damaged_backups_have_different_errors() {
     std::fs::write(&file, encoder.finish().unwrap().1).unwrap();
     let newer = Backup::read(&file).map(drop);
     assert!(matches!(newer, Err(BackupError::Newer { .. })), "{newer:?}");
+}
+
+#[test]
+fn a_packed_or_encrypted_backup_is_not_called_damaged() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let error = |content: &[u8]| {
+        std::fs::write(&file, content).unwrap();
+        Backup::read(file.path()).map(drop).unwrap_err().to_string()
+    };
+
+    let tar = [&[0; 257][..], b"ustar"].concat();
+    for (start, command) in [
+        (&b"\x1f\x8b\x08"[..], "gzip -dc"),
+        (b"\x28\xb5\x2f\xfd", "zstd -dc"),
+        (b"age-encryption.org/v1\n", "age -d"),
+        (b"\x8c\x0d\x04", "gpg -d"),
+        (&tar, "tar -xOf"),
+    ] {
+        let error = error(&[start, &bytes()].concat());
+        assert!(
+            error.contains(command) && !error.contains("damaged"),
+            "{error}"
+        );
+    }
+
+    let mut damaged = bytes();
+    damaged[0] = 0x8c;
+    assert!(error(&damaged).contains("damaged"));
+}
+
+/// The image has no `/tmp`, and no other way for a file to enter.
+#[test]
+fn a_backup_is_restored_from_standard_input() {
+    let home = tempfile::tempdir().unwrap();
+    let restore = |path: &str, temporary: &Path, input: &[u8]| {
+        let mut command = binary::command();
+        command.args([
+            "restore",
+            path,
+            "--id",
+            "1",
+            "--cluster",
+            "1=a:1",
+            "--data-dir",
+        ]);
+        let data = tempfile::tempdir().unwrap();
+        command.arg(data.path()).env("TMPDIR", temporary);
+        let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(input).unwrap();
+        binary::finish(child)
+    };
+
+    for (path, temporary) in [("-", home.path()), ("/dev/stdin", Path::new("/no/such"))] {
+        let output = restore(path, temporary, &bytes());
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 0);
+
+    let nothing = binary::error_of(&restore("-", home.path(), b""));
+    assert!(nothing.contains("no backup has arrived"), "{nothing}");
+    let cut = binary::error_of(&restore("-", home.path(), &bytes()[..600]));
+    assert!(cut.contains("-: damaged"), "{cut}");
 }
 
 #[test]

@@ -32,7 +32,8 @@ pub(crate) enum SnapshotCommand {
     /// --timeout limits how long the cluster may be silent, not the whole command.
     ///
     /// With - or a pipe as FILE, the complete and verified backup is written there; until then it
-    /// is in $TMPDIR. If it goes to standard output, nothing else is printed there.
+    /// is in $TMPDIR, or in memory if that cannot be written. If it goes to standard output,
+    /// nothing else is printed there.
     Save {
         /// File to create, a pipe, or - for standard output
         file: PathBuf,
@@ -48,7 +49,7 @@ pub(crate) enum SnapshotCommand {
     ///
     /// This needs no cluster, but enough memory for the keys and small values.
     Verify {
-        /// Backup file
+        /// Backup file, a pipe, or - for standard input
         file: PathBuf,
         /// Earlier backup that an incremental FILE builds on; repeat it for a chain, the oldest
         /// first
@@ -67,13 +68,8 @@ pub(crate) enum SnapshotCommand {
 pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) -> Outcome {
     match command {
         SnapshotCommand::Save { file, force, base } => {
-            // The backup is then written as to any other pipe.
-            let file = match file == Path::new("-") {
-                true => Path::new("/dev/stdout"),
-                false => &file,
-            };
-            let to_stdout = is_stdout(file);
-            match save(context, file, force, base).await {
+            let to_stdout = is_stdout(&file);
+            match save(context, &file, force, base).await {
                 // Print nothing else there, because the reader expects only the backup.
                 Ok(_) if to_stdout => Ok(()),
                 Err(failure) if to_stdout => Err(failure.answered()),
@@ -137,7 +133,7 @@ async fn save(
         // Until the file has its final name, removing it is enough to stop the other thread.
         () = caught.signal() => match part.map(std::fs::remove_file) {
             Some(Ok(())) => return Err(interrupted()),
-            // The file has its final name already, or a pipe is being written. Finish that; a
+            // The file has its final name already, or the backup is for a pipe. Finish that; a
             // second signal ends the process.
             _ => finished.await??,
         },
@@ -153,9 +149,7 @@ async fn fetch(
     let bar = progress_bar();
     while let Some(bytes) = stream.next().await? {
         draft.write_all(&bytes).map_err(|error| {
-            // For a pipe, the backup is collected there first.
-            let draft = BackupWriter::part_of(file).unwrap_or_else(|| file.to_path_buf());
-            let message = format!("cannot write {}: {error}", draft.display());
+            let message = format!("cannot write {}: {error}", file.display());
             Failure::new(Exit::Other, message)
         })?;
         bar.set_position(stream.received());

@@ -296,6 +296,8 @@ fn check_places(dirs: &[PathBuf], out: &Path) -> Result<(), RecoverError> {
     let place = |path: &Path| path.canonicalize().ok();
     // If `out` is a link, the backup is written to its target.
     let into = place(out).or_else(|| place(directory_of(out)));
+    // Standard output is not in the current directory.
+    let into = into.filter(|_| out != Path::new("-"));
     let mut seen = Vec::new();
     for dir in dirs {
         let Some(here) = place(dir) else { continue };

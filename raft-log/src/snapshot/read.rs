@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{SnapshotDamage, SnapshotReadError};
 use super::format::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, HEADER_BYTES};
-use super::verify::{Verifier, identify, open_checked, open_start};
+use super::verify::{Verifier, identify, open_checked, read_id_within};
 use super::{SnapshotId, Snapshots};
 use crate::error::Failure;
 use crate::files::{FileHandle, Files, OsFiles};
@@ -74,16 +74,18 @@ impl<F: Files> SnapshotReader<F> {
         Self::open(files, path.to_path_buf(), &id)
     }
 
-    /// Like [`open_file`](Self::open_file), for a snapshot in the first `bytes` of a longer file.
+    /// Like [`open_file`](Self::open_file), for a snapshot in the first `bytes` of a file that is
+    /// open already. `path` is only for errors.
     ///
     /// # Errors
     /// See [`SnapshotReadError`].
-    pub fn open_start_of_file(
-        files: &F,
+    pub fn from_handle(
+        file: F::Handle,
         path: &Path,
         bytes: u64,
     ) -> Result<Self, SnapshotReadError> {
-        let (file, id, verifier) = open_start(files, path, bytes)?;
+        let id = read_id_within(&file, path, bytes)?;
+        let verifier = Verifier::new(path, bytes, id)?;
         Ok(Self::new(file, path.to_path_buf(), id, verifier))
     }
 

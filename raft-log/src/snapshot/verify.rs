@@ -152,18 +152,8 @@ fn read_id<H: FileHandle>(file: &H, path: &Path) -> Result<SnapshotId, SnapshotR
     read_id_within(file, path, file.len().map_err(failed)?)
 }
 
-/// Opens the snapshot in the first `bytes` of a file, and checks its header and its footer.
-pub(super) fn open_start<F: Files>(
-    files: &F,
-    path: &Path,
-    bytes: u64,
-) -> Result<(F::Handle, SnapshotId, Verifier), SnapshotReadError> {
-    let file = open(files, path)?;
-    let id = read_id_within(&file, path, bytes)?;
-    Ok((file, id, Verifier::new(path, bytes, id)?))
-}
-
-fn read_id_within<H: FileHandle>(
+/// Checks the header and the footer of the snapshot in the first `bytes` of a file.
+pub(super) fn read_id_within<H: FileHandle>(
     file: &H,
     path: &Path,
     bytes: u64,

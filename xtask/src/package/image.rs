@@ -36,7 +36,8 @@ pub(super) fn create(release: &Release) -> Result<PathBuf> {
         "created": created,
         "config": {
             "User": format!("{USER}:{USER}"),
-            "Env": ["PATH=/usr/bin", "RAFT_KV_DATA_DIR=/data/node"],
+            // A backup in a pipe needs a temporary file, and only the volume can be written.
+            "Env": ["PATH=/usr/bin", "RAFT_KV_DATA_DIR=/data/node", "TMPDIR=/data"],
             "Entrypoint": ["/usr/bin/raft-kv"],
             "Cmd": ["serve"],
             "ExposedPorts": { "7101/tcp": {} },

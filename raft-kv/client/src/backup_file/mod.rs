@@ -3,14 +3,16 @@
 //! A backup is a snapshot in a separate file (`raft-log/src/snapshot_format.rs`,
 //! `raft-kv/store/src/snapshot_format.rs`). [`Client::backup`](crate::Client::backup) fetches its
 //! bytes. The file gets its name only when it is durable and has been read back and verified.
+//!
+//! Each path may also be a pipe, or `-` for standard input or output.
 
+mod input;
 mod padding;
+mod scratch;
 mod state;
 mod writer;
 
-use std::fs::File;
 use std::io::{self, BufReader};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,8 +21,9 @@ use raft_core::{ClusterId, LogId};
 use raft_kv_store::large_value::ValueFile;
 use raft_kv_store::wire::{self, DecodeError, SnapshotFile, SnapshotHead};
 use raft_kv_store::{self as store, Settings, StateMachine, StoreSnapshotError, ValuesInFile};
-use raft_log::{Files, OsFiles, SnapshotReadError, SnapshotReader};
+use raft_log::{Files, SnapshotReadError, SnapshotReader};
 
+use input::Input;
 pub use padding::etcd_padding;
 pub use state::{BackupState, EncodedState};
 pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};
@@ -90,7 +93,12 @@ impl Backup {
     /// # Errors
     /// See [`BackupError`].
     pub fn read_after(base: Option<&Self>, path: &Path) -> Result<Self, BackupError> {
-        let (head, file, mut reader, values) = open(path)?;
+        Self::decode(base, &Input::open(path)?)
+    }
+
+    fn decode(base: Option<&Self>, input: &Input<'_>) -> Result<Self, BackupError> {
+        let path = input.path;
+        let (head, file, mut reader, values) = open(input)?;
         let foreign = |detail| BackupError::Foreign {
             file: path.to_path_buf(),
             detail,
@@ -120,7 +128,7 @@ impl Backup {
             // It belongs to another program.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 // The first attempt has already read a part of it.
-                BackupState::read_other(file.last, &mut open(path)?.2)
+                BackupState::read_other(file.last, &mut open(input)?.2)
             }
             Err(error) => Err(error),
         };
@@ -150,7 +158,7 @@ impl Backup {
 
 /// Opens a backup and reads its header. The state follows.
 fn open(
-    path: &Path,
+    input: &Input<'_>,
 ) -> Result<
     (
         SnapshotHead,
@@ -160,16 +168,16 @@ fn open(
     ),
     BackupError,
 > {
-    let reader = open_file(path)?;
+    let path = input.path;
+    let reader = input.reader()?;
     let id = reader.id();
     let file = SnapshotFile {
         last: LogId::new(id.index, id.term),
         bytes: id.bytes,
         checksum: id.checksum,
     };
-    // The file is opened twice: one reader decodes the state, and the other fetches large values
-    // later.
-    let (values, mut reader) = read_leaving_values(reader, open_file(path)?, VALUE_MEMORY_BYTES);
+    // One reader decodes the state, and the other fetches large values later.
+    let (values, mut reader) = read_leaving_values(reader, input.reader()?, VALUE_MEMORY_BYTES);
     let (head, ids) =
         wire::read_head_and_ids(&mut reader).map_err(|error| BackupError::of_read(path, error))?;
     if ids.is_some() {
@@ -203,28 +211,6 @@ impl<F: Files> ValueFile for Payload<F> {
     }
 }
 
-fn open_file(path: &Path) -> Result<SnapshotReader, BackupError> {
-    // Padding comes second, because a value near the end of a plain backup may look like it.
-    let reader = SnapshotReader::open_file(&OsFiles, path).or_else(|error| {
-        let bytes = padding::backup_bytes(path).ok_or(error)?;
-        SnapshotReader::open_start_of_file(&OsFiles, path, bytes)
-    });
-    reader.map_err(|error| match is_of_etcd(path) {
-        true => BackupError::Foreign {
-            file: path.to_path_buf(),
-            detail: "it is a snapshot of etcd itself; start etcd from it, and use `raft-kv from-etcd`",
-        },
-        false => BackupError::of_file(path, error),
-    })
-}
-
-/// Whether a file is a database of bbolt, in which etcd keeps its data.
-fn is_of_etcd(path: &Path) -> bool {
-    let mut magic = [0; 4];
-    let read = File::open(path).and_then(|file| file.read_exact_at(&mut magic, 16));
-    read.is_ok() && u32::from_le_bytes(magic) == 0xED0C_DAED
-}
-
 /// Why a backup cannot be read.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
@@ -235,8 +221,24 @@ pub enum BackupError {
         /// The file.
         file: PathBuf,
     },
+    /// A pipe has ended without a byte, or the input is a terminal.
+    #[error("{}: no backup has arrived; check the command before the pipe, and that docker or kubectl has -i and no -t. A pipe holds only one backup", file.display())]
+    NoInput {
+        /// The pipe.
+        file: PathBuf,
+    },
+    /// The file is compressed, encrypted or an archive. It may contain a good backup.
+    #[error("{}: it is {what}; get the backup out with `{command}`, and give it as a file, or as - through a pipe", file.display())]
+    Wrapped {
+        /// The file.
+        file: PathBuf,
+        /// Its format.
+        what: &'static str,
+        /// The command that writes its content to standard output.
+        command: &'static str,
+    },
     /// The file is damaged or incomplete, or not a backup.
-    #[error("{}: damaged or not a backup: at byte {offset}: {what}; use another copy", file.display())]
+    #[error("{}: damaged or not a backup: at byte {offset}: {what}; use another copy, unless this one is only encrypted or compressed", file.display())]
     Damaged {
         /// The file.
         file: PathBuf,
@@ -303,7 +305,11 @@ impl BackupError {
     pub fn is_misnamed(&self) -> bool {
         matches!(
             self,
-            Self::Missing { .. } | Self::NeedsBase { .. } | Self::OtherCluster { .. }
+            Self::Missing { .. }
+                | Self::NoInput { .. }
+                | Self::Wrapped { .. }
+                | Self::NeedsBase { .. }
+                | Self::OtherCluster { .. }
         )
     }
 

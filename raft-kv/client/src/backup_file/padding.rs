@@ -12,7 +12,6 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 const SECTOR_BYTES: u64 = 512;
 const MAGIC: [u8; 8] = *b"RKV-ETCD";
@@ -30,8 +29,7 @@ pub fn etcd_padding(backup_bytes: u64) -> Vec<u8> {
 }
 
 /// The length of the backup in a file with padding. None if it has none, or cannot be read.
-pub(super) fn backup_bytes(path: &Path) -> Option<u64> {
-    let file = File::open(path).ok()?;
+pub(super) fn backup_bytes(file: &File) -> Option<u64> {
     let file_bytes = file.metadata().ok()?.len();
     let fields_at = file_bytes.checked_sub(FIELDS_BYTES + SHA256_BYTES)?;
     let (mut length, mut magic) = ([0; 8], [0; 8]);

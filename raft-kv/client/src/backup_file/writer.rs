@@ -1,12 +1,13 @@
 //! Writes a backup to a file, which gets its name only when it is complete, or to a pipe.
 
 use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal, Seek, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::{Backup, BackupError};
+use super::input::Input;
+use super::{Backup, BackupError, scratch};
 
 /// Why a backup was not written. No partial file is left.
 #[derive(thiserror::Error)]
@@ -62,11 +63,16 @@ pub enum BackupWriteError {
 pub struct BackupWriter {
     /// The temporary file, which holds the backup until it is verified.
     file: File,
-    part: PathBuf,
     path: PathBuf,
-    force: bool,
+    target: Target,
+}
+
+#[derive(Debug)]
+enum Target {
+    /// A regular file. The temporary file is `part`, and gets its name in the end.
+    File { part: PathBuf, force: bool },
     /// A pipe, or a device such as `/dev/null`. It is written to and never replaced.
-    stream: Option<File>,
+    Stream(File),
 }
 
 impl BackupWriteError {
@@ -87,12 +93,12 @@ impl BackupWriteError {
 
 impl BackupWriter {
     /// The temporary file that holds the backup until it is complete. If the process is
-    /// interrupted, remove it.
+    /// interrupted, remove it. None for a pipe, whose temporary file has no name.
     #[must_use]
     pub fn part_of(path: &Path) -> Option<PathBuf> {
-        // No file can be created next to a device or a pipe.
         let path = match path.metadata() {
-            Ok(found) if is_stream(&found) => std::env::temp_dir().join("raft-backup"),
+            _ if names_stdout(path) => return None,
+            Ok(found) if is_stream(&found) => return None,
             Ok(_) => path.canonicalize().ok()?,
             Err(_) => path.to_path_buf(),
         };
@@ -106,44 +112,48 @@ impl BackupWriter {
     /// will contain all data. With `force`, an existing regular file is replaced in the end.
     ///
     /// If `path` is a pipe or a character device, the temporary file is in the directory for
-    /// temporary files, and `force` has no effect.
+    /// temporary files, or else in memory. Then `force` has no effect.
     ///
     /// # Errors
     /// See [`BackupWriteError`].
     pub fn create(path: &Path, force: bool) -> Result<Self, BackupWriteError> {
-        let failed = |file: &Path, what, source| BackupWriteError::Io {
+        let unmade = |file: &Path, source| BackupWriteError::Io {
             file: file.to_path_buf(),
-            what,
+            what: "make the file",
             source,
         };
-        let stream = open_stream(path)?;
+        if let Some(stream) = open_stream(path)? {
+            return Ok(Self {
+                file: scratch::create().map_err(|why| unmade(scratch::NAME.as_ref(), why))?,
+                path: path.to_path_buf(),
+                target: Target::Stream(stream),
+            });
+        }
+
         // Keep a symbolic link, and replace its target.
         let target = path.canonicalize().unwrap_or_else(|_| path.to_path_buf());
         let Some(part) = Self::part_of(path) else {
             return Err(BackupWriteError::NoName(path.to_path_buf()));
         };
-        if stream.is_none() {
-            if !force && target.exists() {
-                return Err(BackupWriteError::Exists(path.to_path_buf()));
-            }
-            if !directory_of(&target).is_dir() {
-                return Err(BackupWriteError::NoDirectory {
-                    file: path.to_path_buf(),
-                    dir: directory_of(path).to_path_buf(),
-                });
-            }
+        if !force && target.exists() {
+            return Err(BackupWriteError::Exists(path.to_path_buf()));
         }
+        if !directory_of(&target).is_dir() {
+            return Err(BackupWriteError::NoDirectory {
+                file: path.to_path_buf(),
+                dir: directory_of(path).to_path_buf(),
+            });
+        }
+
         // An earlier process with the same process id may have been killed. `create_new` below does
         // not follow links of other users.
         let _ = fs::remove_file(&part);
         let mut options = OpenOptions::new();
-        let file = options.write(true).create_new(true).mode(0o600).open(&part);
+        options.read(true).write(true).create_new(true).mode(0o600);
         Ok(Self {
-            file: file.map_err(|source| failed(&part, "make the file", source))?,
-            part,
+            file: options.open(&part).map_err(|why| unmade(&part, why))?,
             path: target,
-            force,
-            stream,
+            target: Target::File { part, force },
         })
     }
 
@@ -166,30 +176,37 @@ impl BackupWriter {
             what,
             source,
         };
-        let synced = self.file.flush().and_then(|()| self.file.sync_all());
+        let synced = self.file.sync_all();
         synced.map_err(|source| failed("sync it", source))?;
+
         // Damage should be noticed now, and not when the backup is needed.
-        let backup = Backup::read_after(base, &self.part).map_err(|error| match error {
+        let written = self.file.try_clone();
+        let written = written.map_err(|source| failed("read it", source))?;
+        let backup = Backup::decode(base, &Input::of(written, &self.path));
+        let backup = backup.map_err(|error| match error {
             BackupError::NeedsBase { .. } | BackupError::OtherCluster { .. } => {
                 BackupWriteError::WrongBase
             }
             error => error.into(),
         })?;
-        if let Some(stream) = &mut self.stream {
-            let part = File::open(&self.part);
-            // Remove the file first: the process may be killed while nobody reads the pipe.
-            let _ = fs::remove_file(&self.part);
-            let written = part.and_then(|mut part| io::copy(&mut part, stream));
-            written.map_err(|source| failed("write to it", source))?;
-            return Ok(backup);
-        }
+
+        let (part, force) = match &mut self.target {
+            Target::File { part, force } => (part, *force),
+            Target::Stream(stream) => {
+                let rewound = self.file.rewind();
+                let copied = rewound.and_then(|()| io::copy(&mut self.file, stream));
+                copied.map_err(|source| failed("write to it", source))?;
+                return Ok(backup);
+            }
+        };
+
         // Another process may have created the file meanwhile.
         if let Ok(found) = self.path.symlink_metadata()
-            && !(self.force && found.is_file())
+            && !(force && found.is_file())
         {
             return Err(BackupWriteError::Exists(self.path.clone()));
         }
-        fs::rename(&self.part, &self.path).map_err(|source| failed("give it its name", source))?;
+        fs::rename(part, &self.path).map_err(|source| failed("give it its name", source))?;
         let synced = File::open(directory_of(&self.path)).and_then(|dir| dir.sync_all());
         synced.map_err(|source| failed("sync its directory", source))?;
         Ok(backup)
@@ -200,8 +217,14 @@ impl BackupWriter {
 #[must_use]
 pub fn is_stdout(path: &Path) -> bool {
     // With /dev/null, other output does no harm.
-    path.metadata()
-        .is_ok_and(|found| !found.file_type().is_char_device() && stdout_if(&found).is_some())
+    let is_same =
+        |found: Metadata| !found.file_type().is_char_device() && stdout_if(&found).is_some();
+    names_stdout(path) || path.metadata().is_ok_and(is_same)
+}
+
+/// These names work even without `/dev` and `/proc`.
+fn names_stdout(path: &Path) -> bool {
+    path == Path::new("-") || path == Path::new("/dev/stdout")
 }
 
 /// Opens a pipe or a device. Returns none if `path` is the name of a regular file.
@@ -210,7 +233,12 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
         file: path.to_path_buf(),
         what,
     };
-    let Ok(found) = path.metadata() else {
+    let found = if names_stdout(path) {
+        stdout().and_then(|stdout| stdout.metadata())
+    } else {
+        path.metadata()
+    };
+    let Ok(found) = found else {
         return match path.is_symlink() {
             true => Err(unfit("a link that leads nowhere")),
             false => Ok(None),
@@ -249,9 +277,13 @@ fn is_stream(found: &Metadata) -> bool {
 
 /// Returns standard output if it is this file.
 fn stdout_if(found: &Metadata) -> Option<File> {
-    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
+    let stdout = stdout().ok()?;
     let own = stdout.metadata().ok()?;
     ((own.dev(), own.ino()) == (found.dev(), found.ino())).then_some(stdout)
+}
+
+fn stdout() -> io::Result<File> {
+    io::stdout().as_fd().try_clone_to_owned().map(File::from)
 }
 
 /// The directory of a path.
@@ -265,7 +297,13 @@ pub fn directory_of(path: &Path) -> &Path {
 
 impl Write for BackupWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes)
+        let written = self.file.write(bytes);
+        written.map_err(|error| match self.target {
+            Target::File { .. } => error,
+            Target::Stream(_) => {
+                io::Error::new(error.kind(), format!("{}: {error}", scratch::NAME))
+            }
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -277,6 +315,8 @@ impl Drop for BackupWriter {
     fn drop(&mut self) {
         // After `finish`, the temporary file no longer exists. Other errors have been reported
         // already.
-        let _ = fs::remove_file(&self.part);
+        if let Target::File { part, .. } = &self.target {
+            let _ = fs::remove_file(part);
+        }
     }
 }

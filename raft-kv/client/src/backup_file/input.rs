@@ -1,0 +1,132 @@
+//! Opens the file of a backup, which may be a pipe or standard input.
+
+use std::fs::File;
+use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use raft_log::{SnapshotReadError, SnapshotReader};
+
+use super::{BackupError, padding, scratch};
+
+/// Formats in which backups are often stored: the offset and the bytes that identify each, what the
+/// file is then, and the command that gets the backup out.
+const WRAPPERS: [(usize, &[u8], &str, &str); 19] = [
+    (0, b"\x1f\x8b", "compressed with gzip", "gzip -dc"),
+    (0, b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"),
+    (1, b"\x2a\x4d\x18", "compressed with zstd", "zstd -dc"),
+    (0, b"\xfd7zXZ\0", "compressed with xz", "xz -dc"),
+    (0, b"BZh", "compressed with bzip2", "bzip2 -dc"),
+    (0, b"\x04\x22\x4d\x18", "compressed with lz4", "lz4 -dc"),
+    (0, b"PK\x03\x04", "a zip archive", "unzip -p"),
+    (0, b"7z\xbc\xaf", "a 7z archive", "7z x -so"),
+    (257, b"ustar", "a tar archive", "tar -xOf"),
+    (0, b"UkxPRy1TTl", "encoded with base64", "base64 -d"),
+    (0, b"age-encryption.org/", "encrypted with age", "age -d"),
+    (0, b"-----BEGIN AGE", "encrypted with age", "age -d"),
+    (0, b"Salted__", "encrypted with OpenSSL", "openssl enc -d"),
+    (0, b"U2FsdGVkX1", "encrypted with OpenSSL", "openssl enc -d"),
+    (0, b"-----BEGIN PGP", "encrypted with OpenPGP", "gpg -d"),
+    // The first packets for a password, a key on a curve, and a key of RSA.
+    (0, b"\x8c", "encrypted with OpenPGP", "gpg -d"),
+    (0, b"\x84", "encrypted with OpenPGP", "gpg -d"),
+    (0, b"\x85", "encrypted with OpenPGP", "gpg -d"),
+    (0, b"\xc1", "encrypted with OpenPGP", "gpg -d"),
+];
+
+/// The offset and the bytes that identify a database of bbolt, in which etcd keeps its data.
+const ETCD: (usize, &[u8]) = (16, b"\xed\xda\x0c\xed");
+
+/// The bytes of a backup, which can be read in any order.
+pub(super) struct Input<'a> {
+    /// What the user has called it.
+    pub(super) path: &'a Path,
+    file: File,
+}
+
+impl<'a> Input<'a> {
+    /// Opens a file. A pipe is read to its end first.
+    pub(super) fn open(path: &'a Path) -> Result<Self, BackupError> {
+        let failed = |error: io::Error| match error.kind() {
+            io::ErrorKind::NotFound => BackupError::Missing { file: path.into() },
+            _ => unreadable(path, &error),
+        };
+        // Standard input cannot be opened by its path if it is a socket, or belongs to another
+        // user, as in a container.
+        let file = if path == Path::new("-") || path == Path::new("/dev/stdin") {
+            io::stdin().as_fd().try_clone_to_owned().map(File::from)
+        } else {
+            File::open(path)
+        };
+        let mut file = file.map_err(failed)?;
+
+        let kind = file.metadata().map_err(failed)?.file_type();
+        if kind.is_file() || kind.is_dir() {
+            return Ok(Self { path, file });
+        }
+        if file.is_terminal() {
+            return Err(BackupError::NoInput { file: path.into() });
+        }
+
+        let uncopied = |error| BackupError::Io {
+            file: path.into(),
+            what: format!("cannot copy it to {}: {error}", scratch::NAME),
+        };
+        let mut copy = scratch::create().map_err(uncopied)?;
+        if io::copy(&mut file, &mut copy).map_err(uncopied)? == 0 {
+            return Err(BackupError::NoInput { file: path.into() });
+        }
+        Ok(Self { path, file: copy })
+    }
+
+    /// Takes a regular file that is open already.
+    pub(super) fn of(file: File, path: &'a Path) -> Self {
+        Self { path, file }
+    }
+
+    /// A new reader, at the start of the backup.
+    pub(super) fn reader(&self) -> Result<SnapshotReader, BackupError> {
+        let failed = |error| unreadable(self.path, &error);
+        let start = |bytes| {
+            let file = self.file.try_clone().map_err(failed)?;
+            SnapshotReader::from_handle(file, self.path, bytes).map_err(|why| self.explain(why))
+        };
+        // Padding comes second, because a value near the end of a plain backup may look like it.
+        let whole = start(self.file.metadata().map_err(failed)?.len());
+        whole.or_else(|error| start(padding::backup_bytes(&self.file).ok_or(error)?))
+    }
+
+    /// Tells a file of another format from a damaged backup.
+    fn explain(&self, error: SnapshotReadError) -> BackupError {
+        let file = self.path.to_path_buf();
+        let has = |offset: usize, magic: &[u8]| {
+            let mut found = vec![0; magic.len()];
+            self.file.read_exact_at(&mut found, offset as u64).is_ok() && found == magic
+        };
+        if has(ETCD.0, ETCD.1) {
+            return BackupError::Foreign {
+                file,
+                detail: "it is a snapshot of etcd itself; start etcd from it, and use `raft-kv from-etcd`",
+            };
+        }
+
+        let mut wrappers = WRAPPERS.into_iter();
+        match wrappers.find(|(offset, magic, ..)| has(*offset, magic)) {
+            // Damage may have changed the first byte of a backup to one of those.
+            Some((_, _, what, command)) if !has(1, b"LOG-SNP") => BackupError::Wrapped {
+                file,
+                what,
+                command,
+            },
+            _ => BackupError::of_file(self.path, error),
+        }
+    }
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> BackupError {
+    BackupError::Io {
+        file: path.into(),
+        what: error.to_string(),
+    }
+}
