@@ -440,7 +440,7 @@ async fn a_move_logs_in_over_tls() {
         let mut command = crate::binary::command();
         command.args(["from-etcd", curl.url.trim_end_matches("/v3"), "--force"]);
         command.arg("--out").arg(admin.join("moved"));
-        command.arg("--cacert").arg(admin.join("ca.crt"));
+        command.env("ETCDCTL_CACERT", admin.join("ca.crt"));
         let output = block_in_place(|| command.envs(variables.iter().copied()).output().unwrap());
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
@@ -449,8 +449,19 @@ async fn a_move_logs_in_over_tls() {
         ("ETCDCTL_CERT", certificate.as_ref()),
         ("ETCDCTL_KEY", key.as_ref()),
     ];
+    let ca = admin.join("ca.crt");
+    let no_ca = ("ETCDCTL_CACERT", "".as_ref());
+    let root = ("ETCDCTL_USER", "root".as_ref());
+    let password = ("ETCDCTL_PASSWORD", "r".as_ref());
+    let system = ("SSL_CERT_FILE", ca.as_ref());
+    let skip = |value: &'static str| ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", value.as_ref());
     for (variables, expected) in [
         (&certified[..], "copied 1 key"),
+        (&[], "set ETCDCTL_USER"),
+        (&[root], "set ETCDCTL_PASSWORD"),
+        (&[root, password, no_ca, system], "copied 1 key"),
+        (&[root, password, no_ca, skip("true")], "copied 1 key"),
+        (&[root, password, no_ca, skip("false")], "UnknownIssuer"),
         (&[("ETCDCTL_USER", "root:r".as_ref())], "copied 1 key"),
         (
             &[("ETCDCTL_USER", "root:wrong".as_ref())],
@@ -460,6 +471,12 @@ async fn a_move_logs_in_over_tls() {
         let printed = copy(variables);
         assert!(printed.contains(expected), "{printed}");
     }
+
+    // The program has the code for TLS 1.2, but only for moves.
+    let mut old = Command::new("curl");
+    old.args(["--insecure", "--tls-max", "1.2"]);
+    let output = block_in_place(|| old.arg(&curl.url).output().unwrap());
+    assert_eq!(output.status.code(), Some(35), "{output:?}");
 }
 
 /// The nodes still accept connections without TLS. etcd's clients could act for the node there.

@@ -13,7 +13,7 @@ use tokio::task::block_in_place;
 
 use super::client::{Etcd, b64, number};
 use super::traps::alone;
-use crate::binary::{is_installed, refused, run};
+use crate::binary::{command, finish, is_installed, refused, run};
 use crate::nodes::{Nodes, restore_node, until};
 use crate::{free_ports, http};
 
@@ -229,7 +229,12 @@ async fn data_moves_from_etcd_and_back() {
         assert!(printed.contains("402 keys and 2 leases"), "{moved:?}");
         refused(&["from-etcd", &from, "--out", &file], 2, &["exists"]);
         refused(&["to-etcd", &file, &from], 2, &["402 keys already"]);
-        refused(&["to-etcd", &file, &etcd.address], 2, &["not a client URL"]);
+        refused(&["to-etcd", &file, "ftp://a:1"], 2, &["not a client URL"]);
+        refused(
+            &["to-etcd", &file, "127.0.0.1:1"],
+            1,
+            &["--listen-client-urls"],
+        );
     });
     let before = all_keys(&old.client()).await;
     let (_new, new) = restored(file.as_ref()).await;
@@ -250,6 +255,34 @@ async fn data_moves_from_etcd_and_back() {
     assert!(after.iter().map(content).eq(before.iter().map(content)));
     assert!(after[401].create_revision < after[400].create_revision);
     back.keep_alive(6).await.unwrap();
+}
+
+/// As in a container without `/tmp`, and with the variables of somebody who uses `etcdctl`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_moves_through_a_pipe() {
+    let (old, client) = Nodes::working(1).await;
+    let (new, etcd) = alone().await;
+    let program = |arguments: &[&str], address: &str| {
+        let mut program = command();
+        program.args(arguments).current_dir(old.home.path());
+        program.env("TMPDIR", "/no/such/directory");
+        // The first member is down, and authentication is off.
+        program.env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:1, {address}"));
+        program.env("ETCDCTL_USER", "root:secret");
+        program.env("ETCDCTL_DIAL_TIMEOUT", "1m0.5s");
+        program
+    };
+
+    block_in_place(|| {
+        let mut from = program(&["from-etcd", "--out", "-"], &old.cluster[&1]);
+        let mut from = from.spawn().unwrap();
+        let mut to = program(&["to-etcd", "-", "--allow-lower-revisions"], &etcd.address);
+        let to = to.stdin(from.stdout.take().unwrap()).spawn().unwrap();
+        for output in [finish(from), finish(to)] {
+            assert!(output.status.success(), "{output:?}");
+        }
+    });
+    assert_eq!(all_keys(&new.client()).await, all_keys(&client).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

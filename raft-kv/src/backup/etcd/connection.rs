@@ -1,95 +1,105 @@
 //! A connection to a member of etcd, for gRPC calls that have one request and one answer.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use http_body_util::{BodyExt, Full};
+use hyper::Request;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper::header::{CONTENT_TYPE, TE};
-use hyper::{Request, Uri};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use super::MoveError;
-use crate::api::host_of;
-use crate::etcd::proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use super::endpoint::{Endpoint, EtcdLogin, EtcdOptions};
+use crate::etcd::proto::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse,
+};
 use crate::etcd::{HEAD_BYTES, frame};
 
-/// The time limit for connecting.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// The time limit of each call.
-const CALL_MAX: Duration = Duration::from_secs(120);
+/// Works whatever keeps this client from connecting: a proxy, or a rare kind of key or certificate.
+const WAY_AROUND: &str = "check the scheme, the port and the certificates. If etcdctl can connect with them, add \
+    http://127.0.0.1:12379 to --listen-client-urls of a member, and run this command there with that URL";
 
-/// How to reach a member of etcd.
-#[derive(Clone, Default)]
-pub struct EtcdEndpoint {
-    /// Its client URL: `http://HOST:PORT` or `https://HOST:PORT`.
-    pub url: String,
-    /// The PEM file with the CA of its certificate. Needed for `https`.
-    pub ca: Option<PathBuf>,
-    /// The PEM files with the certificate and the key of this client, if etcd asks for one.
-    pub certificate: Option<(PathBuf, PathBuf)>,
-    /// The name and the password of a user, if authentication is enabled.
-    pub login: Option<(String, String)>,
-}
+/// The ends of etcd's errors after which a new login helps.
+const TOKEN_ENDED: [&str; 2] = ["invalid auth token", "revision of auth store is old"];
 
-impl std::fmt::Debug for EtcdEndpoint {
-    /// Leaves out the password.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut fields = f.debug_struct("EtcdEndpoint");
-        fields.field("url", &self.url).finish_non_exhaustive()
-    }
-}
+pub(super) type Failed = Box<dyn std::error::Error + Send + Sync>;
 
 pub(super) struct Connection {
-    url: String,
+    endpoint: Endpoint,
     requests: SendRequest<Full<Bytes>>,
+    call_timeout: Duration,
+    login: Option<EtcdLogin>,
     token: Option<String>,
 }
 
-type Failed = Box<dyn std::error::Error + Send + Sync>;
-
 impl Connection {
-    /// Connects, and logs in.
-    pub(super) async fn open(endpoint: &EtcdEndpoint) -> Result<Self, MoveError> {
-        let url = endpoint.url.trim_end_matches('/').to_owned();
-        // An invalid URL becomes one without a scheme, so it gets the same error as an incomplete
-        // one.
-        let parsed: Uri = url.parse().unwrap_or_default();
-        let (Some(scheme @ ("http" | "https")), Some(host), Some(port)) =
-            (parsed.scheme_str(), parsed.host(), parsed.port_u16())
-        else {
-            return Err(MoveError::Usage(format!(
-                "{url:?} is not a client URL of etcd; use one such as https://10.0.0.1:2379"
-            )));
-        };
-        // A URL has an IPv6 address in brackets, which neither the resolver nor TLS accepts.
-        let host = host_of(host);
-        let connect = async {
-            let stream = TcpStream::connect((host, port)).await?;
+    /// Connects to the first member that can serve a read, and logs in.
+    pub(super) async fn open(options: &EtcdOptions) -> Result<Self, MoveError> {
+        let mut failures = Vec::new();
+        let mut has_answer = false;
+        for endpoint in options.parse_endpoints()? {
+            let opened = Self::open_member(endpoint.clone(), options);
+            let why = match within(options.connect_timeout, opened).await {
+                Ok(connection) => return Ok(connection),
+                Err(why) => why,
+            };
+            has_answer |= why.is::<Refused>();
+            failures.push(format!("{endpoint}: {}", explain(&*why)));
+        }
+
+        if !has_answer {
+            failures.push(WAY_AROUND.into());
+        }
+        Err(MoveError::Connect(failures.join("; ")))
+    }
+
+    async fn open_member(endpoint: Endpoint, options: &EtcdOptions) -> Result<Self, Failed> {
+        let requests = if endpoint.is_unix {
+            let stream = UnixStream::connect(&endpoint.address).await?;
+            start(stream, &endpoint, options).await?
+        } else {
+            let stream = TcpStream::connect(&endpoint.address).await?;
             stream.set_nodelay(true)?;
-            match scheme {
-                "https" => over_tls(endpoint, host, stream).await,
-                _ => start(stream).await,
-            }
+            start(stream, &endpoint, options).await?
         };
-        let connected = timeout(CONNECT_MAX, connect).await;
-        let requests = connected.unwrap_or_else(|_| Err("no answer".into()));
         let mut connection = Self {
-            requests: requests.map_err(|why| MoveError::failed(&url, "connect", why))?,
-            url,
+            endpoint,
+            requests,
+            call_timeout: options.call_timeout,
+            login: options.login.clone(),
             token: None,
         };
-        if let Some((name, password)) = endpoint.login.clone() {
-            let login = AuthenticateRequest { name, password };
-            let answer: AuthenticateResponse = connection.call("Auth/Authenticate", &login).await?;
-            connection.token = Some(answer.token);
-        }
+        connection.log_in().await?;
+
+        // A learner, or a member without a majority, accepts connections too.
+        let one_key = RangeRequest {
+            key: Bytes::from_static(&[0]),
+            ..RangeRequest::default()
+        };
+        let _: RangeResponse = connection.exchange("KV/Range", &one_key).await?;
         Ok(connection)
+    }
+
+    async fn log_in(&mut self) -> Result<(), Failed> {
+        self.token = None;
+        self.token = match self.login.clone() {
+            None => None,
+            Some(EtcdLogin::Token(token)) => Some(token),
+            Some(EtcdLogin::Password { name, password }) => {
+                let login = AuthenticateRequest { name, password };
+                match self.exchange("Auth/Authenticate", &login).await {
+                    Ok(AuthenticateResponse { token, .. }) => Some(token),
+                    Err(why) if is_refusal(&why, &["authentication is not enabled"]) => None,
+                    Err(why) => return Err(why),
+                }
+            }
+        };
+        Ok(())
     }
 
     /// Calls a method, such as `KV/Range`.
@@ -98,40 +108,107 @@ impl Connection {
         method: &'static str,
         request: &impl Message,
     ) -> Result<A, MoveError> {
-        let answer = timeout(CALL_MAX, self.exchange(method, frame(request))).await;
-        let answer = answer.unwrap_or_else(|_| Err("no answer".into()));
-        let answer = answer.and_then(|answer| Ok(A::decode(answer)?));
-        answer.map_err(|why| MoveError::failed(&self.url, method, why))
+        let limit = self.call_timeout;
+        let answer = async {
+            match self.exchange(method, request).await {
+                // A move may take longer than a token lasts. The request had no effect.
+                Err(why) if is_refusal(&why, &TOKEN_ENDED) => {
+                    self.log_in().await?;
+                    self.exchange(method, request).await
+                }
+                answer => answer,
+            }
+        };
+        let answer = within(limit, answer).await;
+        answer.map_err(|why| MoveError::Etcd {
+            url: self.endpoint.to_string(),
+            what: method,
+            why: explain(&*why),
+        })
     }
 
-    async fn exchange(&mut self, method: &str, message: Bytes) -> Result<Bytes, Failed> {
-        let mut request = Request::post(format!("{}/etcdserverpb.{method}", self.url))
-            .header(CONTENT_TYPE, "application/grpc")
-            .header(TE, "trailers");
+    async fn exchange<A: Message + Default>(
+        &mut self,
+        method: &str,
+        message: &impl Message,
+    ) -> Result<A, Failed> {
+        let mut request =
+            Request::post(format!("{}/etcdserverpb.{method}", self.endpoint.origin()))
+                .header(CONTENT_TYPE, "application/grpc")
+                .header(TE, "trailers");
         if let Some(token) = &self.token {
             request = request.header("token", token);
         }
-        let answer = self.requests.send_request(request.body(message.into())?);
-        let hint = "check the scheme and the port of the URL, and the certificates";
-        let answer = answer.await.map_err(|error| format!("{error}; {hint}"))?;
-        let (head, body) = answer.into_parts();
+        let request = request.body(frame(message).into())?;
+
+        let (head, body) = self.requests.send_request(request).await?.into_parts();
         let body = body.collect().await?;
+
         // An error without a message has its status in the headers.
         let status = body.trailers().unwrap_or(&head.headers);
         match (status.get("grpc-status"), status.get("grpc-message")) {
             (Some(code), _) if code == "0" => {}
-            (_, Some(text)) => return Err(text.to_str()?.into()),
-            _ => return Err(format!("the answer is {}, without gRPC; {hint}", head.status).into()),
+            (_, Some(text)) => return Err(Refused(text.to_str()?.into()).into()),
+            _ => return Err(format!("the answer is {}, without gRPC", head.status).into()),
         }
-        let mut message = body.to_bytes();
+
         // Skip the head of the gRPC frame. The call has one message, so the rest of the body is
         // that.
+        let mut message = body.to_bytes();
         message.advance(HEAD_BYTES.min(message.len()));
-        Ok(message)
+        Ok(A::decode(message)?)
     }
 }
 
+/// etcd has answered with this error.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Refused(String);
+
+fn is_refusal(why: &Failed, ends: &[&str]) -> bool {
+    let refused = why.downcast_ref::<Refused>();
+    refused.is_some_and(|Refused(text)| ends.iter().any(|end| text.ends_with(end)))
+}
+
+/// An error with its cause. Those of hyper say little without it.
+fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+    match error.source() {
+        Some(cause) => format!("{error}: {}", explain(cause)),
+        None if error.to_string().ends_with("user name is empty") => {
+            format!("{error}; set ETCDCTL_USER to NAME:PASSWORD")
+        }
+        None => error.to_string(),
+    }
+}
+
+async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, Failed>>,
+) -> Result<T, Failed> {
+    let done = timeout(limit, work).await;
+    done.unwrap_or_else(|_| Err(format!("no answer within {limit:?}").into()))
+}
+
+/// Starts HTTP/2, within TLS if the endpoint has it.
+#[cfg_attr(
+    not(feature = "tls"),
+    expect(unused_variables, reason = "only TLS has options")
+)]
 async fn start(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    endpoint: &Endpoint,
+    options: &EtcdOptions,
+) -> Result<SendRequest<Full<Bytes>>, Failed> {
+    if !endpoint.uses_tls {
+        return start_http(stream).await;
+    }
+    #[cfg(feature = "tls")]
+    return start_http(super::tls::connect(stream, endpoint.host(), options).await?).await;
+    #[cfg(not(feature = "tls"))]
+    return Err(format!("{}: {}", endpoint.host(), crate::release::NO_TLS).into());
+}
+
+async fn start_http(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> Result<SendRequest<Full<Bytes>>, Failed> {
     let (requests, connection) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
@@ -140,55 +217,55 @@ async fn start(
     Ok(requests)
 }
 
-#[cfg(feature = "tls")]
-async fn over_tls(
-    endpoint: &EtcdEndpoint,
-    host: &str,
-    stream: TcpStream,
-) -> Result<SendRequest<Full<Bytes>>, Failed> {
-    use std::sync::Arc;
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::atomic::{AtomicU32, Ordering};
 
-    use tokio_rustls::rustls::pki_types::pem::{Error, PemObject};
-    use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-    use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+    use hyper::Response;
+    use hyper::body::Incoming;
+    use hyper::server::conn::http2;
+    use hyper::service::service_fn;
+    use tokio::net::UnixListener;
 
-    let unreadable = |file: &PathBuf, error: Error| format!("{}: {error}", file.display());
-    let certificates = |file: &PathBuf| {
-        let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-        all.map_err(|error| unreadable(file, error))
-    };
-    // The system's root certificates are not loaded, so the CA must be given.
-    let ca = endpoint.ca.as_ref().ok_or("https needs --cacert")?;
-    let authorities: Vec<_> = certificates(ca)?;
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities);
-    #[expect(
-        deprecated,
-        reason = "it has no post-quantum key exchange; the alternative is a large C build"
-    )]
-    let provider = Arc::new(crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
-    let mut config = match &endpoint.certificate {
-        Some((certificate, file)) => {
-            let key = PrivateKeyDer::from_pem_file(file).map_err(|error| unreadable(file, error));
-            config.with_client_auth_cert(certificates(certificate)?, key?)?
+    use super::*;
+
+    /// Answers as a member whose tokens last for two requests.
+    async fn serve(listener: UnixListener) {
+        let uses = AtomicU32::new(0);
+        let answer = service_fn(|request: Request<Incoming>| {
+            let mut answer = Response::builder();
+            if request.uri().path().ends_with("Authenticate") {
+                uses.store(0, Ordering::Relaxed);
+                answer = answer.header("grpc-status", "0");
+            } else if uses.fetch_add(1, Ordering::Relaxed) < 2 {
+                answer = answer.header("grpc-status", "0");
+            } else {
+                answer = answer.header("grpc-message", "etcdserver: invalid auth token");
+            }
+            let answer = answer.body(Full::new(frame(&()))).unwrap();
+            std::future::ready(Ok::<_, Infallible>(answer))
+        });
+
+        let stream = TokioIo::new(listener.accept().await.unwrap().0);
+        let server = http2::Builder::new(TokioExecutor::new());
+        let _ = server.serve_connection(stream, answer).await;
+    }
+
+    #[tokio::test]
+    async fn a_client_of_a_unix_socket_logs_in_again_when_its_token_ends() {
+        let home = tempfile::tempdir().unwrap();
+        let socket = home.path().join("etcd");
+        tokio::spawn(serve(UnixListener::bind(&socket).unwrap()));
+
+        let mut options = EtcdOptions::new(vec![format!("unix://{}", socket.display())]);
+        options.login = Some(EtcdLogin::Password {
+            name: "root".into(),
+            password: "secret".into(),
+        });
+        let mut etcd = Connection::open(&options).await.unwrap();
+        for _ in 0..5 {
+            etcd.call::<()>("KV/Range", &()).await.unwrap();
         }
-        None => config.with_no_client_auth(),
-    };
-    // gRPC needs HTTP/2, which a TLS client has to request in the handshake.
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    let name = host.to_owned().try_into()?;
-    start(connector.connect(name, stream).await?).await
-}
-
-#[cfg(not(feature = "tls"))]
-async fn over_tls(
-    _: &EtcdEndpoint,
-    _: &str,
-    _: TcpStream,
-) -> Result<SendRequest<Full<Bytes>>, Failed> {
-    Err(crate::release::NO_TLS.into())
+    }
 }

@@ -8,7 +8,7 @@ use prost::Message;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId, Snapshot};
 
 use super::connection::Connection;
-use super::{EtcdEndpoint, MoveError, Moved, all_keys, count};
+use super::{EtcdOptions, MoveError, Moved, all_keys, count};
 use crate::api::{KeyRange, KeyValue, RequestError, Revision};
 use crate::backup::write_backup;
 use crate::client::backup_file::{BackupWriteError, BackupWriter};
@@ -34,14 +34,14 @@ const PAGE_BYTES: usize = 16 << 20;
 /// # Errors
 /// See [`MoveError`]. No file is left, and etcd is never changed.
 pub async fn from_etcd(
-    endpoint: &EtcdEndpoint,
+    options: &EtcdOptions,
     out: &Path,
     force: bool,
     allow_writes: bool,
 ) -> Result<Moved, MoveError> {
     // First, so that a wrong name costs no time.
     let draft = BackupWriter::create(out, force)?;
-    let etcd = &mut Connection::open(endpoint).await?;
+    let etcd = &mut Connection::open(options).await?;
     let (revision, keys) = count(etcd).await?;
     let mut import = Import::new(revision).map_err(|why| unfit("the revision".into(), &why))?;
     // Leases come first, because the import leaves out a key whose lease it does not know.

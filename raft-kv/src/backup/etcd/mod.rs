@@ -1,17 +1,18 @@
 //! Moves keys and leases from a running etcd into a backup, and from a backup into etcd.
 
 mod connection;
+mod endpoint;
 mod from_etcd;
+#[cfg(feature = "tls")]
+mod tls;
 mod to_etcd;
-
-use std::fmt::Display;
 
 use bytes::Bytes;
 
 use crate::client::backup_file::{BackupError, BackupWriteError};
 use crate::etcd::proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-pub use connection::EtcdEndpoint;
+pub use endpoint::{EtcdLogin, EtcdOptions};
 pub use from_etcd::from_etcd;
 pub use to_etcd::to_etcd;
 
@@ -37,12 +38,15 @@ pub enum MoveError {
     /// An argument is not valid.
     #[error("{0}")]
     Usage(String),
-    /// etcd cannot be reached, or has refused a request.
+    /// No member can be used. Says why, for each of them.
+    #[error("cannot connect to etcd: {0}")]
+    Connect(String),
+    /// The connection was lost, or etcd has refused a request.
     #[error("{url}: {what} failed: {why}")]
     Etcd {
         /// The URL of etcd.
         url: String,
-        /// The step or the gRPC method.
+        /// The gRPC method.
         what: &'static str,
         /// The error.
         why: String,
@@ -85,16 +89,6 @@ pub enum MoveError {
     /// The backup cannot be written.
     #[error(transparent)]
     Writer(#[from] BackupWriteError),
-}
-
-impl MoveError {
-    fn failed(url: &str, what: &'static str, why: impl Display) -> Self {
-        Self::Etcd {
-            url: url.to_owned(),
-            what,
-            why: why.to_string(),
-        }
-    }
 }
 
 /// A request for all keys.

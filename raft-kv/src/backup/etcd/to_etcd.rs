@@ -1,10 +1,10 @@
 //! Copies a backup into a running etcd.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::connection::Connection;
-use super::{EtcdEndpoint, MoveError, Moved, count};
+use super::{EtcdOptions, MoveError, Moved, count};
 use crate::api::{KeyValue, LeaseId};
 use crate::client::backup_file::{Backup, BackupError, BackupState};
 use crate::etcd::proto::etcdserverpb::request_op::Request;
@@ -20,19 +20,22 @@ const BATCH_MAX: (usize, usize) = (128, 1 << 20);
 
 /// Writes the keys and leases of a backup to an empty etcd, in the order in which the keys were
 /// created. They get new revisions. Leases keep their ids, and start again with their full time.
+/// An incremental backup needs its `bases`, the oldest first.
 ///
 /// # Errors
 /// See [`MoveError`]. After [`MoveError::Etcd`], etcd may have a part of the keys.
 pub async fn to_etcd(
     backup: &Path,
-    endpoint: &EtcdEndpoint,
+    bases: &[PathBuf],
+    options: &EtcdOptions,
     allow_lower_revisions: bool,
 ) -> Result<Moved, MoveError> {
-    let BackupState::Store(store) = Backup::read(backup)?.state else {
+    let state = Backup::read_after(Backup::read_chain(bases)?.as_ref(), backup)?.state;
+    let BackupState::Store(store) = state else {
         let why = "it has the state of another program, and no keys";
         return Err(MoveError::Usage(format!("{}: {why}", backup.display())));
     };
-    let etcd = &mut Connection::open(endpoint).await?;
+    let etcd = &mut Connection::open(options).await?;
     let needed = store.revision();
     match count(etcd).await? {
         (_, keys @ 1..) => return Err(MoveError::NotEmpty { keys }),

@@ -1,24 +1,24 @@
 //! `raft-kv from-etcd` and `raft-kv to-etcd`.
 
+use std::fmt;
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use raft_kv::api::{bytes_text, counted};
-use raft_kv::backup::etcd::{EtcdEndpoint, MoveError, Moved, from_etcd, to_etcd};
+use raft_kv::backup::etcd::{EtcdLogin, EtcdOptions, MoveError, Moved, from_etcd, to_etcd};
 use raft_kv::client::backup_file::{BackupError, BackupWriter, is_stdout};
 use raft_kv::node::NodeConfig;
 
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};
 
-/// The variable with the user and the password. It is no flag, because others can see those.
-const LOGIN: &str = "ETCDCTL_USER";
-
 #[derive(Debug, Args)]
 pub(crate) struct FromEtcdFlags {
     #[command(flatten)]
     etcd: EtcdFlags,
-    /// Backup to write: a file, or a pipe such as /dev/stdout
+    /// Backup to write: a file, a pipe, or - for standard output
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
     /// Replace an existing file
@@ -31,21 +31,35 @@ pub(crate) struct FromEtcdFlags {
 
 #[derive(Debug, Args)]
 pub(crate) struct ToEtcdFlags {
-    /// Backup from `raft-cli snapshot save`
+    /// Backup from `raft-cli snapshot save`: a file, a pipe, or - for standard input
     #[arg(value_name = "SNAPSHOT")]
     snapshot: PathBuf,
     #[command(flatten)]
     etcd: EtcdFlags,
+    /// Earlier backup that an incremental SNAPSHOT builds on; repeat it for a chain, the oldest
+    /// first
+    #[arg(long, value_name = "FILE")]
+    base: Vec<PathBuf>,
     /// Go on if etcd has a lower revision than the backup; not for Kubernetes or fencing tokens
     #[arg(long)]
     allow_lower_revisions: bool,
 }
 
-#[derive(Debug, Args)]
+/// The options and variables of `etcdctl` that say how to reach etcd.
+#[derive(Args)]
 struct EtcdFlags {
-    /// Client URL of a member of etcd, such as `https://10.0.0.1:2379`
-    url: String,
-    /// CA of etcd's certificate
+    /// Client URLs of members, such as `https://10.0.0.1:2379`, separated by commas; the first that
+    /// answers is used [default: --endpoints, or 127.0.0.1:2379]
+    urls: Option<String>,
+    /// The same as URLS
+    #[arg(
+        long,
+        value_name = "URLS",
+        env = "ETCDCTL_ENDPOINTS",
+        hide_env_values = true
+    )]
+    endpoints: Option<String>,
+    /// CA of etcd's certificate, or that certificate itself [default: the CAs of the system]
     #[arg(long, value_name = "FILE", env = "ETCDCTL_CACERT")]
     cacert: Option<PathBuf>,
     /// Client certificate for etcd
@@ -54,36 +68,130 @@ struct EtcdFlags {
     /// Key of the client certificate
     #[arg(long, value_name = "FILE", env = "ETCDCTL_KEY", requires = "cert")]
     key: Option<PathBuf>,
+    /// Accept any certificate. An attacker in the network can then read and change all data
+    #[arg(long, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    insecure_skip_tls_verify: Option<bool>,
+    /// With false, use TLS for URLs without a scheme, as the four options before do
+    #[arg(long, env = "ETCDCTL_INSECURE_TRANSPORT", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    insecure_transport: Option<bool>,
+    /// User of etcd. Prefer the variable, because other users of the machine can see arguments
+    #[arg(
+        long,
+        value_name = "NAME[:PASSWORD]",
+        env = "ETCDCTL_USER",
+        hide_env_values = true
+    )]
+    user: Option<String>,
+    /// Password of the user. Prefer the variable
+    #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
+    password: Option<String>,
+    /// Token to send instead of a user. Prefer the variable
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "ETCDCTL_AUTH_JWT_TOKEN",
+        hide_env_values = true
+    )]
+    auth_jwt_token: Option<String>,
+    /// Wait longer than 10s for each member
+    #[arg(long, value_name = "TIME", env = "ETCDCTL_DIAL_TIMEOUT", value_parser = go_duration)]
+    dial_timeout: Option<Duration>,
+    /// Wait longer than 2m for each request
+    #[arg(long, value_name = "TIME", env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = go_duration)]
+    command_timeout: Option<Duration>,
+    /// Not supported
+    #[arg(long, short, env = "ETCDCTL_DISCOVERY_SRV", hide = true)]
+    discovery_srv: Option<String>,
 }
 
-impl EtcdFlags {
-    fn endpoint(self) -> Result<EtcdEndpoint, Failure> {
-        let login = std::env::var(LOGIN).ok().filter(|login| !login.is_empty());
-        let split = |login: String| match login.split_once(':') {
-            Some((name, password)) => Ok((name.to_owned(), password.to_owned())),
-            None => Err(Failure::new(
-                EXIT_USAGE,
-                format!("{LOGIN} is not NAME:PASSWORD"),
-            )),
-        };
-        Ok(EtcdEndpoint {
-            url: self.url,
-            ca: self.cacert,
-            certificate: self.cert.zip(self.key),
-            login: login.map(split).transpose()?,
-        })
+impl fmt::Debug for EtcdFlags {
+    /// Leaves out the secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EtcdFlags").finish_non_exhaustive()
     }
 }
 
+impl EtcdFlags {
+    fn options(self) -> Result<EtcdOptions, Failure> {
+        let login = self.login()?;
+        if self.discovery_srv.is_some() && self.urls.is_none() {
+            let message = "members are not looked up in DNS; give a client URL from `etcdctl member list` as an argument";
+            return Err(Failure::new(EXIT_USAGE, message));
+        }
+        let urls = self.urls.or(self.endpoints);
+        let urls = urls.as_deref().unwrap_or("127.0.0.1:2379");
+        let default = EtcdOptions::new(urls.split(',').map(str::to_owned).collect());
+
+        // Limits that suit one request of etcdctl are too short for a move.
+        let at_least = |least, given: Option<Duration>| given.unwrap_or_default().max(least);
+        Ok(EtcdOptions {
+            ca: self.cacert,
+            certificate: self.cert.zip(self.key),
+            skip_verify: self.insecure_skip_tls_verify == Some(true),
+            prefers_tls: self.insecure_transport == Some(false),
+            login,
+            connect_timeout: at_least(default.connect_timeout, self.dial_timeout),
+            call_timeout: at_least(default.call_timeout, self.command_timeout),
+            ..default
+        })
+    }
+
+    fn login(&self) -> Result<Option<EtcdLogin>, Failure> {
+        if let Some(token) = &self.auth_jwt_token {
+            return Ok(Some(EtcdLogin::Token(token.clone())));
+        }
+        let Some(user) = self.user.as_deref() else {
+            return Ok(None);
+        };
+
+        // With a separate password, the name may have a colon.
+        let separate = self.password.as_deref().map(|password| (user, password));
+        let Some((name, password)) = separate.or_else(|| user.split_once(':')) else {
+            let message = "the user of etcd has no password; set ETCDCTL_PASSWORD";
+            return Err(Failure::new(EXIT_USAGE, message));
+        };
+        Ok(Some(EtcdLogin::Password {
+            name: name.to_owned(),
+            password: password.to_owned(),
+        }))
+    }
+}
+
+/// Reads a duration as etcdctl does, such as `1m30s` or `0.5s`.
+fn go_duration(text: &str) -> Result<Duration, &'static str> {
+    const WRONG: &str = "use a duration such as 500ms, 1.5s or 1m30s";
+    let is_number = |c: char| c.is_ascii_digit() || c == '.';
+    let numbers = text.split(|c| !is_number(c)).filter(|it| !it.is_empty());
+    let mut units = text.split(is_number).filter(|it| !it.is_empty());
+
+    let mut seconds = 0.0;
+    for number in numbers {
+        let unit = match units.next() {
+            Some("h") => 3600.0,
+            Some("m") => 60.0,
+            Some("s") => 1.0,
+            Some("ms") => 0.001,
+            None if number == "0" => 0.0,
+            _ => return Err(WRONG),
+        };
+        seconds += unit * number.parse::<f64>().map_err(|_| WRONG)?;
+    }
+
+    let is_complete = text.starts_with(is_number) && units.next().is_none();
+    let time = Duration::try_from_secs_f64(seconds).ok();
+    time.filter(|_| is_complete).ok_or(WRONG)
+}
+
 pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
-    let (endpoint, out) = (flags.etcd.endpoint()?, &flags.out);
+    let options = flags.etcd.options()?;
+    let out = &flags.out;
     let part = BackupWriter::part_of(out);
     exit_on_signal(move || {
         // This fails if there is no file yet.
         let _ = part.map(std::fs::remove_file);
         "nothing was written, and etcd is unchanged".into()
     })?;
-    let moved = run(from_etcd(&endpoint, out, flags.force, flags.allow_writes))?;
+    let moved = run(from_etcd(&options, out, flags.force, flags.allow_writes))?;
     let mut text = summary(&moved);
     // A restored cluster would refuse new keys at once, or soon.
     if moved.state_bytes > NodeConfig::joining(0, "", "").state_max / 2 {
@@ -103,11 +211,12 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
 }
 
 pub(crate) fn run_to_etcd(flags: ToEtcdFlags) -> Result<(), Failure> {
-    let endpoint = flags.etcd.endpoint()?;
+    let options = flags.etcd.options()?;
     exit_on_signal(|| "etcd may have a part of the keys: start again with a new cluster".into())?;
     let moved = run(to_etcd(
         &flags.snapshot,
-        &endpoint,
+        &flags.base,
+        &options,
         flags.allow_lower_revisions,
     ))?;
     let _ = std::io::stdout().write_all(summary(&moved).as_bytes());
@@ -120,10 +229,10 @@ fn run(moving: impl Future<Output = Result<Moved, MoveError>>) -> Result<Moved, 
     let runtime = runtime.map_err(|error| Failure::new(EXIT_OTHER, error.to_string()))?;
     runtime.block_on(moving).map_err(|error| {
         let status = match &error {
-            MoveError::Usage(_)
-            | MoveError::NotEmpty { .. }
-            | MoveError::LowerRevision { .. }
-            | MoveError::Backup(BackupError::Missing { .. }) => EXIT_USAGE,
+            MoveError::Usage(_) | MoveError::NotEmpty { .. } | MoveError::LowerRevision { .. } => {
+                EXIT_USAGE
+            }
+            MoveError::Backup(error) if error.is_misnamed() => EXIT_USAGE,
             MoveError::Writer(error) if error.is_misnamed() => EXIT_USAGE,
             MoveError::Backup(BackupError::Io { .. }) => EXIT_OTHER,
             MoveError::Backup(_) | MoveError::Unfit { .. } => EXIT_DATA,

@@ -1,0 +1,223 @@
+//! TLS to somebody else's etcd. It accepts what `etcdctl` does, which is more than our own nodes
+//! and clients do: TLS 1.2, keys on the curve P-521, a certificate that is its own CA, and client
+//! certificates of any kind.
+
+mod p521;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{env, fs, io};
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore,
+    SignatureScheme,
+};
+
+use super::connection::Failed;
+use super::endpoint::EtcdOptions;
+
+/// Where Linux distributions, the BSDs and macOS keep the CAs that they trust.
+const SYSTEM_FILES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+const SYSTEM_DIRECTORY: &str = "/etc/ssl/certs";
+
+/// Makes the handshake with a member whose certificate must be for `host`.
+pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    host: &str,
+    options: &EtcdOptions,
+) -> Result<TlsStream<S>, Failed> {
+    let connector = TlsConnector::from(Arc::new(config(options)?));
+    let name = host.to_owned().try_into()?;
+    connector.connect(name, stream).await.map_err(with_advice)
+}
+
+fn with_advice(error: io::Error) -> Failed {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidCertificate(_)) => format!(
+            "{error}; use an address that it names, and give its CA or the certificate itself with --cacert; \
+             or accept any with --insecure-skip-tls-verify"
+        )
+        .into(),
+        _ => error.into(),
+    }
+}
+
+fn config(options: &EtcdOptions) -> Result<ClientConfig, Failed> {
+    #[expect(
+        deprecated,
+        reason = "it has no post-quantum key exchange; the alternative is a large C build"
+    )]
+    let provider = Arc::new(crypto::ring::default_provider());
+    let trusted = match &options.ca {
+        _ if options.skip_verify => None,
+        Some(file) => Some(certificates(file)?),
+        None => Some(system_certificates()),
+    };
+    let verifier = Verifier {
+        trusted,
+        algorithms: p521::added_to(provider.signature_verification_algorithms),
+    };
+
+    let config = ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    let mut config = match &options.certificate {
+        Some((certificate, key)) => {
+            let own = own_certificate(certificate, key, &provider)?;
+            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)))
+        }
+        None => config.with_no_client_auth(),
+    };
+
+    // gRPC needs HTTP/2, which a TLS client has to request in the handshake.
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(config)
+}
+
+/// Loads the certificate of this client. Only etcd judges it: rustls would refuse version 1.
+fn own_certificate(
+    certificate: &Path,
+    key_file: &Path,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, Failed> {
+    let shown = key_file.display();
+    let key = PrivateKeyDer::from_pem_file(key_file).map_err(|why| format!("{shown}: {why}"))?;
+    let loaded = provider.key_provider.load_private_key(key.clone_key());
+    let key = loaded.or_else(|why| p521::signing_key(&key).ok_or(why));
+    let key = key.map_err(|why| format!("{shown}: {why}"))?;
+
+    let own = CertifiedKey::new(certificates(certificate)?, key);
+    if own.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+        return Err(format!("{shown} is not the key of {}", certificate.display()).into());
+    }
+    Ok(own)
+}
+
+fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    match all {
+        Ok(all) if all.is_empty() => Err(format!("{} has no certificate in PEM", file.display())),
+        all => all.map_err(|why| format!("{}: {why}", file.display())),
+    }
+}
+
+/// The CAs of the system. The two variables replace the usual places, as for programs in Go.
+fn system_certificates() -> Vec<CertificateDer<'static>> {
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
+    let mut files = match variable("SSL_CERT_FILE") {
+        Some(file) => vec![PathBuf::from(file)],
+        None => SYSTEM_FILES.map(PathBuf::from).into(),
+    };
+
+    let directories = variable("SSL_CERT_DIR").unwrap_or_else(|| SYSTEM_DIRECTORY.into());
+    for entries in env::split_paths(&directories).flat_map(fs::read_dir) {
+        files.extend(entries.flatten().map(|entry| entry.path()));
+    }
+
+    // Most of these files do not exist on any one system.
+    let readable = files.iter().flat_map(|file| certificates(file));
+    readable.flatten().collect()
+}
+
+/// Checks the certificate of a member.
+#[derive(Debug)]
+struct Verifier {
+    /// CAs, and certificates of members. None to accept everyone: then a signature proves nothing,
+    /// and is not checked either.
+    trusted: Option<Vec<CertificateDer<'static>>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(trusted) = &self.trusted else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted.iter().cloned());
+
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let algorithms = self.algorithms.all;
+        let chain = verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &roots,
+            intermediates,
+            now,
+            algorithms,
+        );
+        match chain {
+            // A certificate that is trusted itself needs no CA, and may be one. rustls checks its
+            // times first, so no other error hides that it has ended.
+            Err(error) if trusted.contains(certificate) && !is_about_time(&error) => {}
+            chain => chain?,
+        }
+
+        verify_server_name(&parsed, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        if self.trusted.is_none() {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        if self.trusted.is_none() {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+fn is_about_time(error: &Error) -> bool {
+    use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+    matches!(
+        error,
+        Error::InvalidCertificate(
+            Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }
+        )
+    )
+}

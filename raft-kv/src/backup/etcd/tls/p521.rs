@@ -1,0 +1,135 @@
+//! Signatures on the curve P-521, which ring lacks. `etcd --auto-tls` creates such keys.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use p521::ecdsa::signature::Signer as _;
+use p521::ecdsa::signature::hazmat::PrehashVerifier;
+use p521::ecdsa::{self, Signature, VerifyingKey};
+use p521::pkcs8::DecodePrivateKey;
+use p521::{FieldBytes, SecretKey};
+use sha2::{Digest, Sha256, Sha384, Sha512};
+use tokio_rustls::rustls::crypto::WebPkiSupportedAlgorithms;
+use tokio_rustls::rustls::pki_types::{
+    AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm, alg_id,
+};
+use tokio_rustls::rustls::sign::{Signer, SigningKey};
+use tokio_rustls::rustls::{Error, SignatureAlgorithm, SignatureScheme};
+
+type Algorithm = &'static dyn SignatureVerificationAlgorithm;
+
+/// Adds the curve to the algorithms of ring.
+pub(super) fn added_to(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
+    // rustls needs lists that are never freed, so they are made only once.
+    static ALGORITHMS: OnceLock<WebPkiSupportedAlgorithms> = OnceLock::new();
+    *ALGORITHMS.get_or_init(|| {
+        let and = |others: &[Algorithm], added: &[Algorithm]| &*[others, added].concat().leak();
+
+        // In TLS 1.2, a scheme names only the hash, and a key on any curve may use it.
+        let schemes = ring.mapping.iter().map(|&(scheme, others)| match scheme {
+            SignatureScheme::ECDSA_NISTP256_SHA256 => (scheme, and(others, &[&Hash::Sha256])),
+            SignatureScheme::ECDSA_NISTP384_SHA384 => (scheme, and(others, &[&Hash::Sha384])),
+            _ => (scheme, others),
+        });
+        // This one comes last, or members with other curves would choose it too.
+        let own = (SCHEME, and(&[], &[&Hash::Sha512]));
+
+        WebPkiSupportedAlgorithms {
+            all: and(ring.all, &[&Hash::Sha256, &Hash::Sha384, &Hash::Sha512]),
+            mapping: schemes.chain([own]).collect::<Vec<_>>().leak(),
+        }
+    })
+}
+
+const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
+
+/// Verifies signatures that were made with this hash.
+#[derive(Debug)]
+enum Hash {
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+impl SignatureVerificationAlgorithm for Hash {
+    fn verify_signature(
+        &self,
+        public_key: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), InvalidSignature> {
+        let hash = match self {
+            Self::Sha256 => Sha256::digest(message).to_vec(),
+            Self::Sha384 => Sha384::digest(message).to_vec(),
+            Self::Sha512 => Sha512::digest(message).to_vec(),
+        };
+        // The library refuses short hashes. Zeros at the start do not change the number.
+        let padded = [vec![0; size_of::<FieldBytes>() - hash.len()], hash].concat();
+
+        let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
+        let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
+        let verified = key.verify_prehash(&padded, &signature);
+        verified.map_err(|_| InvalidSignature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        alg_id::ECDSA_P521
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        match self {
+            Self::Sha256 => alg_id::ECDSA_SHA256,
+            Self::Sha384 => alg_id::ECDSA_SHA384,
+            Self::Sha512 => alg_id::ECDSA_SHA512,
+        }
+    }
+}
+
+/// The key of a client. None if it is not on this curve.
+pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+    let secret = match key {
+        PrivateKeyDer::Pkcs8(key) => SecretKey::from_pkcs8_der(key.secret_pkcs8_der()).ok()?,
+        PrivateKeyDer::Sec1(key) => SecretKey::from_sec1_der(key.secret_sec1_der()).ok()?,
+        _ => return None,
+    };
+    key_of(&secret)
+}
+
+pub(super) fn key_of(secret: &SecretKey) -> Option<Arc<dyn SigningKey>> {
+    let key = ecdsa::SigningKey::from_bytes(&secret.to_bytes()).ok()?;
+    Some(Arc::new(Key(key)))
+}
+
+#[derive(Clone)]
+struct Key(ecdsa::SigningKey);
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Key").finish_non_exhaustive()
+    }
+}
+
+impl SigningKey for Key {
+    fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        if !offered.contains(&SCHEME) {
+            return None;
+        }
+        Some(Box::new(self.clone()))
+    }
+
+    fn algorithm(&self) -> SignatureAlgorithm {
+        SignatureAlgorithm::ECDSA
+    }
+}
+
+impl Signer for Key {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
+        let signature: Result<Signature, _> = self.0.try_sign(message);
+        let signature = signature.map_err(|error| Error::General(error.to_string()))?;
+        Ok(signature.to_der().as_bytes().to_vec())
+    }
+
+    fn scheme(&self) -> SignatureScheme {
+        SCHEME
+    }
+}
