@@ -189,6 +189,28 @@ async fn connections_above_the_limit_get_status_503() {
     .unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_answers_under_the_added_host_names() {
+    let mut nodes = Nodes::new(1);
+    let mut config = nodes.config(1);
+    config.http_hosts = vec!["etcd".into()];
+    let address = nodes.run(config).await;
+    nodes.client().put("k", "v").await.unwrap();
+
+    spawn_blocking(move || {
+        let json = cfg!(feature = "etcd").then_some("POST /v3/maintenance/status");
+        for line in ["GET /metrics"].into_iter().chain(json) {
+            let known = ask(&address, line, "Host: Etcd:2379\r\n");
+            assert_eq!(known.status, 200, "{line}: {}", known.body);
+            let other = ask(&address, line, "Host: etcd.evil.example\r\n");
+            assert_eq!(other.status, 421, "{line}");
+            assert!(other.body.contains("--http-hosts"), "{}", other.body);
+        }
+    })
+    .await
+    .unwrap();
+}
+
 /// Repeats a request until the answer is as wanted.
 pub(crate) async fn until(
     address: &str,

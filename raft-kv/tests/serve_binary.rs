@@ -40,6 +40,15 @@ fn invalid_flags_cause_exit_status_2() {
         ("GOOD --replace-after 25h", "at most 24h"),
         ("GOOD --listen nowhere", "HOST:PORT"),
         ("GOOD --join", "use either --cluster"),
+        ("GOOD --http-hosts etcd,etcd:2379", "without a port"),
+        ("GOOD --quota-backend-bytes=1", "use --state-max"),
+        ("GOOD --name a --cert-file b", "use --tls-dir"),
+        ("GOOD -snapshot-count 1", "use --snapshot-every"),
+        (
+            "GOOD --experimental-compaction-batch-limit=1",
+            "none is needed",
+        ),
+        ("--initial-cluster a=http://a:1", "use --cluster"),
         ("GOOD --audit-keys", "without --audit-log"),
         ("GOOD --snapshot-every 0", "at least 1"),
         ("GOOD --watch-progress-notify-interval 11s", "at most 10s"),
@@ -217,6 +226,30 @@ fn with_variables(variables: &[(&str, &str)]) -> Result<String, String> {
         Some(0) => Ok(String::from_utf8(output.stdout).unwrap()),
         Some(2) => Err(error_of(&output)),
         _ => panic!("{output:?}"),
+    }
+}
+
+#[test]
+fn variables_of_etcd_cause_warnings_without_their_values() {
+    let variables = [
+        ("ETCD_CLIENT_CERT_AUTH", "secret"),
+        ("ETCD_SERVICE_HOST", "10.0.0.1"),
+        ("ETCD_METRICS_PORT", "2381"),
+        ("ETCD_NAME", ""),
+    ];
+    let home = tempfile::tempdir().unwrap();
+    let mut serve = command();
+    serve.args(alone(home.path(), port())).envs(variables);
+    let node = Node::spawn(&mut serve);
+    let warning = node.says("ETCD_CLIENT_CERT_AUTH is ignored");
+    assert!(warning.contains("--tls-dir"), "{warning}");
+
+    // These fail, because they have only the variables of etcd.
+    for verb in ["serve", "check-config"] {
+        let output = command().arg(verb).envs(variables).output().unwrap();
+        let said = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(said.matches("ETCD_").count(), 1, "{said}");
+        assert!(!said.contains("secret"), "{said}");
     }
 }
 

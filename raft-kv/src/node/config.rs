@@ -1,7 +1,7 @@
 //! The settings of a node.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -52,7 +52,8 @@ pub(crate) fn millis(ticks: u64) -> u64 {
 pub struct NodeConfig {
     /// Id of this node, at least 1.
     pub id: u64,
-    /// Address to listen on, as `host:port`.
+    /// Address to listen on, as `host:port`. `[::]` means all addresses, also of IPv4, and also on
+    /// a machine without IPv6.
     pub listen: String,
     /// Directory for the log and the snapshots. It is created if it does not exist. No other node
     /// may use it.
@@ -65,6 +66,9 @@ pub struct NodeConfig {
     /// Address at which the other nodes reach this one, as `host:port`. The default is `listen`.
     /// They try it when the node does not answer at its address in the membership.
     pub advertise: Option<String>,
+    /// Further host names under which HTTP requests are answered. Without them, only IP addresses,
+    /// `localhost`, and the names of members and of the certificate are, against DNS rebinding.
+    pub http_hosts: Vec<String>,
     /// Wait until a leader adds this node to its cluster, instead of bootstrapping one. Only used
     /// while the data directory is new, and never together with `cluster`.
     pub join: bool,
@@ -197,6 +201,9 @@ pub enum NodeConfigError {
     /// The certificates cannot be used.
     #[error("`tls_dir`: {0}")]
     Tls(String),
+    /// A host name is invalid.
+    #[error("`http_hosts`: {0:?} is not a host name; give each name in full, without a port")]
+    HttpHost(String),
     /// An address is invalid.
     #[error("`{field}`: {error}")]
     Address {
@@ -242,6 +249,7 @@ impl NodeConfig {
             data_dir: data_dir.into(),
             cluster,
             advertise: None,
+            http_hosts: Vec::new(),
             join: false,
             election_timeout: Duration::from_secs(1),
             heartbeat: Duration::from_millis(100),
@@ -322,6 +330,9 @@ impl NodeConfig {
         for (field, address) in addresses.chain([("listen", &self.listen)]) {
             check_address(address).map_err(|error| NodeConfigError::Address { field, error })?;
         }
+        if let Some(host) = self.http_hosts.iter().find(|host| !is_host_name(host)) {
+            return Err(NodeConfigError::HttpHost(host.clone()));
+        }
         if self.join && !self.cluster.is_empty() {
             return Err(NodeConfigError::FoundAndJoin);
         }
@@ -371,6 +382,11 @@ pub(crate) fn check_address(address: &str) -> Result<(), AddressError> {
     }
 }
 
+fn is_host_name(host: &str) -> bool {
+    let fits = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    !host.is_empty() && host.chars().all(fits)
+}
+
 fn ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
     let error = NodeConfigError::Time { field, given };
     let millis = given.as_millis();
@@ -384,12 +400,10 @@ fn ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
 
 /// The address at which this process reaches its own listener.
 pub(crate) fn reachable(mut address: SocketAddr) -> SocketAddr {
-    // `0.0.0.0` and `::` mean all addresses. Nothing can connect to them.
+    // `0.0.0.0` and `::` mean all addresses. Nothing can connect to them. Both include IPv4, and
+    // `::1` may be turned off.
     if address.ip().is_unspecified() {
-        address.set_ip(match address {
-            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-        });
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     address
 }

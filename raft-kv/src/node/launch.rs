@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, SyncSender};
 
@@ -351,7 +351,7 @@ fn etcd(config: &NodeConfig, dialer: &Dialer, clients: &LocalClients) -> http::E
     let endpoints = std::iter::once(own).chain(others.map(|(_, address)| address.clone()));
     let (handshake, security) = (dialer.handshake.clone(), clients.security.clone());
     http::Etcd::new(
-        config.id,
+        config,
         endpoints.collect(),
         handshake,
         security,
@@ -412,16 +412,6 @@ fn dialer(
 /// Others can reach the address, and there is no TLS. The inner error means that the address cannot
 /// be used. [`listen`] reports it, after any problem with the data directory.
 async fn bind(config: &NodeConfig) -> Result<io::Result<TcpSocket>, NodeConfigError> {
-    let reserve = |address| {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        // Otherwise, a node could not start again while connections of the last start linger.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        Ok((socket.local_addr()?, socket))
-    };
     let found = match lookup_host(&config.listen).await {
         Ok(found) => found,
         Err(error) => return Ok(Err(error)),
@@ -436,6 +426,27 @@ async fn bind(config: &NodeConfig) -> Result<io::Result<TcpSocket>, NodeConfigEr
         }
     }
     Ok(result.map(|(_, socket)| socket))
+}
+
+/// Binds a socket. Returns its address too, which has the real port.
+fn reserve(address: SocketAddr) -> io::Result<(SocketAddr, TcpSocket)> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        // `[::]` means all addresses on every machine, so that one configuration suits all.
+        SocketAddr::V6(_) if address.ip().is_unspecified() => {
+            let Ok(socket) = TcpSocket::new_v6() else {
+                return reserve((Ipv4Addr::UNSPECIFIED, address.port()).into());
+            };
+            rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+            socket
+        }
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+
+    // Otherwise, a node could not start again while connections of the last start linger.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok((socket.local_addr()?, socket))
 }
 
 /// Starts to listen. The handshakes run on their own thread.

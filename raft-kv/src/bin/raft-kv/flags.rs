@@ -58,8 +58,8 @@ pub(crate) enum Verb {
     /// Create a backup from a running etcd
     ///
     /// Stop all programs that write to etcd first. Keys keep their revisions, and leases their ids.
-    /// Create a new cluster from the file with `raft-kv restore`. To log in to etcd, set
-    /// ETCDCTL_USER to NAME:PASSWORD.
+    /// Create a new cluster from the file with `raft-kv restore`. The options and variables for the
+    /// connection are those of etcdctl.
     ///
     /// Exit status: 0 done; 2 wrong usage; 3 a key or a lease exceeds a limit; 1 other error; 128+N
     /// stopped by signal N.
@@ -67,8 +67,8 @@ pub(crate) enum Verb {
     FromEtcd(crate::move_etcd::FromEtcdFlags),
     /// Copy a backup into a running, empty etcd
     ///
-    /// Keys get new revisions, in the order in which they were created. Leases keep their ids. To
-    /// log in to etcd, set ETCDCTL_USER to NAME:PASSWORD.
+    /// Keys get new revisions, in the order in which they were created. Leases keep their ids. The
+    /// options and variables for the connection are those of etcdctl.
     ///
     /// Exit status: 0 done; 2 wrong usage, or etcd has keys or a lower revision; 3 the backup is
     /// damaged; 1 other error; 128+N stopped by signal N.
@@ -91,7 +91,7 @@ pub(crate) enum Verb {
 #[derive(Debug, Args)]
 pub(crate) struct RestoreFlags {
     /// Backup from `raft-cli snapshot save`, `etcdctl snapshot save` at one of these nodes,
-    /// `raft-kv recover` or `raft-kv from-etcd`
+    /// `raft-kv recover` or `raft-kv from-etcd`: a file, a pipe, or - for standard input
     #[arg(value_name = "SNAPSHOT")]
     pub(crate) snapshot: PathBuf,
     /// Earlier backup that an incremental SNAPSHOT builds on; repeat it for a chain, the oldest
@@ -125,7 +125,7 @@ pub(crate) struct RecoverFlags {
     /// Data directories of stopped nodes of one cluster
     #[arg(value_name = "DIR", required = true)]
     pub(crate) dirs: Vec<PathBuf>,
-    /// Backup to write: a file, or a pipe such as /dev/stdout
+    /// Backup to write: a file, a pipe, or - for standard output
     #[arg(long, value_name = "FILE")]
     pub(crate) out: PathBuf,
     /// Replace an existing file
@@ -194,7 +194,7 @@ pub(crate) struct Flags {
     /// Id of this node, at least 1
     #[arg(long, env = "RAFT_KV_ID")]
     pub(crate) id: Option<u64>,
-    /// Address to listen on [default: this node's address in --cluster]
+    /// Address to listen on; `[::]:PORT` means all addresses of IPv4 and IPv6 [default: this node's address in --cluster]
     #[arg(long, value_name = "HOST:PORT", env = "RAFT_KV_LISTEN")]
     pub(crate) listen: Option<String>,
     /// Directory for this node's data; created if it does not exist
@@ -211,6 +211,10 @@ pub(crate) struct Flags {
     /// Address for the other members, if it differs from the one this node listens on
     #[arg(long, value_name = "HOST:PORT", env = "RAFT_KV_ADVERTISE")]
     pub(crate) advertise: Option<String>,
+    /// Further host names under which JSON requests, metrics and the status page are answered, such
+    /// as that of a load balancer
+    #[arg(long, value_name = "HOST,…", env = "RAFT_KV_HTTP_HOSTS")]
+    pub(crate) http_hosts: Option<String>,
     /// Minimum time without a leader before a follower starts an election
     #[arg(long, value_name = "TIME", env = "RAFT_KV_ELECTION_TIMEOUT", default_value_t = Time(defaults().election_timeout))]
     pub(crate) election_timeout: Time,

@@ -6,6 +6,7 @@
 
 mod audit_log;
 mod disaster_recovery;
+mod etcd_options;
 mod flags;
 mod lines;
 mod log;
@@ -20,7 +21,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::thread;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
 use raft_kv::client::command_line::documentation;
 use tokio::signal::unix::{SignalKind, signal};
@@ -87,8 +88,9 @@ fn run() -> Result<(), Failure> {
     let cli = Cli::from_arg_matches(&matches).map_err(|error| wrong_usage(&error))?;
     match cli.verb {
         // The configuration file may set more options.
-        Verb::Serve(_) => serve::serve(Settings::gather()?),
+        Verb::Serve(_) => serve::serve(Settings::gather().inspect_err(|_| warn_about_etcd())?),
         Verb::CheckConfig(_) => {
+            warn_about_etcd();
             let _ = write!(std::io::stdout(), "{}", Settings::gather()?);
             Ok(())
         }
@@ -126,6 +128,32 @@ fn run() -> Result<(), Failure> {
     }
 }
 
+/// Warns about the variables of etcd, where there is no log.
+fn warn_about_etcd() {
+    for warning in etcd_options::warnings() {
+        let _ = writeln!(std::io::stderr(), "warning: {warning}");
+    }
+}
+
+/// The error if the parser has stopped at an unknown option, and there are options of etcd. It
+/// names all of them, also those that the parser has not reached.
+fn about_etcd(error: &clap::Error, command: &str) -> Option<String> {
+    let replaces_etcd = ["raft-kv", "raft-kv serve", "raft-kv check-config"].contains(&command);
+    if error.kind() != ErrorKind::UnknownArgument || !replaces_etcd {
+        return None;
+    }
+
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    // This one may come from the file.
+    let unknown = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    let words: Vec<_> = words.chain(unknown).collect();
+
+    let root = Cli::command();
+    let serve = root.find_subcommand("serve")?;
+    let is_ours = |name: &str| serve.get_arguments().any(|it| it.get_long() == Some(name));
+    etcd_options::refusal(&words, is_ours)
+}
+
 /// Converts an error of the parser to one line and a hint. If help was requested or no command was
 /// given, prints the help and ends the process.
 fn wrong_usage(error: &clap::Error) -> Failure {
@@ -137,6 +165,15 @@ fn wrong_usage(error: &clap::Error) -> Failure {
     ) {
         error.exit();
     }
+
+    let command = command_given();
+    if let Some(message) = about_etcd(error, &command) {
+        return Failure {
+            hint: Some("see `raft-kv serve --help`".into()),
+            ..Failure::new(EXIT_USAGE, message)
+        };
+    }
+
     let text = error.to_string();
     let mut parts = text.split("\n\n");
     let message = parts.next().unwrap_or_default().trim();
@@ -147,7 +184,6 @@ fn wrong_usage(error: &clap::Error) -> Failure {
         .filter_map(|line| line.trim().strip_prefix("tip: "))
         .collect::<Vec<_>>()
         .join("; ");
-    let command = command_given();
     Failure {
         hint: (!hint.is_empty()).then_some(hint),
         ..Failure::new(EXIT_USAGE, format!("{message}; see `{command} --help`"))

@@ -10,8 +10,8 @@ use raft_kv::node::{Exit, NodeConfigError, Server, StartError};
 use raft_kv::store::AUDIT;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
-use tracing::info;
 use tracing::level_filters::LevelFilter;
+use tracing::{info, warn};
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -20,11 +20,15 @@ use tracing_subscriber::{Layer, fmt};
 use crate::flags::{LogFormat, with_options};
 use crate::settings::Settings;
 use crate::systemd::Supervisor;
-use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, stderr};
+use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, etcd_options, stderr};
 
 /// Runs a node until it is told to stop.
 pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
     start_log(&settings)?;
+    for warning in etcd_options::warnings() {
+        warn!("{warning}");
+    }
+
     // With huge pages, the store needs up to 40 % more memory and is not faster. If an old kernel
     // refuses, it only costs memory.
     #[cfg(target_os = "linux")]

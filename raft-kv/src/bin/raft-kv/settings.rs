@@ -120,12 +120,14 @@ fn node(flags: Flags) -> Result<NodeConfig, Failure> {
         return Err(missing(&flags));
     };
     let cluster = flags.cluster.unwrap_or_default().0;
+    let hosts = flags.http_hosts.iter().flat_map(|hosts| hosts.split(','));
     let default = NodeConfig::new(id, data_dir, cluster);
     Ok(NodeConfig {
         // Without --listen, the node listens on its own address in --cluster.
         listen: flags.listen.unwrap_or_else(|| default.listen.clone()),
         join: flags.join,
         advertise: flags.advertise,
+        http_hosts: hosts.map(|host| host.trim().to_owned()).collect(),
         election_timeout: flags.election_timeout.0,
         heartbeat: flags.heartbeat.0,
         replace_after: flags.replace_after.0,

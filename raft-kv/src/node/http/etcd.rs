@@ -26,6 +26,7 @@ use crate::client::Options;
 use crate::etcd::{
     Body, ClientConnection, FairIo, FrontEnd, Groups, Identity, Login, PasswordSalt,
 };
+use crate::node::config::NodeConfig;
 use crate::node::handshake::HandshakePolicy;
 use crate::node::security::NodeSecurity;
 
@@ -49,6 +50,7 @@ const UNREAD_MAX: u32 = 256 << 10;
 /// The etcd API of a node that runs the key-value store.
 pub(crate) struct Etcd {
     node: u64,
+    added_hosts: Vec<String>,
     /// The addresses of the cluster, with this node first.
     endpoints: Vec<String>,
     handshake: Arc<HandshakePolicy>,
@@ -64,7 +66,7 @@ impl Etcd {
     /// `endpoints` are the addresses of the cluster, with this node first. `connections_max` is the
     /// limit on open connections of etcd's clients.
     pub(crate) fn new(
-        node: u64,
+        config: &NodeConfig,
         endpoints: Vec<String>,
         handshake: Arc<HandshakePolicy>,
         security: Arc<NodeSecurity>,
@@ -73,7 +75,8 @@ impl Etcd {
         connections_max: usize,
     ) -> Self {
         Self {
-            node,
+            node: config.id,
+            added_hosts: config.http_hosts.clone(),
             endpoints,
             handshake,
             security,
@@ -97,6 +100,7 @@ impl Etcd {
         let hosts = KnownHosts {
             handshake: handshake.clone(),
             security: security(),
+            added: self.added_hosts.clone(),
         };
         let users = handshake.clone();
         // Functions, because the answers change while the node runs, and the etcd API does not know

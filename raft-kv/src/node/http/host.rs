@@ -17,11 +17,13 @@ use crate::node::security::NodeSecurity;
 pub(super) struct KnownHosts {
     pub(super) handshake: Arc<HandshakePolicy>,
     pub(super) security: Arc<NodeSecurity>,
+    /// The names that the operator has added.
+    pub(super) added: Vec<String>,
 }
 
 impl KnownHosts {
-    /// Whether a request is for an IP address, `localhost`, the host name of a member, or a name in
-    /// the certificate of this node.
+    /// Whether a request is for an IP address, `localhost`, the host name of a member, a name in
+    /// the certificate of this node, or an added one.
     pub(super) fn knows(&self, target: &Uri, headers: &HeaderMap) -> bool {
         let named = headers.get(header::HOST);
         let named = named.and_then(|host| Authority::try_from(host.as_bytes()).ok());
@@ -35,5 +37,9 @@ impl KnownHosts {
             || host.eq_ignore_ascii_case("localhost")
             || self.handshake.knows_host(host)
             || self.security.is_named(host)
+            || self
+                .added
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(host))
     }
 }

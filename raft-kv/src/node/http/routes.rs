@@ -51,7 +51,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; scr
     form-action 'none'; frame-ancestors 'none'";
 
 pub(super) const UNKNOWN_HOST: &str = "unknown host name: use the IP address, localhost, the host name of a member, or a name in \
-    the certificate of this node";
+    the certificate of this node; or start the node with --http-hosts NAME";
 
 pub(super) type HttpResponse = Response<Full<Bytes>>;
 
@@ -110,6 +110,7 @@ impl Site {
             hosts: KnownHosts {
                 handshake: handshake.clone(),
                 security: node_security.clone(),
+                added: config.http_hosts.clone(),
             },
             send,
             liveness,

@@ -79,7 +79,7 @@ impl Server {
             }
         };
         let etcd = Etcd::new(
-            1,
+            &config,
             vec![address.clone()],
             handshake.clone(),
             node_security.clone(),
