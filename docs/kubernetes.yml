@@ -5,6 +5,7 @@ metadata:
   name: raft-kv
 spec:
   clusterIP: None
+  ipFamilyPolicy: PreferDualStack
   # The nodes must find each other before any of them is ready.
   publishNotReadyAddresses: true
   selector:
@@ -51,9 +52,10 @@ spec:
       containers:
         - name: raft-kv
           image: raft-kv:0.1.0
+          # `[::]` means all addresses of IPv4 and IPv6, and also works on hosts without IPv6.
           args:
             - serve
-            - --listen=0.0.0.0:7101
+            - --listen=[::]:7101
             - --data-dir=/data/node
             - --tls-dir=/tls
             - --cluster=1=raft-kv-1.raft-kv:7101,2=raft-kv-2.raft-kv:7101,3=raft-kv-3.raft-kv:7101
@@ -64,6 +66,22 @@ spec:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
           ports:
             - containerPort: 7101
+          # Enough for a million keys; see "Disk and memory" in docs/operations.md. A node does not
+          # adapt to this limit. The processor has none, because a throttled leader delays everyone.
+          resources:
+            requests:
+              cpu: 500m
+              memory: 1Gi
+            limits:
+              memory: 4Gi
+          # The port opens when the state is loaded. A restart would only begin again, so wait an hour.
+          startupProbe:
+            httpGet:
+              path: /livez
+              port: 7101
+              scheme: HTTPS
+            periodSeconds: 2
+            failureThreshold: 1800
           livenessProbe:
             httpGet:
               path: /livez

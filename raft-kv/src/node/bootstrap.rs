@@ -66,8 +66,10 @@ pub enum BootstrapError {
     #[error(
         "node {} belongs to cluster {cluster} with incarnation {:x}, but this data directory has incarnation {:x}: the original \
          directory was lost or replaced, and a new one cannot vote under the old identity. Use the original directory. If it is \
-         lost, start this node with --join instead of --cluster, then run: raft-cli member add {} HOST:PORT",
-        .member.node, .member.incarnation.0, .here.0, .member.node
+         lost, start this node with --join instead of --cluster, then run: raft-cli member add {} HOST:PORT. If its options \
+         cannot change, as in a StatefulSet, run `raft-cli member remove {}` and `raft-cli member add {} HOST:PORT --voter`, \
+         and start it again",
+        .member.node, .member.incarnation.0, .here.0, .member.node, .member.node, .member.node
     )]
     OtherIncarnation {
         /// The existing cluster.
@@ -92,8 +94,8 @@ pub enum BootstrapError {
     },
     /// The cluster exists, and this node does not belong to it.
     #[error(
-        "node {node} is not a member of cluster {cluster}: check --id and --cluster, or start it with --join instead of --cluster, then \
-         run: raft-cli member add {node} HOST:PORT"
+        "node {node} is not a member of cluster {cluster}: check --id and --cluster, or run `raft-cli member add {node} HOST:PORT`, \
+         and start it again"
     )]
     NotAMember {
         /// The existing cluster.

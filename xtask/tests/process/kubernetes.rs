@@ -8,10 +8,10 @@ use xtask::cargo::workspace_root;
 
 use crate::harness::{alone, binaries};
 
-/// Runs three nodes with the arguments in `$arguments`, then gives all of them new addresses.
-/// Every process ends with the script.
+/// Runs three nodes with the arguments in `$arguments`, then gives all of them new addresses, of
+/// IPv6 if this machine has it. At last, one loses its volume. Every process ends with the script.
 const PODS: &str = r#"
-set -eu
+set -euf
 mount --bind "$folder/hosts" /etc/hosts
 mount -t tmpfs none /run
 ip link add pods type bridge
@@ -22,19 +22,19 @@ for id in 1 2 3; do
   ip link add "pod$id" type veth peer name eth0 netns "pod$id"
   ip link set "pod$id" master pods up
 done
-# Pod 2 gets the address 10.0.NETWORK.2.
+# With the arguments 10.0.1. and /16, pod 2 gets the address 10.0.1.2.
 use_network() {
   for id in 1 2 3; do
     ip -n "pod$id" address flush dev eth0
-    ip -n "pod$id" address add "10.0.$1.$id/16" dev eth0
+    ip -n "pod$id" address add "$1$id$2" ${3-} dev eth0
     ip -n "pod$id" link set eth0 up
-    echo "10.0.$1.$id raft-kv-$id.raft-kv"
+    echo "$1$id raft-kv-$id.raft-kv"
   done > "$folder/hosts"
 }
 check_probes() {
   for id in 1 2 3; do
-    timeout 60 sh -c "until curl -skf -m 1 https://10.0.$1.$id:7101$ready; do sleep 0.1; done"
-    curl -skf -m 10 "https://10.0.$1.$id:7101$live"
+    timeout 60 sh -c "until curl -skf -m 1 https://raft-kv-$id.raft-kv:7101$ready; do sleep 0.1; done"
+    curl -skf -m 10 "https://raft-kv-$id.raft-kv:7101$live"
   done
 }
 # Every node has the same secret, with the mode that the example gives it.
@@ -42,21 +42,38 @@ check_probes() {
 "$client" certs node '*' --dir "$folder/certs"
 "$client" certs client admin --dir "$folder/certs"
 chmod 440 "$folder/certs/node-any/tls.key"
-use_network 1
+use_network 10.0.1. /16
+pod() {
+  RAFT_KV_ID=$1 exec nsenter --net="/run/netns/pod$1" \
+    "$server" ${arguments//=\//=$folder/$1/} 2>> "$folder/log$1"
+}
 for id in 1 2 3; do
   mkdir -p "$folder/$id/data"
   ln -s "$folder/certs/node-any" "$folder/$id/tls"
-  RAFT_KV_ID=$id nsenter --net="/run/netns/pod$id" \
-    "$server" ${arguments//=\//=$folder/$id/} 2> "$folder/log$id" &
+  pod $id &
 done
 export RAFT_TLS_DIR="$folder/certs/admin"
 export RAFT_ENDPOINTS=raft-kv-1.raft-kv:7101,raft-kv-2.raft-kv:7101,raft-kv-3.raft-kv:7101
-check_probes 1
+check_probes
 "$client" --timeout 60s put old 1
-use_network 2
+if ip address add fd00::ff/64 nodad dev pods; then
+  use_network fd00:: /64 nodad
+else
+  use_network 10.0.2. /16
+fi
 "$client" --timeout 60s put new 2
-check_probes 2
+check_probes
 test "$("$client" --timeout 60s get old)" = 1
+# The steps of the guide and of the error, without a change of the arguments.
+kill $!
+wait $!
+rm -r "$folder/3/data/node"
+(pod 3) || test $? = 3
+grep -q "raft-cli member remove 3" "$folder/log3"
+"$client" --timeout 60s member remove 3
+"$client" --timeout 60s member add 3 raft-kv-3.raft-kv:7101 --voter
+pod 3 &
+check_probes
 "#;
 
 /// Whether this command succeeds, which the test needs. Many containers forbid network namespaces,
@@ -88,11 +105,12 @@ fn the_nodes_of_the_example_form_a_cluster_and_survive_new_addresses() {
         .collect();
     assert_eq!(arguments[0], "serve");
     // Kubernetes does not check the certificate.
-    assert_eq!(lines().filter(|line| *line == "scheme: HTTPS").count(), 2);
+    assert_eq!(lines().filter(|line| *line == "scheme: HTTPS").count(), 3);
     let probe = |name: &str| {
         let mut probe = lines().skip_while(|line| *line != name);
         probe.find_map(|line| line.strip_prefix("path: ")).unwrap()
     };
+    assert_eq!(probe("startupProbe:"), probe("livenessProbe:"));
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("hosts"), "").unwrap();
     let binaries = binaries();
