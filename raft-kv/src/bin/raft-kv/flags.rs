@@ -194,7 +194,8 @@ pub(crate) struct Flags {
     /// Id of this node, at least 1
     #[arg(long, env = "RAFT_KV_ID")]
     pub(crate) id: Option<u64>,
-    /// Address to listen on; `[::]:PORT` means all addresses of IPv4 and IPv6 [default: this node's address in --cluster]
+    /// Address to listen on; `[::]:PORT` means all addresses of IPv4 and IPv6 [default: this node's
+    /// address in --cluster]
     #[arg(long, value_name = "HOST:PORT", env = "RAFT_KV_LISTEN")]
     pub(crate) listen: Option<String>,
     /// Directory for this node's data; created if it does not exist
