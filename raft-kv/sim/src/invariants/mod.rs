@@ -21,7 +21,7 @@
 //! | I15 | Each write is applied at most once |
 //! | I16 | A lock has one holder, and fencing tokens increase. If another client changes the holder's key, the holder believes that it has the lock only until it receives the event. A lease lasts its full time, and expires if no client renews it |
 //! | I17 | A watcher receives every change once and in order |
-//! | I18 | A leader takes no requests while its disk has too much to write. Long reads leave time for other events |
+//! | I18 | A leader accepts no writes while its disk has too much to write. Long reads leave time for other events |
 //! | I19 | Every client operation ends, and a node answers every request that it took |
 //! | I20 | A repaired data directory has all that the node acknowledged, or claims it. The node does not vote again in a term |
 //! | I21 | A user learns and does only what the access document allows, also while an admin changes it |

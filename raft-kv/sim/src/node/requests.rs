@@ -47,17 +47,22 @@ impl<A: App> World<A> {
         let commands = waiting.filter(|record| record.kind == COMMAND);
         let bytes: usize = commands.map(|record| record.payload.len()).sum();
         let limit = self.setup.tuning.backlog_bytes_max;
-        if !writes.is_empty() && led && !process.replica.is_shutting_down() && bytes >= limit {
+
+        process.taken.taken += (writes.len() + reads.len()) as u64;
+        let open_before = process.replica.open_requests();
+        process.replica.write(writes);
+        // A leader that stops, or whose disk hangs, takes writes only to refuse them.
+        let has_accepted = process.replica.open_requests() > open_before;
+        if has_accepted && led && bytes >= limit {
             return Err(Violation {
-                invariant: "I18 a leader takes no requests while its disk is behind",
+                invariant: "I18 a leader accepts no writes while its disk is behind",
                 what: format!(
-                    "node {} takes requests while {bytes} bytes wait for its disk; the limit is {limit}",
+                    "node {} accepts writes while {bytes} bytes wait for its disk; the limit is {limit}",
                     host + 1
                 ),
             });
         }
-        process.taken.taken += (writes.len() + reads.len()) as u64;
-        process.replica.write(writes);
+
         process.replica.read(reads);
         Ok(std::mem::take(&mut process.inbox.statuses))
     }

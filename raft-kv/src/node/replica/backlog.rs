@@ -14,6 +14,8 @@ pub(super) struct Backlog {
     /// The number and the bytes of each, oldest first.
     jobs: VecDeque<(JobId, usize)>,
     bytes: usize,
+    /// See [`Replica::is_stalled`].
+    is_stalled: bool,
 }
 
 impl Backlog {
@@ -56,9 +58,17 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             && (self.is_log_busy() || !self.unapplied.is_empty() || self.history.is_behind())
     }
 
-    /// Whether this node still leads, although its disk hangs and it has a backlog.
+    /// Whether this node still leads, although its disk hangs and it has a backlog. Then it takes
+    /// requests, but refuses writes. This stays the same during a round, because the disk may
+    /// answer after the requests were taken, and leave most of the backlog.
     pub(super) fn is_stalled(&self) -> bool {
-        self.has_backlog() && self.raft().is_some_and(Raft::is_disk_stalled)
+        self.backlog.is_stalled
+    }
+
+    /// Call it at the end of a round.
+    pub(super) fn note_stall(&mut self) {
+        self.backlog.is_stalled =
+            self.has_backlog() && self.raft().is_some_and(Raft::is_disk_stalled);
     }
 
     /// Sets for how many ticks a disk operation has held up requests without any progress. See

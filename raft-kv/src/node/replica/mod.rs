@@ -378,6 +378,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return self.next_action();
         }
         self.unapplied.end_round();
+        self.note_stall();
         // The next round takes them before it passes the time. A blocked or stalled leader renews
         // no lease.
         self.took_requests |= self.takes_requests() && !self.is_blocked() && !self.is_stalled();
