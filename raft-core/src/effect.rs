@@ -190,8 +190,8 @@ pub enum Event {
     MemberSlow {
         /// The slow member.
         node: NodeId,
-        /// What it has reported last.
-        delays: crate::Delays,
+        /// What it waits for.
+        why: crate::Slowness,
     },
     /// A member of an [`Event::MemberSlow`] is no longer slow, or no longer answers.
     MemberNoLongerSlow {

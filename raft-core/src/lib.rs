@@ -185,6 +185,7 @@ mod snapshot;
 mod start;
 mod status;
 mod step;
+mod succession;
 #[cfg(feature = "test-hooks")]
 #[doc(hidden)]
 pub mod test_hooks;
@@ -208,10 +209,11 @@ pub use membership_change::{ChangeStep, MemberRole, MembershipChange};
 pub use message::{AppendResult, Envelope, Message, RequestId, Sender};
 pub use raft::Raft;
 pub use role::RoleName;
-pub use slow_members::Delays;
+pub use slow_members::{Delays, ProcessorWait, Slowness};
 pub use snapshot::Snapshot;
 pub use start::Recovered;
 pub use status::{PeerState, PeerStatus, Status};
+pub use succession::SlowLeader;
 pub use types::{
     Boot, ClusterId, HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term,
 };

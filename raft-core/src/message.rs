@@ -5,6 +5,7 @@ use core::fmt;
 use crate::entries::Entries;
 use crate::slow_members::Delays;
 use crate::snapshot::Snapshot;
+use crate::succession::SlowLeader;
 use crate::types::{Boot, ClusterId, Index, LogId, MemberId, Term};
 
 /// The sender of an envelope.
@@ -171,8 +172,8 @@ pub enum Message {
         /// Identifies this request. It is valid until the target receives a later request of the
         /// leader.
         id: RequestId,
-        /// Whether the leader is much slower than a majority.
-        slow: bool,
+        /// Set if the leader is much slower than a majority.
+        slow: Option<SlowLeader>,
     },
 }
 

@@ -23,6 +23,7 @@ use crate::role::{Leadership, OpenProposal, Role, RoleName};
 use crate::slow_members::Delays;
 use crate::small_map::SmallMap;
 use crate::snapshot::Snapshots;
+use crate::succession::Succession;
 use crate::transfer::Attempt;
 use crate::types::{
     Boot, HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term,
@@ -70,8 +71,8 @@ pub struct Raft {
     pub(crate) unusable: bool,
     /// How long this node waits for its machine.
     pub(crate) delays: Delays,
-    /// Until this time, being slow is no reason for this node to transfer leadership.
-    pub(crate) keeps_leading_until: u64,
+    /// Set if this node has last taken over from a slow leader.
+    pub(crate) succession: Option<Succession>,
     /// This node's last attempts to transfer leadership to members that have not led since.
     pub(crate) transfer_attempts: SmallMap<MemberId, Attempt>,
     /// The last append in this term whose commands were rejected because the disk is full.
@@ -115,6 +116,7 @@ impl Raft {
                     .push(Effect::Event(Event::Paused { elapsed_ticks }));
             }
             raft.now += u64::from(elapsed_ticks.min(raft.config.heartbeat_ticks));
+            raft.count_slow_ticks(elapsed_ticks);
             raft.on_tick();
         });
     }

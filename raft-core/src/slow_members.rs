@@ -8,108 +8,150 @@
 //!
 //! - Members are compared with each other. If all are equally slow, none counts as slow.
 //! - A member must be slow without a break for some time. Short disturbances change nothing.
-//! - The successor of a slow leader stays for a long time, even if it becomes slow too. A leader
-//!   has more work than its followers. If that work makes it slow, as with a quota on processor
-//!   time, leadership would otherwise move in circles.
+//! - Leadership stops moving if that does not help. See [`crate::succession`].
 
 use alloc::vec::Vec;
 
+use crate::config::StateMachineKind;
 use crate::effect::{Effect, Event};
 use crate::quorum::{self, Tally};
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, NodeId};
 
-/// A node is much slower than another one if its delays are this many times as long, and longer by
-/// [`DIFFERENCE_MICROS_MIN`].
-const FACTOR: u64 = 3;
+/// For how many election timeouts a member must be slow.
+const PATIENCE_TIMEOUTS: u64 = 3;
 
-/// The delays of healthy machines differ by less than this.
-const DIFFERENCE_MICROS_MIN: u64 = 20_000;
+/// Without writes, the time of a sync is not measured again, and a rate says nothing. So both count
+/// only after this many committed entries.
+pub(crate) const ENTRIES_MIN: u64 = 10;
 
-/// A disk counts as slow only if it stays so while this many entries are committed. Without writes,
-/// the time of a sync is not measured again.
-const ENTRIES_MIN: u64 = 10;
-
-/// For how many election timeouts the successor of a slow leader stays: half an hour by default.
-const STAY_TIMEOUTS: u64 = 1_800;
-
-/// How long a node typically waits for its machine. See [`Raft::set_delays`].
+/// How long a node waits for its machine. See [`Raft::set_delays`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Delays {
-    /// The time to write and sync the log, in microseconds. None if it was not measured recently.
+    /// The typical time to write and sync the log, in microseconds. None if it was not measured
+    /// recently.
     pub sync_micros: Option<u32>,
-    /// How late the process wakes up from a sleep, in microseconds. This is long if it gets too
-    /// little processor time.
-    pub wake_up_micros: u32,
+    /// How much the process waits for a processor.
+    pub processor: ProcessorWait,
 }
 
-impl Delays {
-    /// Whether the disk causes more of the delay than the processor.
-    #[must_use]
-    pub fn is_disk_slower(self) -> bool {
-        self.sync_micros > Some(self.wake_up_micros)
-    }
+/// How much a process has recently been kept from running, in long or in short slices.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ProcessorWait {
+    /// The share of the time in which it could not run. It grows with the load, so it cannot be
+    /// compared between a leader and a follower.
+    pub time_percent: u8,
+    /// How much longer its work took because of that: 100 means twice as long. It is the same for
+    /// busy and for idle processes on one machine.
+    pub slowdown_percent: u16,
+}
 
-    pub(crate) fn total_micros(self) -> u64 {
-        u64::from(self.sync_micros.unwrap_or(0)) + u64::from(self.wake_up_micros)
+impl ProcessorWait {
+    /// Whether this process loses a third of its time, and gets at most two thirds of the other's
+    /// speed.
+    fn is_much_slower_than(self, other: Self) -> bool {
+        let work_time = |wait: Self| 100 + u32::from(wait.slowdown_percent);
+        self.time_percent >= 33 && 2 * work_time(self) >= 3 * work_time(other)
     }
+}
 
-    pub(crate) fn is_much_longer_than(self, other: Self) -> bool {
-        let (own, other) = match self.sync_micros.and(other.sync_micros) {
-            Some(_) => (self.total_micros(), other.total_micros()),
-            // Disks can be compared only if both were measured.
-            None => (self.wake_up_micros.into(), other.wake_up_micros.into()),
-        };
-        own >= FACTOR * other && own >= other + DIFFERENCE_MICROS_MIN
-    }
+/// Why a member is much slower than a majority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Slowness {
+    /// It gets too little processor time.
+    Processor {
+        /// See [`ProcessorWait::time_percent`].
+        time_percent: u8,
+    },
+    /// Its disk is slow.
+    Disk {
+        /// See [`Delays::sync_micros`].
+        sync_micros: u32,
+    },
 }
 
 /// A member that has been much slower than a majority without a break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct SlowMember {
-    /// When the leader noticed it, and the commit index at that time.
-    since: (u64, Index),
-    delays: Delays,
+    why: Slowness,
+    /// How long ago the leader noticed it.
+    ticks: u64,
+    /// The commit index at that time.
+    first_commit: Index,
     /// Whether it has lasted long enough to act on it.
     confirmed: bool,
 }
 
 impl Raft {
-    /// Tells the node how long it typically waits for its disk and its processor. Pass a median of
-    /// recent measurements, whenever it changes. Without this call, no member counts as slow.
+    /// Tells the node how long it has waited for its disk and its processor, in about the last
+    /// second. Without this call, no member counts as slow.
     ///
-    /// A member is slow if its delays are three times as long as those of a majority, and 20 ms
-    /// longer, for one and a half election timeouts. The leader then reports
-    /// [`Event::MemberSlow`]. If it is slow itself, it transfers leadership to a faster voter,
-    /// unless it has taken over from a slow leader within the last 1,800 election timeouts.
+    /// A member is slow if one of these is true for three election timeouts:
+    ///
+    /// - It cannot run for a third of the time, and has at most two thirds of a majority's speed.
+    /// - Its syncs take three times as long as those of a majority, and 20 ms longer. With
+    ///   [`StateMachineKind::OnDisk`], every write waits for the leader's disk, so 1 ms is enough.
+    ///
+    /// The leader then reports [`Event::MemberSlow`]. If it is slow itself, it transfers leadership
+    /// to a faster voter. After two such transfers in a row that did not double the rate of writes,
+    /// the leader stays for 1,800 election timeouts.
     pub fn set_delays(&mut self, delays: Delays) {
         self.delays = delays;
     }
 
-    /// The slow members and their delays. Only the leader knows them.
-    pub fn slow_members(&self) -> impl Iterator<Item = (NodeId, Delays)> {
+    /// The slow members. Only the leader knows them.
+    pub fn slow_members(&self) -> impl Iterator<Item = (NodeId, Slowness)> {
         let all = match &self.role {
             Role::Leader(leadership) => Some(&leadership.slow),
             _ => None,
         };
         let confirmed = all.into_iter().flatten().filter(|(_, slow)| slow.confirmed);
-        confirmed.map(|(node, slow)| (*node, slow.delays))
+        confirmed.map(|(node, slow)| (*node, slow.why))
     }
 
     pub(crate) fn is_slow_leader(&self) -> bool {
         self.slow_members().any(|(node, _)| node == self.me().node)
     }
 
+    /// How many entries this leader has committed per election timeout since it became slow. None
+    /// unless it is slow.
+    pub(crate) fn slow_commit_rate(&self) -> Option<u32> {
+        let Role::Leader(leadership) = &self.role else {
+            return None;
+        };
+        let slow = leadership.slow.get(&self.me().node)?;
+        if !slow.confirmed {
+            return None;
+        }
+
+        let entries = self.commit.0.saturating_sub(slow.first_commit.0);
+        let timeouts = slow.ticks / u64::from(self.config.election_timeout_ticks);
+        Some(u32::try_from(entries / timeouts).unwrap_or(u32::MAX))
+    }
+
+    /// Adds to the time for which members have been slow. Unlike other timers, it includes pauses
+    /// of this process, because most of a slow leader's time may consist of them.
+    pub(crate) fn count_slow_ticks(&mut self, elapsed_ticks: u32) {
+        // A single pause is not enough, however long it is.
+        let ticks = elapsed_ticks.min(self.config.election_timeout_ticks);
+        if let Some(leadership) = self.leadership() {
+            for slow in leadership.slow.values_mut() {
+                slow.ticks += u64::from(ticks);
+            }
+        }
+    }
+
     /// Compares the delays of all members. The leader calls this on each tick.
     pub(crate) fn find_slow_members(&mut self) {
         let members = self.membership().members();
-        let slow_now: Vec<(NodeId, Delays)> = members
-            .filter_map(|(member, _)| Some((member.node, self.delays_of(member.node)?)))
-            .filter(|(_, delays)| self.is_majority_much_faster(*delays))
+        let slow_now: Vec<(NodeId, Slowness)> = members
+            .filter_map(|(member, _)| Some((member.node, self.compare_with_majority(member.node)?)))
             .collect();
         let is_slow_now = |node| slow_now.iter().any(|(slow, _)| *slow == node);
-        let patience = u64::from(self.config.election_timeout_ticks) * 3 / 2;
+        self.judge_succession(is_slow_now(self.me().node));
+
+        let patience = PATIENCE_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
@@ -120,21 +162,69 @@ impl Raft {
             }
             is_slow_now(node)
         });
-        for &(node, delays) in &slow_now {
+
+        for &(node, why) in &slow_now {
             let slow = leadership.slow.entry(node).or_insert(SlowMember {
-                since: (self.now, self.commit),
-                delays,
+                why,
+                ticks: 0,
+                first_commit: self.commit,
                 confirmed: false,
             });
-            slow.delays = delays;
-            let (since, commit) = slow.since;
-            let is_current = !delays.is_disk_slower() || self.commit >= commit.plus(ENTRIES_MIN);
-            if !slow.confirmed && self.now - since >= patience && is_current {
+            slow.why = why;
+
+            let is_current = matches!(why, Slowness::Processor { .. })
+                || self.commit >= slow.first_commit.plus(ENTRIES_MIN);
+            if !slow.confirmed && slow.ticks >= patience && is_current {
                 slow.confirmed = true;
-                let event = Event::MemberSlow { node, delays };
+                let event = Event::MemberSlow { node, why };
                 self.outbox.push(Effect::Event(event));
             }
         }
+    }
+
+    /// Why the node is much slower than a majority at the moment, if it is.
+    fn compare_with_majority(&self, node: NodeId) -> Option<Slowness> {
+        let delays = self.delays_of(node)?;
+        // Fast path: usually it is not even slower than a node without any delay.
+        let ideal = Delays {
+            sync_micros: Some(0),
+            processor: ProcessorWait::default(),
+        };
+        self.compare(delays, ideal)?;
+
+        // A predecessor that is still slow must not keep a slow successor from a third voter.
+        let excused = self.slow_predecessor().filter(|_| node == self.me().node);
+        let why_slower = |other| self.compare(delays, self.delays_of(other)?);
+        let is_faster = |other| Some(why_slower(other).is_some() || excused == Some(other));
+        if quorum::tally(self.membership(), is_faster) != Tally::Won {
+            return None;
+        }
+
+        let mut members = self.membership().members();
+        members.find_map(|(other, _)| why_slower(other.node))
+    }
+
+    /// Why a node with the delays `own` is much slower than one with `other`, if it is.
+    pub(crate) fn compare(&self, own: Delays, other: Delays) -> Option<Slowness> {
+        // The processor comes first. A leader needs it for everything, and a process that lacks it
+        // also measures long syncs.
+        if own.processor.is_much_slower_than(other.processor) {
+            let time_percent = own.processor.time_percent;
+            return Some(Slowness::Processor { time_percent });
+        }
+        if other.processor.is_much_slower_than(own.processor) {
+            return None;
+        }
+
+        let difference_min = match self.config.state_machine {
+            // No client waits for one disk, unless the leader's falls far behind.
+            StateMachineKind::InMemory => 20_000,
+            StateMachineKind::OnDisk => 1_000,
+        };
+        let sync_micros = own.sync_micros?;
+        let other_micros = u64::from(other.sync_micros?);
+        let slow_from = (3 * other_micros).max(other_micros + difference_min);
+        (u64::from(sync_micros) >= slow_from).then_some(Slowness::Disk { sync_micros })
     }
 
     /// The delays of a member. None if it does not answer.
@@ -152,19 +242,5 @@ impl Raft {
             // The leader is not among its peers.
             None => Some(self.delays),
         }
-    }
-
-    fn is_majority_much_faster(&self, delays: Delays) -> bool {
-        let is_faster = |node| Some(delays.is_much_longer_than(self.delays_of(node)?));
-        // Fast path: usually the delays are far too short to matter.
-        delays.total_micros() >= DIFFERENCE_MICROS_MIN
-            && quorum::tally(self.membership(), is_faster) == Tally::Won
-    }
-
-    /// The leader has asked this node to take over. If that leader is `slow`, this node will stay
-    /// for a long time.
-    pub(crate) fn note_takeover(&mut self, slow: bool) {
-        let stay = STAY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
-        self.keeps_leading_until = if slow { self.now + stay } else { 0 };
     }
 }

@@ -264,7 +264,7 @@ impl Raft {
             disk_stall: DiskStall::default(),
             unusable: false,
             delays: Delays::default(),
-            keeps_leading_until: 0,
+            succession: None,
             transfer_attempts: SmallMap::default(),
             rejected_append: None,
             forwarded: ForwardedReads::default(),

@@ -9,6 +9,7 @@ use crate::message::{Message, RequestId};
 use crate::progress::{Mode, Progress};
 use crate::raft::Raft;
 use crate::role::{Leadership, Role};
+use crate::succession::SlowLeader;
 use crate::types::{MemberId, NodeId, Term};
 
 /// After how many election timeouts a leader that cannot serve all requests tries another transfer.
@@ -43,8 +44,8 @@ impl Raft {
     ///
     /// The best voter has answered recently, is open to clients, has free disk space, has all
     /// committed entries, has had no stall of its disk, has not failed to take over, has the
-    /// highest priority, has the shortest [delays](Raft::set_delays), and has the longest log, in
-    /// this order.
+    /// highest priority, is not [slow](Raft::set_delays), has the fastest disk, and has the longest
+    /// log, in this order.
     ///
     /// The leader refuses proposals and membership changes until the target leads, for at most an
     /// election timeout. It still serves reads. If the transfer fails, [`Event::TransferAborted`]
@@ -121,9 +122,12 @@ impl Raft {
                     // After a failure, try each of the others first.
                     core::cmp::Reverse(self.last_attempt(peer.member).map(|last| last.at)),
                     member.map_or(0, |member| member.priority),
+                    !leadership.slow.contains_key(&peer.member.node),
+                    // It may seem fast only because it has less work now.
+                    self.slow_predecessor() != Some(peer.member.node),
                     // A disk that was not measured must not seem to be the fastest.
                     peer.delays.sync_micros.is_some(),
-                    core::cmp::Reverse(peer.delays.total_micros()),
+                    core::cmp::Reverse(peer.delays.sync_micros),
                     peer.match_index,
                     core::cmp::Reverse(peer.member),
                 )
@@ -202,7 +206,7 @@ impl Raft {
     fn send_timeout_now(&mut self, to: MemberId) {
         let number = self.next_number();
         let id = self.request_id(number);
-        let slow = self.is_slow_leader();
+        let slow = self.slow_leader();
         self.send(to, Message::TimeoutNow { id, slow }, None);
     }
 
@@ -224,7 +228,7 @@ impl Raft {
         let is_free = self
             .leadership()
             .is_some_and(|leadership| leadership.transfer.is_none());
-        let slow = self.is_slow_leader() && self.now >= self.keeps_leading_until;
+        let slow = self.is_slow_leader() && !self.must_stay();
         if !is_free || !(self.full || self.unusable || slow) {
             return;
         }
@@ -240,7 +244,7 @@ impl Raft {
             // The target must have none of the problems that this node does not have. Otherwise
             // nodes with different problems would depose each other forever.
             let unusable = peer.unusable.unwrap_or(true);
-            let is_faster = slow && self.delays.is_much_longer_than(peer.delays);
+            let is_faster = slow && self.compare(self.delays, peer.delays).is_some();
             peer.full <= self.full
                 && unusable <= self.unusable
                 && ((peer.full, unusable) != (self.full, self.unusable) || is_faster)
@@ -313,7 +317,13 @@ impl Raft {
 
     /// The leader asks this node to take over. It starts an election without pre-votes, and marks
     /// its requests, so that voters do not refuse them because they still hear the leader.
-    pub(crate) fn on_timeout_now(&mut self, from: MemberId, term: Term, id: RequestId, slow: bool) {
+    pub(crate) fn on_timeout_now(
+        &mut self,
+        from: MemberId,
+        term: Term,
+        id: RequestId,
+        slow: Option<SlowLeader>,
+    ) {
         // A later message of the leader shows that it may have given up the transfer.
         let is_current =
             term == self.term && self.leader == Some(from) && id.number > self.leader_number;
@@ -330,8 +340,8 @@ impl Raft {
             // The requests would have to wait for the disk, and might leave too late.
             && self.pending_writes.state_job().is_none()
         {
-            self.note_takeover(slow);
             self.become_candidate(true);
+            self.note_takeover(from.node, slow);
         }
     }
 }

@@ -20,6 +20,7 @@ mod hostile;
 mod partial_partitions;
 mod properties;
 mod random;
+mod slow_leaders;
 mod slow_links;
 mod tables;
 mod wrong_numbers;

@@ -32,7 +32,7 @@
 //! | `disk-full N`, `has-space N` | the disk of N has no space for commands; it has space again |
 //! | `unusable N`, `usable N` | clients cannot connect to N; they can again |
 //! | `disk-wait N TICKS` | a read of N has made no progress for this long |
-//! | `delays N… [sync=1] [wake-up=0]` | these nodes wait for their disks and processors for this many milliseconds |
+//! | `delays N… [sync=1] [stopped=0]` | a sync of these nodes takes this many milliseconds, and they cannot run for this percentage of the time |
 //! | `slow N`, `snapshot-work N [fails=yes]` | delay the snapshot work of N; take or install one snapshot, or fail to take it |
 //! | `request-snapshot N` | ask N for a snapshot before its next snapshot point |
 //! | `snapshot-interval N TIMES` | multiply the snapshot interval of N by TIMES |
@@ -94,6 +94,7 @@ use std::error::Error;
 use std::fmt::Write as _;
 
 use crate::harness::{Cluster, describe_envelope};
+use crate::slow_leaders::stopped_for;
 use goldenscript::Command;
 use raft_core::{
     Boot, Config, Entry, Envelope, Incarnation, Index, LogId, RequestId, RoleName, Sender,
@@ -311,7 +312,7 @@ impl Script {
                 "none" => None,
                 millis => Some(1000 * parse::<u32>(millis)?),
             },
-            wake_up_micros: 1000 * args.take_key("wake-up").map_or(Ok(0), parse::<u32>)?,
+            processor: stopped_for(args.take_key("stopped").map_or(Ok(0), parse::<u8>)?),
         };
         while let Some(id) = args.next_pos() {
             self.cluster().raft(parse(id)?).set_delays(delays);

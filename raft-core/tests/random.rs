@@ -6,6 +6,7 @@
 //! more of them. F-M2, F-M6, F-M7, F-N1, F-N2, F-P2, F-P14, F-S1, F-S4, F-S12.
 
 use crate::harness::{Checker, Cluster, seeds, short_timeouts};
+use crate::slow_leaders::stopped_for;
 use raft_core::{Envelope, RoleName, SnapshotPolicy};
 
 /// A small random generator: xorshift64*.
@@ -120,7 +121,7 @@ fn disturb(cluster: &mut Cluster, rng: &mut Rng, faults: &Faults, id: u64) {
         cluster.raft(id).set_unusable(unusable);
         cluster.raft(id).set_delays(raft_core::Delays {
             sync_micros: Some(1000),
-            wake_up_micros: 50_000 * u32::from(rng.chance(faults.slow)),
+            processor: stopped_for(if rng.chance(faults.slow) { 90 } else { 0 }),
         });
     }
     if rng.chance(2) {

@@ -119,7 +119,10 @@ fn message() -> impl Strategy<Value = Message> {
                 }),
                 Just(Message::TimeoutNow {
                     id,
-                    slow: id.number % 2 == 1
+                    slow: (id.number % 2 == 1).then_some(raft_core::SlowLeader {
+                        commit_rate: index.0 as u32,
+                        transfers: id.number as u8
+                    })
                 }),
                 Just(Message::NotAMember { id, at: last }),
                 Just(Message::VoteResponse { id, granted }),
@@ -152,7 +155,10 @@ fn message() -> impl Strategy<Value = Message> {
                     stall_ticks: index.0 as u32,
                     delays: raft_core::Delays {
                         sync_micros: (index.0 % 3 == 1).then_some(index.0 as u32),
-                        wake_up_micros: id.number as u32
+                        processor: raft_core::ProcessorWait {
+                            time_percent: index.0 as u8,
+                            slowdown_percent: id.number as u16
+                        }
                     }
                 }),
                 Just(Message::AppendResponse {

@@ -163,7 +163,10 @@ impl Source<'_> {
                 stall_ticks: id.number as u32,
                 delays: raft_core::Delays {
                     sync_micros: u32::MAX.checked_shr((id.number % 40) as u32),
-                    wake_up_micros: u32::MAX >> (id.number % 31),
+                    processor: raft_core::ProcessorWait {
+                        time_percent: u8::MAX >> (id.number % 7),
+                        slowdown_percent: u16::MAX >> (id.number % 15),
+                    },
                 },
             },
             10 => Message::ReadRequest { id },
@@ -185,7 +188,10 @@ impl Source<'_> {
             },
             _ => Message::TimeoutNow {
                 id,
-                slow: id.number % 2 == 1,
+                slow: (id.number % 2 == 1).then_some(raft_core::SlowLeader {
+                    commit_rate: u32::MAX >> (id.number % 31),
+                    transfers: u8::MAX >> (id.number / 2 % 8),
+                }),
             },
         }
     }

@@ -68,7 +68,7 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
             let transfer = if *transfer { " transfer" } else { "" };
             format!("VoteRequest last={last}{transfer}")
         }
-        Message::TimeoutNow { slow: true, .. } => "TimeoutNow slow".into(),
+        Message::TimeoutNow { slow: Some(_), .. } => "TimeoutNow slow".into(),
         Message::TimeoutNow { .. } => "TimeoutNow".into(),
         Message::NotAMember { at, .. } => format!("NotAMember at={at}"),
         Message::VoteResponse { granted, .. } => format!("VoteResponse granted={granted}"),

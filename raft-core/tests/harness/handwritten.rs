@@ -51,7 +51,7 @@ pub fn handwritten(kind: &str, id: RequestId, fields: Fields) -> Option<Message>
         },
         "heartbeat" => Message::HeartbeatRequest { id, commit },
         "vote" => Message::VoteRequest { id, last, transfer },
-        "timeout-now" => Message::TimeoutNow { id, slow: false },
+        "timeout-now" => Message::TimeoutNow { id, slow: None },
         "not-a-member" => Message::NotAMember { id, at: last },
         "read" => Message::ReadRequest { id },
         "read-response" => Message::ReadResponse {

@@ -119,7 +119,10 @@ fn messages(to: &Status, term: Term) -> Vec<Message> {
         },
         Message::TimeoutNow {
             id: newest,
-            slow: true,
+            slow: Some(raft_core::SlowLeader {
+                commit_rate: 0,
+                transfers: 2,
+            }),
         },
     ]
 }

@@ -32,12 +32,12 @@ use super::monitoring::Liveness;
 use super::network::network_with;
 use super::node_loop::{NodeLoop, Parts};
 use super::peers::{Dialer, Peers};
+use super::processor_wait::ProcessorMonitor;
 use super::replica::{Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses};
 use super::security::{NodeSecurity, check_exposure};
 use super::server::admission::MachineKind;
 use super::server::{ClientRead, ClientWrite, LocalClients, Service};
 use super::status::ClusterView;
-use super::wake_up_timer::WakeUpTimer;
 use super::watched_files::WatchedFiles;
 use super::workers::Workers;
 use super::{Exit, NodeMachine, random};
@@ -89,7 +89,7 @@ pub(crate) async fn launch(
     let (inbox, arrivals) = inbox();
     let liveness = Arc::new(Liveness::new());
     let handshakes = HandshakeThread::start().map_err(StartError::Thread)?;
-    let wake_up_timer = WakeUpTimer::start().map_err(StartError::Thread)?;
+    let processor = ProcessorMonitor::start().map_err(StartError::Thread)?;
     let dialer = dialer(&config, &security, &handshake, &handshakes);
     let _ = service.dialer.set(dialer.clone());
     // A node has one port, so the listener passes the connections of HTTP on.
@@ -131,7 +131,7 @@ pub(crate) async fn launch(
         workers,
         restored_state_in,
         repaired: directory.repaired,
-        wake_up_timer,
+        processor,
         port,
         liveness: liveness.clone(),
         view,

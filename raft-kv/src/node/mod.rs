@@ -44,6 +44,7 @@ mod monitoring;
 pub(crate) mod network;
 mod node_loop;
 mod peers;
+mod processor_wait;
 pub mod replica;
 mod replica_state;
 mod security;
@@ -51,7 +52,6 @@ pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 mod unstarted;
-mod wake_up_timer;
 mod watched_files;
 pub(crate) mod workers;
 

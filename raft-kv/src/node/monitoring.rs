@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raft_core::{ClusterId, Delays, NodeId};
+use raft_core::{ClusterId, NodeId, Slowness};
 use raft_log::Counters;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -76,9 +76,9 @@ pub(crate) struct NodeMetrics {
     pub(crate) log: Counters,
     pub(crate) peers: Vec<PeerMetrics>,
     /// On a leader: the members that are much slower than a majority.
-    pub(crate) slow_members: Vec<(NodeId, Delays)>,
-    /// How late the process typically wakes up from a sleep.
-    pub(crate) wake_up_micros: u32,
+    pub(crate) slow_members: Vec<(NodeId, Slowness)>,
+    /// The share of the last second in which the node could not run.
+    pub(crate) processor_wait_percent: u8,
     /// Open connections, by role.
     pub(crate) connections: [(&'static str, u64); 3],
     /// Open connections without TLS.

@@ -99,9 +99,9 @@
 //! | 5 | append request | prev: index 8, term 8; commit 8; count 4 (at most 131,072); *count* rows; payloads |
 //! | 6 | append response | 0, match index 8; or 1, prev 8, hint: index 8, term 8; or 2 for a full disk, match index 8; or 3, like 1, from a node with a claim |
 //! | 7 | heartbeat request | commit 8 |
-//! | 8 | heartbeat response | match index 8; disk full 1: 0 or 1; clients cannot connect 1: 0 or 1; recent stall of the disk, in 10 ms, 4; sync was measured 1: 0 or 1; microseconds of a sync 4, or 0; microseconds of a wake-up 4 |
+//! | 8 | heartbeat response | match index 8; disk full 1: 0 or 1; clients cannot connect 1: 0 or 1; recent stall of the disk, in 10 ms, 4; sync was measured 1: 0 or 1; microseconds of a sync 4, or 0; percent of the time without a processor 1; slowdown in percent 2 |
 //! | 9 | snapshot request | last: index 8, term 8; the membership's entry: index 8, term 8; length 4; membership |
-//! | 10 | timeout now | the leader is slow 1: 0 or 1 |
+//! | 10 | timeout now | the leader is slow 1: 0 or 1; only if it is: entries per election timeout 4, transfers in a row 1 |
 //! | 11 | read request | |
 //! | 12 | read response | 0, then 8 zeros; or 1, index 8 |
 //! | 13 | not a member | the committed membership's entry: index 8, term 8 |

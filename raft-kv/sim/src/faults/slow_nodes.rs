@@ -71,13 +71,13 @@ impl<A: App> World<A> {
             return Ok(());
         };
         self.app.set_resting(false);
-        // The leader may be the successor of a slow one, and then it would stay in any case.
+        // The leader may be the successor of a slow one, and then it might have to stay.
         if let Some(process) = &mut self.hosts[leader].process {
             let _ = process.replica.transfer_leadership(None);
             self.schedule_round(leader);
         }
         // Nodes that have just started do not know their delays yet.
-        if self.run_under_load(&voters, |_| {})?
+        if self.run_under_load(&voters, 8, |_| {})?
             && let Some((leader, voters)) = self.running_voters()
         {
             self.check_leader_changes(leader, &voters)?;
@@ -99,19 +99,21 @@ impl<A: App> World<A> {
         let (least, most) = self.setup.tuning.write;
         // Slow down either the disk or the process. The factor makes an average write take about
         // `DELAY`, so both have the same effect.
-        let (factor, late) = match self.rngs.nodes.bool() {
-            true => (
-                DELAY.div_duration_f64((least + most) / 2) as u32,
-                Duration::ZERO,
-            ),
-            false => (1, DELAY),
+        let is_quota = matches!(slow, Slow::EachLeader);
+        let (factor, late) = if self.rngs.nodes.bool() && !is_quota {
+            let factor = DELAY.div_duration_f64((least + most) / 2) as u32;
+            (factor, Duration::ZERO)
+        } else {
+            (1, DELAY)
         };
+        // Long enough for one transfer more than is right.
+        let timeouts = if is_quota { 12 } else { 8 };
         self.record_fault(format!(
             "slow: {slow:?}, disk times {factor}, {late:?} late"
         ));
         let follower = voters.iter().copied().find(|host| *host != leader);
         let before = self.checks.elections();
-        let has_run = self.run_under_load(voters, |world| {
+        let has_run = self.run_under_load(voters, timeouts, |world| {
             for (id, host) in world.hosts.iter_mut().enumerate() {
                 let is_slow = match slow {
                     Slow::Follower => Some(id) == follower,
@@ -125,15 +127,15 @@ impl<A: App> World<A> {
         })?;
         let (expected, mark) = match slow {
             // Another leader would not be faster, so there must be no election.
-            Slow::Follower | Slow::All => (0, Mark::SlowNodesTolerated),
-            Slow::Leader => (1, Mark::SlowLeaderReplaced),
-            // The successor becomes slow too. It must stay, or leadership would move in circles.
-            Slow::EachLeader => (1, Mark::SlowSuccessorStayed),
+            Slow::Follower | Slow::All => (0..=0, Mark::SlowNodesTolerated),
+            Slow::Leader => (1..=1, Mark::SlowLeaderReplaced),
+            // Each successor is slow too. The second must stay, or leadership would circle.
+            Slow::EachLeader => (1..=2, Mark::SlowSuccessorStayed),
         };
         self.hit(mark);
         let elections = self.checks.elections() - before;
         hold(
-            has_run && elections == expected,
+            has_run && expected.contains(&elections),
             "L7 only a slow leader is replaced",
             || format!("slow: {slow:?}; {elections} elections; the writes went on: {has_run}"),
         )
@@ -152,9 +154,14 @@ impl<A: App> World<A> {
         (voters.len() > membership.voters().len() / 2 + 1).then_some((leader, voters))
     }
 
-    /// Runs until each voter has made [`SYNCS`] syncs, and for at least 8 election timeouts. Calls
-    /// `each_step` regularly. Returns false if the clients write too little for that.
-    fn run_under_load(&mut self, voters: &[usize], each_step: impl Fn(&mut Self)) -> Checked<bool> {
+    /// Runs until each voter has made [`SYNCS`] syncs, and for at least this many election
+    /// timeouts. Calls `each_step` regularly. Returns false if the clients write too little.
+    fn run_under_load(
+        &mut self,
+        voters: &[usize],
+        timeouts: u32,
+        each_step: impl Fn(&mut Self),
+    ) -> Checked<bool> {
         let syncs = |world: &Self, host: usize| {
             let process = world.hosts[host].process.as_ref();
             process.map_or(0, |process| process.commits)
@@ -165,7 +172,7 @@ impl<A: App> World<A> {
             each_step(self);
             self.run_until(self.now() + Duration::from_millis(20))?;
             let mut all = voters.iter().zip(&goals);
-            if self.now() >= began + self.setup.tuning.election_timeout * 8
+            if self.now() >= began + self.setup.tuning.election_timeout * timeouts
                 && all.all(|(host, goal)| syncs(self, *host) >= *goal)
             {
                 return Ok(true);

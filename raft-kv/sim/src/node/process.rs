@@ -139,6 +139,15 @@ impl<A: App> Process<A> {
     }
 }
 
+/// What a process measures if it is always busy, and waits for `late` before each 5 ms of work.
+fn processor_wait(late: Duration) -> raft_core::ProcessorWait {
+    let slowdown_percent = late.as_millis() * 100 / 5;
+    raft_core::ProcessorWait {
+        time_percent: (100 * slowdown_percent / (100 + slowdown_percent)) as u8,
+        slowdown_percent: slowdown_percent as u16,
+    }
+}
+
 impl<A: App> World<A> {
     /// Schedules a round of the node loop, because there is something to do.
     pub(crate) fn schedule_round(&mut self, host: usize) {
@@ -155,7 +164,7 @@ impl<A: App> World<A> {
         let most = Duration::from_micros(100);
         let late = machine.wakes_late;
         let delay = between(&mut self.rngs.node_loop, late / 2, late * 3 / 2 + most);
-        process.replica.set_wake_up_delay(late.as_micros() as u32);
+        process.replica.set_processor_wait(processor_wait(late));
         self.events
             .schedule(now + delay, Event::Round { host, epoch });
     }

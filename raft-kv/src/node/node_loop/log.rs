@@ -77,7 +77,7 @@ fn core_event(event: &Event) {
             let waited = tick_times(*ticks);
             warn!("the disk has held up requests for {waited:.1?} without any progress; {then}");
         }
-        Event::MemberSlow { node, delays } => warn!("{}", slow_member(*node, *delays)),
+        Event::MemberSlow { node, why } => warn!("{}", slow_member(*node, *why)),
         Event::MemberNoLongerSlow { node } => info!("node {node} no longer counts as slow"),
         Event::PeerReplaced { member, now } => lost(*member, *now),
         // `Problems` logs these, but not each time.

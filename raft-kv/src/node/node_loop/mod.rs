@@ -39,12 +39,12 @@ use super::history::Archive;
 use super::inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
 use super::monitoring::Liveness;
 use super::peers::Peers;
+use super::processor_wait::ProcessorMonitor;
 use super::replica::events::{DiskEvent, PeerEvent};
 use super::replica::{Action, Replica};
 use super::server::requests::{ChangeOutcome, Context, LoopRequest};
 use super::server::{ClientRead, ClientWrite, LongWrites, Service, authorize_admin};
 use super::status::ClusterView;
-use super::wake_up_timer::WakeUpTimer;
 use super::watched_files::WatchedFiles;
 use super::workers::{Task, Workers};
 use super::{EntryReply, Exit, NodeMachine};
@@ -84,7 +84,7 @@ pub(crate) struct Parts {
     pub(crate) name_checks: mpsc::SyncSender<Archive>,
     /// Whether this start has repaired the data directory.
     pub(crate) repaired: bool,
-    pub(crate) wake_up_timer: WakeUpTimer,
+    pub(crate) processor: ProcessorMonitor,
     pub(crate) port: Port,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) view: watch::Sender<ClusterView>,

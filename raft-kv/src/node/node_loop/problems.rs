@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Delays, Index, MemberId, NodeId, Raft};
+use raft_core::{Index, MemberId, NodeId, Raft, Slowness};
 use tracing::{info, warn};
 
 use crate::api::{DISK_IS_FULL, NodeStatus, state_percent};
@@ -291,15 +291,14 @@ fn slow_disk(sync_time: Duration) -> String {
 }
 
 /// Describes a member that is much slower than a majority, and says what helps.
-pub(super) fn slow_member(node: NodeId, delays: Delays) -> String {
-    let why = match delays.sync_micros {
-        Some(sync_micros) if delays.is_disk_slower() => format!(
+pub(super) fn slow_member(node: NodeId, why: Slowness) -> String {
+    let why = match why {
+        Slowness::Disk { sync_micros } => format!(
             "a sync takes {} ms; move its data directory to a faster disk",
             sync_micros / 1000
         ),
-        _ => format!(
-            "it waits {} ms for a processor; give it more processor time",
-            delays.wake_up_micros / 1000
+        Slowness::Processor { time_percent } => format!(
+            "it waits for a processor {time_percent} % of the time; give it more processor time"
         ),
     };
     format!("node {node} is much slower than most members: {why}")

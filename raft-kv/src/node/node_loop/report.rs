@@ -48,8 +48,8 @@ impl NodeLoop {
         self.watch_disk(elapsed);
         self.note_failures();
         self.sample();
-        let wake_up_micros = self.parts.wake_up_timer.delay_micros();
-        self.parts.replica.set_wake_up_delay(wake_up_micros);
+        let wait = self.parts.processor.wait();
+        self.parts.replica.set_processor_wait(wait);
         self.parts.replica.set_moved(self.parts.peers.moved_nodes());
         for node in self.parts.peers.connected_without_cluster() {
             self.parts.replica.on_node_without_cluster(node);
@@ -73,6 +73,7 @@ impl NodeLoop {
     fn sample(&mut self) {
         let now = self.parts.replica.ticks();
         if self.load.is_due(now) {
+            self.parts.processor.watch_this_thread();
             let (service, machine) = (&self.parts.service, self.parts.replica.machine());
             self.share_percent = service.share_percent(machine);
             let store = service.metrics(machine, self.share_percent);
@@ -206,7 +207,7 @@ impl NodeLoop {
                 .into_iter()
                 .flat_map(Raft::slow_members)
                 .collect(),
-            wake_up_micros: self.parts.wake_up_timer.delay_micros(),
+            processor_wait_percent: self.parts.processor.wait().time_percent,
             connections: self.parts.port.connections.count(),
             plain_connections: self.parts.port.connections.plain(),
             certificate_ends: self.parts.port.security.certificate_ends(),
@@ -263,15 +264,15 @@ impl NodeLoop {
         }
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
         let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
-        problems.extend(slow.map(|(node, delays)| {
-            // A slow leader stays if it has replaced another one, or if its transfer has failed.
+        problems.extend(slow.map(|(node, why)| {
+            // A slow leader stays if transfers have not helped, or if its own has failed.
             let leads = node == replica.identity().member.node;
             let hint = if leads {
                 ", or run `raft-cli leader move`"
             } else {
                 ""
             };
-            slow_member(node, delays) + hint
+            slow_member(node, why) + hint
         }));
         let contradictions = self.problems.contradictions_at(replica.ticks());
         problems.extend(contradictions.cloned());

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft_core::Delays;
+use raft_core::{Delays, ProcessorWait};
 
 use super::Replica;
 use crate::node::ReplicaState;
@@ -17,10 +17,10 @@ const IDLE_TICKS_MAX: u64 = 6_000;
 
 /// The last measurements of a time, in microseconds.
 #[derive(Debug, Default)]
-pub(crate) struct RecentTimes(VecDeque<u32>);
+pub(super) struct RecentTimes(VecDeque<u32>);
 
 impl RecentTimes {
-    pub(crate) fn add(&mut self, time: Duration) {
+    fn add(&mut self, time: Duration) {
         if self.0.len() == SAMPLES {
             self.0.pop_front();
         }
@@ -29,7 +29,7 @@ impl RecentTimes {
     }
 
     /// None until there are enough measurements. The first ones after a start are often slow.
-    pub(crate) fn median_micros(&self) -> Option<u32> {
+    fn median_micros(&self) -> Option<u32> {
         let mut sorted: Vec<u32> = self.0.iter().copied().collect();
         sorted.sort_unstable();
         let median = sorted.get(SAMPLES / 2).copied();
@@ -38,9 +38,9 @@ impl RecentTimes {
 }
 
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
-    /// Sets how late this process typically wakes up from a sleep, in microseconds.
-    pub fn set_wake_up_delay(&mut self, micros: u32) {
-        self.wake_up_micros = micros;
+    /// Sets how much this process has recently been kept from running.
+    pub fn set_processor_wait(&mut self, wait: ProcessorWait) {
+        self.processor_wait = wait;
     }
 
     /// A write to the log has ended, and took this long.
@@ -56,7 +56,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
         let delays = Delays {
             sync_micros: self.sync_times.median_micros(),
-            wake_up_micros: self.wake_up_micros,
+            processor: self.processor_wait,
         };
         if let Some(core) = self.raft_mut() {
             core.set_delays(delays);

@@ -50,7 +50,7 @@ pub use action::{
 };
 pub(crate) use address_discovery::addresses;
 pub(crate) use apply::panic_message;
-pub(crate) use delays::RecentTimes;
+use delays::RecentTimes;
 pub use reads::{Freshness, ReadRequest};
 pub use standby::{pause_replacements, standbys};
 pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};
@@ -118,8 +118,7 @@ where
     sync_times: RecentTimes,
     /// When the last of these syncs ended, in ticks since the start.
     synced_at: u64,
-    /// How late this process typically wakes up from a sleep.
-    wake_up_micros: u32,
+    processor_wait: raft_core::ProcessorWait,
     unapplied: Unapplied,
     snapshots: Snapshots,
     history: Keeper,

@@ -268,7 +268,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             backlog: Backlog::default(),
             sync_times: RecentTimes::default(),
             synced_at: 0,
-            wake_up_micros: 0,
+            processor_wait: raft_core::ProcessorWait::default(),
             unapplied: Unapplied::default(),
             snapshots: Snapshots::new(snapshot),
             actions: VecDeque::new(),

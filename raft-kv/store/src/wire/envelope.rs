@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes};
 use raft_core::{
     AppendResult, Boot, ClusterId, Delays, Entry, Envelope, Incarnation, Index, LogId, MemberId,
-    Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
+    Message, NodeId, Payload, ProcessorWait, RequestId, Sender, SlowLeader, Snapshot, Term,
 };
 
 use super::buffer::{Chunks, Reader, SHARE_BYTES_MIN};
@@ -67,7 +67,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             put_log_id(&mut out, *last);
             out.put_u8(u8::from(*transfer));
         }
-        Message::TimeoutNow { slow, .. } => out.put_u8(u8::from(*slow)),
+        Message::TimeoutNow { slow, .. } => put_slow_leader(&mut out, *slow),
         Message::PreVoteResponse { granted, .. } | Message::VoteResponse { granted, .. } => {
             out.put_u8(u8::from(*granted));
         }
@@ -265,7 +265,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
         },
         TIMEOUT_NOW => Message::TimeoutNow {
             id,
-            slow: reader.bool()?,
+            slow: read_slow_leader(reader)?,
         },
         NOT_A_MEMBER => Message::NotAMember {
             id,
@@ -339,7 +339,8 @@ fn read_append_result(reader: &mut Reader) -> Result<AppendResult, DecodeError> 
 fn put_delays(out: &mut Vec<u8>, delays: Delays) {
     out.put_u8(u8::from(delays.sync_micros.is_some()));
     out.put_u32_le(delays.sync_micros.unwrap_or(0));
-    out.put_u32_le(delays.wake_up_micros);
+    out.put_u8(delays.processor.time_percent);
+    out.put_u16_le(delays.processor.slowdown_percent);
 }
 
 fn read_delays(reader: &mut Reader) -> Result<Delays, DecodeError> {
@@ -350,8 +351,29 @@ fn read_delays(reader: &mut Reader) -> Result<Delays, DecodeError> {
     }
     Ok(Delays {
         sync_micros: is_measured.then_some(sync_micros),
-        wake_up_micros: reader.u32()?,
+        processor: ProcessorWait {
+            time_percent: reader.u8()?,
+            slowdown_percent: reader.u16()?,
+        },
     })
+}
+
+fn put_slow_leader(out: &mut Vec<u8>, slow: Option<SlowLeader>) {
+    out.put_u8(u8::from(slow.is_some()));
+    if let Some(slow) = slow {
+        out.put_u32_le(slow.commit_rate);
+        out.put_u8(slow.transfers);
+    }
+}
+
+fn read_slow_leader(reader: &mut Reader) -> Result<Option<SlowLeader>, DecodeError> {
+    if !reader.bool()? {
+        return Ok(None);
+    }
+    Ok(Some(SlowLeader {
+        commit_rate: reader.u32()?,
+        transfers: reader.u8()?,
+    }))
 }
 
 fn read_member(reader: &mut Reader) -> Result<MemberId, DecodeError> {

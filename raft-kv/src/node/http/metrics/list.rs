@@ -8,6 +8,8 @@
 
 use std::time::Duration;
 
+use raft_core::Slowness;
+
 use super::{All, Sample, Value};
 use crate::node::histogram::Histogram;
 use crate::node::monitoring::{NodeMetrics, PeerMetrics, TaskMetrics};
@@ -281,7 +283,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_slow_member_seconds"],
-        "On the leader: how long a member waits for its disk or its processor if it is much slower than a majority, otherwise 0",
+        "On the leader: how long a member waits for each sync, or for a processor in each second, if it is much slower than a majority; otherwise 0",
         |all| {
             let node = &all.node.node;
             let members = node.members.iter().filter(|_| node.is_leader());
@@ -291,9 +293,14 @@ pub(super) const METRICS: &[Metric] = &[
         },
     ),
     gauge(
-        &["raft_kv_wake_up_delay_seconds"],
-        "How late this process typically wakes up from a sleep; high if it gets too little processor time",
-        |all| vec![Sample::micros(String::new(), all.node.wake_up_micros)],
+        &["raft_kv_processor_wait_ratio"],
+        "Share of the last second in which this node was stopped or waited for a processor",
+        |all| {
+            vec![Sample::percent(
+                String::new(),
+                all.node.processor_wait_percent,
+            )]
+        },
     ),
     gauge(
         &["raft_kv_keys", "etcd_debugging_mvcc_keys_total"],
@@ -451,13 +458,17 @@ fn tasks(all: &All, read: fn(&TaskMetrics) -> u64) -> Vec<Sample> {
 /// One sample for each cause. Only the main cause of a slow member is above 0.
 fn slow_member(all: &All, id: u64) -> [Sample; 2] {
     let slow = all.node.slow_members.iter().find(|(node, _)| node.0 == id);
-    let (disk, processor) = match slow {
-        Some((_, delays)) if delays.is_disk_slower() => (delays.sync_micros.unwrap_or(0), 0),
-        Some((_, delays)) => (0, delays.wake_up_micros),
+    let (sync_micros, time_percent) = match slow.map(|(_, why)| *why) {
+        Some(Slowness::Disk { sync_micros }) => (sync_micros, 0),
+        Some(Slowness::Processor { time_percent }) => (0, time_percent),
         None => (0, 0),
     };
-    [("disk", disk), ("processor", processor)]
-        .map(|(cause, micros)| Sample::micros(format!("member=\"{id}\",cause=\"{cause}\""), micros))
+
+    let labels = |cause| format!("member=\"{id}\",cause=\"{cause}\"");
+    [
+        Sample::micros(labels("disk"), sync_micros),
+        Sample::percent(labels("processor"), time_percent),
+    ]
 }
 
 fn to(peer: &PeerMetrics) -> String {

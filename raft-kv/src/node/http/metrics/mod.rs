@@ -39,6 +39,12 @@ impl Sample {
         Self { labels, value }
     }
 
+    /// A share, from 0 to 1.
+    fn percent(labels: String, percent: u8) -> Self {
+        let value = Value::Number(f64::from(percent) / 100.0);
+        Self { labels, value }
+    }
+
     fn number(labels: String, value: u64) -> Self {
         let value = Value::Number(value as f64);
         Self { labels, value }
@@ -159,7 +165,7 @@ mod tests {
                 }],
                 lacks_entries: false,
                 slow_members: Vec::new(),
-                wake_up_micros: 100,
+                processor_wait_percent: 1,
                 history: HistoryMetrics {
                     bytes: 1 << 50,
                     bytes_max: 1 << 50,

@@ -1,0 +1,216 @@
+//! A slow leader transfers leadership within five seconds, and leadership does not move without
+//! need. These tests have the default settings, in which a second has 100 ticks.
+
+use std::collections::VecDeque;
+
+use crate::harness::Cluster;
+use crate::random::Rng;
+use raft_core::{Config, Delays, ProcessorWait};
+
+const SECOND: u64 = 100;
+
+/// What a process measures if it is stopped for this share of the time.
+pub(crate) fn stopped_for(percent: u8) -> ProcessorWait {
+    let time_percent = percent.min(90);
+    ProcessorWait {
+        time_percent,
+        slowdown_percent: 100 * u16::from(time_percent) / u16::from(100 - time_percent),
+    }
+}
+
+/// Three nodes whose processes can be slow or paused.
+struct Machines {
+    cluster: Cluster,
+    now: u64,
+    leader: u64,
+    /// The leaders after the first one.
+    successors: Vec<u64>,
+    /// For each node: whether it was paused in each tick of the last second.
+    pauses: [VecDeque<bool>; 3],
+    /// For each node: when it last ran.
+    ran_at: [u64; 3],
+}
+
+impl Machines {
+    fn new() -> Self {
+        let mut cluster = Cluster::founded(Config::new(1), 3).without_trace();
+        let leader = cluster.run_until_leader();
+        Self {
+            cluster,
+            now: 0,
+            leader,
+            successors: Vec::new(),
+            pauses: [(); 3].map(|()| VecDeque::from([false; SECOND as usize])),
+            ran_at: [0; 3],
+        }
+    }
+
+    /// Runs with this many writes per second. `wait` gets a node and the leader.
+    fn run(&mut self, seconds: u64, writes: u64, wait: impl Fn(u64, u64) -> ProcessorWait) {
+        for _ in 0..seconds * SECOND {
+            self.now += 1;
+            if self.now * writes % SECOND < writes {
+                // It is refused during a transfer.
+                let _ = self.cluster.propose(self.leader, &["x"]);
+            }
+            for node in 1..=3 {
+                self.tick(node, 1, wait(node, self.leader));
+            }
+            self.settle();
+        }
+    }
+
+    /// Lets one tick pass, in which these nodes do not run. They still answer messages, which only
+    /// makes their leader notice more.
+    fn step_with_pauses(&mut self, is_paused: [bool; 3]) {
+        self.now += 1;
+        for (at, is_paused) in is_paused.into_iter().enumerate() {
+            self.pauses[at].pop_front();
+            self.pauses[at].push_back(is_paused);
+            if !is_paused {
+                let percent = self.pauses[at].iter().filter(|paused| **paused).count();
+                let elapsed = self.now - std::mem::replace(&mut self.ran_at[at], self.now);
+                self.tick(at as u64 + 1, elapsed as u32, stopped_for(percent as u8));
+            }
+        }
+        self.settle();
+    }
+
+    fn tick(&mut self, node: u64, ticks: u32, processor: ProcessorWait) {
+        self.cluster.raft(node).set_delays(Delays {
+            sync_micros: Some(1000),
+            processor,
+        });
+        self.cluster.tick(node, ticks);
+    }
+
+    fn settle(&mut self) {
+        self.cluster.settle();
+        if let Some(leader) = self.cluster.leader().filter(|new| *new != self.leader) {
+            self.leader = leader;
+            self.successors.push(leader);
+        }
+    }
+
+    /// Makes these nodes slow for four seconds. Measuring that takes another second at most.
+    fn slow_down(&mut self, slow: &[u64]) {
+        self.run(4, 10, |node, _| {
+            stopped_for(if slow.contains(&node) { 90 } else { 0 })
+        });
+    }
+}
+
+fn healthy(_: u64, _: u64) -> ProcessorWait {
+    ProcessorWait::default()
+}
+
+/// The work of a leader exceeds the quota that all nodes have.
+fn quota(node: u64, leader: u64) -> ProcessorWait {
+    stopped_for(if node == leader { 90 } else { 0 })
+}
+
+#[test]
+fn successors_that_become_slow_leave_as_long_as_that_helps() {
+    let mut machines = Machines::new();
+    for count in 1..=5 {
+        machines.slow_down(&[machines.leader]);
+        assert_eq!(machines.successors.len(), count);
+        machines.run(2, 50, healthy);
+    }
+}
+
+#[test]
+fn a_slow_successor_leaves_while_its_predecessor_is_still_slow() {
+    let mut machines = Machines::new();
+    let first = machines.leader;
+    machines.slow_down(&[first]);
+    let second = machines.leader;
+
+    for _ in 0..5 {
+        machines.slow_down(&[first, second]);
+        assert_eq!(machines.successors, [second, 6 - first - second]);
+    }
+}
+
+#[test]
+fn each_voter_gets_one_chance_if_the_load_makes_every_leader_slow() {
+    let mut machines = Machines::new();
+    let first = machines.leader;
+    machines.run(15, 10, quota);
+    let second = machines.successors[0];
+    assert_eq!(machines.successors, [second, 6 - first - second]);
+
+    // Neither a break in the load nor a higher rate at the limit shows that a transfer has helped.
+    machines.run(5, 10, healthy);
+    machines.run(10, 50, quota);
+    assert_eq!(machines.successors.len(), 2);
+}
+
+#[test]
+fn a_leader_that_had_to_stay_tries_again_after_half_an_hour() {
+    let mut machines = Machines::new();
+    machines.run(7, 0, quota);
+
+    // Whole heartbeat intervals at once, to save time.
+    let mut successors_after = |seconds| {
+        for _ in 0..seconds * 10 {
+            for node in 1..=3 {
+                machines.tick(node, 10, quota(node, machines.leader));
+            }
+            machines.settle();
+        }
+        machines.successors.len()
+    };
+    assert_eq!(successors_after(1_795), 2);
+    assert_eq!(successors_after(60), 4);
+}
+
+#[test]
+fn a_starved_leader_leaves_but_not_one_that_shares_an_overloaded_machine() {
+    let waits = |leader_slowdown, follower_slowdown| {
+        move |node, leader| {
+            let is_leader = node == leader;
+            ProcessorWait {
+                time_percent: if is_leader { 80 } else { 10 },
+                slowdown_percent: if is_leader {
+                    leader_slowdown
+                } else {
+                    follower_slowdown
+                },
+            }
+        }
+    };
+
+    let mut machines = Machines::new();
+    machines.run(10, 10, waits(400, 300));
+    assert_eq!(machines.successors.len(), 0);
+    machines.run(4, 10, waits(400, 100));
+    assert_eq!(machines.successors.len(), 1);
+}
+
+#[test]
+fn a_leader_with_long_stops_leaves_within_five_seconds() {
+    let mut machines = Machines::new();
+    let slow = machines.leader;
+    for tick in 0..5 * SECOND {
+        machines.step_with_pauses([1, 2, 3].map(|node| node == slow && tick % 50 >= 5));
+    }
+    assert_eq!(machines.successors.len(), 1);
+}
+
+/// Each node pauses for up to 0.3 seconds, about once a second.
+#[test]
+fn random_pauses_do_not_move_leadership() {
+    let mut rng = Rng::new(1);
+    let mut machines = Machines::new();
+    let mut paused_until = [0; 3];
+    for tick in 0..300 * SECOND {
+        for until in &mut paused_until {
+            if tick > *until && rng.below(SECOND) == 0 {
+                *until = tick + 1 + rng.below(30);
+            }
+        }
+        machines.step_with_pauses(paused_until.map(|until| tick < until));
+    }
+    assert_eq!(machines.successors.len(), 0);
+}

@@ -1,0 +1,325 @@
+//! Measures how much this process is kept from running. There are two ways in which that happens:
+//!
+//! - **The node loop waits for a processor** that other processes use. Linux counts this time. A
+//!   thread that mostly sleeps would notice little of it, because the scheduler prefers it.
+//! - **The whole process is stopped**, by a signal, a quota or the host of a virtual machine. A
+//!   thread samples this: it sleeps again and again, and notes whether it wakes up late. The sleeps
+//!   have random lengths, so the share of late ones does not depend on the rhythm of the stops.
+//!
+//! The node's own work counts as neither. A user must not be able to move leadership by sending
+//! many requests.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, AtomicU8, AtomicU16, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use raft_core::ProcessorWait;
+
+use super::random;
+
+const SLEEP_MICROS_MAX: u64 = 20_000;
+
+/// A wake-up that is later than this shows a stop. On healthy machines, timers are more exact.
+const LATE: Duration = Duration::from_micros(500);
+
+/// The result is updated after each period, and covers the last [`WINDOW`].
+const PERIOD: Duration = Duration::from_millis(100);
+const WINDOW: Duration = Duration::from_secs(1);
+
+/// Above this share of stops, too few samples are left to tell whether one process runs more than
+/// another.
+const STOPPED_MAX: f64 = 0.9;
+
+/// The thread that measures. Dropping this ends it.
+#[derive(Debug)]
+pub(crate) struct ProcessorMonitor(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    loop_thread: AtomicI32,
+    time_percent: AtomicU8,
+    slowdown_percent: AtomicU16,
+}
+
+impl ProcessorMonitor {
+    pub(crate) fn start() -> io::Result<Self> {
+        let shared = Arc::new(Shared::default());
+        let weak = Arc::downgrade(&shared);
+
+        let thread = thread::Builder::new().name("processor-wait".into());
+        thread.spawn(move || {
+            let mut window = Window::default();
+            while let Some(shared) = weak.upgrade() {
+                window.add(measure_period(shared.loop_thread.load(Relaxed)));
+                let wait = window.wait();
+                shared.time_percent.store(wait.time_percent, Relaxed);
+                shared
+                    .slowdown_percent
+                    .store(wait.slowdown_percent, Relaxed);
+            }
+        })?;
+        Ok(Self(shared))
+    }
+
+    /// The node loop calls this regularly, because a runtime may move it to another thread.
+    pub(crate) fn watch_this_thread(&self) {
+        self.0.loop_thread.store(system::thread_id(), Relaxed);
+    }
+
+    pub(crate) fn wait(&self) -> ProcessorWait {
+        ProcessorWait {
+            time_percent: self.0.time_percent.load(Relaxed),
+            slowdown_percent: self.0.slowdown_percent.load(Relaxed),
+        }
+    }
+}
+
+/// What has happened in some time.
+#[derive(Clone, Copy, Debug, Default)]
+struct Period {
+    length: Duration,
+    stopped: Duration,
+    node_loop: ThreadTimes,
+    /// The processor time of all threads.
+    process_ran: Duration,
+}
+
+impl Period {
+    /// Adds a sleep of the measuring thread, which has waited for a processor for `queued`.
+    fn add_sleep(&mut self, planned: Duration, took: Duration, queued: Duration) {
+        self.length += took;
+        // The wait for a processor is measured in the node loop, and must not count twice.
+        if took > planned + queued + LATE {
+            self.stopped += took;
+        }
+    }
+}
+
+fn sleep_time(random: u64) -> Duration {
+    Duration::from_micros(random % SLEEP_MICROS_MAX)
+}
+
+fn measure_period(loop_thread: i32) -> Period {
+    let own_thread = system::thread_id();
+    let loop_before = ThreadTimes::of(loop_thread);
+    let process_before = system::process_time();
+
+    let mut period = Period::default();
+    let mut own_before = ThreadTimes::of(own_thread);
+    let mut began = Instant::now();
+    while period.length < PERIOD {
+        let planned = sleep_time(random());
+        thread::sleep(planned.saturating_sub(began.elapsed()));
+
+        let own = ThreadTimes::of(own_thread);
+        let ended = Instant::now();
+        let queued = ThreadTimes::between(own_before, own).queued;
+        period.add_sleep(planned, ended - began, queued);
+        own_before = own;
+        began = ended;
+    }
+
+    period.node_loop = ThreadTimes::between(loop_before, ThreadTimes::of(loop_thread));
+    period.process_ran = system::process_time().saturating_sub(process_before);
+    period
+}
+
+/// The last periods.
+#[derive(Debug, Default)]
+struct Window(VecDeque<Period>);
+
+impl Window {
+    fn add(&mut self, period: Period) {
+        while self.sum(|period| period.length) + period.length > WINDOW + PERIOD {
+            if self.0.pop_front().is_none() {
+                break;
+            }
+        }
+        self.0.push_back(period);
+    }
+
+    fn sum(&self, time: impl Fn(&Period) -> Duration) -> Duration {
+        self.0.iter().map(time).sum()
+    }
+
+    fn share(&self, time: impl Fn(&Period) -> Duration) -> f64 {
+        let length = self.sum(|period| period.length);
+        self.sum(time).div_duration_f64(length)
+    }
+
+    fn wait(&self) -> ProcessorWait {
+        let stopped = self.share(|period| period.stopped).min(STOPPED_MAX);
+        let ran = self.share(|period| period.node_loop.ran);
+        // While other threads of this process had the processor, the node has lost no time.
+        let unused = (1.0 - self.share(|period| period.process_ran)).max(0.0);
+        let queued = self.share(|period| period.node_loop.queued).min(unused);
+
+        // The scheduler may not have counted any time yet.
+        let queued_per_work = queued / ran.max(0.001);
+        let work_time = (1.0 + queued_per_work) / (1.0 - stopped);
+        ProcessorWait {
+            time_percent: (100.0 * (stopped + queued).min(1.0)).round() as u8,
+            slowdown_percent: (100.0 * (work_time - 1.0)).round() as u16,
+        }
+    }
+}
+
+/// How long a thread has run, and how long it has waited for a processor.
+#[derive(Clone, Copy, Debug, Default)]
+struct ThreadTimes {
+    ran: Duration,
+    queued: Duration,
+}
+
+impl ThreadTimes {
+    /// The times since the thread started. None if the system does not tell them.
+    fn of(thread: i32) -> Option<Self> {
+        let text = fs::read_to_string(format!("/proc/self/task/{thread}/schedstat")).ok()?;
+        let mut times = text.split(' ').map(|nanos| nanos.parse().ok());
+        Some(Self {
+            ran: Duration::from_nanos(times.next()??),
+            queued: Duration::from_nanos(times.next()??),
+        })
+    }
+
+    /// Without both measurements, no wait is known, and only stops are found.
+    fn between(before: Option<Self>, after: Option<Self>) -> Self {
+        let (Some(before), Some(after)) = (before, after) else {
+            return Self::default();
+        };
+        Self {
+            ran: after.ran.saturating_sub(before.ran),
+            queued: after.queued.saturating_sub(before.queued),
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod system {
+    use std::time::Duration;
+
+    use rustix::time::{ClockId, clock_gettime};
+
+    pub(super) fn thread_id() -> i32 {
+        rustix::thread::gettid().as_raw_nonzero().get()
+    }
+
+    pub(super) fn process_time() -> Duration {
+        Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
+    }
+}
+
+/// Other systems have no [`ThreadTimes`], so these values decide nothing.
+#[cfg(not(target_os = "linux"))]
+mod system {
+    pub(super) fn thread_id() -> i32 {
+        0
+    }
+
+    pub(super) fn process_time() -> std::time::Duration {
+        std::time::Duration::ZERO
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The results of a minute in which the process runs for `runs` in every `every` microseconds.
+    fn with_stops(runs: u64, every: u64) -> Vec<ProcessorWait> {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut window = Window::default();
+        let mut results = Vec::new();
+        let mut now = 0;
+        while now < 60_000_000 {
+            let mut period = Period::default();
+            while period.length < PERIOD {
+                let planned = sleep_time(rng.u64(..));
+                let mut wakes_at = now + planned.as_micros() as u64 + rng.u64(50..300);
+                if wakes_at % every >= runs {
+                    wakes_at = wakes_at.next_multiple_of(every);
+                }
+                let took = Duration::from_micros(wakes_at - now);
+                period.add_sleep(planned, took, Duration::ZERO);
+                now = wakes_at;
+            }
+
+            window.add(period);
+            if now > 1_000_000 {
+                results.push(window.wait());
+            }
+        }
+        results
+    }
+
+    /// The result of a second with these milliseconds.
+    fn with_queue(loop_ran: u64, loop_queued: u64, process_ran: u64) -> ProcessorWait {
+        let mut window = Window::default();
+        window.add(Period {
+            length: WINDOW,
+            stopped: Duration::ZERO,
+            node_loop: ThreadTimes {
+                ran: Duration::from_millis(loop_ran),
+                queued: Duration::from_millis(loop_queued),
+            },
+            process_ran: Duration::from_millis(process_ran),
+        });
+        window.wait()
+    }
+
+    #[test]
+    fn stops_show_without_a_break_whatever_their_rhythm() {
+        for every in [2_000, 5_000, 10_000, 20_000, 100_000, 500_000] {
+            for wait in with_stops(every / 10, every) {
+                assert!(wait.time_percent >= 50, "{every}: {wait:?}");
+                assert!(wait.slowdown_percent >= 100, "{every}: {wait:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn ordinary_delays_of_timers_count_as_nothing() {
+        for wait in with_stops(1, 1) {
+            assert_eq!(wait, ProcessorWait::default());
+        }
+    }
+
+    #[test]
+    fn a_pause_is_forgotten_after_a_second() {
+        let results = with_stops(29_000_000, 30_000_000);
+        let affected = results.iter().filter(|wait| wait.time_percent > 0).count();
+        assert!((1..=11).contains(&affected), "{affected} periods");
+    }
+
+    #[test]
+    fn a_wait_for_a_processor_is_no_stop() {
+        let ms = Duration::from_millis;
+        let mut period = Period::default();
+        period.add_sleep(ms(10), ms(14), ms(4));
+        assert_eq!(period.stopped, Duration::ZERO);
+    }
+
+    #[test]
+    fn busy_and_idle_nodes_on_an_overloaded_machine_are_equally_slow() {
+        let leader = with_queue(200, 800, 200);
+        let follower = with_queue(20, 80, 20);
+        assert_eq!((leader.time_percent, leader.slowdown_percent), (80, 400));
+        assert_eq!((follower.time_percent, follower.slowdown_percent), (8, 400));
+    }
+
+    #[test]
+    fn a_wait_for_the_other_threads_of_the_node_does_not_count() {
+        assert_eq!(with_queue(200, 800, 1_000), ProcessorWait::default());
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn the_times_of_a_thread_can_be_read() {
+        // The scheduler updates the times when the thread stops running.
+        thread::sleep(Duration::from_millis(1));
+        let times = ThreadTimes::of(system::thread_id()).expect("Linux counts them");
+        assert!(times.ran > Duration::ZERO && times.ran <= system::process_time());
+    }
+}
