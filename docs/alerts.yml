@@ -41,7 +41,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "node {{ $labels.member }} waits {{ $value | humanizeDuration }} for its {{ $labels.cause }}, much longer than most members"
+          summary: "node {{ $labels.member }} waits for its {{ $labels.cause }} much longer than most members"
           description: "If another node fails, all writes wait for this one. Give it a faster disk, or more processor time."
 
       - alert: RaftKvSlowNetwork

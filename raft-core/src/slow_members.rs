@@ -94,8 +94,8 @@ impl Raft {
     ///   [`StateMachineKind::OnDisk`], every write waits for the leader's disk, so 1 ms is enough.
     ///
     /// The leader then reports [`Event::MemberSlow`]. If it is slow itself, it transfers leadership
-    /// to a faster voter. After two such transfers in a row that did not double the rate of writes,
-    /// the leader stays for 1,800 election timeouts.
+    /// to a faster voter. If the load seems to make each leader slow, the second successor stays
+    /// for 1,800 election timeouts.
     pub fn set_delays(&mut self, delays: Delays) {
         self.delays = delays;
     }

@@ -4,15 +4,15 @@
 //! processor time, each successor becomes slow too. But a successor may also become slow for a
 //! reason of its own, and then it should leave as its predecessor did.
 //!
-//! The result of a transfer tells these cases apart. It has *helped* if the successor, without
-//! being slow, commits entries twice as fast as its predecessor did. After two transfers in a row
-//! that have not helped, the leader stays for a long time.
+//! The result of a transfer tells these cases apart. It was *right* if the predecessor is also slow
+//! as a follower, or if the successor, without being slow, commits entries twice as fast. After two
+//! transfers in a row without such a proof, the leader stays for a long time.
 
 use crate::raft::Raft;
 use crate::slow_members::ENTRIES_MIN;
 use crate::types::{Index, NodeId, Term};
 
-/// How many transfers in a row may fail to help. With two, each of three voters gets a chance.
+/// How many transfers in a row may lack a proof. With two, each of three voters gets a chance.
 const TRANSFERS_MAX: u8 = 2;
 
 /// For how many election timeouts the leader then stays: half an hour by default.
@@ -23,7 +23,7 @@ const STAY_TIMEOUTS: u64 = 1_800;
 pub struct SlowLeader {
     /// How many entries it has committed per election timeout while it was slow.
     pub commit_rate: u32,
-    /// How many transfers in a row have not helped, including this one.
+    /// How many transfers in a row lack a proof that they were right, including this one.
     pub transfers: u8,
 }
 
@@ -31,7 +31,7 @@ pub struct SlowLeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Succession {
     predecessor: NodeId,
-    /// What the predecessor has told. The count of transfers is 0 once this one has helped.
+    /// What the predecessor has told. The count of transfers is 0 once this one was right.
     told: SlowLeader,
     /// All this is forgotten after this term, and at this time.
     term: Term,
@@ -45,7 +45,7 @@ impl Raft {
     pub(crate) fn slow_leader(&self) -> Option<SlowLeader> {
         Some(SlowLeader {
             commit_rate: self.slow_commit_rate()?,
-            transfers: self.transfers_in_vain().saturating_add(1),
+            transfers: self.unproven_transfers().saturating_add(1),
         })
     }
 
@@ -68,14 +68,19 @@ impl Raft {
 
     /// Whether this leader stays even if it is slow.
     pub(crate) fn must_stay(&self) -> bool {
-        self.transfers_in_vain() >= TRANSFERS_MAX
+        self.unproven_transfers() >= TRANSFERS_MAX
     }
 
-    /// Finds out whether the transfer to this leader has helped. It calls this on each tick.
+    /// Finds out whether the transfer to this leader was right. It calls this on each tick.
     pub(crate) fn judge_succession(&mut self, is_slow: bool) {
         let Some(mut succession) = self.succession() else {
             return;
         };
+
+        let predecessor = succession.predecessor;
+        if self.slow_members().any(|(node, _)| node == predecessor) {
+            succession.told.transfers = 0;
+        }
 
         let timeout = u64::from(self.config.election_timeout_ticks);
         match succession.measures_since {
@@ -95,7 +100,7 @@ impl Raft {
         self.succession = Some(succession);
     }
 
-    fn transfers_in_vain(&self) -> u8 {
+    fn unproven_transfers(&self) -> u8 {
         self.succession()
             .map_or(0, |succession| succession.told.transfers)
     }

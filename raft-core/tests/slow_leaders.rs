@@ -120,6 +120,17 @@ fn successors_that_become_slow_leave_as_long_as_that_helps() {
 }
 
 #[test]
+fn successors_that_become_slow_leave_if_their_predecessors_were_slow_as_followers_too() {
+    let mut machines = Machines::new();
+    for count in 1..=4 {
+        let slow = machines.leader;
+        machines.slow_down(&[slow]);
+        assert_eq!(machines.successors.len(), count);
+        machines.slow_down(&[slow]);
+    }
+}
+
+#[test]
 fn a_slow_successor_leaves_while_its_predecessor_is_still_slow() {
     let mut machines = Machines::new();
     let first = machines.leader;

@@ -85,6 +85,16 @@ fn payload() -> impl Strategy<Value = Payload> {
     ]
 }
 
+fn delays(random: u64) -> raft_core::Delays {
+    raft_core::Delays {
+        sync_micros: (random % 3 == 1).then_some(random as u32),
+        processor: raft_core::ProcessorWait {
+            time_percent: (random >> 32) as u8,
+            slowdown_percent: (random >> 40) as u16,
+        },
+    }
+}
+
 fn message() -> impl Strategy<Value = Message> {
     let id = any::<(u64, u64)>().prop_map(|(boot, number)| RequestId {
         boot: Boot(boot),
@@ -153,13 +163,7 @@ fn message() -> impl Strategy<Value = Message> {
                     full: granted,
                     unusable: index.0 % 2 == 1,
                     stall_ticks: index.0 as u32,
-                    delays: raft_core::Delays {
-                        sync_micros: (index.0 % 3 == 1).then_some(index.0 as u32),
-                        processor: raft_core::ProcessorWait {
-                            time_percent: index.0 as u8,
-                            slowdown_percent: id.number as u16
-                        }
-                    }
+                    delays: delays(number)
                 }),
                 Just(Message::AppendResponse {
                     id,

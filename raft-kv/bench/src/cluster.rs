@@ -1,7 +1,7 @@
 //! Runs a cluster of either side on this machine, with the default settings of its program.
 
 use std::net::TcpListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::backend::{Backend, etcd_options};
 use crate::load::Connection;
-use crate::process::{self, Process, Throttle};
+use crate::process::{self, Process};
 use crate::run::{self, Run};
 
 const ASK_WITHIN: Duration = Duration::from_secs(2);
@@ -126,13 +126,18 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Lets a node run for only a tenth of the time, until the result is dropped.
-    pub(crate) fn throttle(&self, node: usize) -> Result<Throttle> {
-        self.nodes[node]
-            .process
-            .as_ref()
-            .context("the node does not run")?
-            .throttle()
+    pub(crate) fn process(&self, node: usize) -> Result<&Process> {
+        let process = self.nodes[node].process.as_ref();
+        process.context("the node does not run")
+    }
+
+    /// Keeps every processor busy, until the result is dropped.
+    pub(crate) fn overload_machine(&self) -> Result<Vec<Process>> {
+        let arguments = ["-c", "while :; do :; done"].map(String::from);
+        let log = self.dir.join("overload.log");
+        (0..std::thread::available_parallelism()?.get())
+            .map(|_| Process::start("", Path::new("sh"), &arguments, &log))
+            .collect()
     }
 
     /// Transfers leadership to a node.

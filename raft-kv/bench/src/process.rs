@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, setpriority_process};
 
 /// A server process. Dropping it kills it.
 pub(crate) struct Process {
@@ -77,19 +77,28 @@ impl Process {
         self.signal(Signal::CONT)
     }
 
-    /// Suspends the process for 90 ms in every 100 ms, as a quota of Linux would.
-    pub(crate) fn throttle(&self) -> Result<Throttle> {
+    /// Suspends the process for nine tenths of each period, as a quota of Linux would.
+    pub(crate) fn throttle(&self, period: Duration) -> Result<Throttle> {
         let (pid, (keep, dropped)) = (self.id()?, mpsc::channel());
         std::thread::spawn(move || {
-            while dropped.recv_timeout(Duration::from_millis(10)) == Err(RecvTimeoutError::Timeout)
-            {
+            while dropped.recv_timeout(period / 10) == Err(RecvTimeoutError::Timeout) {
                 // This fails only if the process has ended.
                 let _ = kill_process(pid, Signal::STOP);
-                std::thread::sleep(Duration::from_millis(90));
+                std::thread::sleep(period * 9 / 10);
                 let _ = kill_process(pid, Signal::CONT);
             }
         });
         Ok(Throttle { _keep: keep })
+    }
+
+    /// Gives all threads of the process the lowest priority, for good.
+    pub(crate) fn lower_priority(&self) -> Result<()> {
+        for thread in fs::read_dir(format!("/proc/{}/task", self.pid()))? {
+            let id = thread?.file_name().to_string_lossy().parse()?;
+            // This fails only if the thread has ended.
+            let _ = setpriority_process(Pid::from_raw(id), 19);
+        }
+        Ok(())
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Measures puts while one node has a slow disk, or a tenth of its processor time. All results are
+//! Measures puts while one node has a slow disk, or too little processor time. All results are
 //! ratios to the same cluster while it was healthy.
 
 use std::sync::Arc;
@@ -14,10 +14,17 @@ use crate::run::Run;
 use crate::table::{Sample, Table, quantiles};
 
 const CLIENTS: [u32; 2] = [16, 64];
-const SYNC_DELAY: Duration = Duration::from_millis(50);
+const SYNC_DELAYS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(50)];
+/// A slow process runs for a tenth of each period.
+const PERIODS: [Duration; 4] = [
+    Duration::from_millis(100),
+    Duration::from_millis(20),
+    Duration::from_millis(10),
+    Duration::from_millis(5),
+];
 /// A slow leader is measured at once for this time, and again after [`SETTLED`].
 const AT_ONCE: Duration = Duration::from_secs(1);
-const SETTLED: Duration = Duration::from_secs(3);
+const SETTLED: Duration = Duration::from_secs(5);
 const ELECTED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Measures one round.
@@ -29,15 +36,16 @@ pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<
                 cluster,
                 keys,
                 clients,
+                healthy: Sample::new(),
+                cases: Vec::new(),
             };
-            let healthy = puts.measure(run.warm_up, run.time).await?;
-            for (case, mut sample) in puts.with_slow_nodes(run).await? {
-                // The last column counts errors.
-                for ((_, value), (_, usual)) in
-                    sample.iter_mut().rev().zip(healthy.iter().rev()).skip(1)
-                {
-                    *value /= usual;
-                }
+
+            puts.with_stops(run).await?;
+            let starved = puts.with_starved_leader(run).await?;
+            // This restarts the node, which gives it its priority back.
+            puts.with_slow_disks(run, starved).await?;
+
+            for (case, sample) in puts.cases {
                 table.add(&format!("{case}, {clients} clients"), side, sample);
             }
         }
@@ -49,38 +57,85 @@ struct Puts<'a> {
     cluster: Cluster<'a>,
     keys: Arc<Keys>,
     clients: u32,
+    /// What the next cases are compared with.
+    healthy: Sample,
+    cases: Vec<(String, Sample)>,
 }
 
 impl Puts<'_> {
-    async fn with_slow_nodes(&mut self, run: &Run) -> Result<Vec<(&'static str, Sample)>> {
-        let mut cases = Vec::new();
-        let leader = self.cluster.leader_within(ELECTED_WITHIN).await?;
-        let follower = (leader + 1) % self.cluster.len();
-        for (node, case, warm_up) in [
-            (follower, "follower: a tenth of the time", run.warm_up),
-            (leader, "leader: a tenth of the time, after 3 s", SETTLED),
-        ] {
-            let throttle = self.cluster.throttle(node)?;
-            cases.push((case, self.measure(warm_up, run.time).await?));
+    async fn with_stops(&mut self, run: &Run) -> Result<()> {
+        self.healthy = self.measure(run.warm_up, run.time).await?;
+
+        let follower = (self.leader().await? + 1) % self.cluster.len();
+        let throttle = self.cluster.process(follower)?.throttle(PERIODS[0])?;
+        let case = "follower: a tenth of the time";
+        self.compare(case, run.warm_up, run.time).await?;
+        drop(throttle);
+        // The node catches up, and the others see that it is fast again.
+        sleep(SETTLED).await;
+
+        // From the second period on, the slow leader is the successor of a slow one.
+        for period in PERIODS {
+            let leader = self.leader().await?;
+            let throttle = self.cluster.process(leader)?.throttle(period)?;
+            let case = format!("leader: {:?} in {period:?}, after 5 s", period / 10);
+            self.compare(&case, SETTLED, run.time).await?;
             drop(throttle);
-            // The node catches up, and the others see that it is fast again.
             sleep(SETTLED).await;
         }
-        let leader = self.cluster.leader_within(ELECTED_WITHIN).await?;
-        let slow = (leader + 1) % self.cluster.len();
-        self.cluster
-            .restart_with_slow_disk(slow, SYNC_DELAY)
-            .await?;
-        cases.push((
-            "follower: sync +50 ms",
-            self.measure(run.warm_up, run.time).await?,
-        ));
-        self.cluster.move_leader(slow).await?;
-        let at_once = self.measure(Duration::ZERO, AT_ONCE).await?;
-        cases.push(("leader: sync +50 ms, first second", at_once));
-        let later = self.measure(SETTLED - AT_ONCE, run.time).await?;
-        cases.push(("leader: sync +50 ms, after 3 s", later));
-        Ok(cases)
+        Ok(())
+    }
+
+    /// Returns the node that was starved.
+    async fn with_starved_leader(&mut self, run: &Run) -> Result<usize> {
+        // The other processes also cost a cluster whose leader is not starved.
+        let _overload = self.cluster.overload_machine()?;
+        self.healthy = self.measure(run.warm_up, run.time).await?;
+
+        let leader = self.leader().await?;
+        self.cluster.process(leader)?.lower_priority()?;
+        let case = "leader: starved by other processes, after 5 s";
+        self.compare(case, SETTLED, run.time).await?;
+        Ok(leader)
+    }
+
+    async fn with_slow_disks(&mut self, run: &Run, slow: usize) -> Result<()> {
+        self.cluster.kill(slow);
+        self.cluster.start_node(slow)?;
+        sleep(SETTLED).await;
+        self.healthy = self.measure(run.warm_up, run.time).await?;
+
+        for delay in SYNC_DELAYS {
+            let other = (slow + 1) % self.cluster.len();
+            self.cluster.move_leader(other).await?;
+            self.cluster.restart_with_slow_disk(slow, delay).await?;
+            let case = format!("follower: sync +{delay:?}");
+            self.compare(&case, run.warm_up, run.time).await?;
+
+            self.cluster.move_leader(slow).await?;
+            let case = format!("leader: sync +{delay:?}, first second");
+            self.compare(&case, Duration::ZERO, AT_ONCE).await?;
+            let case = format!("leader: sync +{delay:?}, after 5 s");
+            self.compare(&case, SETTLED - AT_ONCE, run.time).await?;
+        }
+        Ok(())
+    }
+
+    async fn leader(&mut self) -> Result<usize> {
+        self.cluster.leader_within(ELECTED_WITHIN).await
+    }
+
+    /// Measures a case, and notes its ratios to the healthy cluster.
+    async fn compare(&mut self, case: &str, warm_up: Duration, time: Duration) -> Result<()> {
+        let mut sample = self.measure(warm_up, time).await?;
+
+        // The last column counts errors.
+        let columns = sample.iter_mut().zip(&self.healthy).rev().skip(1);
+        for ((_, value), (_, usual)) in columns {
+            *value /= usual;
+        }
+        self.cases.push((case.to_owned(), sample));
+        Ok(())
     }
 
     async fn measure(&mut self, warm_up: Duration, time: Duration) -> Result<Sample> {
