@@ -161,13 +161,7 @@ impl Source<'_> {
                 full: granted,
                 unusable: id.number % 2 == 1,
                 stall_ticks: id.number as u32,
-                delays: raft_core::Delays {
-                    sync_micros: u32::MAX.checked_shr((id.number % 40) as u32),
-                    processor: raft_core::ProcessorWait {
-                        time_percent: u8::MAX >> (id.number % 7),
-                        slowdown_percent: u16::MAX >> (id.number % 15),
-                    },
-                },
+                delays: delays(id.number),
             },
             10 => Message::ReadRequest { id },
             11 => Message::ReadResponse {
@@ -301,4 +295,15 @@ pub fn decode(bytes: &[u8]) -> Vec<Input> {
         inputs.push(source.input());
     }
     inputs
+}
+
+/// Delays of any size, up to the largest.
+fn delays(number: u64) -> raft_core::Delays {
+    raft_core::Delays {
+        sync_micros: u32::MAX.checked_shr((number % 40) as u32),
+        processor: raft_core::ProcessorWait {
+            time_percent: u8::MAX >> (number % 7),
+            slowdown_percent: u16::MAX >> (number % 15),
+        },
+    }
 }
