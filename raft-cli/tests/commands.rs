@@ -385,8 +385,8 @@ fn delete_has_no_limit() {
     }
     let txn = r#"{"then": [{"delete": "p/", "prefix": true}]}"#;
     let refused = world.run(command().arg("txn"), txn);
-    refused.exits(9).says("at most 10,000 keys");
-    world.cli(&["delete", "--prefix", "p/"]).ok("10001\n");
+    refused.exits(9).says("at most 100,000 keys");
+    world.cli(&["delete", "--prefix", "p/"]).ok("100001\n");
     world.cli(&["range", "--count"]).ok("0\n");
 }
 

@@ -251,8 +251,8 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
 
     // Exactly what the messages say.
     client.put(key(0), value(0)).await.unwrap();
-    shows(&nodes.cluster[&1], "put any other key").await;
-    let revision = client.put("other", "").await.unwrap().revision;
+    shows(&nodes.cluster[&1], "with the current revision").await;
+    let revision = client.get(key(0)).await.unwrap().header.revision;
     client.compact(revision).await.unwrap();
     until(async || files.iter().all(|file| !file.exists())).await;
     has_all_keys(&nodes.cluster[&1]).await;

@@ -84,7 +84,6 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     let address = nodes.run(config).await;
     let client = nodes.client();
     let full = WriteError::Refused(WriteRefusal::Request(RequestError::StateFull));
-    // The limit takes effect when the node has noticed it, shortly after the write.
     let mut number = 0;
     let error = loop {
         assert!(number < 50, "{number} keys were accepted");
@@ -94,7 +93,7 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
         }
     };
     assert_eq!(error, full);
-    assert!(number >= 5, "{number} keys were accepted");
+    assert_eq!(number, 4, "the fifth key would cross the limit");
     let put = |key| Step::Put(Put::new(key, vec![1; 10_000]));
     let added = client.transaction().then(put("new"));
     assert_eq!(added.await.unwrap_err(), full);

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use raft_core::Index;
 use raft_kv::api::*;
-use raft_kv::store::Settings;
+use raft_kv::store::{Sessions, Settings, Store};
 
 use crate::store_machine::{
     Client, Machine, bytes, changes_of, delete, prefix, put, read, step_delete, step_put, transact,
@@ -25,7 +26,36 @@ fn a_deletion_at_the_oldest_revision_can_be_watched() {
     let [Event::Deleted { previous }] = &changes[0].events[..] else {
         panic!("{changes:?}");
     };
-    assert_eq!((&previous.value[..], changes[0].revision), (&b"1"[..], 3));
+    assert_eq!((&previous.key[..], changes[0].revision), (&b"a"[..], 3));
+    assert!(previous.is_compacted() && previous.value.is_empty());
+}
+
+#[test]
+fn no_backup_has_a_value_that_was_replaced_at_the_compacted_revision() {
+    let overwrite = Put {
+        want_previous: true,
+        ..Put::new("s", "encrypted")
+    };
+    for replace in [Operation::Put(overwrite, vec![]), delete(prefix(b"s"))] {
+        let mut client = Client::new(Settings::default());
+        client.run(put("s", "plain"));
+        client.run(replace);
+        // The session of the client keeps its last reply.
+        let mut store = client.store().clone();
+        let has_value = |store: &Sessions<Store>| {
+            let (mut full, mut incremental) = (Vec::new(), Vec::new());
+            store.backup().write_to(&mut full).unwrap();
+            store
+                .backup()
+                .write_incremental_to(1, &mut incremental)
+                .unwrap();
+            [full, incremental].map(|bytes| bytes.windows(5).any(|window| window == b"plain"))
+        };
+
+        assert_eq!(has_value(&store), [true, true]);
+        store.execute(Index(9), &Operation::Compact(Compact { revision: 3 }));
+        assert_eq!(has_value(&store), [false, false]);
+    }
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::values::LockCondition;
 
 /// Delete keys, and print how many
 ///
-/// More than 10,000 keys are deleted in several steps, so others can see a part of them meanwhile.
+/// More than 100,000 keys are deleted in several steps, so others can see a part of them meanwhile.
 /// With --prev or --if-lock, the command fails instead, and deletes nothing.
 #[derive(Args, Debug)]
 #[command(

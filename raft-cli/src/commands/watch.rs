@@ -113,6 +113,7 @@ fn print_event(
         add(&mut answer, "type", json!(kind));
         add(&mut answer, "revision", json!(revision));
         if with_previous {
+            let previous = previous.filter(|previous| !previous.is_compacted());
             let previous = previous.map_or(Value::Null, kv_json);
             add(&mut answer, "previous", previous);
         }

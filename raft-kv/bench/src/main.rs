@@ -9,6 +9,7 @@ mod catch_up;
 mod cells;
 mod cluster;
 mod coordination;
+mod deletion;
 mod failover;
 #[path = "../../../raft-cli/src/commands/bench/load/mod.rs"]
 mod load;
@@ -55,6 +56,7 @@ async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
             Part::CatchUp => catch_up::measure(run, round, table).await?,
             Part::SlowNode => slow_node::measure(run, round, table).await?,
             Part::Coordination => coordination::measure(run, round, table).await?,
+            Part::Deletion => deletion::measure(run, round, table).await?,
             Part::Arrivals => arrivals::measure(run, round, table).await?,
         }
     }

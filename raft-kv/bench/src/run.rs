@@ -77,6 +77,8 @@ pub(crate) enum Part {
     Coordination,
     /// 1,000 clients connect while 64 others write
     Arrivals,
+    /// The puts of one client while another one deletes all keys with one request
+    Deletion,
     /// 3, 5 and 7 nodes
     Nodes,
     /// Values from 16 bytes to 1 MiB

@@ -4,14 +4,16 @@ use bytes::Bytes;
 use raft_kv_store::DELETED_MAX;
 
 use super::Client;
+use super::failure::Cause;
 use super::lock::Lock;
 use super::read::ReadError;
 use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
 use crate::api::{
-    self, CommandReply, Condition, Header, KeyRange, KeyValue, Operation, Refusal, Revision,
+    self, CommandReply, Condition, Header, KeyRange, KeyValue, Operation, Refusal, RequestError,
+    Revision,
 };
 
-/// The number of keys that [`Client::delete_all`] deletes with one command. It is far below the
+/// The most keys in a part of [`Client::delete_all`], except for the last one. It is far below the
 /// limit, because others may add keys meanwhile.
 const PART_KEYS: u64 = DELETED_MAX as u64 / 2;
 
@@ -81,7 +83,7 @@ impl Delete {
 into_future!(Delete::send -> Deleted, WriteError);
 
 impl Client {
-    /// Deletes a key, or a range with up to 10,000 keys. [`Client::delete_all`] has no limit.
+    /// Deletes a key, or a range with up to 100,000 keys. [`Client::delete_all`] has no limit.
     pub fn delete(&self, keys: impl Into<KeyRange>) -> Delete {
         let delete = api::Delete {
             keys: keys.into(),
@@ -101,46 +103,72 @@ impl Client {
     /// See [`WriteError`]. After [`WriteError::Unknown`], some of the keys may be deleted.
     pub async fn delete_all(&self, keys: impl Into<KeyRange>) -> Result<Deleted, WriteError> {
         let keys = keys.into();
-        let too_many = WriteRefusal::Store(Refusal::TooManyDeleted);
-        // Most ranges are small enough to be deleted at once.
-        match self.delete(keys.clone()).await {
-            Err(WriteError::Refused(refusal)) if refusal == too_many => {}
-            deleted => return deleted,
-        }
-        let deleted = self.delete_in_parts(keys).await;
-        deleted.map_err(|error| match error {
-            // The parts before it are deleted.
-            WriteError::NotApplied(failure) => WriteError::Unknown(failure),
-            error => error,
-        })
-    }
-
-    async fn delete_in_parts(&self, keys: KeyRange) -> Result<Deleted, WriteError> {
         let mut count = 0;
         loop {
-            let found = self.range(keys.clone()).keys_only().limit(PART_KEYS);
-            let found = found.await.map_err(|error| match error {
-                ReadError::Refused(error) => WriteError::Refused(WriteRefusal::Request(error)),
-                ReadError::Revision(error) => {
-                    WriteError::Refused(WriteRefusal::Request(error.into()))
+            let deleted = match self.delete(keys.clone()).await {
+                Ok(last) => {
+                    count += last.count;
+                    return Ok(Deleted { count, ..last });
                 }
-                ReadError::Unavailable(failure) => WriteError::NotApplied(failure),
-            })?;
-            let part = match (found.kvs.first(), found.kvs.last()) {
-                (Some(first), Some(last)) => {
-                    // The next possible key has an additional zero byte, so the last key is
-                    // included.
-                    let end = [&last.key[..], &[0]].concat();
-                    KeyRange::Range(first.key.clone(), Some(end.into()))
+                Err(WriteError::Refused(WriteRefusal::Store(Refusal::TooManyDeleted))) => {
+                    self.delete_first_part(&keys).await
                 }
-                // No key is left, but the result needs a revision.
-                _ => keys.clone(),
+                Err(error) => Err(error),
             };
-            let deleted = self.delete(part).await?;
-            count += deleted.count;
-            if !found.more {
-                return Ok(Deleted { count, ..deleted });
+
+            match deleted {
+                Ok(more) => count += more,
+                Err(error) if count > 0 => return Err(interrupted(error)),
+                Err(error) => return Err(error),
             }
+        }
+    }
+
+    /// Deletes the first keys of a large range, and returns their number.
+    async fn delete_first_part(&self, keys: &KeyRange) -> Result<u64, WriteError> {
+        let found = self.range(keys.clone()).keys_only().limit(PART_KEYS);
+        let found = found.await.map_err(|error| match error {
+            ReadError::Refused(error) => WriteError::Refused(WriteRefusal::Request(error)),
+            ReadError::Revision(error) => WriteError::Refused(WriteRefusal::Request(error.into())),
+            ReadError::Unavailable(failure) => WriteError::NotApplied(failure),
+        })?;
+
+        // Others may have deleted the keys meanwhile.
+        let [first, .., last] = &found.kvs[..] else {
+            return Ok(0);
+        };
+        // The last key is left for the next part.
+        let part = KeyRange::Range(first.key.clone(), Some(last.key.clone()));
+        Ok(self.delete(part).await?.count)
+    }
+}
+
+/// The error of a deletion whose first parts are applied. It must not say that nothing was.
+fn interrupted(error: WriteError) -> WriteError {
+    let refused = |error| WriteError::Unknown(Cause::Refused(error).into());
+    match error {
+        WriteError::NotApplied(failure) => WriteError::Unknown(failure),
+        WriteError::Refused(WriteRefusal::Request(error)) => refused(error),
+        WriteError::Refused(WriteRefusal::Store(refusal)) => {
+            refused(RequestError::Invalid(refusal.to_string()))
+        }
+        WriteError::Unknown(_) | WriteError::ConditionFailed { .. } => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::AlarmKind;
+
+    #[test]
+    fn an_interrupted_deletion_has_an_unknown_outcome() {
+        for error in [
+            WriteError::NotApplied(Cause::Deadline.into()),
+            WriteError::Refused(WriteRefusal::Request(RequestError::Unauthenticated)),
+            WriteError::Refused(WriteRefusal::Store(Refusal::Alarm(AlarmKind::Corrupt))),
+        ] {
+            assert!(matches!(interrupted(error), WriteError::Unknown(_)));
         }
     }
 }

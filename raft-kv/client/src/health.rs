@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use super::failure::EndpointState;
 use super::status::{Member, Overview, is_same};
-use crate::api::{CERTIFICATES_UNUSED, MemberStatus, NodeStatus, counted, ends_in, host_of};
+use crate::api::{
+    CERTIFICATES_UNUSED, MemberStatus, NodeStatus, RequestError, counted, ends_in, host_of,
+};
 
 /// Whether a cluster works, as its members have answered.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -91,12 +93,25 @@ impl Overview {
             ));
         }
         failures.extend(self.full_disks());
+        failures.extend(self.alarms());
         Health {
             leader,
             voters,
             reached,
             failures,
         }
+    }
+
+    /// Says that writes are refused, if the leader's store is full or an admin has raised an alarm.
+    fn alarms(&self) -> Option<String> {
+        let leader = self.leader()?;
+        let raised = leader.alarms.iter().map(|alarm| alarm.kind).max();
+        let full = || {
+            leader
+                .has_full_store()
+                .then(|| RequestError::StateFull.to_string())
+        };
+        raised.map(|kind| kind.to_string()).or_else(full)
     }
 
     /// Says that writes are refused, if the disk of the leader or of a majority is full.
@@ -605,6 +620,12 @@ mod tests {
         let refused = "writes are refused: the disk is full on";
         assert_eq!(full(&[1]).summary(), format!("{refused} node 1"));
         assert_eq!(full(&[2, 3]).summary(), format!("{refused} nodes 2, 3"));
+
+        let mut overview = healthy();
+        let leader = status(&mut overview, 1);
+        (leader.state_bytes, leader.state_max) = (10, 10);
+        let summary = overview.health().summary();
+        assert!(summary.contains("raise --state-max"), "{summary}");
     }
 
     #[test]

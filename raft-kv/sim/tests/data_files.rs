@@ -15,7 +15,7 @@ use raft_kv::api::{
 };
 use raft_kv::internals::snapshot::{self, Task, Worker, WorkerResult, Written};
 use raft_kv::node::StateMachine;
-use raft_kv::node::data::{DataConfig, DataFiles, MissingItems};
+use raft_kv::node::data::{DataConfig, DataFiles, Garbage, MissingItems};
 use raft_kv::node::replica::{Chunk, WorkerJob};
 use raft_kv::store::large_value::{LARGE_VALUE_BYTES, without_evicted};
 use raft_kv::store::{Item, Settings, Store};
@@ -196,9 +196,17 @@ impl Node {
 
     /// Takes a checkpoint, records it, and removes the garbage. None after a failure.
     fn checkpoint(&mut self) -> Option<SnapshotFile> {
+        self.checkpoint_with(Garbage::Limit)
+    }
+
+    fn checkpoint_with(&mut self, garbage: Garbage) -> Option<SnapshotFile> {
         self.applied += 1;
         let (head, image) = (Box::new(head(self.applied)), self.store.snapshot());
-        match self.run(WorkerJob::Take { head, image })? {
+        match self.run(WorkerJob::Take {
+            head,
+            image,
+            garbage,
+        })? {
             WorkerResult::Taken { finished, .. } => self.record(&finished.ok()?),
             _ => None,
         }
@@ -772,4 +780,28 @@ fn a_data_file_has_these_bytes() {
         "3c02000000000000 9fa03227",
     ];
     assert_eq!(hex, blocks.concat().replace(' ', ""));
+}
+
+#[test]
+fn a_defragmentation_removes_the_garbage_that_other_checkpoints_leave() {
+    let mut node = Node::new();
+    node.apply((0..8).map(|key| put(key, 900)));
+    node.checkpoint().unwrap();
+    node.apply((0..5).map(|_| put(1, 0)));
+    let has_old_value = |node: &Node| {
+        let files = node.data_files().into_iter();
+        let mut contents = files.map(|file| node.disk.content(&file).unwrap());
+        contents.any(|bytes| bytes.windows(900).any(|window| window == [1; 900]))
+    };
+
+    node.checkpoint().unwrap();
+    assert!(has_old_value(&node));
+    node.checkpoint_with(Garbage::Remove).unwrap();
+    assert!(!has_old_value(&node));
+
+    let hash = node.store.state_hash();
+    assert_eq!(
+        node.restart(Keep::Nothing).unwrap().store.state_hash(),
+        hash
+    );
 }

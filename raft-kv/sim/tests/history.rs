@@ -502,6 +502,89 @@ fn a_large_deletion_is_read_in_parts() {
     assert!(reads.next().is_none());
 }
 
+/// Otherwise, each watcher would hold up the node, and need memory for the whole revision.
+#[test]
+fn a_large_revision_in_memory_is_sent_in_parts() {
+    let mut cluster = Cluster::new(0, SMALL);
+    for number in 0..12_000 {
+        cluster.apply(&put(format!("k{number}"), "v"));
+    }
+    let mut node = Node::start(SimDisk::new(), SMALL, &cluster.reference);
+    let mut watchers = Watchers::default();
+    let watch = Watch {
+        keys: all(),
+        from: 0,
+        want_previous: true,
+    };
+    let caller = Caller::default();
+    watchers.begin((1, 1), &caller, watch, &node.store).unwrap();
+
+    let deletion = Operation::Delete(delete(all()), vec![]);
+    for operation in [put("z", "v"), deletion] {
+        cluster.apply(&operation);
+        node.store.execute(Index(1), &operation);
+    }
+
+    let mut replies = Vec::new();
+    let mut has_more = true;
+    while has_more {
+        let (sent, more) = watchers.poll(&node.store, node.keeper.archive(), 0);
+        let bytes: u64 = sent.iter().map(|(_, message)| message.bytes).sum();
+        assert!(bytes < 200_000, "{bytes} bytes in one round");
+        for (_, message) in sent {
+            watchers.taken(1, message.bytes);
+            replies.push(message.body.unwrap());
+        }
+
+        let read = watchers.take_read();
+        has_more = more || read.is_some();
+        if let Some(read) = read {
+            watchers.finish_read(read.run());
+        }
+    }
+    assert!(joined(replies) == cluster.expected_changes(&all(), 12_002));
+}
+
+#[test]
+fn a_compaction_at_a_deletion_frees_the_space_of_the_deleted_values() {
+    let rng = &mut Rng::with_seed(1);
+    let mut cluster = Cluster::new(1, SMALL);
+    for number in 0..10 {
+        let value: Vec<u8> = (0..2000).map(|_| rng.u8(..)).collect();
+        cluster.apply(&put(format!("k{number}"), value));
+    }
+    cluster.apply(&Operation::Delete(delete(all()), vec![]));
+    let revision = cluster.reference.revision();
+    // Only a file has the deletion afterwards.
+    cluster.put_many(20);
+    let before = cluster.nodes[0].store.clone();
+    let old_files = cluster.nodes[0].disk.fork();
+
+    cluster.apply(&Operation::Compact(Compact { revision }));
+    let has_freed = |node: &Node| node.keeper.has_freed_compacted(node.store.history());
+    while !has_freed(&cluster.nodes[0]) {
+        assert!(cluster.step());
+    }
+    let disk = cluster.nodes[0].disk.fork();
+    let files = disk.files().into_iter();
+    let bytes: usize = files.map(|file| disk.content(&file).unwrap().len()).sum();
+    assert!(bytes < 5000, "{bytes}");
+    cluster.assert_history(0, revision);
+
+    // A node that has not applied the compaction has that file, and fetches the older ones.
+    cluster.nodes = vec![
+        Node::start(disk, SMALL, &before),
+        Node::start(old_files, SMALL, &before),
+    ];
+    cluster.wait(5);
+    let query = at(revision - 1, all());
+    assert_eq!(cluster.nodes[0].oldest(), 1);
+    assert_eq!(
+        cluster.nodes[0].query(&query),
+        Err(RequestError::ReadFailed)
+    );
+}
+
 #[test]
 fn sorted_reads_of_old_revisions_have_limits() {
     for (value_bytes, count) in [(0, 100_100), (700_000, 100)] {

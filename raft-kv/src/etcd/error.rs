@@ -92,7 +92,7 @@ statuses! {
     TOO_MANY_REQUESTS = ResourceExhausted "etcdserver: too many requests";
     TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches of ranges that are not short prefixes";
     TOO_MANY_LEASES = ResourceExhausted "etcdserver: too many leases";
-    RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would be too large";
+    RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would have more than 1 MiB of previous values; read the keys first, and leave out prev_kv";
     APPLIED_WITHOUT_READS = ResourceExhausted "etcdserver: the transaction was applied, but the answers to its reads are too large or no longer available";
     READ_TOO_LARGE = ResourceExhausted "etcdserver: a sorted answer, or that of a transaction, has at most 64 MiB; read a smaller range, or in the order of the keys";
     MESSAGE_TOO_LARGE = ResourceExhausted "etcdserver: the answer exceeds the 4 GiB of a gRPC message; use a limit, or RangeStream";
@@ -107,6 +107,7 @@ statuses! {
     LEARNER_NOT_READY = FailedPrecondition "etcdserver: can only promote a learner member which is in sync with leader";
     INVALID_DOWNGRADE = InvalidArgument "etcdserver: invalid downgrade target version";
     NO_DOWNGRADE = FailedPrecondition "etcdserver: no inflight downgrade job";
+    NOT_DEFRAGMENTED = Unavailable "etcdserver: the node cannot write a snapshot, so it has not freed its space; its log says why";
     CORRUPT = DataLoss "etcdserver: corrupt cluster";
     NOT_LEADER = FailedPrecondition "etcdserver: not leader";
     BAD_TRANSFEREE = FailedPrecondition "etcdserver: bad leader transferee";
@@ -163,9 +164,12 @@ impl From<RequestError> for Status {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::TooLarge { .. } => REQUEST_TOO_LARGE,
-            RequestError::StateFull | RequestError::ShareUsed { .. } | RequestError::DiskFull => {
-                NO_SPACE
-            }
+            RequestError::StateFull | RequestError::DiskFull => NO_SPACE,
+            // Not etcd's text, because compacting and defragmenting do not help.
+            RequestError::ShareUsed { .. } => Self {
+                code: Code::ResourceExhausted,
+                text: format!("etcdserver: {error} (`raft-cli user limit`)").into(),
+            },
             RequestError::Busy => TOO_MANY_REQUESTS,
             RequestError::TooManyWatches => TOO_MANY_WATCHES,
             RequestError::NoSuchLease => NO_SUCH_LEASE,

@@ -126,14 +126,18 @@ pub(super) async fn delete_range(
     call: Call,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Status> {
-    let operation = Operation::Delete(delete_command(request)?, Vec::new());
-    let (header, CommandReply::Deleted(reply)) = write(&call.client, operation).await? else {
-        return Err(UNEXPECTED);
+    let delete = delete_command(request)?;
+    let call = call.unhurried();
+    let deleted = if delete.want_previous {
+        call.client.delete(delete.keys).previous().await?
+    } else {
+        call.client.delete_all(delete.keys).await?
     };
+
     Ok(DeleteRangeResponse {
-        header: call.header(&header, reply.revision),
-        deleted: reply.count.cast_signed(),
-        prev_kvs: reply.previous.into_iter().map(key_value).collect(),
+        header: call.header(&deleted.header, deleted.revision),
+        deleted: deleted.count.cast_signed(),
+        prev_kvs: deleted.previous.into_iter().map(key_value).collect(),
     })
 }
 
@@ -147,7 +151,8 @@ pub(super) async fn compact(
     }
     let operation = Operation::Compact(Compact { revision });
     match write(&call.client, operation).await? {
-        (header, CommandReply::Compacted(reply)) if reply.compacted => {
+        // A new store begins as if it were compacted at revision 1, but etcd does not.
+        (header, CommandReply::Compacted(reply)) if reply.compacted || reply.oldest == 1 => {
             let header = call.header(&header, header.revision);
             Ok(CompactionResponse { header })
         }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout_at};
 
 use super::body::Messages;
 use super::error::{
-    BAD_TRANSFEREE, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER, NOT_LEADER, STOPPING, Status,
-    TRANSFER_TIMED_OUT, UNEXPECTED,
+    BAD_TRANSFEREE, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER, NOT_DEFRAGMENTED, NOT_LEADER,
+    STOPPING, Status, TRANSFER_TIMED_OUT, UNEXPECTED,
 };
 use super::keys::{at_least_0, key_value};
 use super::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -27,8 +28,8 @@ use super::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use super::range::{Parts, Source};
 use super::{Call, Replies, VERSION, spawn_stream};
 use crate::api::{
-    Admin, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation, Query,
-    RevisionError, SetAlarm,
+    Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
+    Query, RevisionError, SetAlarm,
 };
 use crate::client::backup_file::etcd_padding;
 use crate::client::raw::{NO_KEYS, read_first, write};
@@ -64,15 +65,18 @@ pub(super) async fn status_when(
 
 pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
     let (header, status) = own_status(&call.client).await?;
-    let leader = status.leader.map_or(0, |leader| leader.node);
+    let leader = status.leader.as_ref().map_or(0, |leader| leader.node);
     let no_leader = (leader == 0).then(|| NO_LEADER.text.into_owned());
-    let alarms = status.alarms.iter().map(|alarm| alarm.kind.to_string());
+    // Scripts search for etcd's form.
+    let describe = |Alarm { member, kind }| format!("memberID:{member} alarm:{}", kind.name());
+    let alarms = status.alarms_in_force().into_iter().map(describe);
+    let quota = status.quota_use();
     let is_learner = |member: &crate::api::MemberStatus| member.id == status.id && !member.voter;
     Ok(StatusResponse {
         header: call.header(&header, header.revision),
         version: VERSION.to_owned(),
         // Scripts compare this with the quota, and defragment if less of it is in use.
-        db_size: status.state_bytes.max(1).cast_signed(),
+        db_size: quota.used_bytes.max(1).cast_signed(),
         leader,
         raft_index: status.last.max(1),
         raft_term: status.term,
@@ -81,7 +85,7 @@ pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
         db_size_in_use: status.state_bytes.max(1).cast_signed(),
         is_learner: status.members.iter().any(is_learner),
         storage_version: VERSION.to_owned(),
-        db_size_quota: status.state_max.cast_signed(),
+        db_size_quota: quota.limit_bytes.cast_signed(),
     })
 }
 
@@ -129,17 +133,14 @@ pub(super) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     })
 }
 
-/// The alarms of admins, and one for each node without space. Those end when there is space again.
+/// The alarms of admins, and one for each node without space.
 async fn all_alarms(call: &Call) -> BTreeSet<Alarm> {
     let overview = call.client.overview().await;
     let answered = overview.members.iter().flat_map(|member| &member.status);
-    let full = answered.filter(|status| status.has_no_space());
-    let full = full.map(|status| Alarm {
-        member: status.id,
-        kind: AlarmKind::NoSpace,
-    });
+    let own = answered.filter_map(NodeStatus::space_alarm);
+    // Other nodes may not know the last changes of admins yet.
     let raised = overview.leader().into_iter().flat_map(|it| &it.alarms);
-    raised.copied().chain(full).collect()
+    raised.copied().chain(own).collect()
 }
 
 /// Hashes the key-values that this node has at a revision. Scripts compare the hashes of all nodes.
@@ -271,12 +272,30 @@ pub(super) async fn move_leader(
     transferred.map_err(|_| TRANSFER_TIMED_OUT)
 }
 
+/// Frees the disk space of everything that is compacted, on this node.
 pub(super) async fn defragment(
-    _: Call,
+    call: Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
-    // The store needs no defragmentation, so this succeeds at once.
+    // The first entry shows that the sender is an admin, and follows all earlier compactions.
+    let from = append_entry(&call).await?;
+    let (answer, is_done) = oneshot::channel();
+    (call.front_end.defragment)(from, answer);
+
+    // The node needs a new entry for its snapshot, and may have taken one at the first already.
+    append_entry(&call).await?;
+    if !is_done.await.map_err(|_| STOPPING)? {
+        return Err(NOT_DEFRAGMENTED);
+    }
     Ok(DefragmentResponse { header: None })
+}
+
+/// Appends an entry that changes nothing, and returns its index. Only admins may do that.
+async fn append_entry(call: &Call) -> Result<u64, Status> {
+    match call.client.admin(Admin::HashState).await? {
+        AdminReply::Hashing { at } => Ok(at),
+        _ => Err(UNEXPECTED),
+    }
 }
 
 pub(super) async fn health(

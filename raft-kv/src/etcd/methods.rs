@@ -99,7 +99,7 @@ async fn dispatch_maintenance(
         "Alarm" => one(call, requests, maintenance::alarm).await,
         "Snapshot" => one(call, requests, maintenance::snapshot).await,
         "MoveLeader" => one(call, requests, maintenance::move_leader).await,
-        "Defragment" => one(call, requests, maintenance::defragment).await,
+        "Defragment" => queued(|_| Queue::Lists, call, requests, maintenance::defragment).await,
         "Downgrade" => one(call, requests, maintenance::downgrade).await,
         _ => refuse(requests).await,
     }

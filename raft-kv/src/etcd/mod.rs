@@ -42,7 +42,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
 use prost::Message;
 use raft_net_tcp::Security;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::api::{Header, KeyRange, Query, Revision};
@@ -110,11 +110,16 @@ fn at_once(answer: Response<Body>, headers: &HeaderMap, mut request: Incoming) -
     })
 }
 
+/// Lets the node free the space of everything that is compacted at a log index. It answers whether
+/// that has succeeded.
+pub(crate) type Defragment = Box<dyn Fn(u64, oneshot::Sender<bool>) + Send + Sync>;
+
 /// Answers etcd's clients at one node.
 pub(crate) struct FrontEnd {
     /// The first endpoint of each client is the node itself.
     clients: Clients,
     node: u64,
+    defragment: Defragment,
     /// The highest term that was sent. Patroni leaves a node whose term goes down.
     term: AtomicU64,
     request_capacity: Arc<Semaphore>,
@@ -238,10 +243,16 @@ struct Call {
 
 impl FrontEnd {
     /// The front end of a node. None if it cannot connect.
-    pub(crate) fn new(node: u64, login: Login, groups: Arc<Groups>) -> Option<Self> {
+    pub(crate) fn new(
+        node: u64,
+        login: Login,
+        defragment: Defragment,
+        groups: Arc<Groups>,
+    ) -> Option<Self> {
         Some(Self {
             clients: Clients::new(login)?,
             node,
+            defragment,
             term: AtomicU64::new(0),
             request_capacity: Arc::new(Semaphore::new(CAPACITY_BYTES)),
             response_capacity: Arc::new(Semaphore::new(CAPACITY_BYTES)),
@@ -467,7 +478,7 @@ impl Call {
         }
     }
 
-    /// For a read in parts. Without a deadline of the caller, it goes on until the caller leaves.
+    /// For a request in parts. Without a deadline, it goes on until the caller leaves.
     fn unhurried(mut self) -> Self {
         if self.deadline.is_none() {
             self.client = self.client.lasting();

@@ -17,7 +17,7 @@ use super::proto::etcdserverpb::{
     Event as PbEvent, KeyValue as PbKeyValue, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use super::{Call, Replies, Requests};
-use crate::api::{Event, Header, KeyRange, Revision};
+use crate::api::{Event, Header, KeyRange, KeyValue, Revision};
 use crate::client::{Watch, WatchError};
 
 /// The events of a revision come in one message, up to this size in bytes.
@@ -323,7 +323,8 @@ impl EventSender {
     }
 
     fn event(&self, event: Event, revision: Revision) -> Option<PbEvent> {
-        let previous = |kv| Some(key_value(kv)).filter(|_| self.wants_previous);
+        let previous =
+            |kv: KeyValue| (self.wants_previous && !kv.is_compacted()).then(|| key_value(kv));
         match event {
             Event::Put {
                 kv,

@@ -332,7 +332,7 @@ fn serve_http(
         clients.security.clone(),
         dialer.runtime.clone(),
         // If the node loop has ended, the request is dropped, and the HTTP server notices it.
-        Box::new(move |ask| drop(local.send(LocalEvent::Monitor(ask)))),
+        Arc::new(move |ask| drop(local.send(LocalEvent::Monitor(ask)))),
     );
     #[cfg(feature = "etcd")]
     let site = match machine {

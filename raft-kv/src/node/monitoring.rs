@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raft_core::{ClusterId, NodeId, Slowness};
+use raft_core::{ClusterId, Index, NodeId, Slowness};
 use raft_log::Counters;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -22,6 +22,13 @@ pub(crate) enum MonitorRequest {
     Metrics(oneshot::Sender<NodeMetrics>),
     /// Check whether a read succeeds.
     Read(Freshness, oneshot::Sender<Result<(), NotDone>>),
+    /// Free the space of everything that is compacted at an entry. The answer is whether that has
+    /// succeeded.
+    #[cfg_attr(
+        not(feature = "etcd"),
+        allow(dead_code, reason = "only etcd's clients ask for it")
+    )]
+    Defragment(Index, oneshot::Sender<bool>),
 }
 
 /// The state of the node, read by the node loop.

@@ -143,7 +143,7 @@ pub(crate) fn add_machine<M: StateMachine<Output = Encoded> + ?Sized>(
         return;
     };
     node.keys = Some(store.key_count() as u64);
-    node.state_bytes = store.state_bytes();
+    node.state_bytes = store.used_bytes(state_max);
     node.state_max = state_max;
     let rules = store.rules();
     // Version 0 means that nobody has set an access document.

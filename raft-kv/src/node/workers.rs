@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use super::snapshot::repair::RepairWorker;
 use super::snapshot::{Receiver, Sender};
 use crate::convert;
-use crate::node::data::{DataFiles, LostValues, MissingItems};
+use crate::node::data::{DataFiles, Garbage, LostValues, MissingItems};
 use crate::node::disk::names::NodeFiles;
 use crate::node::history::{HistoryTask, HistoryWorker};
 use crate::node::inbox::{LocalEvent, spawn_thread};
@@ -145,10 +145,11 @@ impl<F: Files> Worker<F> {
         &self,
         head: &SnapshotHead,
         image: StateSnapshot,
+        garbage: Garbage,
         is_cancelled: &dyn Fn() -> bool,
     ) -> WorkerResult<S> {
         let last = head.snapshot.last;
-        let taken = snapshot::take(&self.files, &self.data, head, image, is_cancelled);
+        let taken = snapshot::take(&self.files, &self.data, head, image, garbage, is_cancelled);
         // Lost values get their own result, because the replica can fetch them from other nodes.
         match taken.map_err(io::Error::downcast::<LostValues>) {
             Ok(finished) => WorkerResult::Taken {
@@ -170,7 +171,11 @@ impl<F: Files> Worker<F> {
     ) -> Option<WorkerResult<S>> {
         let text = |error: io::Error| error.to_string();
         Some(match job {
-            WorkerJob::Take { head, image } => self.take(&head, image, is_cancelled),
+            WorkerJob::Take {
+                head,
+                image,
+                garbage,
+            } => self.take(&head, image, garbage, is_cancelled),
             WorkerJob::RemoveRetired { recorded } => {
                 self.data.remove_retired(recorded);
                 return None;

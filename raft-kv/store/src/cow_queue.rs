@@ -50,14 +50,24 @@ impl<T: Clone> CowQueue<T> {
         thing
     }
 
+    /// The block of the element at this position, and its position in that block.
+    fn locate(&self, position: usize) -> (usize, usize) {
+        let first_len = self.blocks.front().map_or(0, |first| first.len());
+        // All blocks between the first and the last are full.
+        match position.checked_sub(first_len) {
+            None => (0, position),
+            Some(behind) => (1 + behind / BLOCK_LEN, behind % BLOCK_LEN),
+        }
+    }
+
+    pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut T> {
+        let (block, within) = self.locate(position);
+        Arc::make_mut(self.blocks.get_mut(block)?).get_mut(within)
+    }
+
     /// The elements after the first `count`, in order.
     pub(super) fn after(&self, count: usize) -> impl Iterator<Item = &T> {
-        let first_len = self.blocks.front().map_or(0, |first| first.len());
-        // All blocks between the first and the last are full, so the place can be computed.
-        let (block, within) = match count.checked_sub(first_len) {
-            None => (0, count),
-            Some(behind) => (1 + behind / BLOCK_LEN, behind % BLOCK_LEN),
-        };
+        let (block, within) = self.locate(count);
         let mut blocks = self.blocks.range(block.min(self.blocks.len())..);
         let first = blocks.next();
         let first = first.map(|first| first.range(within.min(first.len())..));

@@ -2,15 +2,21 @@
 //!
 //! Each node has its own `--state-max`, so only the leader checks it, before it proposes a command.
 //! The size of the data is part of the replicated state. So a new leader knows it at once.
+//!
+//! The store is *full* if its data has reached the limit, or if a write would have crossed it
+//! ([`SetFull`]). [`Store::used_bytes`] decides that, for the leader and for all reports.
 
 use super::Store;
-use crate::access::{ADMIN, Counts, has_limited_share, is_fair};
-use crate::api::{Operation, Put, RequestError};
-use crate::item::Item;
+use crate::access::{ADMIN, Counts};
+use crate::api::{Operation, Put, RequestError, SetFull, Step, Transaction};
+use crate::item::{Item, counted_bytes};
 
 /// The keys of leases, and the data of `admin`, may exceed the limit by this part of it. This keeps
 /// locks working and lets an admin make room when the store is full.
 const RESERVE: usize = 10;
+
+/// No command adds more data, in bytes.
+const GROWTH_MAX: u64 = 4 << 20;
 
 /// The approximate memory of keys and values, in bytes. Each key counts for the user who wrote it
 /// last.
@@ -55,10 +61,20 @@ fn is_leased(item: &Item) -> bool {
 }
 
 impl Store {
+    /// The size of the data as it counts towards a limit, in bytes; `data_max` is 0 for none. While
+    /// there is no space for a write that was refused, the rest of the space counts as used too.
+    pub fn used_bytes(&self, data_max: u64) -> u64 {
+        match self.full {
+            Some(full) if data_max <= full.limit => self.state_bytes().max(data_max),
+            _ => self.state_bytes(),
+        }
+    }
+
     /// Whether a command could be refused. `data_max` is the limit in bytes; 0 for none.
     pub fn limits_data(&self, data_max: u64) -> bool {
         // Below half of the limit, every user may have more.
-        data_max > 0 && (self.state_bytes() >= data_max / 2 || self.rules.limits_data())
+        let may_reach_half = self.used_bytes(data_max) + GROWTH_MAX >= data_max / 2;
+        data_max > 0 && (may_reach_half || self.rules.limits_data())
     }
 
     /// Checks whether there is room for the data that an operation adds, and whether its user may
@@ -73,11 +89,70 @@ impl Store {
         data_max: u64,
     ) -> Result<(), RequestError> {
         let max = usize::try_from(data_max).unwrap_or(usize::MAX);
-        let mut puts = operation.puts().into_iter();
-        puts.try_for_each(|put| self.check_put(user, put, max))
+        let puts = operation.puts();
+        let check = |left: u64| {
+            let left = usize::try_from(left).unwrap_or(usize::MAX);
+            let mut puts = puts.iter();
+            puts.try_for_each(|put| self.check_put(user, put, max, left))
+        };
+
+        // The share comes first, so that a user who has used it up cannot make the store full.
+        let left = data_max.saturating_sub(self.used_bytes(data_max));
+        check(left)?;
+
+        // What does not fit may only use the reserve.
+        if left < GROWTH_MAX && self.growth(operation) > left {
+            check(0)?;
+        }
+        Ok(())
     }
 
-    fn check_put(&self, user: &[u8], put: &Put, max: usize) -> Result<(), RequestError> {
+    /// The command that makes the store full, after an operation was refused with
+    /// [`RequestError::StateFull`]. None if it is full already.
+    pub fn full_after(&self, refused: &Operation, data_max: u64) -> Option<Operation> {
+        (self.used_bytes(data_max) < data_max).then(|| {
+            Operation::SetFull(SetFull {
+                limit: data_max,
+                fits_at: data_max.saturating_sub(self.growth(refused)),
+            })
+        })
+    }
+
+    /// The most bytes that an operation adds.
+    fn growth(&self, operation: &Operation) -> u64 {
+        match operation {
+            Operation::Put(put, _) => self.growth_of_put(put),
+            Operation::Transaction(transaction) => self.growth_of_transaction(transaction),
+            _ => 0,
+        }
+    }
+
+    fn growth_of_transaction(&self, transaction: &Transaction) -> u64 {
+        let of_step = |step: &Step| match step {
+            Step::Put(put) => self.growth_of_put(put),
+            Step::Transaction(nested) => self.growth_of_transaction(nested),
+            Step::Delete(_) | Step::Get(_) => 0,
+        };
+        let of_branch = |steps: &[Step]| steps.iter().map(of_step).sum::<u64>();
+        of_branch(&transaction.then).max(of_branch(&transaction.otherwise))
+    }
+
+    fn growth_of_put(&self, put: &Put) -> u64 {
+        if put.keep_value {
+            return 0;
+        }
+        let before = self.keys.item(&put.key).map_or(0, Item::bytes);
+        counted_bytes(&put.key, put.value.len()).saturating_sub(before)
+    }
+
+    /// `left` is the free part of `max`.
+    fn check_put(
+        &self,
+        user: &[u8],
+        put: &Put,
+        max: usize,
+        left: usize,
+    ) -> Result<(), RequestError> {
         let before = self.keys.item(&put.key);
         let kept_lease = before.filter(|_| put.keep_lease);
         let leased = kept_lease.map_or(put.lease != 0, is_leased);
@@ -97,11 +172,11 @@ impl Store {
             left > 0
                 && match percent {
                     Some(percent) => own < part(max, percent),
-                    None => is_fair(user, own, left),
+                    // So one user gets at most half, and cannot keep the others out.
+                    None => own < left || !self.rules.shares_data(user),
                 }
         };
-        // The new value does not count yet, so the last one may exceed the limit.
-        let left = max.saturating_sub(data.total());
+        // The new value does not count yet, so the last one may exceed a share.
         if may_have_more(&data.all, max, left) {
             return Ok(());
         }
@@ -130,19 +205,21 @@ impl Store {
         let max = usize::try_from(data_max).unwrap_or(usize::MAX);
         let left = max.saturating_sub(self.keys.bytes().total());
         let users = self.keys.bytes().users();
-        let users = users.filter(|(user, _)| has_limited_share(user));
-        let percent = users.map(|(user, own)| {
-            let share = self.rules.data_percent(user);
-            // A user without a limit of its own is measured against the space that is still free.
-            let share = share.map_or(left, |percent| part(max, percent));
-            (own as u64).saturating_mul(100) / (share as u64).max(1)
+        let percent = users.filter_map(|(user, own)| {
+            let share = match self.rules.data_percent(user) {
+                Some(percent) => part(max, percent),
+                // A user without a limit of its own is measured against the free space.
+                None => self.rules.shares_data(user).then_some(left)?,
+            };
+            Some((own as u64).saturating_mul(100) / (share as u64).max(1))
         });
         percent.max().unwrap_or(0).min(100)
     }
 }
 
 fn part(max: usize, percent: u8) -> usize {
-    max / 100 * usize::from(percent)
+    let percent = usize::from(percent);
+    max / 100 * percent + max % 100 * percent / 100
 }
 
 #[cfg(test)]
@@ -151,9 +228,8 @@ mod tests {
 
     use super::*;
     use crate::Settings;
-    use crate::api::{
-        Access, Delete, Grant, KeyRange, LeaseId, Role, SetAccess, Step, Transaction, User,
-    };
+    use crate::access::ROOT;
+    use crate::api::{Access, Delete, Grant, KeyRange, LeaseId, Role, SetAccess, User};
 
     const DATA_MAX: u64 = 100_000;
 
@@ -330,5 +406,80 @@ mod tests {
         assert_eq!(counts, [20, 5, 70]);
         let lease = cluster.grant("batch");
         assert_eq!(cluster.fill("batch", lease), 2);
+    }
+
+    #[test]
+    fn admins_and_the_only_user_get_all_of_the_space() {
+        for (users, writer, count) in [
+            (&["app"][..], "app", 100),
+            (&["app", ADMIN], "app", 100),
+            (&["app"], "stranger", 50),
+            (&["app", ROOT], "app", 50),
+            (&["app", ROOT], ROOT, 100),
+        ] {
+            let mut access = Access::default();
+            access.roles.insert(ROOT.into(), Role::default());
+            for &name in users {
+                let user = User {
+                    roles: (name == ROOT).then(|| ROOT.into()).into_iter().collect(),
+                    ..User::default()
+                };
+                access.users.insert(name.into(), user);
+            }
+            let mut cluster = Cluster::new();
+            cluster.execute(ADMIN, &Operation::SetAccess(SetAccess::new(0, &access)));
+
+            assert_eq!(cluster.fill(writer, 0), count, "{writer} of {users:?}");
+            let share_percent = if count == 100 { 0 } else { 100 };
+            assert_eq!(cluster.store.share_percent_max(DATA_MAX), share_percent);
+        }
+    }
+
+    #[test]
+    fn a_write_that_would_cross_the_limit_makes_the_store_full_until_it_fits() {
+        let mut cluster = Cluster::new();
+        for number in 0..90 {
+            cluster.execute("", &Operation::Put(key(&format!("k{number}")), vec![]));
+        }
+        let puts = |count| (0..count).map(|number| Step::Put(key(&format!("new{number}"))));
+        let transaction = |count| {
+            Operation::Transaction(Transaction {
+                then: puts(count).collect(),
+                otherwise: puts(count).collect(),
+                ..Transaction::default()
+            })
+        };
+        let check = |count| {
+            cluster
+                .store
+                .check_capacity(b"", &transaction(count), DATA_MAX)
+        };
+        assert_eq!(check(10), Ok(()));
+        assert_eq!(check(12), Err(RequestError::StateFull));
+
+        let set_full = cluster.store.full_after(&transaction(12), DATA_MAX);
+        cluster.execute("", &set_full.unwrap());
+        let mut snapshot = Vec::new();
+        cluster.store.write_to(&mut snapshot).unwrap();
+        cluster.store = Store::read_from(&mut &snapshot[..]).unwrap();
+        assert_eq!(cluster.check("", key("new")), Err(RequestError::StateFull));
+        assert_eq!(cluster.store.used_bytes(DATA_MAX + 1), 90_000);
+
+        // Updates and locks still work.
+        assert_eq!(cluster.check("", key("k1")), Ok(()));
+        let lock = Put {
+            lease: cluster.grant(""),
+            ..key("lock")
+        };
+        assert_eq!(cluster.check("", lock), Ok(()));
+
+        for (deleted, used_bytes) in [("k1", DATA_MAX), ("k2", 88_000)] {
+            let delete = Delete {
+                keys: KeyRange::Key(deleted.into()),
+                want_previous: false,
+            };
+            cluster.execute("", &Operation::Delete(delete, vec![]));
+            assert_eq!(cluster.store.used_bytes(DATA_MAX), used_bytes);
+        }
     }
 }

@@ -11,7 +11,8 @@
 //! result of a command never depends on them.
 //!
 //! The history has no gaps. It includes the changes of the oldest and of the newest readable
-//! revision, so a client can read at any readable revision and watch from there.
+//! revision, so a client can read at any readable revision and watch from there. As in etcd, the
+//! changes of the compacted revision lack their previous key-values, which belong to older ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -52,6 +53,15 @@ impl KeyChange {
             .finish()
     }
 
+    /// The same change after a compaction at its revision.
+    #[must_use]
+    pub fn compacted(&self) -> Self {
+        Self {
+            before: self.before.as_ref().map(|item| Item::compacted(item.key())),
+            after: self.after.clone(),
+        }
+    }
+
     /// The old item and the new one, as far as they exist.
     pub fn items(&self) -> impl Iterator<Item = &Item> {
         self.before.iter().chain(&self.after)
@@ -80,7 +90,7 @@ impl KeyChange {
         Some(match &self.after {
             Some(after) => Event::Put {
                 kv: after.to_key_value(fetch),
-                previous: before,
+                previous: before.filter(|before| !before.is_compacted()),
             },
             None => Event::Deleted { previous: before? },
         })
@@ -135,6 +145,17 @@ struct RevisionChanges {
 }
 
 impl RevisionChanges {
+    fn new(revision: Revision, events: KeyChanges, size_before: u64, added_before: u64) -> Self {
+        let hashes = events.iter().map(|change| change.hash(revision));
+        Self {
+            hash: hashes.fold(0, u64::wrapping_add),
+            bytes: events.iter().map(KeyChange::bytes).sum(),
+            size_before,
+            added_before,
+            events,
+        }
+    }
+
     /// The size of the new items.
     fn added(&self) -> u64 {
         let after = self.events.iter().flat_map(|change| &change.after);
@@ -329,16 +350,7 @@ impl History {
     /// Adds the changes of the next revision. Discards nothing, because a snapshot is within the
     /// limits.
     pub(super) fn restore(&mut self, events: impl Into<KeyChanges>) {
-        let revision = self.next();
-        let events = events.into();
-        let hashes = events.iter().map(|change| change.hash(revision));
-        let changes = RevisionChanges {
-            hash: hashes.fold(0, u64::wrapping_add),
-            bytes: events.iter().map(KeyChange::bytes).sum(),
-            size_before: self.size,
-            added_before: self.added,
-            events,
-        };
+        let changes = RevisionChanges::new(self.next(), events.into(), self.size, self.added);
         let added = changes.added();
         self.size += changes.bytes + added;
         self.added += added;
@@ -349,10 +361,37 @@ impl History {
 
     /// Discards the changes before a revision, which must not be higher than the newest.
     pub(super) fn compact(&mut self, revision: Revision) {
-        self.compacted = self.compacted.max(revision);
+        if revision <= self.compacted {
+            return;
+        }
+
+        self.compacted = revision;
         for _ in self.replicated..revision {
             self.retire_one();
         }
+        self.discard_previous(revision);
+    }
+
+    /// Discards the items that a revision has overwritten or deleted, if it is in memory.
+    fn discard_previous(&mut self, revision: Revision) {
+        let position = revision.checked_sub(self.first);
+        let Some(old) = position.and_then(|position| self.kept.get_mut(position as usize)) else {
+            return;
+        };
+
+        let events: Vec<_> = old.events.iter().map(KeyChange::compacted).collect();
+        let mut new =
+            RevisionChanges::new(revision, events.into(), old.size_before, old.added_before);
+        let freed = old.bytes - new.bytes;
+        // The size of the revision is the distance to the next one, which stays where it is.
+        new.size_before += freed;
+
+        if revision >= self.replicated {
+            self.bytes -= freed;
+            self.hash.remove(old.hash);
+            self.hash.add(new.hash);
+        }
+        *old = new;
     }
 
     /// Takes the oldest revision out of the replicated state.
@@ -413,7 +452,8 @@ impl History {
 
     /// The changes from a revision on, of the given keys or of all keys. Stops after about
     /// `bytes_max` bytes or `scanned_max` visited changes, so the result may be empty though there
-    /// are more. If there are changes, it visits at least one revision.
+    /// are more. If there are changes, it visits at least one revision. A later one with more than
+    /// `scanned_max` changes is left for the next call.
     ///
     /// # Errors
     /// [`RevisionError::Compacted`] if `from` is no longer in memory.
@@ -436,7 +476,8 @@ impl History {
         let (mut bytes, mut scanned) = (0, 0);
         for changes in self.starting_at(from) {
             // Checked between revisions, because each is returned as a whole.
-            if bytes >= bytes_max || scanned >= scanned_max {
+            let is_large = found.next > from && changes.events.len() > scanned_max;
+            if bytes >= bytes_max || scanned >= scanned_max || is_large {
                 break;
             }
             scanned += changes.events.len();

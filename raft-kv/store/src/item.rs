@@ -128,6 +128,11 @@ impl fmt::Debug for Item {
     }
 }
 
+/// The size that a key with its value counts as, in bytes.
+pub(super) fn counted_bytes(key: &[u8], value_len: usize) -> u64 {
+    (key.len() + value_len) as u64 + COUNTED_OVERHEAD_BYTES
+}
+
 fn hash_of(key: &[u8], value: &[u8]) -> ItemHash {
     ItemHash::new(Kind::Key).bytes(key).bytes(value)
 }
@@ -191,6 +196,16 @@ impl Item {
         let (memory, disk) = (Some(Bytes::copy_from_slice(value)), None);
         let value = LargeValue::new(value.len(), hash, Copies { memory, disk });
         Self::with_large_value(value, key, owner, numbers)
+    }
+
+    /// What a compaction leaves of an overwritten or deleted item: only its key.
+    pub fn compacted(key: &[u8]) -> Self {
+        Self::new(key, &[], &[], Metadata::from_all([0; 4], 0))
+    }
+
+    /// Whether it is [compacted](Self::compacted). No other item has revision 0.
+    pub fn is_compacted(&self) -> bool {
+        self.id().revision == 0
     }
 
     /// An item whose large value is only on disk.
@@ -499,7 +514,7 @@ impl Item {
 
     /// The approximate memory of the item in bytes, as all nodes count it.
     pub(super) fn bytes(&self) -> u64 {
-        (self.key().len() + self.value_len()) as u64 + COUNTED_OVERHEAD_BYTES
+        counted_bytes(self.key(), self.value_len())
     }
 
     /// Returns the key-value for a reply. It shares the memory of the item.

@@ -17,12 +17,13 @@ use raft_core::Term;
 
 use super::cow_map::{CowMap, Keyed};
 use super::leases::{Lease, Leases};
-use super::limits::DELETED_MAX;
 use crate::access::Rules;
 use crate::api::{LeaseCheckpoint, LeaseId, RequestError};
 
 /// The most leases that one `Expire` command ends.
 const EXPIRED_MAX: usize = 256;
+/// The most keys of leases that end at the same time, unless a single lease has more.
+const ENDING_KEYS_MAX: usize = 10_000;
 /// The most leases in one checkpoint.
 const CHECKPOINT_LEASES_MAX: usize = 1000;
 /// The most leases whose end or remaining time is handled in one tick.
@@ -193,7 +194,7 @@ impl Lessor {
             let keys = leases.keys(lease).len();
             // Wait until the other keys are deleted. Otherwise, commands of clients and renewals
             // would wait for all of them.
-            if deleted > 0 && deleted + keys > DELETED_MAX {
+            if deleted > 0 && deleted + keys > ENDING_KEYS_MAX {
                 break;
             }
             deleted += keys;

@@ -61,7 +61,7 @@ use access::need::{self, Need};
 use access::{ADMIN, Rules};
 use api::{
     Alarm, Command, CommandReply, Expire, KeyRange, LeaseId, LeaseInfo, Operation, Query,
-    QueryReply, RequestError, Revision, RevisionError, SetClusterVersion,
+    QueryReply, RequestError, Revision, RevisionError, SetClusterVersion, SetFull,
 };
 use command::Origin;
 use hash::{ItemHash, Kind};
@@ -120,6 +120,8 @@ pub struct Store {
     /// The access document.
     rules: Arc<Rules>,
     alarms: BTreeSet<Alarm>,
+    /// Set while there is no space for a write that a leader has refused.
+    full: Option<SetFull>,
     /// Not part of the state.
     lessor: Lessor,
     /// Whether to write audit records. Not part of the state.
@@ -194,6 +196,7 @@ impl Sessions<Store> {
         self.history = History::beginning_at(revision);
         // They are about the members of the old cluster.
         self.alarms.clear();
+        self.full = None;
         self.restart_at(at);
         Ok(())
     }
@@ -337,6 +340,7 @@ impl Store {
             history: History::beginning_at(FIRST_REVISION),
             rules: Arc::default(),
             alarms: BTreeSet::new(),
+            full: None,
             lessor: Lessor::new(settings.long_ttl_ms),
             is_proposer: false,
             key_source: KeySource::default(),
@@ -358,6 +362,7 @@ impl Store {
     fn commit(&mut self, events: impl Into<KeyChanges>) {
         self.revision += 1;
         self.history.push(events, &self.settings);
+        self.end_full_if_space();
     }
 
     /// Sets a key like [`Keys::put`], and moves it to the lease of its new item.
@@ -632,7 +637,8 @@ impl Store {
         let alarms = self
             .alarms()
             .flat_map(|alarm| [alarm.member, alarm.kind as u64]);
-        let hash = alarms.fold(hash, ItemHash::word);
+        let full = self.full.iter().flat_map(|full| [full.limit, full.fits_at]);
+        let hash = alarms.chain(full).fold(hash, ItemHash::word);
         match self.raised_by.as_str() {
             "" => hash.finish(),
             release => hash.bytes(release.as_bytes()).finish(),

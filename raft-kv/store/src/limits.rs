@@ -16,7 +16,7 @@ pub const VALUE_BYTES_MAX: usize = 3 << 19;
 
 /// The most keys that one command may delete, because a replica does nothing else meanwhile. It is
 /// also the limit on the keys of a lease, which are deleted when it ends.
-pub const DELETED_MAX: usize = 10_000;
+pub const DELETED_MAX: usize = 100_000;
 
 /// Checks everything about a command that does not depend on the content of the state.
 ///

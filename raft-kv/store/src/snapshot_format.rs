@@ -45,6 +45,7 @@
 //! | head | 88 and the name in it |
 //! | access | 12 and the document |
 //! | alarms | 1, and 9 for each |
+//! | full | 16, only if the head says so |
 //! | leases | 33 for each, and the name of its owner; sorted by number |
 //! | keys | 41 and more each, ascending in byte order, each once |
 //! | history | 8 and more for each kept revision, ascending |
@@ -59,7 +60,7 @@
 //! | 0 | 1 | version: 1 |
 //! | 1 | 1 | length of the name below, *n*; at most 64, and 0 while the cluster version is the first one |
 //! | 2 | 1 | 1 for an [incremental backup](#incremental-backup), otherwise 0 |
-//! | 3 | 1 | reserved, 0 |
+//! | 3 | 1 | 1 if the store is [full](#full), otherwise 0 |
 //! | 4 | 2 | current cluster version; not below the one at 6 |
 //! | 6 | 2 | settings: first cluster version of this cluster |
 //! | 8 | *n* | name of the release whose leader raised the cluster version, UTF-8 |
@@ -90,6 +91,15 @@
 //!
 //! One byte has their number, at most 128. Each is a member, 8 bytes, and a byte for the kind: 0
 //! NOSPACE, 1 CORRUPT. They ascend by member, then by kind.
+//!
+//! ## Full
+//!
+//! A leader has refused a write for which there was no space.
+//!
+//! | Bytes | What |
+//! |---|---|
+//! | 8 | the limit of that leader on the size of the data |
+//! | 8 | the size of the data at which the write would fit |
 //!
 //! ## Lease
 //!
@@ -147,6 +157,9 @@
 //! version, lease (8 bytes each), length of the user's name 1, name, step as above, length of the
 //! value 4, value. The mod revision of a new key-value is the revision of the change.
 //!
+//! The old key-values of the compacted revision have place 3: a compaction has discarded them. For
+//! the hash, such a key-value has its key, no value and no user, and 0 for all numbers.
+//!
 //! ## Checkpoint
 //!
 //! The key-values of a [checkpoint](crate::wire_format#snapshot-payload) are in data files. Instead
@@ -188,7 +201,7 @@
 //! | 2 | a session | number, last use, oldest without an answer, lowest and highest refused or 0, as words; the owner's name as bytes, if there is an owner |
 //! | 3 | a kept reply | the session's number, sequence as words; the first 4096 bytes of the reply as bytes, if it was kept |
 //! | 4 | the sessions | the four settings; the sum of all items of kinds 2 and 3 |
-//! | 4 | the store | the six settings, in the order of bytes 6 to 47; revision, current cluster version; the sums of all items of kind 1 and of kind 5; compacted revision; oldest revision; the sum of all of kind 6; the hash of the access document; member and kind of each alarm; the name of the release as bytes, if there is one |
+//! | 4 | the store | the six settings, in the order of bytes 6 to 47; revision, current cluster version; the sums of all items of kind 1 and of kind 5; compacted revision; oldest revision; the sum of all of kind 6; the hash of the access document; member and kind of each alarm; the two numbers of a full store; the name of the release as bytes, if there is one |
 //! | 4 | the whole state | applied index, the hash of the sessions, the hash of the store |
 //! | 5 | a lease | its number, index, time to live and remaining time as words; then its owner's name as bytes, if it has an owner |
 //! | 6 | a change | its revision; the hash of the old item of kind 1, or 0; the hash of the new one, or 0 |

@@ -259,7 +259,7 @@ fn filled(keys: usize) -> Store {
 /// Otherwise, a few requests of 50 bytes could stop all nodes for minutes, and again at each start.
 #[test]
 fn a_transaction_that_fails_touches_no_key() {
-    let mut store = filled(DELETED_MAX);
+    let mut store = filled(10_000);
     let before = store.clone();
     let delete = Step::Delete(delete(KeyRange::Prefix("p/".into())));
     let keep_nothing = Put {
@@ -291,10 +291,12 @@ fn a_command_deletes_a_limited_number_of_keys() {
     for too_many in [Operation::Delete(all, vec![]), transaction(parts.to_vec())] {
         assert_eq!(store.execute(Index(99_999), &too_many), refused);
     }
+    let revision = store.revision();
     for part in [one, rest] {
         store.execute(Index(99_999), &Operation::Delete(part, vec![]));
     }
-    assert_eq!(store.key_count(), 0);
+    assert_eq!((store.key_count(), store.revision()), (0, revision + 2));
+    assert_eq!(store.count_changes(revision + 2, revision + 3), 100_000);
 }
 
 /// Otherwise, a command of 50 bytes could stop all nodes for seconds, and again at each start.

@@ -179,6 +179,7 @@
 //! | 8 | replace the access document, only from `admin` | the version of the document that it replaces `u64`; the document: bytes |
 //! | 9 | record the remaining times of leases, only from a leader and without a session | list of lease and remaining time in milliseconds (`u64` each), ascending by lease; the log index until which they were granted `u64` |
 //! | 10 | raise or disarm an alarm | member `u64`; 0 NOSPACE, 1 CORRUPT; raised `bool` |
+//! | 11 | the store is full, only from a leader and without a session | the leader's limit on the size of the data `u64`; the size at which the refused write would fit `u64` |
 //!
 //! In the log of another state machine than the key-value store, the bytes of that state machine's
 //! command take the place of the operation.
@@ -195,8 +196,8 @@
 //! | query | keys; limit `u64`, 0 for none; keys only `bool`; count only `bool`; field to sort by: 0 key, 1 create revision, 2 mod revision, 3 version, 4 value; descending `bool`; lowest and highest create revision, lowest and highest mod revision: `u64` each, 0 for no bound; revision `u64`, where 0 is the newest |
 //!
 //! A command has at most 256 conditions, and so does each transaction in it. Each branch of a
-//! transaction has at most 128 steps. Transactions are nested at most 8 deep. A command deletes,
-//! sorts or filters at most 10,000 keys, and a lease has at most 10,000 keys.
+//! transaction has at most 128 steps. Transactions are nested at most 8 deep. A command deletes at
+//! most 100,000 keys, and sorts or filters at most 10,000. A lease has at most 100,000 keys.
 //!
 //! ## Access document
 //!
@@ -340,7 +341,7 @@
 //! of 524,288 bytes; the last one may be shorter. Request 4 with id 0 starts a backup, and the
 //! answer contains the id and the first chunk. Each further request names the offset where the
 //! previous chunk ended. A client may request the last chunk again. A node drops a backup after 30
-//! seconds without a request.
+//! seconds without a request. It writes no sessions to a backup.
 //!
 //! A restored state is the file `restored.state` in the directory of a restored node, until its
 //! cluster exists. It is also a snapshot file. Its term is 1, and its index is the one at which the

@@ -545,8 +545,32 @@ async fn only_the_user_who_used_up_its_share_gets_no_space() {
         assert_eq!(eve.code("kv/put", &put("b")), Value::Null);
         let refused = eve.post("kv/put", &put("c"));
         assert_eq!(refused["code"], 8, "{refused}");
-        let text = "etcdserver: mvcc: database space exceeded";
-        assert_eq!(refused["message"], text);
-        assert_eq!(web.code("kv/put", &put("d")), Value::Null);
+        let text = refused["message"].as_str().unwrap();
+        assert!(text.contains("user eve has used up its share"), "{text}");
+        assert_eq!(
+            web.post("maintenance/alarm", &json!({})).get("alarms"),
+            None
+        );
+        assert_eq!(web.code("kv/put", &json!({ "key": b64("d") })), Value::Null);
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_admins_may_defragment() {
+    let nodes = Nodes::start(|config| config).await;
+    let Some(curl) = Curl::new(&nodes, 1) else {
+        return;
+    };
+    let admin = nodes.client(Some(nodes.ca.user("admin")));
+    change(&admin, |access| {
+        access.users.insert("web".into(), user(&[]));
+        access.closed = true;
+    })
+    .await;
+
+    for (name, code) in [("web", json!(7)), ("admin", Value::Null)] {
+        let curl = curl.certified(&nodes.ca.user(name));
+        let answer = block_in_place(|| curl.post("maintenance/defragment", &json!({})));
+        assert_eq!(answer["code"], code, "{name}: {answer}");
+    }
 }

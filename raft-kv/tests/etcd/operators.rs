@@ -169,6 +169,114 @@ async fn an_alarm_refuses_writes_until_it_is_disarmed() {
     assert_eq!(refused("kv/put"), "no error");
 }
 
+/// Whether a node is full: by its status, the list of alarms, its health, and etcd's rule for
+/// alerts.
+fn signs_of_no_space(etcd: &Etcd) -> [bool; 4] {
+    // After this, the node has applied everything before.
+    etcd.ok("cluster/member/list", json!({ "linearizable": true }));
+    let status = etcd.ok("maintenance/status", json!({}));
+    let alarms = etcd.ok("maintenance/alarm", json!({}));
+    let (_, health) = etcd.raw("GET /health HTTP/1.1\r\nHost: localhost", &[]);
+
+    let (_, metrics) = etcd.raw("GET /metrics HTTP/1.1\r\nHost: localhost", &[]);
+    let metric = |name| -> f64 {
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.expect(name).trim().parse().unwrap()
+    };
+    let size = metric("etcd_mvcc_db_total_size_in_bytes");
+
+    [
+        status["errors"].to_string().contains("alarm:NOSPACE"),
+        alarms["alarms"].to_string().contains("NOSPACE"),
+        health.contains("ALARM NOSPACE"),
+        size / metric("etcd_server_quota_backend_bytes") > 0.95,
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_put_that_would_cross_the_limit_makes_all_nodes_full() {
+    let mut nodes = Nodes::new(2);
+    let limited = |config| NodeConfig {
+        state_max: 100_000,
+        ..config
+    };
+    nodes.start_all(limited).await;
+    let client = nodes.client();
+    client.put("a", vec![0; 60_000]).await.unwrap();
+    let [etcd, other] = [1, 2].map(|id| Etcd {
+        address: nodes.cluster[&id].clone(),
+    });
+    let put = |bytes| {
+        let put = json!({ "key": b64("b"), "value": b64(&"0".repeat(bytes)) });
+        block_in_place(|| error(&etcd, "kv/put", put))
+    };
+    // Metrics are cached for a moment.
+    let all_show = async |is_full: bool| {
+        for etcd in [&etcd, &other] {
+            until(async || block_in_place(|| signs_of_no_space(etcd)) == [is_full; 4]).await;
+        }
+    };
+
+    assert!(put(60_000).ends_with("database space exceeded"));
+    assert!(put(1).ends_with("database space exceeded"));
+    all_show(true).await;
+
+    let disarm = json!({ "action": "DEACTIVATE", "memberID": 2, "alarm": "NOSPACE" });
+    let disarmed = block_in_place(|| etcd.ok("maintenance/alarm", disarm));
+    assert_eq!(disarmed["alarms"][0]["alarm"], "NOSPACE");
+    assert_eq!(put(1), "no error");
+    all_show(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_compacting_and_defragmenting_frees_the_disk() {
+    let mut nodes = Nodes::new(1);
+    // With data files, and with history files of 1 MiB.
+    let small = |config| NodeConfig {
+        value_memory: 0,
+        snapshot_every: 10,
+        history_max: 32 << 20,
+        ..config
+    };
+    nodes.start_all(small).await;
+    let client = nodes.client();
+    let rng = &mut fastrand::Rng::with_seed(1);
+    for number in 0..20 {
+        let mut value = vec![0; 100_000];
+        rng.fill(&mut value);
+        client.put(format!("big/{number}"), value).await.unwrap();
+        // So that all data files are still needed.
+        client.put(format!("kept/{number}"), "v").await.unwrap();
+    }
+    let besides_log = || -> u64 {
+        let files = std::fs::read_dir(nodes.config(1).data_dir)
+            .unwrap()
+            .flatten();
+        let files = files.filter(|file| !file.file_name().to_string_lossy().contains(".seg"));
+        files
+            .flat_map(|file| file.metadata())
+            .map(|it| it.len())
+            .sum()
+    };
+    let revision = client
+        .delete(KeyRange::Prefix("big/".into()))
+        .await
+        .unwrap()
+        .revision;
+    until(async || besides_log() > 4_000_000).await;
+
+    let address = nodes.cluster[&1].clone();
+    let etcd = Etcd { address };
+    block_in_place(|| {
+        etcd.ok("kv/compaction", json!({ "revision": revision }));
+        etcd.ok("maintenance/defragment", json!({}));
+    });
+    assert!(besides_log() < 100_000, "{}", besides_log());
+
+    nodes.start_all(small).await;
+    assert_eq!(all_keys(&client).await.len(), 20);
+}
+
 /// Starts a cluster of one node from a backup.
 async fn restored(backup: &Path) -> (Nodes, Client) {
     let mut nodes = Nodes::new(1);

@@ -4,6 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use raft_kv::api::{Operation, Put, STEPS_MAX, Step, Transaction};
+use raft_kv::client::raw::write;
 use serde_json::{Value, json};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
@@ -35,6 +37,7 @@ async fn a_watch_from_the_first_revision_gets_the_first_write() {
     block_in_place(|| {
         let read = etcd.ok("kv/range", key("a"));
         assert_eq!(read["header"]["revision"], "1");
+        etcd.ok("kv/compaction", json!({ "revision": 1 }));
         let mut watch = etcd.watch(json!({ "key": b64("a"), "start_revision": "1" }));
         watch.next();
         etcd.put("a", "1");
@@ -53,9 +56,13 @@ async fn a_watch_can_start_at_the_compacted_revision() {
         let deleted = etcd.ok("kv/deleterange", key("a"));
         let revision = &deleted["header"]["revision"];
         etcd.ok("kv/compaction", json!({ "revision": revision }));
-        let mut watch = etcd.watch(json!({ "key": b64("a"), "start_revision": revision }));
+        let request = json!({ "key": b64("a"), "start_revision": revision, "prev_kv": true });
+        let mut watch = etcd.watch(request);
         watch.next();
-        assert_eq!(watch.events(1)[0]["type"], "DELETE");
+        let event = watch.events(1).remove(0);
+        assert_eq!(event["type"], "DELETE");
+        // Kubernetes would try to decode an empty value.
+        assert_eq!(event.get("prev_kv"), None);
 
         let read = etcd.ok("kv/range", key("a"));
         let mut watch = etcd.watch(json!({
@@ -68,21 +75,34 @@ async fn a_watch_can_start_at_the_compacted_revision() {
     });
 }
 
-/// Every node would be busy with such a request, again at each start.
+/// Every node is busy with a deletion, so one revision has a limited number of keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_cannot_delete_more_than_10_000_keys() {
-    let (_nodes, etcd) = alone().await;
+async fn a_plain_deletion_has_no_limit_and_a_transaction_is_atomic() {
+    let (nodes, etcd) = alone().await;
+    let client = nodes.client();
+    let transaction = |then| Transaction {
+        then,
+        ..Transaction::default()
+    };
+    let put = |number| Step::Put(Put::new(format!("p{number}"), ""));
+    let puts: Vec<Step> = (0..=100_000).map(put).collect();
+    for puts in puts.chunks(30 * STEPS_MAX) {
+        let nested = puts.chunks(STEPS_MAX);
+        let nested = nested.map(|puts| Step::Transaction(transaction(puts.to_vec())));
+        let operation = Operation::Transaction(transaction(nested.collect()));
+        write(&client, operation).await.unwrap();
+    }
+
     block_in_place(|| {
-        let puts: Vec<_> = (0..=10_000).map(|n| put_step(&format!("p{n}"))).collect();
-        for steps in puts.chunks(128) {
-            etcd.ok("kv/txn", json!({ "success": steps }));
-        }
         let all = json!({ "key": b64("p"), "range_end": b64("q") });
-        let (status, answer) = etcd.post("kv/deleterange", &all.to_string());
+        let atomic = json!({ "success": [{ "request_delete_range": all }] });
+        let (status, answer) = etcd.post("kv/txn", &atomic.to_string());
         assert_eq!(status, 400);
         let error = answer["error"].as_str().unwrap();
-        assert!(error.contains("at most 10,000 keys"), "{error}");
-        assert_eq!(etcd.ok("kv/range", all)["count"], "10001");
+        assert!(error.contains("etcdctl del --prefix"), "{error}");
+
+        assert_eq!(etcd.ok("kv/deleterange", all.clone())["deleted"], "100001");
+        assert_eq!(etcd.ok("kv/range", all).get("count"), None);
     });
 }
 

@@ -84,6 +84,14 @@ pub(super) fn commands() -> Vec<Sample> {
             "01010005ac0202026d65010aac020101",
         ),
         sample(
+            "full",
+            Operation::SetFull(SetFull {
+                limit: 300,
+                fits_at: 7,
+            }),
+            "01010005ac0202026d65010bac0207",
+        ),
+        sample(
             "compact",
             Operation::Compact(Compact { revision: 300 }),
             "01010005ac0202026d650106ac02",

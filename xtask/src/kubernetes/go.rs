@@ -12,9 +12,6 @@ use crate::cargo::workspace_root;
 /// The release of Kubernetes. Its libraries have the same numbers after `v0`.
 const RELEASE: &str = "37.2";
 
-/// The tests that fail because of a difference that `docs/kubernetes.md` describes.
-const EXPECTED_FAILURES: [&str; 2] = ["TestWatch", "TestWatch/WatchFromZero"];
-
 /// Builds kube-apiserver, unless an earlier run has.
 pub(super) fn build_api_server() -> Result<PathBuf> {
     let folder = folder()?;
@@ -82,15 +79,13 @@ pub(super) fn run_storage_tests(module: &Path, server: &Path) -> Result<()> {
         })
         .collect();
     for test in &failed {
-        let is_expected = EXPECTED_FAILURES.contains(test);
-        println!("  {test}{}", if is_expected { " (expected)" } else { "" });
+        println!("  {test}");
     }
     // A package prints one of these lines only if it has run all of its tests.
     let packages = log.lines().filter(|line| ["PASS", "FAIL"].contains(line));
     let all_ran = packages.count() == 2 + usize::from(!status.success());
     ensure!(all_ran, "some tests did not run");
-    let all_expected = failed.iter().all(|test| EXPECTED_FAILURES.contains(test));
-    ensure!(all_expected, "storage tests have failed");
+    ensure!(failed.is_empty(), "storage tests have failed");
     Ok(())
 }
 

@@ -7,7 +7,8 @@ mod watches;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use etcd_client::{KvClient, LeaseClient, WatchClient};
+use etcd_client::{DeleteOptions, KvClient, LeaseClient, WatchClient};
+use raft_kv::api::KeyRange;
 use raft_kv::client::{Client, Options};
 
 pub(crate) use self::leases::Lessor;
@@ -67,6 +68,21 @@ impl Backend {
             lease: client.lease_client(),
             watch: client.watch_client(),
         }))
+    }
+
+    /// Deletes the keys with lower numbers than `end`, with one request. Returns their number.
+    pub(crate) async fn delete_below(&mut self, end: u64) -> Result<u64> {
+        match self {
+            Backend::RaftKv(client) => {
+                let keys = KeyRange::Range(key(0).into(), Some(key(end).into()));
+                Ok(client.delete_all(keys).await?.count)
+            }
+            Backend::Etcd(client) => {
+                let range = DeleteOptions::new().with_range(key(end));
+                let deleted = client.kv.delete(key(0), Some(range)).await?;
+                Ok(deleted.deleted().try_into()?)
+            }
+        }
     }
 
     /// Ends the session of our client. Has no effect for etcd.

@@ -11,8 +11,8 @@ use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::linearizability::kv::StoreState;
 use raft_kv::api::{
-    Access, Command, CommandReply, Compact, CompactReply, Denied, DeniedAction, Event, Operation,
-    Refusal, Revision, RevisionError, SessionId, SetAccess,
+    Access, Command, CommandReply, Compact, CompactReply, Denied, DeniedAction, Event, KeyValue,
+    Operation, Refusal, Revision, RevisionError, SessionId, SetAccess,
 };
 use raft_kv::node::SessionSettings;
 use raft_kv::store::Settings;
@@ -203,6 +203,21 @@ impl Oracle {
         changes.map_or(&[], Vec::as_slice)
     }
 
+    /// Returns whether a node may report these events for the expected ones of a revision. A
+    /// compaction at that revision discards the previous key-values, even between two events.
+    pub(super) fn are_events(
+        &self,
+        revision: Revision,
+        found: &[Event],
+        expected: &[Event],
+    ) -> bool {
+        let is_compacted = self.oldest.binary_search(&revision).is_ok();
+        let is_right = |(found, expected): (&Event, &Event)| {
+            found == expected || is_compacted && *found == without_previous(expected)
+        };
+        found.len() == expected.len() && found.iter().zip(expected).all(is_right)
+    }
+
     /// Returns whether a revision existed at this time.
     pub(super) fn is_made(&self, revision: Revision, by: Time) -> bool {
         match place(revision) {
@@ -256,6 +271,25 @@ fn forbidden(user: &[u8]) -> CommandReply {
         user: String::from_utf8_lossy(user).into_owned(),
         action: DeniedAction::Anything,
     }))
+}
+
+fn without_previous(event: &Event) -> Event {
+    match event {
+        Event::Put { kv, .. } => Event::Put {
+            kv: kv.clone(),
+            previous: None,
+        },
+        Event::Deleted { previous } => Event::Deleted {
+            previous: KeyValue {
+                key: previous.key.clone(),
+                value: Bytes::new(),
+                create_revision: 0,
+                mod_revision: 0,
+                version: 0,
+                lease: 0,
+            },
+        },
+    }
 }
 
 fn compact(revision: Revision, newest: Revision, oldest: &mut Revision) -> CommandReply {

@@ -68,6 +68,8 @@ fn check_changes(
         archive: archive.clone(),
         keys: KeyRange::Prefix(Bytes::new()),
         want_previous: true,
+        // Compare the previous key-values too, if a file still has them.
+        compacted: 0,
         from: Position {
             revision: first,
             nth: 0,
@@ -91,7 +93,8 @@ fn check_changes(
         for revision in read.from.revision..chunk.next.revision {
             let found = changes.next_if(|change| change.revision == revision);
             let found = sorted(found.map(|change| change.events).unwrap_or_default());
-            if found != sorted(oracle.changes(revision).to_vec()) {
+            let expected = sorted(oracle.changes(revision).to_vec());
+            if !oracle.are_events(revision, &found, &expected) {
                 return Err(format!("revision {revision} did not change {found:?}"));
             }
         }

@@ -137,7 +137,7 @@ impl WatchChecker<'_> {
         received.sort_by(|a, b| key(a).cmp(key(b)));
         let expected = self.expected(revision);
         self.next = revision + 1;
-        match received == expected {
+        match self.oracle.are_events(revision, &received, &expected) {
             true => Ok(()),
             false => Err(format!("revision {revision} has the changes {expected:?}")),
         }

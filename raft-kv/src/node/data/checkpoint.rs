@@ -27,6 +27,15 @@ const COPIED_FILES_MAX: u64 = 2;
 /// a file descriptor.
 const SMALL_FILES_MAX: usize = 16;
 
+/// What a checkpoint does with garbage in the files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Garbage {
+    /// It leaves some, so that it has to copy little.
+    Limit,
+    /// It removes all, whatever it has to copy for that.
+    Remove,
+}
+
 /// What a checkpoint has to do. It does not keep the map of keys in memory.
 pub(crate) struct Plan {
     /// The ids of all current items.
@@ -56,6 +65,8 @@ struct Usage {
     file: Arc<DataFile>,
     /// The size of the current items that no newer file has.
     needed_bytes: u64,
+    /// The number of these items.
+    needed_items: usize,
     is_retired: bool,
 }
 
@@ -77,7 +88,7 @@ impl<F: Files> DataFiles<F> {
     ///
     /// # Errors
     /// Two items have the same id, which only a forged backup can cause.
-    pub(crate) fn plan(&self, store: &Store) -> io::Result<Option<Plan>> {
+    pub(crate) fn plan(&self, store: &Store, garbage: Garbage) -> io::Result<Option<Plan>> {
         let (files, config) = (self.catalog.in_use(), self.config);
         // Once there are files, only checkpoints can remove them.
         if files.is_empty() && store.state_bytes() <= config.file_bytes.min(config.value_memory) {
@@ -91,7 +102,13 @@ impl<F: Files> DataFiles<F> {
         let new = || current.iter().filter(|it| it.file.is_none());
         let new_bytes: u64 = new().map(|it| it.bytes).sum();
         let copied_max = new_bytes.max(COPIED_FILES_MAX * config.file_bytes);
-        retire(&mut usages, store.revision(), config.file_bytes, copied_max);
+        retire(
+            &mut usages,
+            store.revision(),
+            config.file_bytes,
+            copied_max,
+            garbage,
+        );
         let is_retired = |file: u32| usages.get(file as usize).is_some_and(|it| it.is_retired);
         let copied = current.iter().filter(|it| it.file.is_some_and(is_retired));
         let copied = copied.map(|it| it.item.clone()).collect();
@@ -185,18 +202,21 @@ fn current_items(store: &Store) -> Vec<Current<'_>> {
 fn assign_files(current: &mut [Current<'_>], files: Vec<Arc<DataFile>>) -> Vec<Usage> {
     let usage = |(number, file): (u32, Arc<DataFile>)| {
         let mut needed_bytes = 0;
+        let mut needed_items = 0;
         let assign = |it: &mut Current<'_>| {
             // A large value must also know its address, or it could not be evicted. It does not if
             // the log was applied again after its file was written.
             if it.file.is_none() && it.location.is_none_or(|location| location.is_in(&*file)) {
                 it.file = Some(number);
                 needed_bytes += it.bytes;
+                needed_items += 1;
             }
         };
         find_all(&file.ids, current, |it| it.id, assign);
         Usage {
             file,
             needed_bytes,
+            needed_items,
             is_retired: false,
         }
     };
@@ -204,7 +224,13 @@ fn assign_files(current: &mut [Current<'_>], files: Vec<Arc<DataFile>>) -> Vec<U
 }
 
 /// Chooses the files to retire, those with the most garbage first.
-fn retire(usages: &mut [Usage], revision: Revision, file_bytes: u64, mut copied_max: u64) {
+fn retire(
+    usages: &mut [Usage],
+    revision: Revision,
+    file_bytes: u64,
+    mut copied_max: u64,
+    garbage: Garbage,
+) {
     let allowed = SPACE_FACTOR * usages.iter().map(|it| it.needed_bytes).sum::<u64>() + file_bytes;
     // Newer items were received for a later checkpoint, which may be installed any moment.
     let has_newer = |file: &DataFile| file.ids.last().is_some_and(|id| id.revision > revision);
@@ -218,7 +244,9 @@ fn retire(usages: &mut [Usage], revision: Revision, file_bytes: u64, mut copied_
     let mut bytes: u64 = candidates.iter().map(|it| it.file.blocks.bytes).sum();
     for usage in candidates {
         let is_wanted = usage.needed_bytes == 0 || bytes > allowed || merges && is_small(usage);
-        if usage.file.is_damaged() || is_wanted && usage.needed_bytes <= copied_max {
+        let has_garbage = usage.needed_items < usage.file.ids.len();
+        let must_go = usage.file.is_damaged() || garbage == Garbage::Remove && has_garbage;
+        if must_go || is_wanted && usage.needed_bytes <= copied_max {
             usage.is_retired = true;
             copied_max = copied_max.saturating_sub(usage.needed_bytes);
             bytes -= usage.file.blocks.bytes.saturating_sub(usage.needed_bytes);

@@ -28,6 +28,7 @@ use raft_log::{FileHandle, Files};
 use super::blocks::{self, BlockFile, BlockWriter};
 use crate::store::large_value::ValueAddress;
 use crate::store::{Item, ItemId};
+pub use checkpoint::Garbage;
 use file::DataFile;
 pub(crate) use load::salvage;
 pub use load::{LostValues, MissingItems};
@@ -266,19 +267,21 @@ impl<F: Files> DataFiles<F> {
 
     /// Removes the files that were retired by a checkpoint up to this one, which the log refers to.
     pub(crate) fn remove_retired(&self, recorded: Index) {
-        let is_garbage = |(at, _): &mut (Index, _)| *at <= recorded;
-        let garbage: Vec<_> = self
-            .catalog
-            .lists()
-            .retired
-            .extract_if(.., is_garbage)
-            .collect();
-        for (_, file) in garbage {
+        let mut garbage = self.catalog.lists().retired.clone();
+        garbage.retain(|(at, _)| *at <= recorded);
+        for (_, file) in &garbage {
             self.remove(&file.blocks.path);
             if file.is_damaged() {
-                self.remove(&marker_of(&file));
+                self.remove(&marker_of(file));
             }
         }
+
+        // Only now, because a defragmentation ends with this. The files are closed afterwards,
+        // without the lock.
+        self.catalog
+            .lists()
+            .retired
+            .retain(|(at, _)| *at > recorded);
     }
 
     fn remove(&self, path: &Path) {

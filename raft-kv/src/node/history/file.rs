@@ -13,7 +13,8 @@
 //!
 //! A record has the key-values before and after its change. So no file depends on another one, and
 //! each can be removed, or sent to another node, by itself. The two values are often almost equal,
-//! so that the second one takes little space.
+//! so that the second one takes little space. If the writer knew of a compaction at the revision of
+//! a record, the key-value before the change is [compacted](Item::compacted).
 
 use std::ops::Deref;
 use std::sync::OnceLock;
@@ -26,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{KeyRange, Revision};
 use crate::node::blocks::{Block, BlockFile, BlockWriter, as_bytes};
-use crate::store::history::{History, KeyChange};
+use crate::store::history::KeyChange;
 use crate::store::{Item, Metadata};
 use crate::wire::Span;
 
@@ -65,6 +66,16 @@ pub(super) struct Record<'a> {
     pub(super) key: &'a [u8],
     pub(super) before: Option<Value<'a>>,
     pub(super) after: Option<Value<'a>>,
+}
+
+impl Record<'_> {
+    /// The change, after a compaction at its revision.
+    pub(super) fn compacted(&self) -> KeyChange {
+        KeyChange {
+            before: self.before.map(|_| Item::compacted(self.key)),
+            after: self.after.map(|value| value.to_item(self.key)),
+        }
+    }
 }
 
 /// A key-value without its key.
@@ -144,10 +155,10 @@ impl Table {
 
 /// Writes the changes of some revisions to a file that will get this name, and returns its length.
 /// The caller syncs the end of it. The blocks are sized for files of about `file_bytes`.
-pub(super) fn write(
+pub(super) fn write<'a>(
     file: &dyn FileHandle,
     name: &str,
-    (history, span): (&History, Span),
+    revisions: impl Iterator<Item = (Revision, &'a [KeyChange])>,
     file_bytes: u64,
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<u64> {
@@ -155,8 +166,6 @@ pub(super) fn write(
     let (block_bytes, block_entries) = (file_bytes / 512, (file_bytes >> 16).max(4));
     let (mut out, mut table) = (BlockWriter::new(file, name, is_cancelled), Table::default());
     let (mut keys, mut places, mut first) = (Vec::new(), Vec::new(), None);
-    let revisions = history.iter_from(span.first);
-    let revisions = revisions.take_while(|(revision, _)| *revision <= span.last);
     let changes = revisions.flat_map(|(revision, changes)| {
         let position = move |nth| Position { revision, nth };
         (0..).map(position).zip(changes)
@@ -219,6 +228,8 @@ fn index_block(out: &mut BlockWriter<'_>, entries: &[IndexEntry<'_>]) -> io::Res
 /// A complete file. Its methods wait for the disk.
 pub struct HistoryFile {
     pub(super) span: Span,
+    /// Whether it is known to have nothing that a compaction at its last revision discards.
+    pub(super) is_compacted: bool,
     blocks: BlockFile,
     table: OnceLock<Table>,
 }
@@ -242,6 +253,7 @@ impl HistoryFile {
         let table = OnceLock::new();
         Self {
             span,
+            is_compacted: false,
             blocks,
             table,
         }
@@ -251,6 +263,23 @@ impl HistoryFile {
     pub(super) fn read_records(&self, number: usize) -> io::Result<Vec<u8>> {
         let found = self.table()?.records.get(number);
         self.read_compressed(found.ok_or_else(|| self.damaged("a block is missing"))?.0)
+    }
+
+    /// Reads what a compaction at its last revision leaves of it.
+    pub(super) fn read_compacted(&self) -> io::Result<Vec<KeyChange>> {
+        let revision = self.span.last;
+        let blocks = &self.table()?.records;
+        // The revision may begin inside the last block that starts before it.
+        let earlier = blocks.partition_point(|(_, first)| first.revision < revision);
+
+        let mut changes = Vec::new();
+        for number in earlier.saturating_sub(1)..blocks.len() {
+            let block = self.read_records(number)?;
+            let records = self.decode::<Record<'_>>(&block)?;
+            let kept = records.iter().filter(|it| it.position.revision == revision);
+            changes.extend(kept.map(Record::compacted));
+        }
+        Ok(changes)
     }
 
     /// The table. It stays in memory after the first call.

@@ -97,6 +97,7 @@ pub enum HistoryAction {
 enum Pending {
     Open,
     Write { last: Revision },
+    Compact,
 }
 
 /// Decides which history files a node has.
@@ -109,6 +110,10 @@ pub struct Keeper {
     /// After a failure of the disk: when to try again.
     retry_at_ms: Option<u64>,
     check_at_ms: u64,
+    /// When a file may be compacted again, after that has failed.
+    compact_at_ms: u64,
+    /// The number of tasks that remove files, and have not ended.
+    removals: usize,
     /// Whether the log has no space, or the last file had none.
     log_is_full: bool,
     file_was_full: bool,
@@ -141,6 +146,8 @@ impl Keeper {
             pending: None,
             retry_at_ms: None,
             check_at_ms: 0,
+            compact_at_ms: 0,
+            removals: 0,
             log_is_full: false,
             file_was_full: false,
             lowered: None,
@@ -190,6 +197,21 @@ impl Keeper {
             || self.log_is_full
     }
 
+    /// Whether the disk has freed the space of the compacted changes. Only the oldest file may
+    /// still begin with some.
+    pub fn has_freed_compacted(&self, memory: &History) -> bool {
+        let compacted = memory.compacted();
+        let is_busy = match self.pending {
+            Some(Pending::Write { last }) => last <= compacted,
+            Some(Pending::Open | Pending::Compact) => true,
+            None => false,
+        };
+        let oldest = self.archive.files().first();
+        let has_older = oldest.is_some_and(|file| file.span.last < compacted);
+
+        !is_busy && !has_older && self.removals == 0 && self.file_to_compact(memory).is_none()
+    }
+
     /// Whether the log has no space. Then the history gives way.
     pub fn set_log_full(&mut self, is_full: bool) {
         self.log_is_full = is_full;
@@ -213,12 +235,18 @@ impl Keeper {
         self.now_ms = now_ms;
         // Not in every round: `remove_damaged` visits all files, and `adapt_limit` halves the
         // history with each call while the disk is full.
-        if now_ms >= self.check_at_ms {
-            self.check_at_ms = now_ms + RETRY_MS;
-            self.remove_damaged();
-            self.adapt_limit();
+        let is_check_due = now_ms >= self.check_at_ms;
+        // A file that is being compacted may be replaced already. Then it looks damaged, and a
+        // removal would hit the new one.
+        if !matches!(self.pending, Some(Pending::Compact)) {
+            if is_check_due {
+                self.check_at_ms = now_ms + RETRY_MS;
+                self.remove_damaged();
+                self.adapt_limit();
+            }
+            self.remove_old(store.history());
         }
-        self.remove_old(store.history());
+        self.compact(store.history());
         // One task at a time, because the result of a write decides where the next file starts.
         if self.pending.is_none() && self.retry_at_ms.is_none_or(|at| now_ms >= at) {
             match self.is_open {
@@ -245,6 +273,45 @@ impl Keeper {
     fn start(&mut self, pending: Pending, task: HistoryTask) {
         self.pending = Some(pending);
         self.actions.push(HistoryAction::Do(task));
+    }
+
+    /// The file that ends with the compacted revision, unless it is compacted already. After a
+    /// large deletion, it has all deleted values, and no later compaction may come to remove it.
+    fn file_to_compact(&self, memory: &History) -> Option<&Arc<HistoryFile>> {
+        let oldest = self.archive.files().first();
+        oldest.filter(|file| file.span.last == memory.compacted() && !file.is_compacted)
+    }
+
+    fn compact(&mut self, memory: &History) {
+        if self.pending.is_none()
+            && self.now_ms >= self.compact_at_ms
+            && let Some(file) = self.file_to_compact(memory)
+        {
+            let task = HistoryTask::Compact {
+                file: file.clone(),
+                file_bytes: self.config.file_bytes,
+            };
+            self.start(Pending::Compact, task);
+        }
+    }
+
+    /// Replaces a file by what a compaction has left of it.
+    fn on_compacted(&mut self, new: io::Result<HistoryFile>) {
+        self.pending = None;
+        match new {
+            Ok(new) => {
+                let mut old = self.archive.remove(|old| old.span.last == new.span.last);
+                // The same revisions have the same name, so the new file has replaced that one.
+                old.retain(|old| old.span != new.span);
+                self.remove(old);
+                self.add(vec![new]);
+            }
+            Err(error) => {
+                self.note_full(is_full(&error));
+                self.compact_at_ms = self.now_ms + RETRY_MS;
+                warn!(%error, "cannot compact a history file; trying again in a second");
+            }
+        }
     }
 
     /// Begins the next file if there are enough changes for it, or if a snapshot would lack some.
@@ -301,8 +368,9 @@ impl Keeper {
         // These can never be saved. The node fetches them from another member instead.
         let unreadable_before = self.unreadable_before.min(memory.replicated());
         before = before.max(unreadable_before);
-        // Another thread frees the memory, which is not worth it for a few changes.
-        if unreadable_before > memory.first()
+        // Another thread frees the memory, which is not worth it for a few changes. But compacted
+        // ones would keep removed data files open, and so keep their space.
+        if unreadable_before.max(memory.compacted()) > memory.first()
             || memory.size(memory.first(), before) > self.config.file_bytes / 8
         {
             let released = HistoryTask::Free(store.release_history(before));
@@ -391,6 +459,7 @@ impl Keeper {
 
     fn remove(&mut self, files: Vec<Arc<HistoryFile>>) {
         if !files.is_empty() {
+            self.removals += 1;
             let task = HistoryTask::Remove(files);
             self.actions.push(HistoryAction::Do(task));
         }
@@ -409,6 +478,8 @@ impl Keeper {
                 self.on_files(files);
             }
             HistoryResult::Written(file) => self.on_files(file.map(|file| vec![file])),
+            HistoryResult::Compacted(file) => self.on_compacted(file),
+            HistoryResult::Removed => self.removals -= 1,
             HistoryResult::Received(file) => {
                 let is_whole = file.as_ref().map(Option::is_some);
                 self.note_full(is_whole.is_err_and(is_full));

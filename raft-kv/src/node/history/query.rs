@@ -297,5 +297,13 @@ fn load(key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
     let record = records.find(|it| it.position.revision == change.revision && it.key == key);
     let before = record.and_then(|record| record.before);
     let before = before.ok_or_else(|| file.damaged("its index names a change that it lacks"))?;
-    Ok(before.to_item(key))
+
+    let item = before.to_item(key);
+    // The file is from another member, or from before a restart.
+    if item.is_compacted() {
+        return Err(io::Error::other(
+            "a compaction that is not applied yet has discarded it",
+        ));
+    }
+    Ok(item)
 }

@@ -23,6 +23,8 @@ pub struct WatchRead {
     pub archive: Archive,
     pub keys: KeyRange,
     pub want_previous: bool,
+    /// The compacted revision. A file may still have its previous key-values, which are not shown.
+    pub compacted: Revision,
     pub from: Position,
     /// The last revision to read. The files must have all revisions up to it.
     pub last: Revision,
@@ -137,14 +139,20 @@ impl WatchRead {
             true => record.before,
             false => record.before.map(Value::without_value),
         };
-        *bytes += EVENT_BYTES;
-        let mut to_item = |value: Value<'_>| {
-            *bytes += (record.key.len() + value.value.len()) as u64;
-            value.to_item(record.key)
+        let to_item = |value: Value<'_>| value.to_item(record.key);
+        let change = if record.position.revision == self.compacted {
+            record.compacted()
+        } else {
+            KeyChange {
+                before: before.map(to_item),
+                after: record.after.map(to_item),
+            }
         };
-        KeyChange {
-            before: before.map(&mut to_item),
-            after: record.after.map(&mut to_item),
-        }
+
+        let sizes = change
+            .items()
+            .map(|item| item.key().len() + item.value_len());
+        *bytes += EVENT_BYTES + sizes.sum::<usize>() as u64;
+        change
     }
 }

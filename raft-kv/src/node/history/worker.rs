@@ -11,7 +11,7 @@ use raft_log::{FileHandle, Files};
 use super::file::{self, HistoryFile, PREFIX};
 use crate::api::Revision;
 use crate::node::blocks::{self, BlockFile, Open};
-use crate::store::history::{History, Released};
+use crate::store::history::{History, KeyChange, Released};
 use crate::wire::{HistoryMessage, Span};
 
 /// The names of the files that are being written and received.
@@ -27,6 +27,11 @@ pub enum HistoryTask {
     Write {
         history: History,
         span: Span,
+        file_bytes: u64,
+    },
+    /// Write a file with what a compaction at the last revision of `file` leaves of it.
+    Compact {
+        file: Arc<HistoryFile>,
         file_bytes: u64,
     },
     Remove(Vec<Arc<HistoryFile>>),
@@ -57,6 +62,10 @@ pub enum HistoryResult {
     Opened(io::Result<Vec<HistoryFile>>),
     /// The file is durable.
     Written(io::Result<HistoryFile>),
+    /// The file that replaces a compacted one is durable.
+    Compacted(io::Result<HistoryFile>),
+    /// The files of a [`HistoryTask::Remove`] are gone.
+    Removed,
     /// A chunk is written. After the last one, the file is verified and durable.
     Received(io::Result<Option<HistoryFile>>),
     /// The reply to the request of a member.
@@ -100,12 +109,19 @@ impl<F: Files> HistoryWorker<F> {
                 span,
                 file_bytes,
             } => {
-                let written = self.write(&history, span, file_bytes, is_cancelled);
-                // An incomplete file would keep its space, and the disk may be full.
-                let written = written.inspect_err(|_| self.remove(&self.dir.join(WRITTEN)));
+                let revisions = history.iter_from(span.first);
+                let revisions = revisions.take_while(|(revision, _)| *revision <= span.last);
+                let written = self.write(revisions, span, file_bytes, is_cancelled);
                 return Some(HistoryResult::Written(written));
             }
-            HistoryTask::Remove(files) => files.iter().for_each(|file| self.remove(&file.path)),
+            HistoryTask::Compact { file, file_bytes } => {
+                let compacted = self.compact(&file, file_bytes, is_cancelled);
+                return Some(HistoryResult::Compacted(compacted));
+            }
+            HistoryTask::Remove(files) => {
+                files.iter().for_each(|file| self.remove(&file.path));
+                return Some(HistoryResult::Removed);
+            }
             HistoryTask::Receive {
                 span,
                 file_bytes,
@@ -179,17 +195,35 @@ impl<F: Files> HistoryWorker<F> {
         )
     }
 
-    fn write(
+    fn write<'a>(
         &self,
-        history: &History,
+        revisions: impl Iterator<Item = (Revision, &'a [KeyChange])>,
         span: Span,
         file_bytes: u64,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<HistoryFile> {
         let name = file::name(self.cluster, span);
         let out = self.files.create(&self.dir.join(WRITTEN))?;
-        let bytes = file::write(&out, &name, (history, span), file_bytes, is_cancelled)?;
-        self.finish(&out, WRITTEN, span, bytes)
+        let written = file::write(&out, &name, revisions, file_bytes, is_cancelled);
+        let finished = written.and_then(|bytes| self.finish(&out, WRITTEN, span, bytes));
+        // An incomplete file would keep its space, and the disk may be full.
+        finished.inspect_err(|_| self.remove(&self.dir.join(WRITTEN)))
+    }
+
+    fn compact(
+        &self,
+        old: &HistoryFile,
+        file_bytes: u64,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<HistoryFile> {
+        let changes = old.read_compacted()?;
+        let last = old.span.last;
+        let span = Span { first: last, last };
+
+        let revisions = std::iter::once((last, &changes[..]));
+        let mut new = self.write(revisions, span, file_bytes, is_cancelled)?;
+        new.is_compacted = true;
+        Ok(new)
     }
 
     fn receive(

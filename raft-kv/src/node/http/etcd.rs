@@ -12,6 +12,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use raft_core::Index;
 use raft_net_tcp::{Security, Stream};
 use tokio::io::BufReader;
 use tokio::sync::watch;
@@ -20,7 +21,7 @@ use tracing::debug;
 
 use super::cluster::Connect;
 use super::host::KnownHosts;
-use super::routes::{self, UNKNOWN_HOST};
+use super::routes::{self, SendRequest, UNKNOWN_HOST};
 use super::{Connection, HEAD_BYTES_MAX, LAST_RESPONSE_MAX, Site};
 use crate::client::Options;
 use crate::etcd::{
@@ -28,6 +29,7 @@ use crate::etcd::{
 };
 use crate::node::config::NodeConfig;
 use crate::node::handshake::HandshakePolicy;
+use crate::node::monitoring::MonitorRequest;
 use crate::node::security::NodeSecurity;
 
 /// How long a connection may be unused, and how long a client may take for the head of a request.
@@ -87,9 +89,16 @@ impl Etcd {
         }
     }
 
-    fn front_end(&self) -> Option<Arc<FrontEnd>> {
-        let make = || FrontEnd::new(self.node, self.login(), self.connections.clone());
-        let make = || make().map(Arc::new);
+    /// `send` reaches the node's loop.
+    fn front_end(&self, send: &SendRequest) -> Option<Arc<FrontEnd>> {
+        let make = || {
+            let send = send.clone();
+            let defragment = Box::new(move |from, done| {
+                send(MonitorRequest::Defragment(Index(from), done));
+            });
+            let groups = self.connections.clone();
+            FrontEnd::new(self.node, self.login(), defragment, groups).map(Arc::new)
+        };
         self.front_end.get_or_init(make).clone()
     }
 
@@ -146,7 +155,10 @@ pub(super) async fn answer(
     mut request: Request<Incoming>,
     has_slot: bool,
 ) -> Response<Either<Full<Bytes>, Body>> {
-    let front_end = site.etcd.as_ref().and_then(Etcd::front_end);
+    let front_end = site
+        .etcd
+        .as_ref()
+        .and_then(|etcd| etcd.front_end(&site.send));
     match front_end {
         Some(front_end) if FrontEnd::serves(&request) => {
             let answer = front_end.answer(request, &client).await;

@@ -101,22 +101,14 @@ fn is_voter(node: &NodeStatus) -> Verdict {
 
 fn has_no_alarm(node: &NodeStatus, kind: AlarmKind) -> Verdict {
     if has_alarm(node, kind) {
-        return Err(format!("alarm activated: {}", alarm_name(kind)));
+        return Err(format!("alarm activated: {}", kind.name()));
     }
     Ok(())
 }
 
-/// Whether an admin has raised this alarm, or this node has it by itself.
 fn has_alarm(node: &NodeStatus, kind: AlarmKind) -> bool {
-    let is_raised = node.alarms.iter().any(|alarm| alarm.kind == kind);
-    is_raised || (kind == AlarmKind::NoSpace && node.has_no_space())
-}
-
-fn alarm_name(kind: AlarmKind) -> &'static str {
-    match kind {
-        AlarmKind::NoSpace => "NOSPACE",
-        AlarmKind::Corrupt => "CORRUPT",
-    }
+    let alarms = node.alarms_in_force();
+    alarms.iter().any(|alarm| alarm.kind == kind)
 }
 
 fn follows_leader(state: &NodeState) -> Verdict {
@@ -214,7 +206,7 @@ impl Probe {
 async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
     let state = site.node_state().await.ok_or(routes::NO_RESPONSE)?;
     for kind in [AlarmKind::Corrupt, AlarmKind::NoSpace] {
-        let name = alarm_name(kind);
+        let name = kind.name();
         if has_alarm(&state.node, kind) && !excludes(uri, name) {
             return Err(format!("ALARM {name}"));
         }

@@ -56,11 +56,11 @@ pub(super) const UNKNOWN_HOST: &str = "unknown host name: use the IP address, lo
 pub(super) type HttpResponse = Response<Full<Bytes>>;
 
 /// Sends a question to the node's loop. The question is dropped if the loop has ended.
-pub(crate) type SendRequest = Box<dyn Fn(MonitorRequest) + Send + Sync>;
+pub(crate) type SendRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;
 
 /// State shared by all HTTP connections of a node.
 pub(crate) struct Site {
-    send: SendRequest,
+    pub(super) send: SendRequest,
     pub(super) liveness: Arc<Liveness>,
     handshake: Arc<HandshakePolicy>,
     pub(super) node_security: Arc<NodeSecurity>,

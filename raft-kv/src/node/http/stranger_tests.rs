@@ -95,7 +95,7 @@ impl Server {
             Arc::new(Liveness::new()),
             node_security,
             Handle::current(),
-            Box::new(answer),
+            Arc::new(answer),
         );
         let (plain, mut accepted) = mpsc::channel(1);
         let (secured, connections) = mpsc::channel(1);

@@ -145,16 +145,20 @@ impl Failures {
         match result {
             HistoryResult::Opened(Ok(_))
             | HistoryResult::Written(Ok(_))
+            | HistoryResult::Compacted(Ok(_))
             | HistoryResult::Received(Ok(Some(_))) => self.succeed(Task::History),
             // The file of the other member is damaged.
             HistoryResult::Received(Err(error)) if error.kind() == ErrorKind::InvalidData => {}
             HistoryResult::Opened(Err(error))
             | HistoryResult::Written(Err(error))
+            | HistoryResult::Compacted(Err(error))
             | HistoryResult::Received(Err(error)) => {
                 let why = format!("cannot save the history: {error}");
                 self.add(Task::History, why, now);
             }
-            HistoryResult::Received(Ok(None)) | HistoryResult::Reply(..) => {}
+            HistoryResult::Received(Ok(None))
+            | HistoryResult::Removed
+            | HistoryResult::Reply(..) => {}
         }
     }
 

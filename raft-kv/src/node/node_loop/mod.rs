@@ -120,6 +120,8 @@ pub(crate) struct NodeLoop {
     share_percent: u64,
     /// The operators who wait for a change of the membership.
     changes: BTreeMap<ProposalId, oneshot::Sender<ChangeOutcome>>,
+    /// The operators who wait for the end of a defragmentation.
+    defragmenting: Vec<oneshot::Sender<bool>>,
     /// By when the log must be closed. Set when the node is told to stop.
     ends_by: Option<Instant>,
 }
@@ -147,6 +149,7 @@ impl NodeLoop {
             load: Load::default(),
             share_percent: 0,
             changes: BTreeMap::new(),
+            defragmenting: Vec::new(),
             ends_by: None,
         }
     }
@@ -276,7 +279,8 @@ impl NodeLoop {
                     // Checked against the state that is copied, because the rights may have changed
                     // since admission.
                     let allowed = authorize_admin(replica.machine(), &caller);
-                    let _ = answer.send(allowed.map(|()| replica.backup()));
+                    let backup = || Some((replica.backup_head()?, replica.machine().backup()));
+                    let _ = answer.send(allowed.map(|()| backup()));
                 }
                 LoopRequest::Change { change, answer } => self.change(change, answer),
                 LoopRequest::Transfer { to, answer } => {
@@ -361,6 +365,7 @@ impl NodeLoop {
         }
         // Connections cannot access the replica, so they get what they need after each round.
         self.update_view();
+        self.report_defragmentation();
         let service = self.parts.service.clone();
         self.service_is_busy = service.observe(&self.context());
         if let Some(is_closed) = service.is_closed(self.parts.replica.machine()) {

@@ -5,13 +5,13 @@ use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use super::NodeLoop;
 use super::failures::Task;
 use super::problems::slow_member;
-use crate::api::{DATA_FILE_DAMAGED, LeaderHint, days_until};
+use crate::api::{DATA_FILE_DAMAGED, LeaderHint, NodeStatus, days_until};
 use crate::convert;
 use crate::node::config::tick_times;
 use crate::node::monitoring::{
     HistoryMetrics, MonitorRequest, NodeMetrics, NodeState, PeerMetrics,
 };
-use crate::node::replica::{ReadRequest, standbys};
+use crate::node::replica::{Defragmentation, ReadRequest, standbys};
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::status::Inspection;
 use crate::node::unstarted::{UNSTARTED, started_members};
@@ -146,21 +146,43 @@ impl NodeLoop {
                 min_applied: Index::ZERO,
                 waiter: ClientRead::notify(answer),
             }]),
+            MonitorRequest::Defragment(from, answer) => {
+                self.parts.replica.defragment(from);
+                self.defragmenting.retain(|answer| !answer.is_closed());
+                self.defragmenting.push(answer);
+            }
         }
+    }
+
+    /// Answers those who wait for a defragmentation, if it has ended.
+    pub(super) fn report_defragmentation(&mut self) {
+        let is_done = match self.parts.replica.defragmentation() {
+            Defragmentation::Done => true,
+            Defragmentation::Failed => false,
+            Defragmentation::Wanted(_) | Defragmentation::Begun(_) => return,
+        };
+        for answer in self.defragmenting.drain(..) {
+            let _ = answer.send(is_done);
+        }
+    }
+
+    /// The status that clients get, without the size of the data directory.
+    fn status(&self) -> NodeStatus {
+        let mut node = status::of_node(&self.inspection());
+        let machine = self.parts.replica.machine();
+        let state_max = self.parts.service.state_max;
+        status::add_machine(&mut node, machine, machine.store(), state_max);
+        node
     }
 
     /// The node's state for health checks and `/status.json`.
     fn node_state(&self) -> NodeState {
         let replica = &self.parts.replica;
-        let mut node = status::of_node(&self.inspection());
-        let machine = replica.machine();
-        let state_max = self.parts.service.state_max;
-        status::add_machine(&mut node, machine, machine.store(), state_max);
         let status = replica.status();
         let election_in = status.as_ref().and_then(|status| status.election_in_ticks);
         let member = status.filter(|status| status.member_role.is_some());
         NodeState {
-            node,
+            node: self.status(),
             election_in: election_in.map(|ticks| tick_times(ticks.into())),
             recent: replica.raft().map(recent_terms).unwrap_or_default(),
             member_by: member.map(|status| status.membership_at.index.0),
@@ -193,7 +215,7 @@ impl NodeLoop {
             }
         });
         NodeMetrics {
-            node: status::of_node(&self.inspection()),
+            node: self.status(),
             cluster: replica.identity().cluster,
             leader_changes: self.counts.leaders,
             proposals_failed: self.counts.failed,

@@ -11,6 +11,7 @@ use raft_core::{
 use super::repair::RepairJob;
 use crate::api::MemberAddresses;
 use crate::node::bootstrap::{BootstrapError, BootstrapMessage, NodeAddresses};
+use crate::node::data::Garbage;
 use crate::node::history::HistoryAction;
 use crate::node::{ApplyError, StateSnapshot};
 use crate::store::{Item, Store};
@@ -145,6 +146,8 @@ pub enum WorkerJob {
         head: Box<SnapshotHead>,
         /// The state.
         image: StateSnapshot,
+        /// What to do with garbage in the data files.
+        garbage: Garbage,
     },
     /// Read a chunk of a file for a follower. Then call
     /// [`Replica::snapshot_read`](super::Replica::snapshot_read). Keep the file open until

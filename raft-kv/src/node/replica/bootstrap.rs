@@ -7,9 +7,10 @@
 use raft_core::{Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
 
 use super::{Action, Fatal, Member, Notice, Phase, Replica, WorkerJob};
+use crate::node::ReplicaState;
 use crate::node::bootstrap::{BootstrapMessage, Hello, Verdict};
+use crate::node::data::Garbage;
 use crate::node::unstarted::UNSTARTED;
-use crate::node::{ReplicaState, StateSnapshot};
 use crate::wire::{RestoredState, SnapshotHead};
 
 /// Members connect again after at most five heartbeats, or after this time if that is longer.
@@ -205,6 +206,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.start_job(WorkerJob::Take {
             head: Box::new(head),
             image,
+            garbage: Garbage::Limit,
         });
     }
 
@@ -230,18 +232,17 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.start_core(core, initial_membership);
     }
 
-    /// The present state for a backup, and the head of its snapshot. None until the node has
-    /// applied an entry of its cluster.
+    /// The head of a backup of the present state. None until the node has applied an entry of its
+    /// cluster.
     #[must_use]
-    pub fn backup(&self) -> Option<(SnapshotHead, StateSnapshot)> {
+    pub fn backup_head(&self) -> Option<SnapshotHead> {
         let Phase::Formed(member) = &self.phase else {
             return None;
         };
-        let head = SnapshotHead {
+        Some(SnapshotHead {
             cluster: self.identity.cluster,
             initial_membership: member.initial_membership.clone()?,
             snapshot: member.core.snapshot_at(self.applied)?,
-        };
-        Some((head, self.machine.snapshot()))
+        })
     }
 }

@@ -216,9 +216,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             Some(lost) => format!(
                 "{lost}. Then run `raft-cli status` again: backups fail and the log grows as long as it shows a damaged value"
             ),
-            // A compaction keeps the change at its revision, which includes the value before it.
             None => format!(
-                "the history has a damaged value of \"{}\", {NO_COPY}; put any other key, and run `raft-cli compact` with the revision of that put. The damage is gone a minute later",
+                "the history has a damaged value of \"{}\", {NO_COPY}; run `raft-cli compact` with the current revision, which `raft-cli --json get KEY` shows. The damage is gone a minute later",
                 old.key.escape_ascii()
             ),
         })
@@ -255,6 +254,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
         self.data.poll_at = self.ticks + POLL_TICKS;
         self.collect_garbage();
+        self.poll_defragmentation();
         let catalog = &self.data.catalog;
         let (retired_at, damage) = (catalog.oldest_retirement(), catalog.damage());
         // A checkpoint has replaced the file, so the value is no longer needed.

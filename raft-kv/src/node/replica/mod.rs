@@ -17,6 +17,7 @@ mod bootstrap;
 mod commit_broadcast;
 mod damage;
 mod data;
+mod defragment;
 mod delays;
 pub(crate) mod events;
 mod history;
@@ -50,6 +51,7 @@ pub use action::{
 };
 pub(crate) use address_discovery::addresses;
 pub(crate) use apply::panic_message;
+pub use defragment::Defragmentation;
 use delays::RecentTimes;
 pub use reads::{Freshness, ReadRequest};
 pub use standby::{pause_replacements, standbys};
@@ -123,6 +125,7 @@ where
     snapshots: Snapshots,
     history: Keeper,
     data: Data,
+    defragmentation: Defragmentation,
     repair: Repair,
     upgrade: Upgrade,
     pings: Pings,

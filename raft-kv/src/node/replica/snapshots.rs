@@ -118,8 +118,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         };
         // Only a cheap copy. Another thread encodes it.
         let image = self.machine.snapshot();
-        let head = Box::new(head);
-        let job = WorkerJob::Take { head, image };
+        let job = WorkerJob::Take {
+            head: Box::new(head),
+            image,
+            garbage: self.defragmentation.on_snapshot_begun(self.applied),
+        };
         self.data.unsaved_bytes = Some(0);
         // The snapshot lacks the older changes, and the log that has them is compacted after it.
         let ready = match self.machine.store_mut() {
@@ -146,6 +149,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 self.start_job(WorkerJob::Close { file });
             }
             self.snapshots.remember(file);
+        } else {
+            self.defragmentation.on_snapshot_failed(last.index);
         }
         if self.is_restoring() {
             return self.on_restored_state_written(last, file.is_some());

@@ -8,8 +8,8 @@ use raft_core::{
 };
 
 use super::{
-    Action, Backlog, Data, LearnedAddresses, Member, Observations, Phase, Pings, Reads,
-    RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade, Writes, address_discovery,
+    Action, Backlog, Data, Defragmentation, LearnedAddresses, Member, Observations, Phase, Pings,
+    Reads, RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade, Writes, address_discovery,
 };
 use crate::node::ReplicaState;
 use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
@@ -244,6 +244,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         Self {
             history: Keeper::new(config.history),
             data: Data::default(),
+            defragmentation: Defragmentation::default(),
             repair: Repair::default(),
             config,
             identity,

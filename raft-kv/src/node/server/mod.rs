@@ -360,7 +360,7 @@ impl Service {
         StoreMetrics {
             revision: store.map_or(0, Store::revision),
             keys: store.map_or(0, Store::key_count),
-            state_bytes: store.map_or(0, Store::state_bytes),
+            state_bytes: store.map_or(0, |store| store.used_bytes(self.state_max)),
             state_max: self.state_max,
             share_percent,
             leases: store.map_or(0, Store::lease_count),

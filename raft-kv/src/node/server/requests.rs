@@ -109,6 +109,9 @@ pub(crate) enum ChangeOutcome {
 pub(crate) enum ClientWrite {
     /// A client.
     Client(Responder),
+    /// A client whose write has found no space. It waits for the command that makes the store full,
+    /// so that it finds the alarm when it has the error.
+    NoSpace(Responder),
     /// A write that has its turn.
     Long(Box<ClientWrite>, long_writes::Permit),
     /// A function of this process.
@@ -191,6 +194,7 @@ impl ClientWrite {
                 client.respond(response::for_command(header, result));
             }
             Self::Client(client) => client.respond(response::for_custom(header, result)),
+            Self::NoSpace(client) => client.send(header, Err(RequestError::StateFull)),
             // Dropping the permit lets the next long write begin.
             Self::Long(write, _permit) => write.done(context, result),
             Self::Process(waits) => drop(waits.send(result)),
@@ -200,7 +204,7 @@ impl ClientWrite {
     /// The client that waits, or the function of this process.
     pub(super) fn into_client(self) -> Result<Responder, Self> {
         match self {
-            Self::Client(client) => Ok(client),
+            Self::Client(client) | Self::NoSpace(client) => Ok(client),
             Self::Long(write, _permit) => write.into_client(),
             Self::Process(_) => Err(self),
         }

@@ -515,8 +515,10 @@ impl<C: Ord + Copy> Watchers<C> {
         };
         let (first, keys) = (watcher.next, Some(&watcher.keys));
         let (history, want_previous) = (store.history(), watcher.watch.want_previous);
-        // A revision that was begun in parts continues on another thread.
-        let found = (watcher.next_nth == 0)
+        // Another thread reads a large revision in parts. Otherwise, each watcher would hold up the
+        // node for it, and need memory for all of it.
+        let is_large = store.count_changes(first, first + 1) > WORK_MAX;
+        let found = (watcher.next_nth == 0 && !is_large)
             .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
             .and_then(Result::ok);
         let scanned = found
@@ -528,7 +530,7 @@ impl<C: Ord + Copy> Watchers<C> {
             incomplete,
         }) = found.filter(|it| !it.incomplete.contains(&first))
         else {
-            // The changes or their values are no longer in memory.
+            // The changes are too many, or they or their values are no longer in memory.
             self.connections.remove(id);
             self.old.add(id, watcher);
             return scanned;

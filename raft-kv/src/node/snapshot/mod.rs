@@ -15,7 +15,7 @@ use raft_log::{Files, FinishedSnapshot, SnapshotReader, SnapshotReceiver, Snapsh
 
 use crate::convert::snapshot_id;
 use crate::node::blocks::is_full;
-use crate::node::data::{Catalog, DataFiles, ItemReceiver, ItemSender};
+use crate::node::data::{Catalog, DataFiles, Garbage, ItemReceiver, ItemSender};
 use crate::node::replica::events::Written;
 use crate::node::replica::{Chunk, panic_message};
 use crate::node::{ReplicaState, StateSnapshot};
@@ -28,10 +28,13 @@ pub(crate) fn take<F: Files>(
     data: &DataFiles<F>,
     head: &SnapshotHead,
     image: StateSnapshot,
+    garbage: Garbage,
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<FinishedSnapshot> {
     let last = head.snapshot.last;
-    let plan = image.store().map_or(Ok(None), |store| data.plan(store))?;
+    let plan = image
+        .store()
+        .map_or(Ok(None), |store| data.plan(store, garbage))?;
     let mut draft = snapshots.create(last.index.0, last.term.0)?;
     let out = Cancellable {
         inner: &mut draft,

@@ -44,7 +44,8 @@ pub struct User {
     #[serde(deserialize_with = "packed::list")]
     pub tokens: Vec<AccessToken>,
     /// The most data that the user may have, in percent of `--state-max`. Without it, the highest
-    /// limit of the user's roles counts, or the user [gets at most half](super::is_fair).
+    /// limit of the user's roles counts, or the user gets at most half, unless it is an admin or
+    /// the only user.
     pub data_percent: Option<u8>,
 }
 

@@ -110,9 +110,10 @@ pub(crate) fn of_operation<'a>(
         Operation::Revoke(Revoke { lease }) => check(Need::Lease(*lease)),
         Operation::Compact(_) | Operation::SetAlarm(_) => check(Need::Admin),
         Operation::SetAccess(_) => check(Need::ChangeAccess),
-        Operation::Expire(_) | Operation::LeaseCheckpoint(_) | Operation::SetClusterVersion(_) => {
-            check(Need::Leader)
-        }
+        Operation::Expire(_)
+        | Operation::LeaseCheckpoint(_)
+        | Operation::SetClusterVersion(_)
+        | Operation::SetFull(_) => check(Need::Leader),
         // Only nodes and operators use the clusters of other programs.
         Operation::Custom(_) => check(Need::Admin),
     }

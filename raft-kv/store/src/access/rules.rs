@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::key_set::{KeySet, have_all, have_each};
 use super::need::{Check, Keys, Need};
-use super::{ADMIN, Access, AccessToken, Caller, KeyGrant, NODE, ROOT, Rights, Role, User};
+use super::{
+    ADMIN, Access, AccessToken, Caller, KeyGrant, NODE, ROOT, Rights, Role, User, has_limited_share,
+};
 use crate::api::{KeyRange, LeaseId, RequestError};
 use crate::hash::{ItemHash, Kind};
 use crate::leases::LeaseKeys;
@@ -242,6 +244,15 @@ impl Rules {
     /// Whether an admin has set limits on data.
     pub(crate) fn limits_data(&self) -> bool {
         self.limits_data
+    }
+
+    /// Whether a user must leave space for others. An admin need not, nor the only user.
+    pub(crate) fn shares_data(&self, user: &[u8]) -> bool {
+        let mut defined = self.access.users.keys().filter(|name| *name != ADMIN);
+        let is_only_user =
+            defined.next().is_some_and(|name| name.as_bytes() == user) && defined.next().is_none();
+
+        has_limited_share(user) && !self.is_admin(user) && !is_only_user
     }
 
     /// The limit that an admin has set on the data of a user, in percent of `--state-max`.

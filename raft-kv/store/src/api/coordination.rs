@@ -46,12 +46,15 @@ pub enum Event {
     Put {
         /// The new key-value.
         kv: KeyValue,
-        /// The previous key-value, if it was requested and the key existed.
+        /// The previous key-value, if it was requested and the key existed. None if the history is
+        /// compacted at the revision of the event.
         previous: Option<KeyValue>,
     },
     /// A key was deleted, by a client or because its lease ended.
     Deleted {
         /// The deleted key-value. Its value is empty if previous key-values were not requested.
+        /// It has [only the key](KeyValue::is_compacted) if the history is compacted at the
+        /// revision of the event.
         previous: KeyValue,
     },
 }

@@ -25,7 +25,8 @@ pub use crate::command::{
     Alarm, AlarmKind, CONDITIONS_MAX, CommandReply, Compact, CompactReply, Condition, Custom,
     DEPTH_MAX, Delete, DeleteReply, Expire, Field, Grant, GrantReply, LeaseCheckpoint, Operation,
     Put, PutReply, Refusal, Relation, Revoke, RevokeReply, STEPS_MAX, SetAccess, SetAlarm,
-    SetClusterVersion, Step, StepReply, TTL_MS_MAX, TTL_MS_MIN, Transaction, TransactionReply,
+    SetClusterVersion, SetFull, Step, StepReply, TTL_MS_MAX, TTL_MS_MIN, Transaction,
+    TransactionReply,
 };
 pub use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub use crate::range_set::RangeSet;
@@ -35,7 +36,7 @@ pub use coordination::{
 pub use reply::{AccessReply, BackupChunk, Header, LeaderHint, Reply, RequestError, Response};
 pub use status::{
     Activity, CERTIFICATES_UNUSED, DATA_FILE_DAMAGED, DISK_HANGS, DISK_IS_FULL, MemberAddresses,
-    MemberStatus, NodeStatus, TASK_FAILED, days_until, ends_in, state_percent,
+    MemberStatus, NodeStatus, QuotaUse, TASK_FAILED, days_until, ends_in, state_percent,
 };
 pub use text::{bytes_text, counted, escape, escape_json, host_of};
 
@@ -427,6 +428,15 @@ pub(crate) struct Hidden<'a>(pub(crate) &'a Bytes);
 impl fmt::Debug for Hidden<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "[{} bytes]", self.0.len())
+    }
+}
+
+impl KeyValue {
+    /// Whether a compaction has left only the key. That happens to the previous key-values in the
+    /// [events](Event) of the compacted revision.
+    #[must_use]
+    pub fn is_compacted(&self) -> bool {
+        self.mod_revision == 0
     }
 }
 

@@ -1,10 +1,11 @@
 //! The status of nodes and members.
 
+use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Alarm, LeaderHint};
+use super::{Alarm, AlarmKind, LeaderHint};
 use crate::wire::packed;
 
 /// The line in [`NodeStatus::error`] about a full disk.
@@ -51,7 +52,8 @@ pub struct NodeStatus {
     pub disk_bytes: u64,
     /// The number of keys in its store. None if it replicates another state machine.
     pub keys: Option<u64>,
-    /// The approximate size of the keys and values, in bytes. 0 if the client may not know it.
+    /// The approximate size of the keys and values, in bytes; at least `state_max` while the store
+    /// is full. 0 if the client may not know it.
     pub state_bytes: u64,
     /// The limit on `state_bytes` while this node leads; 0 for none.
     pub state_max: u64,
@@ -92,6 +94,15 @@ pub struct NodeStatus {
     /// The alarms that admins have raised.
     #[serde(deserialize_with = "packed::list")]
     pub alarms: Vec<Alarm>,
+}
+
+/// How full a node is, for programs that compare the size of etcd's database with its quota.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QuotaUse {
+    /// The size of the data. It is at least the limit while the alarm NOSPACE is in force.
+    pub used_bytes: u64,
+    /// 0 for none.
+    pub limit_bytes: u64,
 }
 
 /// The load of a node by its clients. Rates are averages over the last five seconds.
@@ -144,11 +155,58 @@ impl NodeStatus {
         voters.filter(|voter| self.hears(voter))
     }
 
-    /// Whether the node refuses writes, or would if it led, because its disk or its store is full.
+    /// The alarms of admins, and the [node's own](Self::space_alarm). Every report of an alarm, or
+    /// of a full node, follows this.
+    #[must_use]
+    pub fn alarms_in_force(&self) -> BTreeSet<Alarm> {
+        self.alarms
+            .iter()
+            .copied()
+            .chain(self.space_alarm())
+            .collect()
+    }
+
+    /// The alarm NOSPACE of this node, while its disk or its store is full.
+    #[must_use]
+    pub fn space_alarm(&self) -> Option<Alarm> {
+        (self.has_full_store() || self.has_full_disk()).then_some(Alarm {
+            member: self.id,
+            kind: AlarmKind::NoSpace,
+        })
+    }
+
+    /// Whether the alarm NOSPACE is in force: the node refuses new keys, or would if it led.
     #[must_use]
     pub fn has_no_space(&self) -> bool {
-        let is_state_full = self.state_max != 0 && self.state_bytes >= self.state_max;
-        is_state_full || self.has_full_disk()
+        let alarms = self.alarms_in_force();
+        alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace)
+    }
+
+    /// The size of the data, compared with its limit.
+    #[must_use]
+    pub fn quota_use(&self) -> QuotaUse {
+        if !self.has_no_space() {
+            return QuotaUse {
+                used_bytes: self.state_bytes,
+                limit_bytes: self.state_max,
+            };
+        }
+
+        // Without a limit, the present size is all that there is space for.
+        let limit_bytes = match self.state_max {
+            0 => self.state_bytes.max(1),
+            max => max,
+        };
+        QuotaUse {
+            used_bytes: self.state_bytes.max(limit_bytes),
+            limit_bytes,
+        }
+    }
+
+    /// Whether the data has reached `state_max`.
+    #[must_use]
+    pub fn has_full_store(&self) -> bool {
+        self.state_max != 0 && self.state_bytes >= self.state_max
     }
 
     /// Whether the disk of the node is full.
@@ -188,7 +246,7 @@ impl NodeStatus {
         let data = state_percent(self.state_bytes, self.state_max);
         let text = match (data, self.share_percent) {
             (100.., _) => {
-                "the data has reached --state-max: no more is accepted while this node leads".into()
+                "the data has reached --state-max: no more is accepted while this node leads (alarm NOSPACE)".into()
             }
             (_, 100..) => {
                 "a user has used up its share of the data; see `raft-cli user list`".into()
@@ -308,6 +366,34 @@ mod tests {
         assert_eq!(share(79), "");
         assert!(share(80).starts_with("a user has used over 80 %"));
         assert!(share(100).starts_with("a user has used up its share"));
+    }
+
+    #[test]
+    fn every_cause_of_no_space_is_an_alarm_and_uses_up_the_quota() {
+        let healthy = NodeStatus {
+            id: 7,
+            state_bytes: 10,
+            state_max: 1000,
+            share_percent: 100,
+            ..NodeStatus::default()
+        };
+        assert!(healthy.alarms_in_force().is_empty());
+        assert_eq!(healthy.quota_use().used_bytes, 10);
+
+        let alarm = Alarm {
+            member: 7,
+            kind: AlarmKind::NoSpace,
+        };
+        let [mut store, mut disk, mut unlimited, mut raised] = [(); 4].map(|()| healthy.clone());
+        store.state_bytes = 1000;
+        disk.error = DISK_IS_FULL.into();
+        (unlimited.error, unlimited.state_max) = (DISK_IS_FULL.into(), 0);
+        raised.alarms = vec![alarm];
+        for full in [store, disk, unlimited, raised] {
+            assert_eq!(full.alarms_in_force(), [alarm].into());
+            let quota = full.quota_use();
+            assert_eq!(state_percent(quota.used_bytes, quota.limit_bytes), 100);
+        }
     }
 
     #[test]

@@ -38,12 +38,24 @@ pub struct SetAlarm {
     pub is_raised: bool,
 }
 
+impl AlarmKind {
+    /// Its name in etcd.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NoSpace => "NOSPACE",
+            Self::Corrupt => "CORRUPT",
+        }
+    }
+}
+
 impl fmt::Display for AlarmKind {
     /// Says that an alarm of this kind is raised, and how to end it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, refused) = match self {
-            Self::NoSpace => ("NOSPACE", "puts"),
-            Self::Corrupt => ("CORRUPT", "writes"),
+        let name = self.name();
+        let refused = match self {
+            Self::NoSpace => "puts",
+            Self::Corrupt => "writes",
         };
         write!(
             f,
@@ -63,13 +75,18 @@ impl Execute for SetAlarm {
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         let alarms = &mut store.alarms;
-        let changed = match self.is_raised {
+        let mut changed = match self.is_raised {
             true if alarms.len() >= ALARMS_MAX && !alarms.contains(&self.alarm) => {
                 return CommandReply::Refused(Refusal::TooManyAlarms);
             }
             true => alarms.insert(self.alarm),
             false => alarms.remove(&self.alarm),
         };
+
+        // Each member reports a full store as an alarm of its own.
+        if !self.is_raised && self.alarm.kind == AlarmKind::NoSpace {
+            changed |= store.full.take().is_some();
+        }
         CommandReply::AlarmSet { changed }
     }
 }
@@ -96,6 +113,7 @@ impl Store {
             | Operation::SetClusterVersion(_)
             | Operation::SetAccess(_)
             | Operation::SetAlarm(_)
+            | Operation::SetFull(_)
             | Operation::Custom(_) => false,
         };
         is_refused.then_some(kind)

@@ -7,7 +7,8 @@ use crate::Store;
 use crate::api::{RequestError, Revision};
 use crate::limits::invalid;
 
-/// Discards the history before a revision.
+/// Discards the history before a revision, with the values that this revision has overwritten or
+/// deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Compact {
     /// The oldest revision that remains available for reads and watches.

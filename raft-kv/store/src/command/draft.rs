@@ -147,17 +147,24 @@ impl Draft {
             let after = Some(after);
             changes.push((step, KeyChange { before, after }));
         }
-        // Merge the changes of keys that were deleted and put again.
-        changes.sort_by(|(_, a), (_, b)| a.key().cmp(&b.key()));
-        // The sort is stable, so the deletion of a key comes before its put.
-        changes.dedup_by(|(_, put), (_, deleted)| {
-            let is_same = put.key() == deleted.key();
-            if is_same {
-                deleted.after = put.after.take();
-            }
-            is_same
-        });
-        changes.sort_by_key(|(step, _)| *step);
+        // The changes of a single step are in order, and a deletion may have very many.
+        if self.steps > 1 {
+            merge(&mut changes);
+        }
         changes.into_iter().map(|(_, change)| change).collect()
     }
+}
+
+/// Merges the changes of keys that were deleted and put again, and sorts all by their steps.
+fn merge(changes: &mut Vec<(usize, KeyChange)>) {
+    changes.sort_by(|(_, a), (_, b)| a.key().cmp(&b.key()));
+    // The sort is stable, so the deletion of a key comes before its put.
+    changes.dedup_by(|(_, put), (_, deleted)| {
+        let is_same = put.key() == deleted.key();
+        if is_same {
+            deleted.after = put.after.take();
+        }
+        is_same
+    });
+    changes.sort_by_key(|(step, _)| *step);
 }

@@ -12,6 +12,7 @@ mod draft;
 mod lease;
 mod put;
 mod set_access;
+mod set_full;
 mod transaction;
 
 use bytes::Bytes;
@@ -38,6 +39,7 @@ pub use lease::{
 };
 pub use put::{Put, PutReply};
 pub use set_access::SetAccess;
+pub use set_full::SetFull;
 pub use transaction::{DEPTH_MAX, STEPS_MAX, Step, StepReply, Transaction, TransactionReply};
 
 /// The operation of a command.
@@ -71,6 +73,8 @@ pub enum Operation {
     LeaseCheckpoint(LeaseCheckpoint),
     /// Raise or disarm an alarm.
     SetAlarm(SetAlarm),
+    /// Record that a write has found no space. Only a leader proposes it.
+    SetFull(SetFull),
     /// A command of another state machine. It has an encoding of its own.
     #[serde(skip)]
     Custom(Custom),
@@ -134,7 +138,7 @@ pub enum Refusal {
     FutureRevision,
     /// The key-values that the command keeps or returns exceed the limit of one reply.
     #[error(
-        "nothing was changed: the key-values to keep or return exceed the limit of one reply (1 MiB)"
+        "nothing was changed: the key-values to keep or return exceed the limit of one reply (1 MiB); read them first, or change fewer keys at a time"
     )]
     ReplyTooLarge,
     /// The conditions and queries of a transaction visit too many keys.
@@ -166,11 +170,11 @@ pub enum Refusal {
     AccessUnreadable,
     /// The command would delete more than [`DELETED_MAX`](crate::DELETED_MAX) keys.
     #[error(
-        "nothing was deleted, because one command can delete at most 10,000 keys; delete smaller ranges one after another"
+        "nothing was deleted, because at most 100,000 keys can be deleted at one revision; delete them without a transaction, conditions or previous values, as `raft-cli delete --prefix` and `etcdctl del --prefix` do"
     )]
     TooManyDeleted,
     /// The lease has [`DELETED_MAX`](crate::DELETED_MAX) keys, which are deleted when it ends.
-    #[error("a lease can have at most 10,000 keys; grant another one for more")]
+    #[error("a lease can have at most 100,000 keys; grant another one for more")]
     LeaseFull,
     /// The queries of a transaction sort too many bytes of values.
     #[error(
@@ -286,6 +290,7 @@ impl Operation {
             Self::SetAccess(set) => (set, &[]),
             Self::LeaseCheckpoint(checkpoint) => (checkpoint, &[]),
             Self::SetAlarm(set) => (set, &[]),
+            Self::SetFull(set) => (set, &[]),
             Self::Custom(custom) => (custom, &[]),
         }
     }

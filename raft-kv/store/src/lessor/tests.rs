@@ -132,7 +132,11 @@ fn many_expired_leases_are_ended_by_several_commands() {
 #[test]
 fn leases_with_many_keys_do_not_end_in_the_same_tick() {
     let mut leases = leases(&[(1, 1000), (2, 1000), (3, 1000), (4, 1000)]);
-    for (lease, keys) in [(1, DELETED_MAX / 2), (2, DELETED_MAX / 2), (3, DELETED_MAX)] {
+    for (lease, keys) in [
+        (1, ENDING_KEYS_MAX / 2),
+        (2, ENDING_KEYS_MAX / 2),
+        (3, ENDING_KEYS_MAX),
+    ] {
         (0..keys).for_each(|key| leases.move_key(&key.to_le_bytes(), 0, lease));
     }
     let mut lessor = lessor();

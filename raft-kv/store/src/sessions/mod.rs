@@ -270,6 +270,21 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
         self.applied = at;
     }
 
+    /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
+    /// replies may contain values that were deleted long ago.
+    pub fn backup(&self) -> StateSnapshot {
+        self.snapshot_with(Table::new(self.table.settings()))
+    }
+
+    fn snapshot_with(&self, table: Table) -> StateSnapshot {
+        let applied = self.applied;
+        let tag = self.machine.snapshot_tag();
+        self.machine.snapshot().after(move |out| {
+            table.write_to(applied, out)?;
+            out.write_all(&[tag])
+        })
+    }
+
     /// The entry at this index is applied.
     fn advance(&mut self, index: Index) {
         self.applied = index;
@@ -429,12 +444,7 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        let (applied, table, machine) = (self.applied, self.table.clone(), self.machine.snapshot());
-        let tag = self.machine.snapshot_tag();
-        machine.after(move |out| {
-            table.write_to(applied, out)?;
-            out.write_all(&[tag])
-        })
+        self.snapshot_with(self.table.clone())
     }
 
     fn empty(&self) -> Self {

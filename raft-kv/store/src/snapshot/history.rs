@@ -14,7 +14,6 @@ use super::{Form, StoreSnapshotError, check_revisions};
 use crate::Store;
 use crate::history::{History, KeyChange};
 use crate::item::Item;
-use crate::keys::Keys;
 
 /// There is no item.
 const NONE: u8 = 0;
@@ -23,6 +22,8 @@ const INLINE: u8 = 1;
 /// The item is elsewhere. Before a change: it is the result of the previous change of the key.
 /// After a change: it is the current item of the key.
 const REFERENCE: u8 = 2;
+/// A compaction has discarded the item before the change.
+const COMPACTED: u8 = 3;
 
 pub(super) fn write(out: &mut FieldWriter<'_>, history: &History, form: Form) -> io::Result<()> {
     let mut is_current = current_values(history).into_iter();
@@ -116,6 +117,7 @@ fn which_left(events: &[KeyChange], found: &Item) -> Option<usize> {
 fn encoding_of(item: Option<&Item>, elsewhere: impl FnOnce(&Item) -> bool) -> u8 {
     match item {
         None => NONE,
+        Some(item) if item.is_compacted() => COMPACTED,
         Some(item) if elsewhere(item) => REFERENCE,
         Some(_) => INLINE,
     }
@@ -134,7 +136,7 @@ pub(super) fn read(
         let count = from.u64()?;
         let mut events = Vec::new();
         for _ in 0..count {
-            events.push(read_key(from, revision, &store.keys, items, &mut left)?);
+            events.push(read_key(from, revision, store, items, &mut left)?);
         }
         store.history.restore(events);
     }
@@ -144,7 +146,7 @@ pub(super) fn read(
 fn read_key(
     from: &mut FieldReader<'_>,
     revision: u64,
-    keys: &Keys,
+    store: &Store,
     items: &mut ItemReader,
     left: &mut BTreeMap<Bytes, Option<Item>>,
 ) -> Result<KeyChange, StoreSnapshotError> {
@@ -158,6 +160,7 @@ fn read_key(
             let item = left.get(&key).cloned().flatten();
             Some(item.ok_or_else(|| from.malformed("no change before it left anything"))?)
         }
+        COMPACTED if revision == store.history.compacted() => Some(Item::compacted(&key)),
         _ => return Err(from.malformed("a place of an unknown kind")),
     };
     let after = match after_at {
@@ -165,7 +168,7 @@ fn read_key(
         INLINE => Some(read_item(from, items, &key, revision)?),
         // The keys come before the history, so the item is already restored.
         REFERENCE => {
-            let item = keys.item(&key).cloned();
+            let item = store.keys.item(&key).cloned();
             Some(item.ok_or_else(|| from.malformed("it is not among the keys"))?)
         }
         _ => return Err(from.malformed("a place of an unknown kind")),

@@ -17,7 +17,7 @@ use raft_core::Index;
 
 use super::{FIRST_REVISION, Settings, Store};
 use crate::access::{Access, Rules};
-use crate::api::{Alarm, AlarmKind, Revision};
+use crate::api::{Alarm, AlarmKind, Revision, SetFull};
 use crate::command::ALARMS_MAX;
 use crate::history::History;
 use crate::item::{Item, Metadata};
@@ -77,7 +77,7 @@ impl Store {
         // The name of a release has at most 64 bytes, so its length fits.
         out.u8(u8::try_from(self.raised_by.len()).unwrap_or(0))?;
         out.u8(u8::from(matches!(form, Form::Incremental(_))))?;
-        out.u8(0)?;
+        out.u8(u8::from(self.full.is_some()))?;
         self.write_head(&mut out)?;
         out.u64(self.rules.version())?;
         out.counted(self.rules.encoded())?;
@@ -86,6 +86,10 @@ impl Store {
         for alarm in &self.alarms {
             out.u64(alarm.member)?;
             out.u8(alarm.kind as u8)?;
+        }
+        if let Some(full) = self.full {
+            out.u64(full.limit)?;
+            out.u64(full.fits_at)?;
         }
         for (lease, found) in self.leases.iter() {
             out.u64(lease)?;
@@ -162,9 +166,16 @@ impl Store {
         let mut from = FieldReader::new(from);
         let front = read_front(&mut from, version_max)?;
         let is_incremental = front.is_incremental;
+        let is_full = front.is_full;
         let (mut store, counts) = read_head(&mut from, front, version_max)?;
         read_access(&mut from, &mut store)?;
         read_alarms(&mut from, &mut store)?;
+        if is_full {
+            store.full = Some(SetFull {
+                limit: from.u64()?,
+                fits_at: from.u64()?,
+            });
+        }
         read_leases(&mut from, &mut store, counts.leases)?;
         if is_incremental {
             store.base_revision = Some(items.add_to_base(&mut from)?);
@@ -192,6 +203,7 @@ struct Counts {
 /// The first fields, which are the same in all versions.
 struct Front {
     is_incremental: bool,
+    is_full: bool,
     cluster_version: u16,
     settings_cluster_version: u16,
     raised_by: String,
@@ -204,7 +216,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     let name_bytes = usize::from(from.u8()?);
     let name_fits = name_bytes <= RELEASE_BYTES_MAX;
     from.check(name_fits, "a release's name is longer than it can be")?;
-    let (is_incremental, reserved) = (from.u8()?, from.u8()?);
+    let (is_incremental, is_full) = (from.u8()?, from.u8()?);
     let cluster_version = from.u16()?;
     let settings_cluster_version = from.u16()?;
     let raised_by = String::from_utf8(from.bytes(name_bytes)?.to_vec())
@@ -218,8 +230,8 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     }
     // Checked only for known versions, because a newer one may use these bytes.
     from.check(
-        is_incremental <= 1 && reserved == 0,
-        "a reserved byte is not 0",
+        is_incremental <= 1 && is_full <= 1,
+        "a flag is neither 0 nor 1",
     )?;
     if cluster_version > version_max {
         return Err(StoreSnapshotError::ClusterVersionTooNew {
@@ -230,6 +242,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     }
     Ok(Front {
         is_incremental: is_incremental == 1,
+        is_full: is_full == 1,
         cluster_version,
         settings_cluster_version,
         raised_by,

@@ -177,28 +177,38 @@ pub(super) const METRICS: &[Metric] = &[
         "Bytes received from clients",
         |all| store(all, |store| store.traffic.received_bytes),
     ),
-    // In etcd, the difference of the two sizes is fragmentation. There is none here, so both names
-    // have the same value.
     gauge(
-        &[
-            "raft_kv_disk_bytes",
-            "etcd_mvcc_db_total_size_in_bytes",
-            "etcd_mvcc_db_total_size_in_use_in_bytes",
-        ],
+        &["raft_kv_disk_bytes"],
         "Size of the data directory",
         |all| one(all.disk.used_bytes),
     ),
     gauge(
-        &[
-            "raft_kv_disk_limit_bytes",
-            "etcd_server_quota_backend_bytes",
-        ],
+        &["raft_kv_disk_limit_bytes"],
         "Size of the data directory plus the free space of its file system",
         |all| one(all.disk.used_bytes + all.disk.free_bytes),
     ),
     gauge(
-        &["raft_kv_state_bytes"],
-        "Size of all keys and values, in memory or not",
+        &[
+            "raft_kv_quota_used_bytes",
+            "etcd_mvcc_db_total_size_in_bytes",
+        ],
+        "Size of all keys and values; at least the quota while the store or the disk is full, or an admin has raised the alarm NOSPACE",
+        |all| one(all.node.node.quota_use().used_bytes),
+    ),
+    gauge(
+        &["raft_kv_quota_bytes", "etcd_server_quota_backend_bytes"],
+        "--state-max; without that limit, missing until the disk is full",
+        |all| {
+            let limit = Some(all.node.node.quota_use().limit_bytes).filter(|max| *max > 0);
+            limit.into_iter().flat_map(one).collect()
+        },
+    ),
+    gauge(
+        &[
+            "raft_kv_state_bytes",
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+        ],
+        "Size of all keys and values, in memory or not; at least --state-max while the store is full",
         |all| store(all, |store| store.state_bytes),
     ),
     gauge(

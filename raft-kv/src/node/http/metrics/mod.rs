@@ -140,6 +140,7 @@ mod tests {
                 node: NodeStatus {
                     version: "0.1.0 \"x\"\\".into(),
                     role: "leader".into(),
+                    state_max: 1 << 50,
                     members: vec![MemberStatus::default(); 1 + peers as usize],
                     ..NodeStatus::default()
                 },

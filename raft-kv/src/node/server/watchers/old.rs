@@ -1,6 +1,6 @@
-//! Unsynced watchers whose next changes are only in files, or have evicted values. Another thread
-//! reads for one of them at a time, so their number does not matter for the memory. Users take
-//! turns, and so do the watchers of each user.
+//! Unsynced watchers whose next changes are only in files, have evicted values, or are too many to
+//! be sent at once. Another thread reads for one of them at a time, so their number does not matter
+//! for the memory. Users take turns, and so do the watchers of each user.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +22,7 @@ const RETRY_MS: u64 = 500;
 pub enum OldRead {
     /// They are in history files.
     Changes(WatchRead),
-    /// They are in memory, but some of their values are evicted.
+    /// They are in memory. Some of their values may be evicted.
     Values {
         changes: Vec<(Revision, KeyChange)>,
         want_previous: bool,
@@ -243,6 +243,7 @@ impl<C: Ord + Copy> Watchers<C> {
             archive: archive.clone(),
             keys: watcher.keys.clone(),
             want_previous: watcher.watch.want_previous,
+            compacted: history.compacted(),
             from: watcher.position(),
             last: history.first() - 1,
             bytes_max,

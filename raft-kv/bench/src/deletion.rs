@@ -1,0 +1,82 @@
+//! Measures how long another client waits while one request deletes all keys.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+use tokio::time::sleep;
+
+use crate::backend::Backend;
+use crate::cells::{Shape, close};
+use crate::cluster::Cluster;
+use crate::load::Connection;
+use crate::run::Run;
+use crate::table::{Sample, Table};
+
+const GIVE_UP: Duration = Duration::from_secs(60);
+/// The time of puts before the deletion and after it. Nodes write their history afterwards.
+const AROUND: Duration = Duration::from_secs(2);
+
+/// Measures one round.
+pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
+    for side in run.sides(round) {
+        let (mut cluster, _) = Shape::of(run).filled(run, side).await?;
+        let sample = delete(&mut cluster, run.keys.into()).await?;
+        table.add(&format!("{} keys", run.keys), side, sample);
+    }
+    Ok(())
+}
+
+async fn delete(cluster: &mut Cluster<'_>, keys: u64) -> Result<Sample> {
+    let leader = cluster.leader_within(GIVE_UP).await?;
+    let mut deleter = cluster.connect_to(leader, GIVE_UP).await?;
+    let mut writer = cluster.connect_to(leader, GIVE_UP).await?;
+
+    // The other client writes the first key after the deleted ones.
+    let (before, ()) = longest_put(&mut writer, keys, sleep(AROUND)).await?;
+    let deletion = async {
+        let begun = Instant::now();
+        let count = deleter.delete_below(keys).await;
+        let took = begun.elapsed();
+        sleep(AROUND).await;
+        (count, took)
+    };
+    let (meanwhile, (count, took)) = longest_put(&mut writer, keys, deletion).await?;
+
+    ensure!(count? == keys, "not all keys were deleted");
+    let is_same_leader = cluster.leader_within(GIVE_UP).await? == leader;
+    ensure!(is_same_leader, "the deletion has changed the leader");
+    close(&[deleter, writer]).await;
+
+    let millis = |time: Duration| time.as_secs_f64() * 1000.0;
+    Ok(vec![
+        ("longest put meanwhile, ms", millis(meanwhile)),
+        ("longest put before, ms", millis(before)),
+        ("deletion, ms", millis(took)),
+    ])
+}
+
+/// Puts a key again and again during some work. Returns the time of the longest put, and the result
+/// of the work.
+async fn longest_put<T>(
+    writer: &mut Backend,
+    key: u64,
+    work: impl Future<Output = T>,
+) -> Result<(Duration, T)> {
+    let mut longest = Duration::ZERO;
+    let mut work = std::pin::pin!(work);
+    loop {
+        let begun = Instant::now();
+        let result = tokio::select! {
+            result = &mut work => Some(result),
+            put = writer.put(key, Vec::new()) => {
+                put.map_err(|failure| anyhow!("a put has failed: {}", failure.message))?;
+                None
+            }
+        };
+
+        longest = longest.max(begun.elapsed());
+        if let Some(result) = result {
+            return Ok((longest, result));
+        }
+    }
+}
