@@ -133,6 +133,7 @@ statuses! {
     PERMISSION_NOT_GRANTED = FailedPrecondition "etcdserver: permission is not granted to the role";
     NO_ROOT_USER = FailedPrecondition "etcdserver: root user does not exist";
     NO_ROOT_ROLE = FailedPrecondition "etcdserver: root user does not have root role";
+    ADMIN_IS_RESERVED = InvalidArgument "etcdserver: the user admin is built in, may do everything, and cannot have a password; choose another name, and grant it the role root if it needs all rights";
     INVALID_MANAGEMENT = InvalidArgument "etcdserver: invalid auth management";
     NEEDS_TLS = FailedPrecondition "etcdserver: users and roles need TLS; start the nodes with --tls-dir, and use the certificate of admin";
     NODE_WITHOUT_TLS = FailedPrecondition "etcdserver: a node does not answer, or accepts connections without TLS; start all nodes with --tls-dir and without --tls-migrate";

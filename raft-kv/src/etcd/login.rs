@@ -214,6 +214,17 @@ impl Call {
         }
     }
 
+    /// Like [`now`](Self::now), but also waits until this node has reached that state.
+    async fn catch_up(&self) -> Result<Header, Status> {
+        let now = self.now().await?;
+
+        let node = &self.front_end.clients.node.client;
+        let applied = status_when(node, |here| here.applied >= now.applied);
+        let applied = timeout_at(self.ends, applied).await;
+        applied.map_err(|_| TIMED_OUT)??;
+        Ok(now)
+    }
+
     /// Waits until the sender's token is not valid any more.
     pub(super) async fn token_ended(&self) {
         let Identity::Token(token) = &self.sender else {
@@ -266,12 +277,20 @@ pub(super) async fn auth_status(
     _: AuthStatusRequest,
 ) -> Result<AuthStatusResponse, Status> {
     let login = call.front_end.clients.login();
-    // Scripts ask this before they log in. They learn nothing else, and cause no work for others.
     let needs_login = call.uses_tls || !(login.takes_plain)();
     let header = if needs_login && call.sender == Identity::Node {
+        // Scripts ask this before they log in. They learn nothing else, and while access is closed,
+        // they cause no work for other nodes.
+        if !(login.is_closed)() {
+            let admin = Call {
+                client: call.as_admin()?,
+                ..call.clone()
+            };
+            admin.catch_up().await?;
+        }
         Some(ResponseHeader::default())
     } else {
-        let now = call.now().await?;
+        let now = call.catch_up().await?;
         call.header(&now, now.revision)
     };
 

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use tokio::time::timeout_at;
 
 use super::error::{
-    INVALID_MANAGEMENT, NEEDS_TLS, NO_ROOT_ROLE, NO_ROOT_USER, NODE_WITHOUT_TLS, PERMISSION_DENIED,
-    PERMISSION_NOT_GIVEN, PERMISSION_NOT_GRANTED, ROLE_EMPTY, ROLE_EXISTS, ROLE_NOT_FOUND,
-    ROLE_NOT_GRANTED, Status, UNEXPECTED, USER_EMPTY, USER_EXISTS, USER_NOT_FOUND,
+    ADMIN_IS_RESERVED, INVALID_MANAGEMENT, NEEDS_TLS, NO_ROOT_ROLE, NO_ROOT_USER, NODE_WITHOUT_TLS,
+    PERMISSION_DENIED, PERMISSION_NOT_GIVEN, PERMISSION_NOT_GRANTED, ROLE_EMPTY, ROLE_EXISTS,
+    ROLE_NOT_FOUND, ROLE_NOT_GRANTED, Status, UNEXPECTED, USER_EMPTY, USER_EXISTS, USER_NOT_FOUND,
 };
 use super::keys::key_range;
 use super::maintenance::status_when;
@@ -131,12 +131,13 @@ pub(super) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed
         return Err(USER_EMPTY);
     }
     check_name(&name).map_err(Status::invalid)?;
+    check_not_admin(&name)?;
+
     let token = match request.options.is_some_and(|it| it.no_password) {
         true => None,
         false => password::new_token(&call, &name, request.password).await?,
     };
     change(&call, |access| {
-        // `admin` has no entry before its first password or token.
         if access.users.contains_key(&name) {
             return Err(USER_EXISTS);
         }
@@ -186,14 +187,13 @@ pub(super) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -
 
 pub(super) async fn change_password(call: Call, request: AuthUserChangePasswordRequest) -> Changed {
     let (name, password) = (request.name, request.password);
+    check_not_admin(&name)?;
+
     let unchanged = password::check(&call, name.clone(), password.clone()).await?;
     let unchanged = unchanged.map(|token| token.hash());
     let token = password::new_token(&call, &name, password).await?;
 
     change(&call, |access| {
-        if name == ADMIN {
-            access.users.entry(name.clone()).or_default();
-        }
         let tokens = &mut user(access, &name)?.tokens;
         // The same password with a new salt would end all logins of the user.
         if tokens.iter().any(|token| Some(token.hash) == unchanged) {
@@ -334,6 +334,15 @@ pub(super) async fn revoke_permission(
         was_granted.then_some(()).ok_or(PERMISSION_NOT_GRANTED)
     })
     .await
+}
+
+/// In etcd, the name `admin` gives no rights. A password that was meant for such a user must not
+/// give all rights here.
+fn check_not_admin(name: &str) -> Result<(), Status> {
+    if name == ADMIN {
+        return Err(ADMIN_IS_RESERVED);
+    }
+    Ok(())
 }
 
 fn user<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut User, Status> {

@@ -396,7 +396,7 @@ async fn a_setup_script_for_etcd_works_and_can_be_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn admin_and_monitor_can_have_passwords() {
+async fn monitor_can_have_a_password_but_admin_cannot() {
     let mut nodes = Nodes::start(|config| config).await;
     let Some(curl) = Curl::new(&nodes, 1) else {
         return;
@@ -407,13 +407,12 @@ async fn admin_and_monitor_can_have_passwords() {
     let ca = nodes.ca.user("admin").join("ca.crt");
 
     enable(&admin, &web);
-    let script = [
-        ("user/add", with_password("admin", "old")),
-        ("user/grant", with_role("admin", "root")),
-        ("user/changepw", with_password("admin", "a")),
-    ];
-    send_all(&admin, &script);
-    let admin = curl.login(&ca, "admin", "a").unwrap();
+    // In etcd, a user with this name has no rights.
+    for path in ["auth/user/add", "auth/user/changepw"] {
+        let refused = send(&admin, path, with_password("admin", "a"));
+        assert!(refused.contains("choose another name"), "{path}: {refused}");
+    }
+    assert!(curl.login(&ca, "admin", "a").is_none());
     send_all(&admin, &[("user/add", with_password("monitor", "m:m"))]);
 
     // Metrics matter most while there is no leader.
@@ -424,6 +423,25 @@ async fn admin_and_monitor_can_have_passwords() {
     for refused in ["monitor:a", "root:r"] {
         assert_eq!(nobody.metrics_status(refused), "401", "{refused}");
     }
+}
+
+/// The others may have closed access meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_majority_does_not_say_that_access_is_open() {
+    let mut nodes = Nodes::start(|config| config).await;
+    let Some(curl) = Curl::new(&nodes, 1) else {
+        return;
+    };
+    let client = nodes.client(Some(nodes.ca.user("admin")));
+    soon(client.confirm()).await.unwrap();
+    let mut nobody = curl.with_token(&nodes.ca.user("admin").join("ca.crt"), None);
+    assert_eq!(send(&nobody, "auth/status", json!({})), "ok");
+
+    nodes.stop(2).await;
+    nodes.stop(3).await;
+    let briefly = ["--header", "grpc-timeout: 200m"];
+    nobody.arguments.extend(briefly.map(str::to_owned));
+    assert_ne!(send(&nobody, "auth/status", json!({})), "ok");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
