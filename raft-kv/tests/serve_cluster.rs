@@ -185,7 +185,7 @@ async fn a_wiped_node_does_not_start_and_the_others_continue() {
 }
 
 /// A node with a new data directory, which answers handshakes and nothing else.
-async fn new_node_2(address: &str) -> Listener {
+pub(crate) async fn new_node_2(address: &str) -> Listener {
     let identity = Identity {
         node: 2,
         incarnation: 1,

@@ -1,13 +1,20 @@
-//! Members that are added before their nodes run.
+//! Members that are added before their nodes run, and nodes that run before they are added.
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId};
 use raft_kv::api::{Admin, AdminReply, MemberStatus};
 use raft_kv::client::Client;
 use raft_kv::node::NodeConfig;
+use raft_kv::node::bootstrap::{Bootstrap, Formed, Verdict};
+use raft_kv::wire::cluster_id;
+use raft_net_tcp::Role;
+use tokio::net::TcpStream;
 
 use crate::free_ports::port;
-use crate::nodes::{Nodes, found, until};
+use crate::nodes::{Nodes, client_of, found, soon, stop, until};
+use crate::serve_cluster::new_node_2;
 
 fn add(id: u64, address: &str, voter: bool) -> Admin {
     Admin::AddMember {
@@ -65,7 +72,9 @@ async fn a_member_counts_in_no_majority_until_its_node_has_joined() {
     member_when(&client, 4, MemberStatus::is_unstarted).await;
     let notes = client.overview().await.notes().join("\n");
     let command = format!("raft-kv serve --id 4 --listen {address} --data-dir DIR --join");
-    assert!(notes.contains(&command), "{notes}");
+    for part in ["not a voter yet", &command, "raft-cli member promote 4"] {
+        assert!(notes.contains(part), "{notes}");
+    }
 
     // The next leader binds it.
     nodes.run(joining(&nodes, 4)).await;
@@ -105,6 +114,104 @@ async fn a_member_is_bound_to_one_data_directory() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     nodes.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_is_not_bound_to_a_removed_node_that_still_runs() {
+    let (mut nodes, client) = Nodes::working(3).await;
+    let id = 1 + nodes.leader(&client).await % 3;
+    let old = member_when(&client, id, |_| true).await;
+    let removed = nodes.running.remove(&id).unwrap();
+    change(&client, Admin::RemoveMember { id, force: false }).await;
+
+    // The others still have the old address in `--cluster`.
+    let address = plan_node(&mut nodes, id);
+    change(&client, add(id, &address, true)).await;
+    // The leader looks for nodes to bind at every tick.
+    for _ in 0..20 {
+        assert!(member_when(&client, id, |_| true).await.is_unstarted());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
+    let mut config = joining(&nodes, id);
+    config.data_dir = nodes.home.path().join("new");
+    nodes.run(config).await;
+    let new = member_when(&client, id, |member| member.voter).await;
+    assert_ne!(new.incarnation, old.incarnation);
+    stop(&removed).await;
+    nodes.stop_all().await;
+}
+
+/// A machine that loses power does not close its connections.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_is_not_bound_over_a_connection_to_a_removed_node() {
+    let (mut nodes, client) = Nodes::working(1).await;
+    let address = plan_node(&mut nodes, 2);
+    let mut listener = new_node_2(&address).await;
+    change(&client, add(2, &address, false)).await;
+    let mut link = soon(listener.accept()).await;
+    while link.hello.role != Role::Peer {
+        link = soon(listener.accept()).await;
+    }
+    // The old connection stays open as long as the leader wants.
+    let old = tokio::spawn(async move {
+        while link.receiver.recv().await.is_ok() {}
+        drop(link);
+    });
+
+    drop(listener);
+    until(async || TcpStream::connect(&address).await.is_err()).await;
+    let (id, force) = (2, false);
+    change(&client, Admin::RemoveMember { id, force }).await;
+    change(&client, add(2, &address, false)).await;
+
+    soon(old).await.unwrap();
+    assert!(member_when(&client, 2, |_| true).await.is_unstarted());
+
+    nodes.run(joining(&nodes, 2)).await;
+    member_when(&client, 2, |member| member.match_index > 0).await;
+    nodes.stop_all().await;
+}
+
+/// As when a `StatefulSet` grows. The member refuses the connections of the new nodes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_list_an_existing_cluster_wait_to_be_added() {
+    let (mut nodes, client) = Nodes::working(1).await;
+    let addresses = [2, 3].map(|id| (id, plan_node(&mut nodes, id)));
+    for (id, address) in &addresses {
+        nodes.again(*id).await;
+        let command =
+            format!("waiting to be added with `raft-cli member add {id} {address} --voter`");
+        let node = client_of(address);
+        until(async || node.status(address).await.unwrap().error.contains(&command)).await;
+    }
+
+    for (id, address) in &addresses {
+        change(&client, add(*id, address, true)).await;
+        member_when(&client, *id, |member| member.voter).await;
+    }
+    nodes.stop_all().await;
+}
+
+/// A member that lags behind answers like this, also after `member add`.
+#[test]
+fn a_node_that_hears_of_a_cluster_without_it_waits_to_be_added() {
+    let member = |node| MemberId {
+        node: NodeId(node),
+        incarnation: Incarnation(node),
+    };
+    let existing = Membership::of_voters([(member(1), Bytes::from_static(b"a:1"))]).unwrap();
+    let formed = Formed {
+        cluster: cluster_id(&existing),
+        initial_membership: existing.clone(),
+        current: existing,
+        current_at: LogId::new(1, 1),
+        committed: true,
+    };
+
+    let list = [(NodeId(1), "a:1".into()), (NodeId(2), "b:1".into())];
+    let bootstrap = Bootstrap::new(member(2), list.into(), None, 1).unwrap();
+    assert_eq!(bootstrap.on_formed(&formed), Ok(Verdict::Join));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

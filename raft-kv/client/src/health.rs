@@ -249,7 +249,15 @@ impl Overview {
             Some(command) => format!("run `{command}`"),
             None => "start its program with `NodeConfig::joining`".to_owned(),
         };
-        format!("not started yet, and without a vote; {advice}")
+        if !member.promotable {
+            return format!("not started yet; {advice}");
+        }
+
+        let wait = format!(
+            "`raft-cli member promote {}` waits until it votes",
+            member.id
+        );
+        format!("not a voter yet, because it has not started; {advice}; then {wait}")
     }
 
     /// Names the nodes whose certificate expires within a week.

@@ -28,6 +28,9 @@
 //! list them, it could bootstrap a second cluster. So it [waits](Bootstrap::hold) first. Meanwhile,
 //! members of the existing cluster connect and report that this node is one of them. A node that
 //! only its own machine can reach does not wait.
+//!
+//! A node may learn that the cluster exists without it: a member answers its hello, or refuses its
+//! connection. Then it gives no more promises, and waits to be added.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,7 +38,7 @@ use std::fmt;
 use bytes::Bytes;
 use raft_core::{ClusterId, Incarnation, MemberId, Membership, NodeId};
 
-use super::unstarted::is_unstarted;
+use super::unstarted::UNSTARTED;
 use crate::wire::{self, RestoredState};
 
 pub use crate::wire::{BootstrapMessage, Formed, Hello};
@@ -53,8 +56,8 @@ pub enum Verdict {
     Wait,
     /// Start the cluster with this first membership.
     Bootstrap(Membership),
-    /// Join the cluster. It was bootstrapped without this node, but has added it since, in its
-    /// current incarnation or before its start.
+    /// Give up the bootstrap, because the cluster exists. Join it as soon as it has added this
+    /// node.
     Join,
 }
 
@@ -87,17 +90,6 @@ pub enum BootstrapError {
          directory with --join, then run: raft-cli member add {node} HOST:PORT"
     )]
     AnotherRuns {
-        /// The existing cluster.
-        cluster: ClusterId,
-        /// This node.
-        node: NodeId,
-    },
-    /// The cluster exists, and this node does not belong to it.
-    #[error(
-        "node {node} is not a member of cluster {cluster}: check --id and --cluster, or run `raft-cli member add {node} HOST:PORT`, \
-         and start it again"
-    )]
-    NotAMember {
         /// The existing cluster.
         cluster: ClusterId,
         /// This node.
@@ -342,36 +334,18 @@ impl Bootstrap {
             let cluster = formed.cluster;
             return Err(BootstrapError::AnotherRuns { cluster, node });
         }
-        // The cluster expects this node, and its leader is about to bind the member to it.
-        if is_unstarted(&formed.current, node) {
-            return Ok(Verdict::Join);
+        match formed.current.member(node).map(|member| member.incarnation) {
+            // An operator has to add this node, or its leader is about to bind the member to it.
+            None | Some(UNSTARTED) => Ok(Verdict::Join),
+            Some(incarnation) if incarnation != here => Err(BootstrapError::OtherIncarnation {
+                cluster: formed.cluster,
+                member: MemberId { node, incarnation },
+                here,
+            }),
+            // This node is in both memberships. The cluster could not start without its promise, so
+            // the first membership is the one that this node would have started with.
+            Some(_) => Ok(Verdict::Bootstrap(formed.initial_membership.clone())),
         }
-        // A member of both memberships gave its promise and was not removed since. In all other
-        // cases, the node cannot start.
-        for membership in [&formed.current, &formed.initial_membership] {
-            match membership.member(node) {
-                Some(member) if member.incarnation != here => {
-                    return Err(BootstrapError::OtherIncarnation {
-                        cluster: formed.cluster,
-                        member: MemberId {
-                            node,
-                            incarnation: member.incarnation,
-                        },
-                        here,
-                    });
-                }
-                Some(_) => {}
-                None => {
-                    return Err(BootstrapError::NotAMember {
-                        cluster: formed.cluster,
-                        node,
-                    });
-                }
-            }
-        }
-        // That cluster could not start without this node's promise, so its first membership is the
-        // one that this node would have started with.
-        Ok(Verdict::Bootstrap(formed.initial_membership.clone()))
     }
 
     /// Returns whether the cluster can start now. It can when every initial member has promised

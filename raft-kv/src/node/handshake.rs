@@ -23,6 +23,14 @@ const NOT_A_MEMBER: u16 = 1;
 /// Refusal code: the boot number is too high to be real.
 const IMPOSSIBLE_BOOT: u16 = 2;
 
+/// Refusal code: the refusing node belongs to a cluster, and the other node is no member of it.
+const CLUSTER_WITHOUT_NODE: u16 = 3;
+
+/// Whether a refusal says that a cluster exists, and that the refused node is no member of it.
+pub(crate) fn is_cluster_without_node(refusal: &Refusal) -> bool {
+    matches!(refusal, Refusal::Application { code, .. } if *code == CLUSTER_WITHOUT_NODE)
+}
+
 /// Limit on the number of members whose boots are remembered. It is needed because a connecting
 /// node may claim any identity.
 const BOOTS_MAX: usize = 1024;
@@ -189,13 +197,13 @@ impl Policy for SharedHandshakePolicy {
             && remote.expected_node == Some(state.identity.member.node.0);
         if !same_cluster && !known && !lists_this_node {
             let NodeId(node) = member.node;
-            let message = format!(
-                "node {node} does not belong to this cluster; check --id and --cluster on both sides"
-            );
-            return Err(Refusal::Application {
-                code: NOT_A_MEMBER,
-                message,
-            });
+            let (code, advice) = if ours.is_known() {
+                (CLUSTER_WITHOUT_NODE, "add it, or check --id and --cluster")
+            } else {
+                (NOT_A_MEMBER, "check --id and --cluster on both sides")
+            };
+            let message = format!("node {node} does not belong to this cluster; {advice}");
+            return Err(Refusal::Application { code, message });
         }
         // Two nodes with the same id would confuse all others.
         if member.node == state.identity.member.node {
@@ -314,10 +322,8 @@ mod tests {
                 Ok(())
             );
             let refused = admits(&handshake, identity(ClusterId::UNKNOWN, 9, 1));
-            let code = NOT_A_MEMBER;
-            assert!(
-                matches!(refused, Err(Refusal::Application { code: given, .. }) if given == code)
-            );
+            // Only a cluster that exists makes the node give up its bootstrap.
+            assert_eq!(is_cluster_without_node(&refused.unwrap_err()), ours == OURS);
         }
     }
 

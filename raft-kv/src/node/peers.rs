@@ -1,17 +1,19 @@
 //! Outgoing connections to the other nodes. Each carries messages in one direction only, and is
 //! opened again when it ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use raft_core::{Boot, Envelope, Incarnation, MemberId, NodeId};
-use raft_net_tcp::{ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Role, Transport};
+use raft_net_tcp::{
+    CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Role, Transport,
+};
 use tokio::runtime::Handle;
 use tracing::{debug, trace};
 
 use super::bootstrap::{BootstrapMessage, NodeAddresses};
-use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
+use super::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 use crate::convert;
 use crate::release::Release;
 use crate::wire::{self, HistoryMessage, MEMBERS_MAX, PingMessage, RepairMessage, Transfer, kind};
@@ -74,10 +76,12 @@ pub(crate) struct Peers {
     announced: NodeAddresses,
     /// Addresses in `--cluster`.
     listed: NodeAddresses,
+    /// On the leader: the members that are not bound to a data directory yet.
+    unstarted: BTreeSet<NodeId>,
     /// Extra connections for snapshot files, so that a file does not delay heartbeats.
     bulk: BTreeMap<NodeId, Peer>,
-    /// Totals of closed connections in `bulk`.
-    closed_bulk: BTreeMap<NodeId, Sent>,
+    /// Totals of the connections that this node has closed.
+    closed: BTreeMap<NodeId, Sent>,
     /// The last connections that [`connected_without_cluster`](Self::connected_without_cluster) has
     /// seen.
     seen: BTreeMap<NodeId, Arc<PeerInfo>>,
@@ -115,8 +119,9 @@ impl Peers {
             addresses: NodeAddresses::new(),
             announced: NodeAddresses::new(),
             listed,
+            unstarted: BTreeSet::new(),
             bulk: BTreeMap::new(),
-            closed_bulk: BTreeMap::new(),
+            closed: BTreeMap::new(),
             seen: BTreeMap::new(),
         }
     }
@@ -142,6 +147,27 @@ impl Peers {
         Ok(())
     }
 
+    /// Sets the members that are unstarted. A connection from the time before may lead to a removed
+    /// node with the same id, so it is replaced.
+    pub(crate) fn set_unstarted(
+        &mut self,
+        nodes: BTreeSet<NodeId>,
+    ) -> Result<(), raft_net_tcp::ConfigError> {
+        if nodes == self.unstarted {
+            return Ok(());
+        }
+
+        for node in nodes.difference(&self.unstarted) {
+            self.announced.remove(node);
+            if let Some(peer) = self.peers.remove(node) {
+                self.closed.entry(*node).or_default().add(&peer);
+            }
+        }
+
+        self.unstarted = nodes;
+        self.update(&self.addresses.clone())
+    }
+
     /// Remembers an address that a node has announced.
     pub(crate) fn announced(&mut self, node: NodeId, address: String) {
         // A node that waits to join accepts connections from any node, so limit the number of
@@ -156,7 +182,8 @@ impl Peers {
     /// Updates the addresses that the connections to a node try.
     ///
     /// An address is only a hint, because the handshake proves the identity. So a wrong address in
-    /// the membership disconnects no node that can be reached at another one.
+    /// the membership disconnects no node that can be reached at another one. But an
+    /// unstarted member has no identity yet: only its address tells it from a removed node.
     fn update_addresses(&self, node: NodeId) {
         let Some(first) = self.address(node) else {
             return;
@@ -165,7 +192,7 @@ impl Peers {
             let Some(peer) = peer else { continue };
             let mut others: Vec<String> = Vec::new();
             // An override is used alone, so that no connection bypasses the proxy of a test.
-            if !self.overrides.contains_key(&node.0) {
+            if !self.overrides.contains_key(&node.0) && !self.unstarted.contains(&node) {
                 // An address that works is kept, even if no list contains it.
                 let connected = peer.status().borrow().connected.clone();
                 let answers_at = connected.map(|to| to.address.clone());
@@ -231,7 +258,7 @@ impl Peers {
     /// Closes the extra connection to a node after a snapshot transfer.
     pub(crate) fn end_transfer(&mut self, to: NodeId) {
         if let Some(peer) = self.bulk.remove(&to) {
-            self.closed_bulk.entry(to).or_default().add(&peer);
+            self.closed.entry(to).or_default().add(&peer);
         }
     }
 
@@ -239,7 +266,7 @@ impl Peers {
     pub(crate) fn sent(&self) -> impl Iterator<Item = (NodeId, Sent)> {
         self.peers.iter().map(|(&node, peer)| {
             // A metric that counts must never decrease, so closed connections still count.
-            let mut sent = self.closed_bulk.get(&node).copied().unwrap_or_default();
+            let mut sent = self.closed.get(&node).copied().unwrap_or_default();
             sent.add(peer);
             if let Some(bulk) = self.bulk.get(&node) {
                 sent.add(bulk);
@@ -389,6 +416,30 @@ impl Peers {
         let status = self.peers.get(&node)?.status();
         let status = status.borrow();
         Some(FoundNode::of(&status.connected.as_ref()?.hello))
+    }
+
+    /// The same, but only if the connection leads to this address, or to its override.
+    pub(crate) fn found_at(&self, node: NodeId, address: &str) -> Option<FoundNode> {
+        let address = self.overrides.get(&node.0).map_or(address, String::as_str);
+        let status = self.peers.get(&node)?.status();
+        let status = status.borrow();
+        let connected = status.connected.as_ref()?;
+        (connected.address == address).then(|| FoundNode::of(&connected.hello))
+    }
+
+    /// Whether a node has refused this one, because it belongs to a cluster without this node.
+    pub(crate) fn is_refused_by_cluster(&self) -> bool {
+        self.peers.values().any(|peer| {
+            let status = peer.status();
+            let status = status.borrow();
+            matches!(
+                &status.last_error,
+                Some(PeerError::Connect(ConnectError::Handshake {
+                    reason: CloseReason::Remote(refusal),
+                    ..
+                })) if is_cluster_without_node(refusal)
+            )
+        })
     }
 
     /// Explains why a bootstrap may never finish: another node belongs to a cluster already. If

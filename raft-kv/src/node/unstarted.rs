@@ -4,14 +4,19 @@
 //! nobody answers for it, it never catches up, and it counts in no majority. The core needs no rule
 //! for it.
 //!
-//! When the leader reaches a node with the member's id, it *binds* the member: one change replaces
-//! the incarnation by that of the node, and keeps everything else. No change leads back, so a node
-//! with another data directory never follows without an operator. If the entry is truncated, the
-//! node has never been a voter, and the next leader binds the member again.
+//! When the leader reaches a node with the member's id at the member's address, it *binds* the
+//! member: one change replaces the incarnation by that of the node, and keeps everything else. No
+//! change leads back, so a node with another data directory never follows without an operator. If
+//! the entry is truncated, the node has never been a voter, and the next leader binds the member
+//! again.
+
+use std::collections::BTreeMap;
 
 use raft_core::{
     ChangeStep, Incarnation, MemberId, MemberRole, Membership, MembershipChange, NodeId,
 };
+
+use crate::convert;
 
 /// The incarnation of a member whose node has not started yet.
 pub(crate) const UNSTARTED: Incarnation = Incarnation::ZERO;
@@ -20,6 +25,15 @@ pub(crate) const UNSTARTED: Incarnation = Incarnation::ZERO;
 pub(crate) fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
     let member = membership.member(node);
     member.is_some_and(|member| member.incarnation == UNSTARTED)
+}
+
+/// The members that are not bound to a data directory yet, with their addresses.
+pub(crate) fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> {
+    let members = membership.members();
+    members
+        .filter(|(member, _)| member.incarnation == UNSTARTED)
+        .filter_map(|(member, context)| Some((member.node, convert::address(context)?)))
+        .collect()
 }
 
 /// The members that are bound to a data directory.

@@ -177,7 +177,12 @@ fn a_voter_can_be_added_before_its_node_runs() {
     let client = cluster.client().with_timeout(PATIENCE);
     let added = client.run(&["member", "add", "2", "127.0.0.1:1", "--voter"]);
     let printed = added.unwrap().success().unwrap();
-    for part in ["unstarted learner", "raft-kv serve --id 2", "--join"] {
+    for part in [
+        "unstarted learner",
+        "node 2: not a voter yet",
+        "raft-kv serve --id 2",
+        "--join",
+    ] {
         assert!(printed.contains(part), "{printed}");
     }
     cluster.put("alone", "1");

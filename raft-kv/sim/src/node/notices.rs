@@ -1,7 +1,5 @@
 //! What a node reports about itself: changes of its role, and errors that end it.
 
-use std::time::Duration;
-
 use raft_core::{Event as CoreEvent, RoleName};
 
 use crate::app::App;
@@ -10,7 +8,6 @@ use crate::invariants::Violation;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, World};
 use raft_kv::internals::config::ticks_in;
-use raft_kv::node::bootstrap::BootstrapError;
 use raft_kv::node::replica::{Fatal, Notice};
 
 impl<A: App> World<A> {
@@ -66,24 +63,13 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// A node reports that it cannot continue. This is correct if its disk was wiped. It is also
-    /// correct for an initial member that was removed before it learned that the cluster exists: it
-    /// waits until it is added again.
+    /// A node reports that it cannot continue. This is correct if its disk was wiped.
     pub(crate) fn fatal(&mut self, host: usize, why: Fatal) -> Checked {
         let why_text = why.to_string();
         self.kill_process(host, &why_text);
         if self.hosts[host].wiped && matches!(why, Fatal::CannotBootstrap(_)) {
             self.hit(Mark::WipedKeptOut);
             self.hosts[host].abandoned = true;
-            return Ok(());
-        }
-        let out = matches!(
-            why,
-            Fatal::CannotBootstrap(BootstrapError::NotAMember { .. })
-        );
-        if out && self.is_taken_out(host) {
-            self.hosts[host].joins = true;
-            self.start_in(host, Duration::from_millis(500));
             return Ok(());
         }
         if matches!(why, Fatal::Apply { .. }) {
@@ -93,19 +79,6 @@ impl<A: App> World<A> {
             invariant: "a node does not stop by itself",
             what: format!("node {} stops: {why_text}", host + 1),
         })
-    }
-
-    /// Returns whether some node knows a membership without this node.
-    fn is_taken_out(&self, host: usize) -> bool {
-        let Some(member) = self.hosts[host].member else {
-            return false;
-        };
-        let rafts = self.hosts.iter().filter_map(|host| {
-            let process = host.process.as_ref()?;
-            process.replica.raft()
-        });
-        let mut memberships = rafts.map(raft_core::Raft::membership);
-        memberships.any(|known| !known.voters().is_empty() && !known.contains(member))
     }
 
     /// A node knows that its membership is committed.

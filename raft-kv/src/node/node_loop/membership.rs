@@ -8,7 +8,7 @@ use crate::node::peers::FoundNode;
 use crate::node::replica::NotDone;
 use crate::node::server::MemberCommand;
 use crate::node::server::requests::ChangeOutcome;
-use crate::node::unstarted::is_unstarted;
+use crate::node::unstarted::unstarted_addresses;
 
 impl NodeLoop {
     /// Changes the membership as planned on the one in force.
@@ -67,18 +67,23 @@ impl NodeLoop {
         self.problems.cannot_join(problem);
     }
 
-    /// The nodes that answer for unstarted members, if this node leads. The handshake has checked
-    /// their ids, and that they belong to no other cluster.
-    fn started_nodes(&self) -> Vec<FoundNode> {
+    /// The nodes that answer at the addresses of unstarted members, if this node leads. The
+    /// handshake has checked their ids, and that they belong to no other cluster.
+    fn started_nodes(&mut self) -> Vec<FoundNode> {
+        // On a follower, the log may be old, and such a member may already lead.
         let raft = self.parts.replica.raft();
-        let Some(raft) = raft.filter(|raft| raft.role() == RoleName::Leader) else {
-            return Vec::new();
-        };
+        let raft = raft.filter(|raft| raft.role() == RoleName::Leader);
+        let unstarted = raft.map(|raft| unstarted_addresses(raft.membership()));
+        let unstarted = unstarted.unwrap_or_default();
 
-        let membership = raft.membership();
-        let learners = membership.learners();
-        let unstarted = learners.filter(|node| is_unstarted(membership, *node));
-        let found = unstarted.filter_map(|node| self.parts.peers.found(node));
+        // Only the settings could be wrong, and they were checked at the start.
+        let peers = &mut self.parts.peers;
+        if let Err(error) = peers.set_unstarted(unstarted.keys().copied().collect()) {
+            tracing::error!(%error, "cannot connect to peers");
+        }
+
+        let found = unstarted.iter();
+        let found = found.filter_map(|(node, address)| peers.found_at(*node, address));
         found.collect()
     }
 

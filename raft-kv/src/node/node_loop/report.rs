@@ -36,6 +36,9 @@ impl NodeLoop {
             }
             None => 0,
         };
+        if self.parts.replica.is_forming() && self.parts.peers.is_refused_by_cluster() {
+            self.parts.replica.on_refused_by_cluster();
+        }
         let (what_for, in_vain) = (self.parts.replica.waits_for(), self.waits_in_vain());
         self.problems.waits_for(what_for, in_vain, ticks);
         let unheard = self.unheard();

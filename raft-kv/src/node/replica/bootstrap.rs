@@ -64,6 +64,27 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
     }
 
+    /// An initial member has refused this node, because it belongs to a cluster without this node.
+    /// This node gives up its bootstrap, and waits to be added.
+    pub(crate) fn on_refused_by_cluster(&mut self) {
+        // A restored state is meant for a new cluster, so the operator may still stop the old one.
+        if matches!(&self.phase, Phase::Forming(bootstrap) if bootstrap.restored().is_none()) {
+            self.phase = Phase::Joining;
+        }
+    }
+
+    /// What a node that waits to be added says about itself.
+    pub(super) fn how_to_be_added(&self) -> String {
+        let me = self.identity.member.node;
+        // Only a node that has given up a bootstrap knows addresses.
+        match self.addresses.get(&me) {
+            Some(address) => format!(
+                "the cluster already exists without this node; waiting to be added with `raft-cli member add {me} {address} --voter`"
+            ),
+            None => "waiting to be added with `raft-cli member add`".into(),
+        }
+    }
+
     /// A node has connected. If it is not an initial member, it belongs to another cluster. Perhaps
     /// this node is a member there. Then the other node reports it soon.
     pub(super) fn on_node_connected(&mut self, from: MemberId) {

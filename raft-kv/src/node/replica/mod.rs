@@ -236,7 +236,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         match &self.phase {
             Phase::Forming(bootstrap) => Some(bootstrap.waits_for()),
             Phase::Restoring(_) => Some("writing the restored state".into()),
-            Phase::Joining => Some("waiting to be added with `raft-cli member add`".into()),
+            Phase::Joining => Some(self.how_to_be_added()),
             Phase::Formed(_) => None,
         }
     }
