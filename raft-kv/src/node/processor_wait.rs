@@ -24,7 +24,7 @@ const SLEEP_MICROS_MAX: u64 = 20_000;
 /// A wake-up that is later than this shows a stop. On healthy machines, timers are more exact.
 const LATE: Duration = Duration::from_micros(500);
 
-/// The result is updated after each period, and covers the last [`WINDOW`].
+/// The result is updated after each period, and covers at least the last [`WINDOW`].
 const PERIOD: Duration = Duration::from_millis(100);
 const WINDOW: Duration = Duration::from_secs(1);
 
@@ -53,7 +53,7 @@ impl ProcessorMonitor {
             let mut window = Window::default();
             while let Some(shared) = weak.upgrade() {
                 window.add(measure_period(shared.loop_thread.load(Relaxed)));
-                let wait = window.wait();
+                let wait = window.wait(system::cores());
                 shared.time_percent.store(wait.time_percent, Relaxed);
                 shared
                     .slowdown_percent
@@ -132,12 +132,15 @@ struct Window(VecDeque<Period>);
 
 impl Window {
     fn add(&mut self, period: Period) {
-        while self.sum(|period| period.length) + period.length > WINDOW + PERIOD {
-            if self.0.pop_front().is_none() {
-                break;
-            }
-        }
         self.0.push_back(period);
+
+        // A long stop makes one long period. It stays until the newer ones fill the window, so that
+        // the process does not look healthy between two such stops.
+        while let Some(oldest) = self.0.front()
+            && self.sum(|period| period.length) >= WINDOW + oldest.length
+        {
+            self.0.pop_front();
+        }
     }
 
     fn sum(&self, time: impl Fn(&Period) -> Duration) -> Duration {
@@ -149,11 +152,14 @@ impl Window {
         self.sum(time).div_duration_f64(length)
     }
 
-    fn wait(&self) -> ProcessorWait {
+    /// The result for a process that may use this many cores.
+    fn wait(&self, cores: u32) -> ProcessorWait {
         let stopped = self.share(|period| period.stopped).min(STOPPED_MAX);
         let ran = self.share(|period| period.node_loop.ran);
-        // While other threads of this process had the processor, the node has lost no time.
-        let unused = (1.0 - self.share(|period| period.process_ran)).max(0.0);
+
+        // While other threads of this process had the cores, the node has lost no time.
+        let used = self.share(|period| period.process_ran) / f64::from(cores);
+        let unused = (1.0 - used).max(0.0);
         let queued = self.share(|period| period.node_loop.queued).min(unused);
 
         // The scheduler may not have counted any time yet.
@@ -209,6 +215,11 @@ mod system {
     pub(super) fn process_time() -> Duration {
         Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
     }
+
+    /// How many cores this thread may use. That can change while it runs.
+    pub(super) fn cores() -> u32 {
+        rustix::thread::sched_getaffinity(None).map_or(1, |cores| cores.count())
+    }
 }
 
 /// Other systems have no [`ThreadTimes`], so these values decide nothing.
@@ -220,6 +231,10 @@ mod system {
 
     pub(super) fn process_time() -> std::time::Duration {
         std::time::Duration::ZERO
+    }
+
+    pub(super) fn cores() -> u32 {
+        1
     }
 }
 
@@ -248,14 +263,14 @@ mod tests {
 
             window.add(period);
             if now > 1_000_000 {
-                results.push(window.wait());
+                results.push(window.wait(1));
             }
         }
         results
     }
 
     /// The result of a second with these milliseconds.
-    fn with_queue(loop_ran: u64, loop_queued: u64, process_ran: u64) -> ProcessorWait {
+    fn with_queue(loop_ran: u64, loop_queued: u64, process_ran: u64, cores: u32) -> ProcessorWait {
         let mut window = Window::default();
         window.add(Period {
             length: WINDOW,
@@ -266,15 +281,24 @@ mod tests {
             },
             process_ran: Duration::from_millis(process_ran),
         });
-        window.wait()
+        window.wait(cores)
     }
 
     #[test]
-    fn stops_show_without_a_break_whatever_their_rhythm() {
+    fn short_stops_show_without_a_break() {
         for every in [2_000, 5_000, 10_000, 20_000, 100_000, 500_000] {
             for wait in with_stops(every / 10, every) {
                 assert!(wait.time_percent >= 50, "{every}: {wait:?}");
                 assert!(wait.slowdown_percent >= 100, "{every}: {wait:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn long_stops_show_until_the_next_one() {
+        for (runs_ms, every_ms) in [(300, 1_150), (400, 1_200), (600, 1_200), (900, 1_800)] {
+            for wait in with_stops(runs_ms * 1_000, every_ms * 1_000) {
+                assert!(wait.time_percent >= 40, "{runs_ms} in {every_ms}: {wait:?}");
             }
         }
     }
@@ -303,15 +327,22 @@ mod tests {
 
     #[test]
     fn busy_and_idle_nodes_on_an_overloaded_machine_are_equally_slow() {
-        let leader = with_queue(200, 800, 200);
-        let follower = with_queue(20, 80, 20);
+        let leader = with_queue(200, 800, 200, 1);
+        let follower = with_queue(20, 80, 20, 1);
         assert_eq!((leader.time_percent, leader.slowdown_percent), (80, 400));
         assert_eq!((follower.time_percent, follower.slowdown_percent), (8, 400));
     }
 
     #[test]
     fn a_wait_for_the_other_threads_of_the_node_does_not_count() {
-        assert_eq!(with_queue(200, 800, 1_000), ProcessorWait::default());
+        assert_eq!(with_queue(200, 800, 1_000, 1), ProcessorWait::default());
+        assert_eq!(with_queue(200, 800, 8_000, 8), ProcessorWait::default());
+    }
+
+    #[test]
+    fn threads_of_the_node_on_other_cores_do_not_hide_a_starved_loop() {
+        let wait = with_queue(300, 700, 1_000, 8);
+        assert_eq!((wait.time_percent, wait.slowdown_percent), (70, 233));
     }
 
     #[cfg(target_os = "linux")]
