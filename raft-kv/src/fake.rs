@@ -23,6 +23,7 @@ use crate::api::{
 use crate::node::Sessions;
 use crate::node::history::Archive;
 use crate::node::server::watchers::{Notification, Watchers};
+use crate::store::large_value::without_evicted;
 use crate::store::{self, Settings, Store, validate_command, validate_query, validate_range};
 use crate::wire;
 
@@ -378,27 +379,34 @@ impl FakeState {
         let leads = self.leader == Some(node);
         match request {
             Request::Status => Fate::answer(Ok(Reply::Status(Box::new(self.status(node))))),
-            Request::Read {
-                query,
-                stale,
-                min_applied,
-            } => {
-                if !leads && !stale {
-                    return Fate::answer(Err(self.not_leader()));
-                }
-                if self.store.applied().0 < min_applied {
-                    // A real node waits until it has applied the entry.
-                    return Fate::Silence;
-                }
-                Fate::answer(match validate_query(&query) {
-                    Ok(()) => self
-                        .store
-                        .query(&query, REPLY_BYTES_MAX)
-                        .map(Reply::Query)
-                        .map_err(Into::into),
-                    Err(error) => Err(error),
-                })
+            Request::Read { stale: false, .. } | Request::ReadTransaction { stale: false, .. }
+                if !leads =>
+            {
+                Fate::answer(Err(self.not_leader()))
             }
+            // A real node waits until it has applied the entry.
+            Request::Read { min_applied, .. } | Request::ReadTransaction { min_applied, .. }
+                if self.store.applied().0 < min_applied =>
+            {
+                Fate::Silence
+            }
+            Request::ReadTransaction { transaction, .. } => {
+                let (reply, _) =
+                    without_evicted(|fetch| self.store.read_transaction(&transaction, fetch));
+                Fate::answer(
+                    transaction
+                        .validate_read()
+                        .map(|()| Reply::Transaction(reply)),
+                )
+            }
+            Request::Read { query, .. } => Fate::answer(match validate_query(&query) {
+                Ok(()) => self
+                    .store
+                    .query(&query, REPLY_BYTES_MAX)
+                    .map(Reply::Query)
+                    .map_err(Into::into),
+                Err(error) => Err(error),
+            }),
             Request::Lease(_) if !leads => Fate::answer(Err(self.not_leader())),
             Request::Lease(request) => Fate::answer(self.lease_request(&request)),
             Request::Watch(_) | Request::Unwatch { .. } | Request::WatchProgress { .. } => {

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raft_kv::api::{Event, KeyRange, SortBy};
+use raft_kv::api::{Event, KeyRange, SortBy, StepReply};
 use raft_kv::backup::recover;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
 use raft_kv::client::{Client, WriteError};
@@ -208,10 +208,22 @@ async fn running_nodes_fetch_their_damaged_values_from_each_other() {
     nodes.stop_all().await;
 }
 
-/// Reads a key in a transaction, if another one has its first value.
+/// Reads a key in a command, if another one has its first value.
 async fn get_if_unchanged(client: &Client, other: u8, read: u8) -> Result<(), WriteError> {
     let unchanged = client.transaction().if_value(key(other), value(other));
-    unchanged.then_get(key(read)).await.map(drop)
+    // Without a step that writes, it would be a read.
+    let command = unchanged.then_get(key(read)).otherwise_delete("none");
+    command.await.map(drop)
+}
+
+#[tokio::test]
+async fn a_transaction_that_only_reads_waits_for_evicted_values() {
+    let (mut nodes, client) = filled(1).await;
+    let unchanged = client.transaction().if_value(key(1), value(1));
+    let done = unchanged.then_get(key(2)).await.unwrap();
+
+    assert!(matches!(&done.steps[..], [StepReply::Got(found)] if found.kvs[0].value == value(2)));
+    nodes.stop_all().await;
 }
 
 /// Waits until a node shows a problem with these words.

@@ -99,7 +99,7 @@ struct Readme;
 pub mod raw {
     pub use crate::lease::{all_leases, lease_request};
     pub use crate::lock::key_changed;
-    pub use crate::read::{NO_KEYS, read, read_first};
+    pub use crate::read::{NO_KEYS, Readable, read, read_first};
     pub use crate::write::write;
 }
 

@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use super::Client;
 use super::lock::Lock;
-use super::write::{WriteError, into_future, unexpected_reply, write};
+use super::read::{ReadError, read};
+use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
 use crate::api::{
     self, CommandReply, Condition, Delete, Field, Header, KeyRange, LeaseId, Operation, Put, Query,
     Relation, Revision, Step, StepReply, TransactionReply,
@@ -28,7 +29,8 @@ pub struct Transacted {
 /// A request for a transaction; `.await` sends it. See [`Client::transaction`].
 ///
 /// It can have up to 256 conditions, and up to 128 steps in each branch. A step can be another
-/// transaction: see [`Step::Transaction`].
+/// transaction: see [`Step::Transaction`]. If no step writes, it is a linearizable read, which adds
+/// nothing to the log.
 ///
 /// ```no_run
 /// use raft_kv_client::api::StepReply;
@@ -152,31 +154,45 @@ impl Transaction {
     /// See [`WriteError`]. A false condition is not an error. Dropping the future does not
     /// revert the transaction.
     pub async fn send(self) -> Result<Transacted, WriteError> {
-        let operation = Operation::Transaction(self.transaction);
-        match write(&self.client, operation).await? {
-            (
-                header,
-                CommandReply::Transaction(TransactionReply {
-                    succeeded,
-                    revision,
-                    mut steps,
-                }),
-            ) => {
-                // Some of these revisions may never exist, or belong to a later write.
-                forget_revisions_after(revision, &mut steps);
-                Ok(Transacted {
-                    succeeded,
-                    revision,
-                    steps,
-                    header,
-                })
+        let (header, mut reply) = if self.transaction.is_read_only() {
+            send_as_read(&self.client, self.transaction).await?
+        } else {
+            match write(&self.client, Operation::Transaction(self.transaction)).await? {
+                (header, CommandReply::Transaction(reply)) => (header, reply),
+                _ => return Err(unexpected_reply()),
             }
-            _ => Err(unexpected_reply()),
-        }
+        };
+
+        // Some of these revisions may never exist, or belong to a later write.
+        forget_revisions_after(reply.revision, &mut reply.steps);
+        Ok(Transacted {
+            succeeded: reply.succeeded,
+            revision: reply.revision,
+            steps: reply.steps,
+            header,
+        })
     }
 }
 
 into_future!(Transaction::send -> Transacted, WriteError);
+
+/// Sends a transaction that only reads, with the errors of any other transaction.
+async fn send_as_read(
+    client: &Client,
+    transaction: api::Transaction,
+) -> Result<(Header, TransactionReply), WriteError> {
+    let refused = |error| WriteError::Refused(WriteRefusal::Request(error));
+    // The nodes check the same, but this error comes without a request.
+    transaction.validate_read().map_err(refused)?;
+
+    match read(client, transaction, false).await {
+        Ok((header, Ok(reply))) => Ok((header, reply)),
+        Ok((_, Err(refusal))) => Err(WriteError::Refused(WriteRefusal::Store(refusal))),
+        Err(ReadError::Refused(error)) => Err(refused(error)),
+        Err(ReadError::Revision(error)) => Err(refused(error.into())),
+        Err(ReadError::Unavailable(failure)) => Err(WriteError::NotApplied(failure)),
+    }
+}
 
 /// Replaces revisions that do not exist by 0. The store gives the changes of a transaction the next
 /// revision. If nothing has changed in the end, the next write gets that revision. A caller who

@@ -238,6 +238,7 @@
 //! | 7 | end a watch | the number of the frame that began it `u64` |
 //! | 8 | the access document | |
 //! | 9 | the progress of a watch, which sends it when the node has applied a revision | the number of the frame that began it `u64`; revision `u64` |
+//! | 10 | a transaction that only reads, without a log entry | the transaction, as in a command; stale `bool`; least applied index `u64` |
 //!
 //! A watch gets many responses with its own request id, until one of them is an error or says that
 //! the watch has ended.
@@ -259,6 +260,7 @@
 //! | 6 | a chunk of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool` |
 //! | 7 | addresses of the members | the log index of the membership `u64`, list of addresses |
 //! | 8 | the access document | version `u64`; the document: bytes; while access is open, a list of what would be refused otherwise: the last denial, how long ago in milliseconds `u64`, how often `u64`; for how long they were counted in milliseconds `u64`; list of users with the bytes of their data `u64` |
+//! | 9 | to a transaction that only reads | 0 and the fields of "transaction" below, or 1 and those of "refused" |
 //!
 //! Addresses answer no request, and have request id 0. Clients number their requests from 1. A node
 //! sends them when a client connects, and again when the committed membership changes. A list with

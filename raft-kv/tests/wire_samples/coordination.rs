@@ -154,6 +154,37 @@ pub(super) fn replies() -> Vec<Sample> {
     ]
 }
 
+pub(super) fn read_transactions() -> Vec<Sample> {
+    vec![
+        (
+            "transaction that only reads",
+            Value::Request(Request::ReadTransaction {
+                transaction: Transaction {
+                    conditions: vec![Condition::exists("k")],
+                    ..Transaction::default()
+                },
+                stale: true,
+                min_applied: 300,
+            }),
+            "01010a 0100016b030300 00 00 01 ac02",
+        ),
+        (
+            "reply to a transaction that only reads",
+            respond(Ok(Reply::Transaction(Ok(TransactionReply {
+                succeeded: true,
+                revision: 300,
+                steps: Vec::new(),
+            })))),
+            "01636c75737465722d6964656e7469747901020304 00 09 00 01ac0200",
+        ),
+        (
+            "refusal of a transaction that only reads",
+            respond(Ok(Reply::Transaction(Err(Refusal::ReplyTooLarge)))),
+            "01636c75737465722d6964656e7469747901020304 00 09 01 04",
+        ),
+    ]
+}
+
 pub(super) fn refusals() -> Vec<Sample> {
     let refused = |refusal| reply(CommandReply::Refused(refusal));
     vec![

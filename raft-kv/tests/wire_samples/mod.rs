@@ -185,6 +185,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         stored::item_transfers(),
         coordination::commands(),
         coordination::replies(),
+        coordination::read_transactions(),
         coordination::refusals(),
         coordination::questions(),
         coordination::watches(),

@@ -1,6 +1,6 @@
 //! The inputs and outputs of the request machine.
 
-use crate::api::{Admin, Header, LeaseRequest, Operation, Query, Reply, Request};
+use crate::api::{Admin, Header, LeaseRequest, Operation, Query, Reply, Request, Transaction};
 use crate::failure::Failure;
 
 use super::watches::{WatchKey, WatchMessage};
@@ -39,6 +39,22 @@ pub enum Ask {
         /// Whether the answer must not be older than what this machine has already received.
         has_seen: bool,
     },
+    /// Like [`Read`](Ask::Read), for a transaction that only reads.
+    ReadTransaction {
+        /// The transaction.
+        transaction: Transaction,
+        /// Whether any connected node may answer from its own state.
+        stale: bool,
+    },
+    /// Like [`ReadNode`](Ask::ReadNode), for a transaction that only reads.
+    ReadNodeTransaction {
+        /// The address, which may be new to the machine.
+        address: String,
+        /// The transaction.
+        transaction: Transaction,
+        /// Whether the answer must not be older than what this machine has already received.
+        has_seen: bool,
+    },
     /// Send a request about leases to the leader. It is safe to repeat it.
     Lease(LeaseRequest),
     /// Read the users and what they may do.
@@ -73,12 +89,16 @@ impl Ask {
     pub(super) fn address(&self) -> Option<&str> {
         match self {
             Ask::ReadNode { address, .. }
+            | Ask::ReadNodeTransaction { address, .. }
             | Ask::Status { address }
             | Ask::Admin { address, .. }
             | Ask::Backup { address, .. } => Some(address),
-            Ask::Write(_) | Ask::EndSession | Ask::Read { .. } | Ask::Lease(_) | Ask::Access => {
-                None
-            }
+            Ask::Write(_)
+            | Ask::EndSession
+            | Ask::Read { .. }
+            | Ask::ReadTransaction { .. }
+            | Ask::Lease(_)
+            | Ask::Access => None,
         }
     }
 

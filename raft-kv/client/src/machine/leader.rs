@@ -97,14 +97,6 @@ impl Machine {
             return;
         };
         let request = match &open.ask {
-            Ask::ReadNode {
-                query, has_seen, ..
-            } => Request::Read {
-                query: query.clone(),
-                // From the state of this node, whether it leads or not.
-                stale: true,
-                min_applied: if *has_seen { self.applied_max } else { 0 },
-            },
             Ask::Admin { admin, .. } => Request::Admin(admin.clone()),
             Ask::Backup {
                 id, offset, base, ..
@@ -113,8 +105,8 @@ impl Machine {
                 offset: *offset,
                 base: *base,
             },
-            // No other request is for one endpoint.
-            _ => Request::Status,
+            // Only reads and the status are left among the requests for one endpoint.
+            ask => self.stale_request(ask).unwrap_or(Request::Status),
         };
         let attempt = Attempt {
             endpoint: index,

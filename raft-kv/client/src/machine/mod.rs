@@ -251,6 +251,7 @@ impl Machine {
                 return key;
             }
             Ask::ReadNode { address, .. }
+            | Ask::ReadNodeTransaction { address, .. }
             | Ask::Status { address }
             | Ask::Admin { address, .. }
             | Ask::Backup { address, .. } => {
@@ -258,7 +259,12 @@ impl Machine {
                 self.requests.insert(key, open);
                 self.ask_endpoint(now, index, key);
             }
-            Ask::Write(_) | Ask::EndSession | Ask::Read { .. } | Ask::Lease(_) | Ask::Access => {
+            Ask::Write(_)
+            | Ask::EndSession
+            | Ask::Read { .. }
+            | Ask::ReadTransaction { .. }
+            | Ask::Lease(_)
+            | Ask::Access => {
                 self.requests.insert(key, open);
                 self.enqueue(key);
             }
@@ -523,13 +529,20 @@ impl Machine {
                 self.retried_writes.insert(key)
             }
             Ask::Write(_) | Ask::EndSession => self.fresh_writes.insert(key),
-            Ask::Read { stale: true, .. } => self.stale_reads.insert(key),
-            Ask::Lease(LeaseRequest::KeepAlive { .. }) => self.keep_alives.insert(key),
-            Ask::Read { stale: false, .. } | Ask::Lease(_) | Ask::Access => self.reads.insert(key),
-            // `ask_endpoint` sends these.
-            Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {
-                false
+            Ask::Read { stale: true, .. } | Ask::ReadTransaction { stale: true, .. } => {
+                self.stale_reads.insert(key)
             }
+            Ask::Lease(LeaseRequest::KeepAlive { .. }) => self.keep_alives.insert(key),
+            Ask::Read { stale: false, .. }
+            | Ask::ReadTransaction { stale: false, .. }
+            | Ask::Lease(_)
+            | Ask::Access => self.reads.insert(key),
+            // `ask_endpoint` sends these.
+            Ask::ReadNode { .. }
+            | Ask::ReadNodeTransaction { .. }
+            | Ask::Status { .. }
+            | Ask::Admin { .. }
+            | Ask::Backup { .. } => false,
         };
     }
 

@@ -102,7 +102,8 @@ impl Machine {
                 let ends_session = matches!(ask, Ask::EndSession);
                 self.on_command_reply(now, key, header, reply, ends_session);
             }
-            (Ask::Read { stale, .. }, reply @ Reply::Query(_)) => {
+            (Ask::Read { stale, .. }, reply @ Reply::Query(_))
+            | (Ask::ReadTransaction { stale, .. }, reply @ Reply::Transaction(_)) => {
                 if *stale {
                     // Any node may have answered, so this says nothing about the leader.
                     self.stale_backoff.reset();
@@ -122,6 +123,7 @@ impl Machine {
             }
             // These nodes were asked by their address, and need not lead.
             (Ask::ReadNode { .. }, reply @ Reply::Query(_))
+            | (Ask::ReadNodeTransaction { .. }, reply @ Reply::Transaction(_))
             | (Ask::Admin { .. }, reply @ Reply::Admin(_))
             | (Ask::Backup { .. }, reply @ Reply::Backup(_)) => self.answer(key, header, reply),
             (Ask::Status { .. }, Reply::Status(status)) => {
@@ -356,7 +358,7 @@ impl Machine {
     /// Sends a stale read to the leader, after another node has refused it.
     fn ask_leader_instead(&mut self, key: RequestKey) {
         if let Some(open) = self.requests.get_mut(&key)
-            && let Ask::Read { stale, .. } = &mut open.ask
+            && let Ask::Read { stale, .. } | Ask::ReadTransaction { stale, .. } = &mut open.ask
         {
             *stale = false;
         }

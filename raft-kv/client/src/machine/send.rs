@@ -105,10 +105,19 @@ impl Machine {
                 stale: false,
                 min_applied: 0,
             },
+            Ask::ReadTransaction { transaction, .. } => Request::ReadTransaction {
+                transaction: transaction.clone(),
+                stale: false,
+                min_applied: 0,
+            },
             Ask::Lease(request) => Request::Lease(request.clone()),
             Ask::Access => Request::Access,
             // `ask_endpoint` sends these.
-            Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {
+            Ask::ReadNode { .. }
+            | Ask::ReadNodeTransaction { .. }
+            | Ask::Status { .. }
+            | Ask::Admin { .. }
+            | Ask::Backup { .. } => {
                 return;
             }
         };
@@ -164,15 +173,8 @@ impl Machine {
             let Some(open) = self.requests.get(&key) else {
                 continue;
             };
-            let Ask::Read { query, .. } = &open.ask else {
+            let Some(request) = self.stale_request(&open.ask) else {
                 continue;
-            };
-            let query = query.clone();
-            let request = Request::Read {
-                query,
-                stale: true,
-                // This keeps the answer from being older than an earlier one.
-                min_applied: self.applied_max,
             };
             let attempt = Attempt {
                 endpoint: index,
@@ -185,6 +187,36 @@ impl Machine {
             self.start(now, attempt, request);
             // If this node is slow, another one gets the request.
             self.set_timer(key, now + patience);
+        }
+    }
+
+    /// The request for a read from the state of any node, whether it leads or not. None if it is no
+    /// read.
+    pub(super) fn stale_request(&self, ask: &Ask) -> Option<Request> {
+        let min_applied = match ask {
+            Ask::ReadNode {
+                has_seen: false, ..
+            }
+            | Ask::ReadNodeTransaction {
+                has_seen: false, ..
+            } => 0,
+            // This keeps the answer from being older than an earlier one.
+            _ => self.applied_max,
+        };
+
+        match ask {
+            Ask::Read { query, .. } | Ask::ReadNode { query, .. } => Some(Request::Read {
+                query: query.clone(),
+                stale: true,
+                min_applied,
+            }),
+            Ask::ReadTransaction { transaction, .. }
+            | Ask::ReadNodeTransaction { transaction, .. } => Some(Request::ReadTransaction {
+                transaction: transaction.clone(),
+                stale: true,
+                min_applied,
+            }),
+            _ => None,
         }
     }
 

@@ -57,6 +57,19 @@ pub enum Admitted {
 }
 
 impl Admitted {
+    fn read(request: StoreRead, stale: bool, min_applied: u64) -> Self {
+        let freshness = if stale {
+            Freshness::Stale
+        } else {
+            Freshness::Linearizable
+        };
+        Self::Read {
+            request,
+            freshness,
+            min_applied: Index(min_applied),
+        }
+    }
+
     /// Limit on the memory for the reply, in addition to what every reply takes. The size of other
     /// large replies is counted when they exist: those to commands, and the value of a single key.
     pub fn reply_bytes(&self) -> usize {
@@ -127,16 +140,17 @@ impl Admission<'_> {
                     needs_store(self.machine)?;
                 }
                 validate_query(&query)?;
-                let freshness = if stale {
-                    Freshness::Stale
-                } else {
-                    Freshness::Linearizable
-                };
-                Ok(Admitted::Read {
-                    request: StoreRead::Query(query),
-                    freshness,
-                    min_applied: Index(min_applied),
-                })
+                Ok(Admitted::read(StoreRead::Query(query), stale, min_applied))
+            }
+            Request::ReadTransaction {
+                transaction,
+                stale,
+                min_applied,
+            } => {
+                needs_store(self.machine)?;
+                transaction.validate_read()?;
+                let request = StoreRead::Transaction(transaction);
+                Ok(Admitted::read(request, stale, min_applied))
             }
             Request::Status => Ok(Admitted::Status),
             Request::Admin(admin) => Ok(Admitted::Admin(admin)),
@@ -217,6 +231,7 @@ impl Admission<'_> {
             Request::Write(_) => self.observed.leads && self.rules.is_closed(),
             Request::Status | Request::Admin(_) | Request::Backup { .. } => true,
             Request::Read { .. }
+            | Request::ReadTransaction { .. }
             | Request::Lease(_)
             | Request::Watch(_)
             | Request::Unwatch { .. }
@@ -240,6 +255,7 @@ fn needs_current_rights(request: &Request) -> bool {
     matches!(
         request,
         Request::Read { stale: true, .. }
+            | Request::ReadTransaction { stale: true, .. }
             | Request::Watch(_)
             | Request::Admin(_)
             | Request::Backup { id: 0, .. }

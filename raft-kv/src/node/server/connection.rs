@@ -21,7 +21,9 @@ use super::response::PreparedResponse;
 use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
 use super::{ClientRead, ClientWrite, PendingRead, Service, admin};
 use crate::access::{Caller, Rules};
-use crate::api::{Admin, CommandReply, Header, Reply, Request, RequestError, Response};
+use crate::api::{
+    Admin, CommandReply, Header, QueryReply, Reply, Request, RequestError, Response, StepReply,
+};
 use crate::node::replica::ReadRequest;
 
 /// How often the end of a token is checked, while its client sends nothing.
@@ -101,13 +103,26 @@ fn content_bytes(response: &PreparedResponse) -> usize {
         PreparedResponse::Response(response) => &response.body,
     };
     match body {
-        Ok(Reply::Query(found)) => {
-            let sizes = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
-            sizes.sum()
-        }
+        Ok(Reply::Query(found)) => found_bytes(found),
+        Ok(Reply::Transaction(Ok(reply))) => read_bytes(&reply.steps),
         Ok(Reply::Command(CommandReply::Custom(reply))) => reply.len(),
         _ => 0,
     }
+}
+
+fn found_bytes(found: &QueryReply) -> usize {
+    let sizes = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
+    sizes.sum()
+}
+
+/// The size of the replies to the steps of a transaction that only reads.
+fn read_bytes(steps: &[StepReply]) -> usize {
+    let content = steps.iter().map(|step| match step {
+        StepReply::Got(found) => found_bytes(found),
+        StepReply::Transaction { steps, .. } => read_bytes(steps),
+        StepReply::Put { .. } | StepReply::Deleted { .. } => 0,
+    });
+    size_of_val(steps) + content.sum::<usize>()
 }
 
 /// The error for a client that has too many unread replies. A command was applied, so the client
@@ -505,7 +520,7 @@ pub(super) mod tests {
     use super::super::watch_streams::WatchStreams;
     use super::*;
     use crate::access::Token;
-    use crate::api::{KeyRange, KeyValue, QueryReply, Watch};
+    use crate::api::{KeyRange, KeyValue, Watch};
     use crate::node::NodeConfig;
     use crate::store::{Settings, Store};
 

@@ -37,7 +37,7 @@ impl Kind {
                 Some(Operation::Grant(_) | Operation::Revoke(_)) => Self::Lease,
                 _ => Self::Write,
             },
-            Request::Read { .. } => Self::Read,
+            Request::Read { .. } | Request::ReadTransaction { .. } => Self::Read,
             Request::Lease(_) => Self::Lease,
             Request::Watch(_) | Request::Unwatch { .. } | Request::WatchProgress { .. } => {
                 Self::Watch

@@ -268,6 +268,11 @@ impl Service {
                             evicted,
                         });
                     }
+                    // The missing values may decide which branch is executed, so the thread starts
+                    // again.
+                    Ok(Reply::Transaction(_)) if !evicted.is_empty() => {
+                        self.long_reads.add(pending);
+                    }
                     body => pending.responder.send(header, body),
                 }
             }

@@ -1,5 +1,5 @@
-//! Answers reads from the store: queries, questions about leases, and the access document. A
-//! renewal of a lease is a read too, because it is not logged.
+//! Answers reads from the store: queries, transactions that only read, questions about leases, and
+//! the access document. A renewal of a lease is a read too, because it is not logged.
 
 use raft_core::Term;
 
@@ -7,6 +7,7 @@ use super::response::{REPLY_BYTES_MAX, not_done};
 use crate::access::{DeniedAction, need};
 use crate::api::{
     AccessReply, KeyRange, LeaseReply, LeaseRequest, Query, QueryReply, Reply, RequestError,
+    Transaction,
 };
 use crate::node::history::{Archive, read_with_evicted};
 use crate::node::replica::NotDone;
@@ -22,10 +23,15 @@ const VISITED_MAX: usize = 1000;
 /// The same, if the round has no time left. A few neighbouring keys count as up to this number.
 const VISITED_LATE_MAX: usize = 128;
 
+/// A transaction with more conditions and steps counts like a large reply. While it waits, they
+/// take much more memory than their encoding.
+const SMALL_PARTS_MAX: usize = 32;
+
 /// A request that reads from the store.
 #[derive(Clone, Debug)]
 pub enum StoreRead {
     Query(Query),
+    Transaction(Transaction),
     Lease(LeaseRequest),
     Access,
 }
@@ -34,9 +40,10 @@ impl StoreRead {
     /// Whether the reply may take much memory.
     pub fn has_large_reply(&self) -> bool {
         match self {
-            Self::Query(query) => {
-                let one = matches!(query.keys, KeyRange::Key(_)) && query.revision == 0;
-                !one && !query.count_only
+            Self::Query(query) => may_return_much(query),
+            Self::Transaction(transaction) => {
+                transaction.part_count() > SMALL_PARTS_MAX
+                    || transaction.queries().into_iter().any(may_return_much)
             }
             Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => false,
             Self::Lease(_) => true,
@@ -49,12 +56,21 @@ impl StoreRead {
         let visited = match self {
             // Sorting several values counts as many visits, so that can wait for evicted ones.
             Self::Query(query) => store.visited_by(query),
+            Self::Transaction(transaction) => {
+                let exceeds = |keys_max| store.may_visit_more(transaction, keys_max);
+                return exceeds(VISITED_LATE_MAX) && (exceeds(VISITED_MAX) || !has_time());
+            }
             Self::Lease(LeaseRequest::Info { lease, .. }) => store.lease_key_count(*lease),
             Self::Lease(LeaseRequest::List { .. }) => store.lease_count(),
             Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => 1,
         };
         visited > VISITED_MAX || visited > VISITED_LATE_MAX && !has_time()
     }
+}
+
+fn may_return_much(query: &Query) -> bool {
+    let one = matches!(query.keys, KeyRange::Key(_)) && query.revision == 0;
+    !one && !query.count_only
 }
 
 /// Answers the read of a user from the current state of the store, or passes the error on. Waits
@@ -95,6 +111,9 @@ pub(super) fn read_store_with(
         StoreRead::Query(query) => archive
             .query(store, query, REPLY_BYTES_MAX, fetch)
             .map(Reply::Query),
+        StoreRead::Transaction(transaction) => Ok(Reply::Transaction(
+            store.read_transaction(transaction, fetch),
+        )),
         StoreRead::Lease(request) => {
             answer_lease_request(store, user, term, request).map(Reply::Lease)
         }
@@ -109,6 +128,7 @@ fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), Requ
     }
     let allowed = store.authorize(user, |check| match request {
         StoreRead::Query(query) => need::of_query(query, check),
+        StoreRead::Transaction(transaction) => need::of_transaction(transaction, check),
         StoreRead::Lease(request) => need::of_lease_request(request, check),
         StoreRead::Access => check(need::Need::Admin),
     });
@@ -158,7 +178,7 @@ mod tests {
     use raft_core::Index;
 
     use super::*;
-    use crate::api::{Operation, Put, SortBy};
+    use crate::api::{Operation, Put, SortBy, Step};
     use crate::store::{Settings, with_sessions};
 
     fn put_key(store: &mut Store, number: u64) {
@@ -275,6 +295,22 @@ mod tests {
         for long in [&all, &sorted, &filtered, &few_sorted] {
             assert!(is_long(long), "{long:?}");
         }
+
+        // The queries of a transaction count together, and so do those of nested ones.
+        let is_long_together = |query: &Query, count: usize| {
+            let nested = Transaction {
+                otherwise: vec![Step::Get(query.clone()); count],
+                ..Transaction::default()
+            };
+            let transaction = Transaction {
+                then: vec![Step::Transaction(nested)],
+                ..Transaction::default()
+            };
+            StoreRead::Transaction(transaction).is_long(&store, || true)
+        };
+        assert!(!is_long_together(&key, 128) && !is_long_together(&page, 1));
+        assert!(is_long_together(&page, 3) && is_long_together(&all, 1));
+
         let leases = LeaseRequest::List { after: 0, limit: 1 };
         assert!(!StoreRead::Lease(leases).is_long(&store, || true));
         // The round has worked long enough for others.

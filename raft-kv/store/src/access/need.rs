@@ -65,6 +65,11 @@ pub fn of_request<'a>(request: &'a Request, check: Check<'_, 'a>) -> Result<(), 
             stale: _,
             min_applied: _,
         } => of_query(query, check),
+        Request::ReadTransaction {
+            transaction,
+            stale: _,
+            min_applied: _,
+        } => of_transaction(transaction, check),
         Request::Status => check(Need::KnownUser),
         Request::Admin(_) | Request::Backup { .. } | Request::Access => check(Need::Admin),
         Request::Lease(question) => of_lease_request(question, check),
@@ -166,7 +171,11 @@ fn of_delete<'a>(delete: &'a Delete, check: Check<'_, 'a>) -> Result<(), Denied>
     }
 }
 
-fn of_transaction<'a>(transaction: &'a Transaction, check: Check<'_, 'a>) -> Result<(), Denied> {
+/// Checks what a transaction needs, whether it is a command or a read.
+pub fn of_transaction<'a>(
+    transaction: &'a Transaction,
+    check: Check<'_, 'a>,
+) -> Result<(), Denied> {
     let Transaction {
         conditions,
         then,

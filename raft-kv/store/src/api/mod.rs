@@ -325,6 +325,15 @@ pub enum Request {
         /// The least revision of the progress.
         revision: Revision,
     },
+    /// Execute a transaction that [only reads](Transaction::is_read_only), without a log entry.
+    ReadTransaction {
+        /// The transaction.
+        transaction: Transaction,
+        /// As in [`Request::Read`].
+        stale: bool,
+        /// As in [`Request::Read`].
+        min_applied: u64,
+    },
 }
 
 /// The longest pause of replacements: a day.

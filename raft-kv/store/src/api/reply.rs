@@ -4,8 +4,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AdminReply, CommandReply, LeaseReply, MemberAddresses, NodeStatus, QueryReply, Revision,
-    RevisionError, WatchReply, bytes_text,
+    AdminReply, CommandReply, LeaseReply, MemberAddresses, NodeStatus, QueryReply, Refusal,
+    Revision, RevisionError, TransactionReply, WatchReply, bytes_text,
 };
 use crate::Store;
 use crate::access::{Access, Denied, DeniedAction, WouldRefuse};
@@ -58,6 +58,9 @@ pub enum Reply {
     Addresses(MemberAddresses),
     /// The reply to [`Request::Access`](super::Request::Access).
     Access(AccessReply),
+    /// The reply to [`Request::ReadTransaction`](super::Request::ReadTransaction). The limits are
+    /// those of every transaction.
+    Transaction(Result<TransactionReply, Refusal>),
 }
 
 /// The access document.

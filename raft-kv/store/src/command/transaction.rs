@@ -104,6 +104,39 @@ pub enum StepReply {
 }
 
 impl Transaction {
+    /// Whether no step writes, in either branch. Such a transaction needs no log entry.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.steps().all(|step| match step {
+            Step::Get(_) => true,
+            Step::Transaction(nested) => nested.is_read_only(),
+            Step::Put(_) | Step::Delete(_) => false,
+        })
+    }
+
+    /// Checks a transaction that is sent as a read.
+    ///
+    /// # Errors
+    /// It exceeds a limit, or it writes.
+    pub fn validate_read(&self) -> Result<(), RequestError> {
+        self.validate()?;
+        if !self.is_read_only() {
+            return invalid("a transaction that writes must be sent as a command");
+        }
+        Ok(())
+    }
+
+    /// All queries, including those of nested transactions.
+    #[must_use]
+    pub fn queries(&self) -> Vec<&Query> {
+        let queries = self.steps().flat_map(|step| match step {
+            Step::Get(query) => vec![query],
+            Step::Transaction(nested) => nested.queries(),
+            Step::Put(_) | Step::Delete(_) => Vec::new(),
+        });
+        queries.collect()
+    }
+
     fn branch(&self, succeeded: bool) -> &[Step] {
         match succeeded {
             true => &self.then,
@@ -126,7 +159,8 @@ impl Transaction {
     }
 
     /// The number of conditions and steps, including those of nested transactions.
-    fn part_count(&self) -> usize {
+    #[must_use]
+    pub fn part_count(&self) -> usize {
         let nested = self.steps().map(|step| match step {
             Step::Transaction(nested) => nested.part_count(),
             _ => 0,
@@ -187,6 +221,49 @@ impl Execute for Transaction {
 
     fn bytes(&self) -> usize {
         self.puts().into_iter().map(Put::bytes).sum()
+    }
+}
+
+impl Store {
+    /// Executes a transaction that [only reads](Transaction::is_read_only).
+    ///
+    /// # Errors
+    /// It visits too many keys, or its reply is too large.
+    pub fn read_transaction(
+        &self,
+        transaction: &Transaction,
+        fetch: Fetch<'_>,
+    ) -> Result<TransactionReply, Refusal> {
+        let (succeeded, steps) = Run::new(self, &[], fetch).whole(self, transaction)?;
+        Ok(TransactionReply {
+            succeeded,
+            revision: self.revision,
+            steps,
+        })
+    }
+
+    /// Whether a transaction that only reads may visit more than about this number of keys. Finding
+    /// that out takes no longer than visiting them.
+    #[must_use]
+    pub fn may_visit_more(&self, transaction: &Transaction, keys_max: usize) -> bool {
+        self.visits_left(transaction, keys_max).is_none()
+    }
+
+    fn visits_left(&self, transaction: &Transaction, left: usize) -> Option<usize> {
+        // A comparison of a range may read many large values.
+        if !transaction.conditions.iter().all(Condition::is_for_one_key) {
+            return None;
+        }
+
+        let left = left.checked_sub(transaction.conditions.len())?;
+        transaction.steps().try_fold(left, |left, step| {
+            let left = left.checked_sub(1)?;
+            match step {
+                Step::Get(query) => left.checked_sub(self.visited_by(query)),
+                Step::Transaction(nested) => self.visits_left(nested, left),
+                Step::Put(_) | Step::Delete(_) => None,
+            }
+        })
     }
 }
 

@@ -11,6 +11,22 @@ enum Needs {
     Admin,
 }
 
+fn read_transaction(transaction: Transaction, stale: bool) -> Request {
+    Request::ReadTransaction {
+        transaction,
+        stale,
+        min_applied: 0,
+    }
+}
+
+/// A transaction with a step that is never executed.
+fn otherwise(step: Step) -> Transaction {
+    Transaction {
+        otherwise: vec![step],
+        ..Transaction::default()
+    }
+}
+
 fn requests() -> Vec<(&'static str, Request, Needs)> {
     let read = |keys, stale| Request::Read {
         query: Query::new(keys),
@@ -29,10 +45,25 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
     let session = Request::Write(Command::register_session());
     let admin = |name, admin| (name, Request::Admin(admin), Needs::Admin);
     let address = || "127.0.0.1:1".to_owned();
+    let compares = Transaction {
+        conditions: vec![Condition::exists("/s")],
+        ..Transaction::default()
+    };
+    let nested = otherwise(Step::Transaction(otherwise(Step::Get(Query::new(key())))));
     vec![
         ("read", read(key(), false), Needs::Read("r:/s")),
         ("stale read", read(key(), true), Needs::Read("r:/s")),
         ("read to the end", read(rest(), false), Needs::Read("r:*")),
+        (
+            "compare",
+            read_transaction(compares, false),
+            Needs::Read("r:/s"),
+        ),
+        (
+            "nested read",
+            read_transaction(nested, true),
+            Needs::Read("r:/s"),
+        ),
         ("watch", watch(key(), 0), Needs::Read("r:/s")),
         ("watch the past", watch(key(), 1), Needs::Read("r:/s")),
         ("watch to the end", watch(rest(), 0), Needs::Read("r:*")),
@@ -143,6 +174,14 @@ fn a_leader_refuses_early_what_its_state_forbids() {
     }
 }
 
+#[test]
+fn a_transaction_that_writes_is_refused_as_a_read() {
+    let writes = otherwise(Step::Transaction(otherwise(Step::Put(put("/a")))));
+    let request = read_transaction(writes, false);
+    let refused = Node::open().admit(Some(&caller(ADMIN)), &request, true);
+    assert!(matches!(refused, Err(RequestError::Invalid(_))));
+}
+
 /// A node may start with a state from before the closing.
 #[test]
 fn a_node_that_may_not_know_all_rights_reveals_nothing() {
@@ -174,8 +213,9 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
         hears_leader: false,
         ..observed(false)
     };
+    let transaction = read_transaction(Transaction::default(), true);
     for node in [Node::open(), Node::closed(&["rw:/a"])] {
-        for request in [&read(true), &watch, &backup(0)] {
+        for request in [&read(true), &transaction, &watch, &backup(0)] {
             assert!(refuses(&node, started, ADMIN, request), "{request:?}");
             assert!(!refuses(&node, observed(false), ADMIN, request));
             let is_closed = node.machine.rules().is_closed();
