@@ -164,8 +164,9 @@ impl Watch {
     }
 
     /// Like [`next`](Watch::next), but also returns updates without events. Each of them reports
-    /// that there were no other changes up to its revision. They come every few seconds, and after
-    /// [`request_progress`](Watch::request_progress).
+    /// that there were no other changes up to its revision. They come every few seconds, also while
+    /// the store is idle, and after [`request_progress`](Watch::request_progress). A watch that
+    /// starts in the future gets none until its first revision is the next one.
     ///
     /// # Errors
     /// See [`next`](Watch::next).

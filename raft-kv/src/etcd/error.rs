@@ -142,6 +142,7 @@ statuses! {
     TRANSFER_TIMED_OUT = Unknown "etcdserver: request timed out, leader transfer took too long";
     ELECTION_NO_LEADER = Unknown "election: no leader";
     ELECTION_NOT_LEADER = Unknown "election: not leader";
+    LEADER_NOT_PROVIDED = Unknown "\"leader\" field must be provided";
 }
 
 /// An answer of the store that does not belong to the request.

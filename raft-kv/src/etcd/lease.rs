@@ -167,7 +167,10 @@ pub(super) async fn time_to_live(
         }
         if !has_more {
             let seconds = |ms: u64| Duration::from_millis(ms).as_secs().cast_signed();
-            answer.ttl = seconds(found.remaining_ms.unwrap_or(found.ttl_ms));
+            // Some time has passed since the grant or the renewal, even if the clock of the store
+            // has not ticked yet. etcd rounds down, so it never reports the full time.
+            let remaining_ms = found.remaining_ms.unwrap_or(found.ttl_ms);
+            answer.ttl = seconds(remaining_ms.min(found.ttl_ms.saturating_sub(1)));
             answer.granted_ttl = seconds(found.ttl_ms);
             answer.keys = keys;
             return Ok(answer);

@@ -24,7 +24,7 @@ use super::proto::etcdserverpb::{
 };
 use super::{Call, ClientConnection, RUNNING_MAX, metadata, password};
 use crate::access::{ADMIN, Caller, Token, encode_hello};
-use crate::api::{Header, KeyRange};
+use crate::api::Header;
 use crate::client::Client;
 
 /// The most clients that are kept for further requests. The one that was used least recently is
@@ -199,19 +199,6 @@ impl Call {
     pub(super) fn as_admin(&self) -> Result<Client, Status> {
         let admin = self.front_end.clients.of(&Identity::User(ADMIN.into()))?;
         Ok(admin.client.until(self.ends))
-    }
-
-    /// The state of the cluster at a time after the call.
-    ///
-    /// # Errors
-    /// Those of a read, if the sender may not read these keys.
-    pub(super) async fn now_if_readable(&self, keys: &KeyRange) -> Result<Header, Status> {
-        match (self.front_end.clients.login.is_closed)() {
-            true => self.count(keys.clone()).await,
-            // While access is open, there are no rights to check, and counting many keys takes
-            // time.
-            false => self.now().await,
-        }
     }
 
     /// Like [`now`](Self::now), but also waits until this node has reached that state.

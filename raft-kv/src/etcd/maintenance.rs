@@ -157,7 +157,9 @@ pub(super) async fn hash_keys(
     if (call.front_end.clients.login().is_closed)() {
         call.count(all.keys.clone()).await?;
     }
-    let (mut parts, mut hash) = (Parts::new(all, Source::ThisNode), 0);
+    let mut parts = Parts::new(all, Source::ThisNode);
+    // As in etcd, so an empty store has the same hash. JSON would leave out a hash of 0.
+    let mut hash = crc32c::crc32c(b"key");
     loop {
         let _turn = call.large_read().await;
         let Some(kvs) = parts.next(&call).await? else {

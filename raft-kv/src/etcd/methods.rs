@@ -4,7 +4,7 @@ use tokio::time::sleep;
 
 use super::body::{Messages, Requests};
 use super::error::{self, NO_LEADER, Status};
-use super::proto::etcdserverpb::{MemberListRequest, RangeRequest};
+use super::proto::etcdserverpb::{MemberListRequest, RangeRequest, TxnRequest};
 use super::{
     Call, LOOK_EVERY, Queue, WITHOUT_LEADER_MAX, keys, lease, login, maintenance, members, one,
     queued, range, recipes, stream, transaction, users, watch,
@@ -54,7 +54,14 @@ async fn dispatch_keys(call: Call, name: &str, mut requests: Requests) -> Result
         "DeleteRange" => one(call, requests, keys::delete_range).await,
         "Txn" => {
             requests.check = transaction::check_size;
-            one(call, requests, transaction::txn).await
+            let queue = |request: &TxnRequest| {
+                if transaction::is_serializable(request) {
+                    Queue::Node
+                } else {
+                    Queue::Cluster
+                }
+            };
+            queued(queue, call, requests, transaction::txn).await
         }
         "Compact" => one(call, requests, keys::compact).await,
         _ => refuse(requests).await,

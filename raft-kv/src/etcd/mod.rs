@@ -27,6 +27,7 @@ mod recipes;
 mod transaction;
 mod users;
 mod watch;
+mod watch_progress;
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -133,6 +134,8 @@ pub(crate) struct FrontEnd {
     renewals: Semaphore,
     passwords: password::Turns,
     groups: Arc<Groups>,
+    /// How often a watch without events reports its progress, if its client wants that.
+    progress_interval: Duration,
     started: Instant,
     /// Whether this node knew a leader, and when.
     leader_known: tokio::sync::Mutex<Option<(Instant, bool)>>,
@@ -248,6 +251,7 @@ impl FrontEnd {
         login: Login,
         defragment: Defragment,
         groups: Arc<Groups>,
+        progress_interval: Duration,
     ) -> Option<Self> {
         Some(Self {
             clients: Clients::new(login)?,
@@ -264,6 +268,7 @@ impl FrontEnd {
             renewals: Semaphore::new(RENEWALS_MAX),
             passwords: password::Turns::new(),
             groups,
+            progress_interval,
             started: Instant::now(),
             leader_known: tokio::sync::Mutex::new(None),
         })

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::body::{Messages, encode, first_part, without_head};
@@ -17,6 +18,7 @@ use super::error::{
     Status,
 };
 use super::keys::{key_value, query, range_response};
+use super::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use super::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use super::{Call, Replies, spawn_stream};
 use crate::api::{
@@ -24,7 +26,7 @@ use crate::api::{
     SortBy, VALUE_BYTES_MAX,
 };
 use crate::client::ReadError;
-use crate::client::raw::{read, read_first};
+use crate::client::raw::{Readable, read, read_first};
 
 /// The largest answer that has to be in memory as a whole, in bytes of keys and values.
 pub(super) const READ_BYTES_MAX: usize = 64 << 20;
@@ -32,6 +34,10 @@ pub(super) const READ_BYTES_MAX: usize = 64 << 20;
 const WHOLE_BYTES_MAX: usize = 8 << 20;
 /// The largest part: a reply of the store has 1 MiB, or one key-value.
 const PART_BYTES_MAX: u32 = (VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX) as u32;
+/// The most keys in the first message of a `RangeStream` that is not read in parts, as in etcd.
+const FIRST_KEYS_MAX: usize = 10;
+/// A further message of it ends when it has this many bytes of keys and values.
+const MESSAGE_BYTES: usize = 1 << 20;
 /// How long a stale read waits until this node has applied what its clients have seen.
 const APPLY_MAX: Duration = Duration::from_millis(100);
 /// How long this node may take for a part, before another one is asked.
@@ -56,7 +62,11 @@ impl Source {
         }
     }
 
-    async fn read(self, call: &Call, query: Query) -> Result<(Header, QueryReply), ReadError> {
+    pub(super) async fn read<R: Readable>(
+        self,
+        call: &Call,
+        query: R,
+    ) -> Result<(Header, R::Reply), ReadError> {
         match self {
             Self::Leader => return read(&call.client, query, false).await,
             Self::ThisNode => return read_first(&call.client, query, true).await,
@@ -251,30 +261,76 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
 /// Answers `RangeStream`. Only the last message has the header and the count.
 pub(super) async fn range_stream(call: Call, request: RangeRequest) -> Result<Messages, Status> {
     let (call, source) = (call.unhurried(), Source::of(&request));
+    let is_in_default_order = matches!(
+        (request.sort_order(), request.sort_target()),
+        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key)
+    );
+    let bounds = [
+        request.min_create_revision,
+        request.max_create_revision,
+        request.min_mod_revision,
+        request.max_mod_revision,
+    ];
     let query = query(request)?;
+
     // As in etcd. Its clients then use `Range`.
-    if query.sort_by != SortBy::Key || query.reverse {
+    if !is_in_default_order {
         return Err(STREAM_ORDER);
     }
-    if query.looks_at_all() {
+    if bounds != [0; 4] {
         return Err(STREAM_FILTER);
     }
-    let message = |response| RangeStreamResponse {
-        range_response: Some(response),
-    };
+
+    // A field to sort by is allowed without an order, and then means ascending.
+    if query.sort_by != SortBy::Key {
+        return in_messages(&call, read_all(&call, &query, source).await?);
+    }
+
     let mut parts = Parts::new(query, source);
     let kvs = parts.next(&call).await?.unwrap_or_default();
     if parts.is_complete() {
-        return whole(&call, &message(response(&call, parts.answer(kvs))));
+        return in_messages(&call, parts.answer(kvs));
     }
+
     let messages = spawn_stream(call, 1, move |call, replies| async move {
-        let part = |kvs| message(only_keys(kvs));
+        let part = |kvs| stream_message(only_keys(kvs));
         send_parts(&call, &mut parts, &replies, part, |encoded| encoded).await?;
         let last = response(&call, parts.answer(Vec::new()));
-        replies.send(&message(last)).await;
+        replies.send(&stream_message(last)).await;
         Ok(())
     });
     Ok(Messages::Stream(messages))
+}
+
+/// Splits an answer that is in memory into the messages of a `RangeStream`. All are encoded at
+/// once, so they count for the memory of answers until the client reads them.
+fn in_messages(call: &Call, (header, mut found): (Header, QueryReply)) -> Result<Messages, Status> {
+    let mut responses = Vec::new();
+    let mut bytes = 0;
+    for kv in std::mem::take(&mut found.kvs) {
+        let is_first_full = responses.is_empty() && found.kvs.len() == FIRST_KEYS_MAX;
+        if is_first_full || bytes >= MESSAGE_BYTES {
+            responses.push(only_keys(std::mem::take(&mut found.kvs)));
+            bytes = 0;
+        }
+        bytes += kv.key.len() + kv.value.len();
+        found.kvs.push(kv);
+    }
+    responses.push(response(call, (header, found)));
+
+    let (sender, messages) = mpsc::channel(responses.len());
+    for response in responses {
+        let encoded = encode(&stream_message(response), &call.response_capacity)?;
+        // The channel has room for all of them.
+        let _ = sender.try_send(Ok(encoded));
+    }
+    Ok(Messages::Stream(messages))
+}
+
+fn stream_message(response: RangeResponse) -> RangeStreamResponse {
+    RangeStreamResponse {
+        range_response: Some(response),
+    }
 }
 
 /// Reads all parts from the first one on, as fast as the client takes them.
@@ -384,7 +440,7 @@ fn order(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
 
 /// A compaction can overtake a read of the newest revision. Clients of etcd do not expect that, but
 /// they repeat a read after this error.
-fn interrupted(error: Status, is_now: bool) -> Status {
+pub(super) fn interrupted(error: Status, is_now: bool) -> Status {
     match is_now && error == COMPACTED {
         true => COMPACTED_MEANWHILE,
         false => error,

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use tokio::time::{sleep, sleep_until};
 
 use super::error::{
-    ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, NO_SUCH_LEASE,
-    STOPPING, Status, TIMED_OUT, UNEXPECTED,
+    ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, LEADER_NOT_PROVIDED,
+    NO_SUCH_LEASE, STOPPING, Status, TIMED_OUT, UNEXPECTED,
 };
 use super::keys::{at_least_0, key_value};
 use super::lease::grant_lease;
@@ -284,7 +284,7 @@ pub(super) async fn proclaim(
     call: Call,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Status> {
-    let leader = request.leader.unwrap_or_default();
+    let leader = request.leader.ok_or(LEADER_NOT_PROVIDED)?;
     let changed = change(&call, &leader, Some(request.value)).await?;
     let header = changed.ok_or(ELECTION_NOT_LEADER)?;
     Ok(ProclaimResponse {
@@ -293,7 +293,7 @@ pub(super) async fn proclaim(
 }
 
 pub(super) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
-    let leader = request.leader.unwrap_or_default();
+    let leader = request.leader.ok_or(LEADER_NOT_PROVIDED)?;
     let header = match change(&call, &leader, None).await? {
         Some(header) => header,
         // As in etcd, this is no error.

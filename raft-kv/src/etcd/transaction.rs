@@ -19,12 +19,12 @@ use super::proto::etcdserverpb::{
     Compare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use super::range::{READ_BYTES_MAX, Source, read_all, size};
+use super::range::{READ_BYTES_MAX, Source, interrupted, read_all, size};
 use crate::api::{
-    CommandReply, Condition, Delete, Field, KeyRange, Operation, Query, QueryReply, RangeSet,
-    Refusal, Relation, Revision, Step, StepReply, Transaction, TransactionReply,
+    CommandReply, Condition, Delete, Field, Header, KeyRange, Operation, Query, QueryReply,
+    RangeSet, Refusal, Relation, Revision, Step, StepReply, Transaction, TransactionReply,
 };
-use crate::client::raw::{NO_KEYS, read, write};
+use crate::client::raw::{NO_KEYS, write};
 use crate::client::{WriteError, WriteRefusal};
 
 /// The most comparisons, and the most steps in each branch.
@@ -70,9 +70,32 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     Some((field, bytes))
 }
 
+/// Whether any node may answer a transaction from its own state. It must have reads, and nothing
+/// but reads that allow this. One that only compares has not asked for it.
+pub(super) fn is_serializable(request: &TxnRequest) -> bool {
+    let mut transactions = vec![request];
+    let mut has_reads = false;
+    while let Some(transaction) = transactions.pop() {
+        for step in transaction.success.iter().chain(&transaction.failure) {
+            match &step.request {
+                Some(Request::RequestRange(read)) if read.serializable => has_reads = true,
+                Some(Request::RequestTxn(nested)) => transactions.push(nested),
+                _ => return false,
+            }
+        }
+    }
+    has_reads
+}
+
 pub(super) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, Status> {
+    let source = if is_serializable(&request) {
+        Source::Stale
+    } else {
+        Source::Leader
+    };
     let transaction = translate(request, OPERATIONS_MAX, 1)?;
     Writes::of(&transaction)?;
+
     // Within a transaction, the store can only read the newest state.
     if let Some(revisions) = old_revisions(&transaction) {
         // A transaction with an impossible read must change nothing.
@@ -81,24 +104,43 @@ pub(super) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
                 revision,
                 ..Query::new(NO_KEYS)
             };
-            read(&call.client, nothing, false).await?;
+            source.read(&call, nothing).await?;
         }
         let reads_all = reads_come_first(&transaction, &mut Writes::default());
-        return txn_then_read(&call, transaction, reads_all).await;
+        return txn_then_read(&call, transaction, source, reads_all).await;
     }
-    let operation = Operation::Transaction(transaction.clone());
-    let (header, reply) = match write(&call.client, operation).await {
-        Ok((header, CommandReply::Transaction(reply))) => (header, reply),
-        Ok(_) => return Err(UNEXPECTED),
+
+    match execute(&call, transaction.clone(), source).await? {
+        Ok((header, reply)) => Ok(response(call.header(&header, reply.revision), reply)),
         // The store has changed nothing, because its replies are limited.
-        Err(WriteError::Refused(WriteRefusal::Store(
-            Refusal::ReplyTooLarge | Refusal::TooManyKeys | Refusal::ValuesTooLarge,
-        ))) if reads_come_first(&transaction, &mut Writes::default()) => {
-            return txn_then_read(&call, transaction, true).await;
+        Err(Refusal::ReplyTooLarge | Refusal::TooManyKeys | Refusal::ValuesTooLarge)
+            if reads_come_first(&transaction, &mut Writes::default()) =>
+        {
+            txn_then_read(&call, transaction, source, true).await
         }
-        Err(error) => return Err(error.into()),
-    };
-    Ok(response(call.header(&header, reply.revision), reply))
+        Err(refusal) => Err(refusal.into()),
+    }
+}
+
+/// Lets the store execute or refuse a transaction. One that only reads is answered by `source`,
+/// without a log entry.
+async fn execute(
+    call: &Call,
+    transaction: Transaction,
+    source: Source,
+) -> Result<Result<(Header, TransactionReply), Refusal>, Status> {
+    if transaction.is_read_only() {
+        transaction.validate_read()?;
+        let (header, reply) = source.read(call, transaction).await?;
+        return Ok(reply.map(|reply| (header, reply)));
+    }
+
+    match write(&call.client, Operation::Transaction(transaction)).await {
+        Ok((header, CommandReply::Transaction(reply))) => Ok(Ok((header, reply))),
+        Ok(_) => Err(UNEXPECTED),
+        Err(WriteError::Refused(WriteRefusal::Store(refusal))) => Ok(Err(refusal)),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Executes a transaction without its reads of old revisions, and then reads these. With
@@ -106,16 +148,14 @@ pub(super) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
 async fn txn_then_read(
     call: &Call,
     transaction: Transaction,
+    source: Source,
     reads_all: bool,
 ) -> Result<TxnResponse, Status> {
     let comes_later = |query: &Query| reads_all || query.revision != 0;
     let mut without_reads = transaction.clone();
     count_only(&mut without_reads, &comes_later);
-    let operation = Operation::Transaction(without_reads);
-    let (header, CommandReply::Transaction(mut reply)) = write(&call.client, operation).await?
-    else {
-        return Err(UNEXPECTED);
-    };
+    let (header, mut reply) = execute(call, without_reads, source).await??;
+
     let has_changed = has_changes(&reply.steps);
     // Without a change, the transaction has no revision of its own.
     let before = reply.revision - u64::from(has_changed);
@@ -127,18 +167,16 @@ async fn txn_then_read(
     };
     let mut bytes = 0;
     for (query, found) in reads.into_iter().filter(|(query, _)| comes_later(query)) {
+        let is_now = query.revision == 0;
         let query = Query {
-            revision: match query.revision {
-                0 => before,
-                old => old,
-            },
+            revision: if is_now { before } else { query.revision },
             ..query.clone()
         };
-        *found = match read_all(call, &query, Source::Leader).await {
+        *found = match read_all(call, &query, source).await {
             Ok((_, found)) => found,
             // The writes were applied, and the client must know that.
             Err(_) if has_changed => return Err(too_large),
-            Err(error) => return Err(error),
+            Err(error) => return Err(interrupted(error, is_now)),
         };
         bytes += size(&found.kvs);
         if bytes > READ_BYTES_MAX {

@@ -2,13 +2,15 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use super::error::{PERMISSION_DENIED, Status};
+use super::error::{COMPACTED, PERMISSION_DENIED, Status};
 use super::keys::{key_range, key_value};
 use super::proto::etcdserverpb::event::EventType;
 use super::proto::etcdserverpb::watch_create_request::FilterType;
@@ -16,14 +18,20 @@ use super::proto::etcdserverpb::watch_request::RequestUnion;
 use super::proto::etcdserverpb::{
     Event as PbEvent, KeyValue as PbKeyValue, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use super::{Call, Replies, Requests};
-use crate::api::{Event, Header, KeyRange, KeyValue, Revision};
-use crate::client::{Watch, WatchError};
+use super::range::Source;
+use super::watch_progress::Progress;
+use super::{Call, Replies, Requests, TIMEOUT};
+use crate::api::{Event, Header, KeyRange, KeyValue, Query, Revision};
+use crate::client::raw::{NO_KEYS, read};
+use crate::client::{BeginWatch, Watch, WatchError};
 
-/// The events of a revision come in one message, up to this size in bytes.
+/// The events of a revision come in one message, up to this size in bytes. Beyond it, they come in
+/// fragments, also for a client that has not asked for them.
 const REVISION_BYTES_MAX: usize = 16 << 20;
 /// Larger messages are split for clients that allow it, in bytes.
 const FRAGMENT_BYTES_MAX: usize = 3 << 19;
+/// How long a stream waits for the revision of the leader, before it takes that of this node.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 const NOT_ALLOWED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -39,9 +47,8 @@ pub(super) async fn watch(
         sent: Arc::new(Mutex::new(Sent {
             call: call.clone(),
             replies,
-            newest: 0,
-            seen: HashMap::new(),
-            requested: watch::Sender::new(None),
+            progress: Progress::new(),
+            ended: Vec::new(),
         })),
         call,
         watches: HashMap::new(),
@@ -66,143 +73,133 @@ pub(super) async fn watch(
     Ok(())
 }
 
+/// The present state, if the sender may read these keys. It is the leader's, so that a new watch
+/// gets no event from before its request. Without a leader it is this node's, as always in etcd.
+async fn present(call: &Call, keys: KeyRange) -> Result<Header, Status> {
+    // Only the leader knows for certain which rights are in force.
+    if (call.front_end.clients.login().is_closed)() {
+        return call.count(keys).await;
+    }
+
+    // There are no rights to check, and counting many keys takes time.
+    let nothing = Query::new(NO_KEYS);
+    if call.front_end.knows_leader().await {
+        let client = call.client.timeout(LEADER_WAIT_MAX);
+        if let Ok((header, _)) = read(&client, nothing.clone(), false).await {
+            return Ok(header);
+        }
+    }
+
+    // The time limit of the call is that of the whole stream, and may be over.
+    let call = Call {
+        ends: Instant::now() + TIMEOUT,
+        ..call.clone()
+    };
+    Ok(Source::Stale.read(&call, nothing).await?.0)
+}
+
 struct WatchStream {
     call: Call,
     sent: Arc<Mutex<Sent>>,
+    /// The task of each watch.
     watches: HashMap<i64, JoinSet<()>>,
     next_id: i64,
 }
 
-/// The messages of a stream. It is locked while one is sent, so that progress and events are in the
-/// right order.
+/// The messages of a stream. It is locked while one is sent, with all of its fragments. So progress
+/// and events are in the right order.
 struct Sent {
     call: Call,
     replies: Replies,
-    /// The newest revision that a message has named.
-    newest: Revision,
-    /// The revision up to which each watch has sent all events.
-    seen: HashMap<i64, Revision>,
-    /// The client waits until all watches have reached the revision of this header.
-    requested: watch::Sender<Option<Header>>,
+    progress: Progress,
+    /// The watches that have ended by themselves, and whose ids are not free yet.
+    ended: Vec<i64>,
 }
 
 impl Sent {
     async fn send(&mut self, message: &WatchResponse) {
         let revision = message.header.as_ref().map_or(0, |header| header.revision);
-        self.newest = self.newest.max(revision.cast_unsigned());
+        self.progress.note(revision.cast_unsigned());
         self.replies.send(message).await;
     }
 
     /// Answers a request for progress if all watches have reached it. Returns whether it has.
     async fn answer_progress(&mut self) -> bool {
-        let Some(requested) = *self.requested.borrow() else {
+        let Some(reached) = self.progress.take_answer() else {
             return false;
         };
-        let all_reached = |revision| self.seen.values().all(|&seen| seen >= revision);
-        // The revisions of a stream do not go back.
-        let revision = requested.revision.max(self.newest);
-        if !all_reached(revision) {
-            // One watch has sent newer events meanwhile, so the others have to catch up with it.
-            if all_reached(requested.revision) {
-                let newer = Header {
-                    revision,
-                    ..requested
-                };
-                self.requested.send_replace(Some(newer));
-            }
-            return false;
-        }
+
         let progress = WatchResponse {
-            header: self.call.header(&requested, revision),
+            header: self.call.header(&reached, reached.revision),
             watch_id: -1,
             ..WatchResponse::default()
         };
         self.send(&progress).await;
-        // Without waking the watches, because there is nothing new for them.
-        self.requested.send_if_modified(|requested| {
-            *requested = None;
-            false
-        });
         true
     }
 
     /// Sends the last message of a watch.
     async fn end(&mut self, watch_id: i64, message: &WatchResponse) {
         self.send(message).await;
-        self.seen.remove(&watch_id);
+        self.progress.remove(watch_id);
         self.answer_progress().await;
     }
 }
 
 impl WatchStream {
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
-        // Watches that have ended give back their ids.
-        let sent = self.sent.lock().await;
-        self.watches.retain(|id, _| sent.seen.contains_key(id));
-        drop(sent);
         // etcd takes an empty key for the first possible one.
-        let key = match request.key.is_empty() {
-            true => Bytes::from_static(b"\0"),
-            false => request.key,
+        let key = if request.key.is_empty() {
+            Bytes::from_static(b"\0")
+        } else {
+            request.key.clone()
         };
-        let keys = key_range(key, request.range_end)?;
-        // The client resumes after this revision, so it must not be older than the request.
-        let (now, is_allowed) = match self.call.now_if_readable(&keys).await {
+        let keys = key_range(key, request.range_end.clone())?;
+        let (now, is_allowed) = match present(&self.call, keys.clone()).await {
             Err(error) if error == PERMISSION_DENIED => (self.call.now().await?, false),
             now => (now?, true),
         };
-        let created = WatchResponse {
+
+        let mut sent = self.sent.clone().lock_owned().await;
+        for watch_id in sent.ended.drain(..) {
+            self.watches.remove(&watch_id);
+        }
+
+        let mut created = WatchResponse {
             header: self.call.header(&now, now.revision),
             created: true,
             ..WatchResponse::default()
         };
-        let refused = match &keys {
-            _ if !is_allowed => Some(NOT_ALLOWED),
-            KeyRange::Range(from, Some(to)) if to <= from => Some(EMPTY_RANGE),
-            _ if self.watches.contains_key(&request.watch_id) && request.watch_id != 0 => {
-                Some(DUPLICATE_ID)
-            }
-            _ => None,
-        };
-        if let Some(reason) = refused {
-            let refused = WatchResponse {
-                // This is how etcd marks a watch that was not created.
-                watch_id: -1,
-                canceled: true,
-                cancel_reason: reason.to_owned(),
-                ..created
-            };
-            self.sent.lock().await.send(&refused).await;
+        if let Some(reason) = self.refusal(&request, &keys, is_allowed) {
+            // This is how etcd marks a watch that was not created.
+            created.watch_id = -1;
+            created.canceled = true;
+            created.cancel_reason = reason;
+            sent.send(&created).await;
             return Ok(());
         }
+
         let watch_id = match request.watch_id {
             0 => self.free_id(),
             chosen => chosen,
         };
-        let created = WatchResponse {
-            watch_id,
-            ..created
-        };
         let from = match request.start_revision {
             0 => now.revision + 1,
-            from => u64::try_from(from).unwrap_or(1),
+            from => from.cast_unsigned(),
         };
-        let mut sent = self.sent.lock().await;
+        created.watch_id = watch_id;
         // Sent before the watch begins, because no event may come first.
         sent.send(&created).await;
-        sent.seen.insert(watch_id, from - 1);
-        let mut requested = sent.requested.subscribe();
-        drop(sent);
-        // The client may already wait for progress.
-        requested.mark_changed();
+
         let mut watch = self.call.client.watch(keys).from(from);
         if request.prev_kv {
             watch = watch.previous();
         }
         let sender = EventSender {
-            sent: self.sent.clone(),
             header: now,
             watch_id,
+            requested: sent.progress.add(watch_id, from),
+            sent_at: Instant::now(),
             wants_puts: !request.filters.contains(&(FilterType::Noput as i32)),
             wants_deletes: !request.filters.contains(&(FilterType::Nodelete as i32)),
             wants_previous: request.prev_kv,
@@ -210,15 +207,29 @@ impl WatchStream {
             wants_fragments: request.fragment,
         };
         let mut task = JoinSet::new();
-        task.spawn(async move {
-            let error = match watch.await {
-                Ok(watch) => sender.run(watch, requested).await,
-                Err(error) => error,
-            };
-            sender.end(error).await;
-        });
+        task.spawn(sender.run(watch, self.sent.clone()));
         self.watches.insert(watch_id, task);
         Ok(())
+    }
+
+    /// Why a watch is not created. The order of the reasons is etcd's.
+    fn refusal(
+        &self,
+        request: &WatchCreateRequest,
+        keys: &KeyRange,
+        is_allowed: bool,
+    ) -> Option<String> {
+        if request.start_revision < 0 {
+            Some(COMPACTED.text.into_owned())
+        } else if !is_allowed {
+            Some(NOT_ALLOWED.to_owned())
+        } else if matches!(keys, KeyRange::Range(from, Some(to)) if to <= from) {
+            Some(EMPTY_RANGE.to_owned())
+        } else if request.watch_id != 0 && self.watches.contains_key(&request.watch_id) {
+            Some(DUPLICATE_ID.to_owned())
+        } else {
+            None
+        }
     }
 
     /// The next id that the client has not chosen itself.
@@ -234,35 +245,52 @@ impl WatchStream {
         let Some(mut task) = self.watches.remove(&watch_id) else {
             return Ok(());
         };
-        // No event may follow the answer.
+        let now = present(&self.call, NO_KEYS).await?;
+
+        // No event may follow the answer. The lock comes first, so that the task does not stop
+        // between two fragments.
+        let mut sent = self.sent.lock().await;
         task.shutdown().await;
-        let now = self.call.now().await?;
+
         let cancelled = WatchResponse {
             header: self.call.header(&now, now.revision),
             watch_id,
             canceled: true,
             ..WatchResponse::default()
         };
-        self.sent.lock().await.end(watch_id, &cancelled).await;
+        sent.end(watch_id, &cancelled).await;
         Ok(())
     }
 
     /// Reports progress as soon as all watches have reached the current revision.
     async fn report_progress(&mut self) -> Result<(), Status> {
-        let now = self.call.now().await?;
+        let now = present(&self.call, NO_KEYS).await?;
         let mut sent = self.sent.lock().await;
-        sent.requested.send_replace(Some(now));
+        sent.progress.request(now);
         sent.answer_progress().await;
         Ok(())
     }
 }
 
+/// The events of a revision that the client wants, or as many of them as fit into a message.
+struct Part {
+    revision: Revision,
+    events: Vec<PbEvent>,
+    /// Whether no further events of the revision follow.
+    is_last: bool,
+    /// Whether the store has reported progress, and no changes.
+    is_progress: bool,
+}
+
 /// Sends the events of one watch.
 struct EventSender {
-    sent: Arc<Mutex<Sent>>,
     /// From the time when the watch was created.
     header: Header,
     watch_id: i64,
+    /// The request for progress that the stream has not answered yet.
+    requested: watch::Receiver<Option<Header>>,
+    /// When the last message of this watch was sent.
+    sent_at: Instant,
     wants_puts: bool,
     wants_deletes: bool,
     wants_previous: bool,
@@ -271,28 +299,42 @@ struct EventSender {
 }
 
 impl EventSender {
-    /// Sends events until the watch ends, and returns the reason.
-    async fn run(
-        &self,
-        mut watch: Watch,
-        mut requested: watch::Receiver<Option<Header>>,
-    ) -> WatchError {
-        let (mut events, mut bytes) = (Vec::new(), 0);
+    /// Sends events until the watch ends, and then the reason.
+    async fn run(mut self, watch: BeginWatch, stream: Arc<Mutex<Sent>>) {
+        let mut watch = match watch.await {
+            Ok(watch) => watch,
+            Err(error) => return self.end(&mut *stream.lock().await, error).await,
+        };
+
+        loop {
+            let first = self.next_part(&mut watch).await;
+            let mut sent = stream.lock().await;
+            let result = match first {
+                Ok(first) => self.send_revision(&mut sent, &mut watch, first).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = result {
+                return self.end(&mut sent, error).await;
+            }
+        }
+    }
+
+    /// Waits for changes or progress. Meanwhile, passes requests for progress on to the store.
+    async fn next_part(&mut self, watch: &mut Watch) -> Result<Part, WatchError> {
+        let mut events = Vec::new();
+        let mut bytes = 0;
         loop {
             let update = tokio::select! {
-                update = watch.next_or_progress() => update,
-                Ok(()) = requested.changed() => {
-                    let requested = *requested.borrow_and_update();
+                update = watch.next_or_progress() => update?,
+                Ok(()) = self.requested.changed() => {
+                    let requested = *self.requested.borrow_and_update();
                     if let Some(Header { revision, .. }) = requested && watch.seen() < revision {
                         watch.request_progress(revision);
                     }
                     continue;
                 }
             };
-            let update = match update {
-                Ok(update) => update,
-                Err(error) => return error,
-            };
+
             let is_progress = update.events.is_empty();
             let wanted = update
                 .events
@@ -302,24 +344,57 @@ impl EventSender {
                 bytes += event.encoded_len();
                 events.push(event);
             }
-            // The events of a revision belong into one response, unless they are too large for it.
-            if !update.complete && bytes <= REVISION_BYTES_MAX {
-                continue;
-            }
-            let mut sent = self.sent.lock().await;
-            if !events.is_empty() {
-                let events = std::mem::take(&mut events);
-                self.send(&mut sent, update.revision, events).await;
-                bytes = 0;
-            }
-            sent.seen.insert(self.watch_id, watch.seen());
-            let is_answered = sent.answer_progress().await;
-            // Another watch of this stream may have reported a newer revision.
-            let is_newest = update.revision >= sent.newest;
-            if is_progress && self.wants_progress && !is_answered && is_newest {
-                self.send(&mut sent, update.revision, Vec::new()).await;
+
+            if update.complete || bytes > REVISION_BYTES_MAX {
+                return Ok(Part {
+                    revision: update.revision,
+                    events,
+                    is_last: update.complete,
+                    is_progress,
+                });
             }
         }
+    }
+
+    /// Sends the revision that begins with a part. If it has no events, reports progress instead,
+    /// when that is due.
+    async fn send_revision(
+        &mut self,
+        sent: &mut Sent,
+        watch: &mut Watch,
+        mut part: Part,
+    ) -> Result<(), WatchError> {
+        let has_events = !part.events.is_empty();
+        // A client joins the fragments, so it never resumes after a part of the revision.
+        while !part.is_last {
+            self.send(sent, part).await;
+            part = self.next_part(watch).await?;
+        }
+
+        if has_events {
+            self.send(sent, part).await;
+            sent.progress.advance(self.watch_id, watch.seen());
+            sent.answer_progress().await;
+            return Ok(());
+        }
+
+        sent.progress.advance(self.watch_id, watch.seen());
+        let is_answered = sent.answer_progress().await;
+        if !is_answered && self.is_progress_due(&part, sent.call.front_end.progress_interval) {
+            self.send(sent, part).await;
+        }
+        Ok(())
+    }
+
+    /// Whether to report a part without events as progress.
+    fn is_progress_due(&self, part: &Part, interval: Duration) -> bool {
+        // As in etcd, a watch that is still reading the history reports none.
+        if !self.wants_progress || part.revision < self.header.revision {
+            return false;
+        }
+
+        // The store reports no progress while it sends changes, which the filters may remove.
+        part.is_progress || self.sent_at.elapsed() >= interval
     }
 
     fn event(&self, event: Event, revision: Revision) -> Option<PbEvent> {
@@ -348,14 +423,15 @@ impl EventSender {
         }
     }
 
-    async fn send(&self, sent: &mut Sent, revision: Revision, events: Vec<PbEvent>) {
+    async fn send(&mut self, sent: &mut Sent, part: Part) {
         let mut response = WatchResponse {
-            header: sent.call.header(&self.header, revision),
+            header: sent.call.header(&self.header, part.revision),
             watch_id: self.watch_id,
             ..WatchResponse::default()
         };
+
         let mut bytes = 0;
-        for event in events {
+        for event in part.events {
             bytes += event.encoded_len();
             // A single event may be larger than a fragment.
             if self.wants_fragments && bytes > FRAGMENT_BYTES_MAX && !response.events.is_empty() {
@@ -366,13 +442,14 @@ impl EventSender {
             }
             response.events.push(event);
         }
-        response.fragment = false;
+
+        response.fragment = !part.is_last;
         sent.send(&response).await;
+        self.sent_at = Instant::now();
     }
 
     /// Tells the client that the watch has ended.
-    async fn end(&self, error: WatchError) {
-        let mut sent = self.sent.lock().await;
+    async fn end(&self, sent: &mut Sent, error: WatchError) {
         let mut ended = WatchResponse {
             // etcd sends no revision here.
             header: sent.call.header(&self.header, 0),
@@ -384,6 +461,37 @@ impl EventSender {
             WatchError::Compacted { oldest } => ended.compact_revision = oldest.cast_signed(),
             error => ended.cancel_reason = Status::from(error).text.into_owned(),
         }
+
+        sent.ended.push(self.watch_id);
         sent.end(self.watch_id, &ended).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_that_the_filters_remove_count_as_progress_once_in_an_interval() {
+        let sender = EventSender {
+            header: Header::default(),
+            watch_id: 0,
+            requested: Progress::new().add(0, 1),
+            sent_at: Instant::now(),
+            wants_puts: false,
+            wants_deletes: true,
+            wants_previous: false,
+            wants_progress: true,
+            wants_fragments: false,
+        };
+        let filtered = Part {
+            revision: 5,
+            events: Vec::new(),
+            is_last: true,
+            is_progress: false,
+        };
+
+        assert!(sender.is_progress_due(&filtered, Duration::ZERO));
+        assert!(!sender.is_progress_due(&filtered, Duration::MAX));
     }
 }

@@ -107,9 +107,14 @@ fn a_watch_continues_on_another_node_without_a_gap() {
     let progress = Ok(Reply::Watch(WatchReply::Progress { revision: 20 }));
     script.answer(b, id, progress.clone());
     script.answer(b, id, progress);
-    let (_, mark) = script.messages.pop().unwrap();
-    assert_eq!(mark, WatchMessage::Progress { revision: 20 });
-    assert!(script.messages.is_empty(), "and once");
+    let older = Ok(Reply::Watch(WatchReply::Progress { revision: 19 }));
+    script.answer(b, id, older);
+    // It is repeated as a sign of life, but never goes back.
+    for _ in 0..2 {
+        let (_, mark) = script.messages.pop().unwrap();
+        assert_eq!(mark, WatchMessage::Progress { revision: 20 });
+    }
+    assert!(script.messages.is_empty());
     script.down(b);
     script.advance(300);
     let a = script.up("a:1");

@@ -16,6 +16,7 @@ use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
 use super::client::b64;
+use super::proto::etcdserverpb::range_request::SortTarget;
 use super::proto::etcdserverpb::watch_request::RequestUnion;
 use super::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -285,6 +286,92 @@ async fn lists_of_any_size_show_one_revision() {
         (&found["more"], &found["count"]),
         (&json!(true), &json!("50"))
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_range_is_streamed_as_in_etcd() {
+    let (nodes, etcd) = alone().await;
+    let client = nodes.client();
+    for number in (10..35).rev() {
+        client.put(format!("k{number}"), "").await.unwrap();
+    }
+    let all = RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..RangeRequest::default()
+    };
+    let limited = RangeRequest {
+        limit: 10,
+        ..all.clone()
+    };
+    let without_order = RangeRequest {
+        sort_target: SortTarget::Create.into(),
+        ..all.clone()
+    };
+
+    let mut grpc = Grpc::connect(&etcd.address).await;
+    for (request, first, lengths) in [
+        (all, "k10", &[10, 15][..]),
+        (limited, "k10", &[10]),
+        (without_order, "k34", &[10, 15]),
+    ] {
+        let mut stream = grpc.begin("etcdserverpb.KV/RangeStream", &request).await;
+        let mut parts = Vec::new();
+        while let Some(RangeStreamResponse { range_response }) = stream.next().await {
+            parts.push(range_response.unwrap());
+        }
+
+        assert_eq!(stream.headers["grpc-status"], "0");
+        assert!(
+            parts
+                .iter()
+                .map(|part| part.kvs.len())
+                .eq(lengths.iter().copied())
+        );
+        assert_eq!(parts[0].kvs[0].key, first);
+        let last = parts.pop().unwrap();
+        assert_eq!((last.count, last.more), (25, request.limit > 0));
+        assert!(last.header.is_some() && parts.iter().all(|part| part.header.is_none()));
+    }
+}
+
+/// Otherwise, a client that loses its connection would resume after a part of the revision. Go's
+/// client drops messages of other watches between fragments.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revision_that_exceeds_a_message_comes_in_fragments() {
+    const KEYS: usize = 12;
+    let (nodes, etcd) = alone().await;
+    let client = nodes.client();
+    for number in 0..KEYS {
+        let put = client.put(format!("k{number}"), vec![0; 3 << 19]);
+        put.await.unwrap();
+    }
+
+    let create = WatchCreateRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: true,
+        ..WatchCreateRequest::default()
+    };
+    let request_union = Some(RequestUnion::CreateRequest(create));
+    let request = WatchRequest { request_union };
+    let mut grpc = Grpc::connect(&etcd.address).await;
+    let mut stream = grpc.call("etcdserverpb.Watch/Watch", &[], &request).await;
+    let requests = stream.requests.as_mut().unwrap();
+    requests.send_data(frame(&request)).await.unwrap();
+    for _ in 0..2 {
+        assert!(stream.next::<WatchResponse>().await.unwrap().created);
+    }
+
+    let keys = raft_kv::api::KeyRange::Prefix("k".into());
+    client.delete(keys).await.unwrap();
+    for _ in 0..2 {
+        let first: WatchResponse = stream.next().await.unwrap();
+        let last: WatchResponse = stream.next().await.unwrap();
+        assert_eq!((first.fragment, last.fragment), (true, false));
+        assert_eq!(first.watch_id, last.watch_id);
+        assert_eq!(first.events.len() + last.events.len(), KEYS);
+    }
 }
 
 /// Clients ignore a status in the middle of a message, but they repeat a refused stream.

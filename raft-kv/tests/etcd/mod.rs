@@ -11,7 +11,9 @@ mod login;
 mod operators;
 #[path = "../../src/etcd/proto/mod.rs"]
 mod proto;
+mod read_transactions;
 mod traps;
+mod watches;
 
 /// The front end translates requests for the client library, and does not reach into the node.
 #[test]

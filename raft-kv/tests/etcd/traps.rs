@@ -106,6 +106,44 @@ async fn a_plain_deletion_has_no_limit_and_a_transaction_is_atomic() {
     });
 }
 
+/// JSON leaves out a hash of 0, and scripts expect the field.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_store_has_the_hash_of_an_empty_etcd() {
+    let (_nodes, etcd) = alone().await;
+    block_in_place(|| {
+        assert_eq!(
+            etcd.ok("maintenance/hashkv", json!({}))["hash"],
+            1_084_519_789
+        );
+        assert!(etcd.ok("maintenance/hash", json!({}))["hash"].is_number());
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_never_reports_its_full_time() {
+    let (_nodes, etcd) = alone().await;
+    block_in_place(|| {
+        // The clock of the store may tick between the two requests.
+        for _ in 0..10 {
+            let lease = etcd.ok("lease/grant", json!({ "TTL": 90 }));
+            let found = etcd.ok("lease/timetolive", json!({ "ID": lease["ID"] }));
+            assert!((1..90).contains(&number(&found["TTL"])), "{found}");
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_election_request_without_a_leader_names_the_field() {
+    let (_nodes, etcd) = alone().await;
+    block_in_place(|| {
+        for path in ["election/proclaim", "election/resign"] {
+            let (status, answer) = etcd.post(path, "{}");
+            assert_eq!(status, 500);
+            assert_eq!(answer["error"], r#""leader" field must be provided"#);
+        }
+    });
+}
+
 /// The first request ends etcd's process, and the second one would end ours if it had no limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hostile_requests_are_refused() {

@@ -36,7 +36,8 @@ pub enum WatchMessage {
         /// Whether the next message continues the last revision.
         unfinished: bool,
     },
-    /// All changes up to a revision have been received.
+    /// All changes up to a revision have been received. While the store is idle, the revision is
+    /// repeated.
     Progress {
         /// The revision.
         revision: Revision,
@@ -463,11 +464,19 @@ impl Machine {
         watching.heard_at = now;
         watching.refusals = 0;
         // A part of a revision was received, and the rest is still missing.
-        if watching.received_events > 0 || revision < watching.watch.from {
+        if watching.received_events > 0 {
             return;
         }
+
+        // Progress never goes back, so the caller cannot resume before the start of the watch. But
+        // it is repeated while the store is idle, as a sign of life.
+        let next = revision.saturating_add(1);
+        if next < watching.watch.from {
+            return;
+        }
+
         // Another endpoint can then continue here, even if the history before is compacted.
-        watching.watch.from = revision.saturating_add(1);
+        watching.watch.from = next;
         self.deliver(key, WatchMessage::Progress { revision });
     }
 

@@ -90,6 +90,9 @@ impl WatchChecker<'_> {
             WatchMessage::Progress { revision } => {
                 marks.hit(Mark::WatchProgress);
                 self.is_made(*revision, at)?;
+                if revision + 1 < self.next {
+                    return Err(format!("progress went back to revision {revision}"));
+                }
                 if let Some(untold) = self.untold(*revision) {
                     return Err(format!("revision {untold} was skipped"));
                 }

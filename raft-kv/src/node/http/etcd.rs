@@ -62,6 +62,7 @@ pub(crate) struct Etcd {
     /// Made for the first request, because it needs a runtime.
     front_end: OnceLock<Option<Arc<FrontEnd>>>,
     connections: Arc<Groups>,
+    progress_interval: Duration,
 }
 
 impl Etcd {
@@ -86,6 +87,7 @@ impl Etcd {
             password_salt,
             front_end: OnceLock::new(),
             connections: Arc::new(Groups::new(connections_max)),
+            progress_interval: config.watch_progress_notify_interval,
         }
     }
 
@@ -97,7 +99,8 @@ impl Etcd {
                 send(MonitorRequest::Defragment(Index(from), done));
             });
             let groups = self.connections.clone();
-            FrontEnd::new(self.node, self.login(), defragment, groups).map(Arc::new)
+            let interval = self.progress_interval;
+            FrontEnd::new(self.node, self.login(), defragment, groups, interval).map(Arc::new)
         };
         self.front_end.get_or_init(make).clone()
     }

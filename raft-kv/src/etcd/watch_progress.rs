@@ -1,0 +1,178 @@
+//! Decides when a stream of watches answers a request for progress, and with which revision.
+//!
+//! The answer is for all watches of the stream, and a client resumes each of them after its
+//! revision. So every watch must have sent all events up to it, none may have sent a later one, and
+//! none may start after the next revision.
+//!
+//! Only a request and its answer visit all watches. Everything else takes constant time.
+
+use std::collections::HashMap;
+
+use tokio::sync::watch;
+
+use crate::api::{Header, Revision};
+
+/// The progress of the watches of a stream.
+pub(super) struct Progress {
+    watches: HashMap<i64, Position>,
+    /// The newest revision that a message of the stream has named.
+    newest: Revision,
+    /// The client waits until all watches have reached the revision of this header.
+    requested: watch::Sender<Option<Header>>,
+    /// The number of watches that have not reached it.
+    behind: usize,
+}
+
+struct Position {
+    /// The first revision that the client wants.
+    start: Revision,
+    /// The revision up to which the watch has no events left to send.
+    seen: Revision,
+}
+
+impl Progress {
+    pub(super) fn new() -> Self {
+        Self {
+            watches: HashMap::new(),
+            newest: 0,
+            requested: watch::Sender::new(None),
+            behind: 0,
+        }
+    }
+
+    /// Adds a watch that starts at a revision above 0. Returns the requests that it has to reach.
+    pub(super) fn add(&mut self, id: i64, start: Revision) -> watch::Receiver<Option<Header>> {
+        let seen = start - 1;
+        self.watches.insert(id, Position { start, seen });
+        self.behind += usize::from(seen < self.wanted());
+
+        let mut requested = self.requested.subscribe();
+        // The client may already wait for progress.
+        requested.mark_changed();
+        requested
+    }
+
+    /// Records that a watch has sent all events up to a revision.
+    pub(super) fn advance(&mut self, id: i64, seen: Revision) {
+        let wanted = self.wanted();
+        if let Some(position) = self.watches.get_mut(&id) {
+            self.behind -= usize::from(position.seen < wanted && wanted <= seen);
+            position.seen = position.seen.max(seen);
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: i64) {
+        if let Some(position) = self.watches.remove(&id) {
+            self.behind -= usize::from(position.seen < self.wanted());
+        }
+    }
+
+    /// Records the revision in the header of a message.
+    pub(super) fn note(&mut self, revision: Revision) {
+        self.newest = self.newest.max(revision);
+    }
+
+    /// Asks all watches to reach the revision of a header, or the newest one of the stream.
+    pub(super) fn request(&mut self, header: Header) {
+        let revision = header.revision.max(self.newest);
+        let behind = self.watches.values().filter(|it| it.seen < revision);
+        self.behind = behind.count();
+        self.requested
+            .send_replace(Some(Header { revision, ..header }));
+    }
+
+    /// Returns the header of the answer to the request, if it must be sent now.
+    pub(super) fn take_answer(&mut self) -> Option<Header> {
+        let requested = (*self.requested.borrow())?;
+        if self.behind > 0 {
+            return None;
+        }
+
+        // One watch has sent newer events meanwhile, so the others have to catch up with it.
+        if self.newest > requested.revision {
+            self.request(requested);
+            return self.take_answer();
+        }
+
+        // Without waking the watches, because there is nothing new for them.
+        self.requested.send_if_modified(|requested| {
+            *requested = None;
+            false
+        });
+
+        // As in etcd, there is no answer while a watch is in the future. The client asks again.
+        let is_in_future = |position: &Position| position.start > requested.revision + 1;
+        (!self.watches.values().any(is_in_future)).then_some(requested)
+    }
+
+    /// The requested revision. Without a request it is 0, which every watch has reached.
+    fn wanted(&self) -> Revision {
+        self.requested.borrow().map_or(0, |header| header.revision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(revision: Revision) -> Header {
+        Header {
+            revision,
+            ..Header::default()
+        }
+    }
+
+    #[test]
+    fn the_answer_waits_for_all_watches_and_does_not_go_back() {
+        let mut progress = Progress::new();
+        progress.add(1, 2);
+        progress.request(at(5));
+        progress.add(2, 3);
+        progress.add(3, 3);
+
+        progress.advance(1, 5);
+        progress.advance(1, 7);
+        progress.note(7);
+        progress.remove(3);
+        assert_eq!(progress.take_answer(), None);
+
+        progress.advance(2, 5);
+        assert_eq!(progress.take_answer(), None);
+
+        progress.advance(2, 7);
+        assert_eq!(progress.take_answer(), Some(at(7)));
+        assert_eq!(progress.take_answer(), None);
+    }
+
+    #[test]
+    fn there_is_no_answer_before_the_start_of_a_watch() {
+        let mut progress = Progress::new();
+        progress.add(1, 10);
+        for (revision, answer) in [(1, None), (8, None), (9, Some(at(9)))] {
+            progress.request(at(revision));
+            assert_eq!(progress.take_answer(), answer);
+        }
+    }
+
+    /// If each step visited the other watches, this would take many minutes.
+    #[test]
+    fn many_watches_come_and_go_while_a_request_waits() {
+        const WATCHES: i64 = 200_000;
+        let mut progress = Progress::new();
+        progress.add(0, 1);
+        progress.request(at(5));
+
+        for id in 1..WATCHES {
+            progress.add(id, 1);
+            progress.advance(id, 5);
+            assert_eq!(progress.take_answer(), None);
+        }
+        for id in 1..WATCHES {
+            progress.remove(id);
+            assert_eq!(progress.take_answer(), None);
+        }
+
+        progress.advance(0, 5);
+        assert_eq!(progress.take_answer(), Some(at(5)));
+    }
+}
