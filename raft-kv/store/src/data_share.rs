@@ -10,6 +10,7 @@ use super::Store;
 use crate::access::{ADMIN, Counts};
 use crate::api::{Operation, Put, RequestError, SetFull, Step, Transaction};
 use crate::item::{Item, counted_bytes};
+use crate::large_value::without_evicted;
 
 /// The keys of leases, and the data of `admin`, may exceed the limit by this part of it. This keeps
 /// locks working and lets an admin make room when the store is full.
@@ -101,21 +102,60 @@ impl Store {
         check(left)?;
 
         // What does not fit may only use the reserve.
-        if left < GROWTH_MAX && self.growth(operation) > left {
-            check(0)?;
+        if left >= GROWTH_MAX {
+            return Ok(());
         }
-        Ok(())
+        let growth = self.growth(operation);
+        if growth <= left || check(0).is_ok() {
+            return Ok(());
+        }
+
+        // Nor can a user make it full with one write that is beyond its share.
+        let own = self.keys.bytes().all.of(user) as u64;
+        let largest = self.largest_share(user, max);
+        if largest < max && own + growth > largest as u64 {
+            return Err(self.share_used(user));
+        }
+        Err(RequestError::StateFull)
+    }
+
+    /// The share of a user if nobody else has data, in bytes.
+    fn largest_share(&self, user: &[u8], max: usize) -> usize {
+        match self.rules.data_percent(user) {
+            Some(percent) => part(max, percent),
+            None if self.rules.shares_data(user) => max / 2,
+            None => max,
+        }
+    }
+
+    fn share_used(&self, user: &[u8]) -> RequestError {
+        RequestError::ShareUsed {
+            user: String::from_utf8_lossy(user).into_owned(),
+            bytes: self.keys.bytes().all.of(user) as u64,
+        }
     }
 
     /// The command that makes the store full, after an operation was refused with
-    /// [`RequestError::StateFull`]. None if it is full already.
+    /// [`RequestError::StateFull`]. None if it is full already, if the operation may need no more
+    /// than the free space, or if it would not even fit into an empty store.
     pub fn full_after(&self, refused: &Operation, data_max: u64) -> Option<Operation> {
-        (self.used_bytes(data_max) < data_max).then(|| {
-            Operation::SetFull(SetFull {
-                limit: data_max,
-                fits_at: data_max.saturating_sub(self.growth(refused)),
-            })
-        })
+        let used = self.used_bytes(data_max);
+        if used >= data_max {
+            return None;
+        }
+
+        // The leader does not wait for the disk to find out whether a condition is true.
+        let (puts, evicted) = without_evicted(|fetch| refused.puts_that_need_space(self, fetch));
+        if !evicted.is_empty() {
+            return None;
+        }
+
+        let needed = puts.into_iter().map(|put| self.growth_of_put(put)).sum();
+        let fits_at = data_max.checked_sub(needed)?;
+        (used > fits_at).then_some(Operation::SetFull(SetFull {
+            limit: data_max,
+            fits_at,
+        }))
     }
 
     /// The most bytes that an operation adds.
@@ -191,10 +231,7 @@ impl Store {
         if left == 0 {
             return Err(RequestError::StateFull);
         }
-        Err(RequestError::ShareUsed {
-            user: String::from_utf8_lossy(user).into_owned(),
-            bytes: data.all.of(user) as u64,
-        })
+        Err(self.share_used(user))
     }
 
     /// The highest percentage of its share of the data that any user has used.
@@ -228,8 +265,10 @@ mod tests {
 
     use super::*;
     use crate::Settings;
-    use crate::access::ROOT;
-    use crate::api::{Access, Delete, Grant, KeyRange, LeaseId, Role, SetAccess, User};
+    use crate::access::{MONITOR, ROOT};
+    use crate::api::{
+        Access, Condition, Delete, Grant, KeyGrant, KeyRange, LeaseId, Role, SetAccess, User,
+    };
 
     const DATA_MAX: u64 = 100_000;
 
@@ -413,6 +452,8 @@ mod tests {
         for (users, writer, count) in [
             (&["app"][..], "app", 100),
             (&["app", ADMIN], "app", 100),
+            (&["app", MONITOR], "app", 100),
+            (&["app", "web"], "app", 50),
             (&["app"], "stranger", 50),
             (&["app", ROOT], "app", 50),
             (&["app", ROOT], ROOT, 100),
@@ -436,11 +477,133 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_would_cross_the_limit_makes_the_store_full_until_it_fits() {
+    fn only_users_who_can_write_reduce_the_share_of_another() {
+        let grants = |text: &str| vec![KeyGrant::parse(text.as_bytes()).unwrap()];
+        for (own, of_role, count) in [("r:a", "r:b", 100), ("w:a", "r:b", 50), ("r:a", "w:b", 50)] {
+            let app = User {
+                grants: grants("rw:app/*"),
+                ..User::default()
+            };
+            let other = User {
+                grants: grants(own),
+                roles: ["role".into()].into(),
+                ..User::default()
+            };
+            let role = Role {
+                grants: grants(of_role),
+                ..Role::default()
+            };
+            let access = Access {
+                closed: true,
+                users: [("app".into(), app), ("other".into(), other)].into(),
+                roles: [("role".into(), role)].into(),
+                ..Access::default()
+            };
+            let mut cluster = Cluster::new();
+            cluster.execute(ADMIN, &Operation::SetAccess(SetAccess::new(0, &access)));
+
+            assert_eq!(cluster.fill("app", 0), count, "{own} and {of_role}");
+        }
+    }
+
+    /// A new key that counts this many bytes.
+    fn large(bytes: usize) -> Put {
+        Put::new("large", vec![0; bytes - 165])
+    }
+
+    /// A cluster with 10,000 free bytes.
+    fn nearly_full() -> Cluster {
         let mut cluster = Cluster::new();
         for number in 0..90 {
             cluster.execute("", &Operation::Put(key(&format!("k{number}")), vec![]));
         }
+        cluster
+    }
+
+    #[test]
+    fn a_write_that_cannot_or_need_not_fit_does_not_make_the_store_full() {
+        let store = nearly_full().store;
+        let fits_at = |operation: Operation| {
+            let checked = store.check_capacity(b"", &operation, DATA_MAX);
+            assert_eq!(checked, Err(RequestError::StateFull));
+            store.full_after(&operation, DATA_MAX).map(|it| match it {
+                Operation::SetFull(full) => full.fits_at,
+                other => panic!("{other:?}"),
+            })
+        };
+        let if_absent = |key: &'static str| vec![Condition::absent(key)];
+
+        let put = |bytes, key| Operation::Put(large(bytes), if_absent(key));
+        assert_eq!(fits_at(put(20_000, "new")), Some(80_000));
+        assert_eq!(fits_at(put(20_000, "k1")), None);
+        assert_eq!(fits_at(put(100_001, "new")), None);
+
+        let step = |bytes| Step::Put(large(bytes));
+        let delete = Step::Delete(Delete {
+            keys: KeyRange::Prefix("k".into()),
+            want_previous: false,
+        });
+        for (then, otherwise, expected) in [
+            (vec![step(20_000)], vec![], Some(80_000)),
+            (vec![step(20_000)], vec![step(30_000)], Some(80_000)),
+            (vec![step(20_000)], vec![delete.clone()], Some(80_000)),
+            (vec![step(1000)], vec![step(20_000)], None),
+            (vec![delete, step(20_000)], vec![], None),
+        ] {
+            let plain = Transaction {
+                conditions: if_absent("new"),
+                then,
+                otherwise,
+            };
+            let nested = Transaction {
+                conditions: if_absent("k1"),
+                then: vec![step(40_000)],
+                otherwise: vec![Step::Transaction(plain.clone())],
+            };
+            assert_eq!(fits_at(Operation::Transaction(plain)), expected);
+            assert_eq!(fits_at(Operation::Transaction(nested)), expected);
+        }
+    }
+
+    #[test]
+    fn a_write_beyond_the_share_of_its_user_does_not_make_the_store_full() {
+        for (data_percent, bytes, is_beyond) in [
+            (Some(1), 20_000, true),
+            (Some(21), 20_000, false),
+            (Some(20), 20_000, true),
+            (None, 20_000, false),
+            (None, 50_000, true),
+            // That is the limit of the store.
+            (Some(100), 100_000, false),
+        ] {
+            let eve = User {
+                data_percent,
+                ..User::default()
+            };
+            let access = Access {
+                users: [("eve".into(), eve), ("web".into(), User::default())].into(),
+                ..Access::default()
+            };
+            let mut cluster = nearly_full();
+            cluster.execute(ADMIN, &Operation::SetAccess(SetAccess::new(0, &access)));
+            cluster.execute("eve", &Operation::Put(Put::new("e", ""), vec![]));
+
+            let expected = if is_beyond {
+                RequestError::ShareUsed {
+                    user: "eve".into(),
+                    bytes: 161,
+                }
+            } else {
+                RequestError::StateFull
+            };
+            let checked = cluster.check("eve", large(bytes));
+            assert_eq!(checked, Err(expected), "{data_percent:?}, {bytes}");
+        }
+    }
+
+    #[test]
+    fn a_write_that_would_cross_the_limit_makes_the_store_full_until_it_fits() {
+        let mut cluster = nearly_full();
         let puts = |count| (0..count).map(|number| Step::Put(key(&format!("new{number}"))));
         let transaction = |count| {
             Operation::Transaction(Transaction {

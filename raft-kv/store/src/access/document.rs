@@ -45,7 +45,7 @@ pub struct User {
     pub tokens: Vec<AccessToken>,
     /// The most data that the user may have, in percent of `--state-max`. Without it, the highest
     /// limit of the user's roles counts, or the user gets at most half, unless it is an admin or
-    /// the only user.
+    /// the only user who can write.
     pub data_percent: Option<u8>,
 }
 

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::key_set::{KeySet, have_all, have_each};
 use super::need::{Check, Keys, Need};
 use super::{
-    ADMIN, Access, AccessToken, Caller, KeyGrant, NODE, ROOT, Rights, Role, User, has_limited_share,
+    ADMIN, Access, AccessToken, Caller, KeyGrant, MONITOR, NODE, ROOT, Rights, Role, User,
+    has_limited_share,
 };
 use crate::api::{KeyRange, LeaseId, RequestError};
 use crate::hash::{ItemHash, Kind};
@@ -124,6 +125,8 @@ pub struct Rules {
     roots: HashSet<Bytes>,
     /// Whether an admin has set limits on data.
     limits_data: bool,
+    /// The user who can write, if there is only one besides [`ADMIN`].
+    only_writer: Option<String>,
     // The rest is not part of the replicated state.
     /// When this node began to count refused requests, in milliseconds.
     since_ms: u64,
@@ -150,6 +153,7 @@ impl Rules {
         let of_users = access.users.values().map(|user| user.data_percent);
         let of_roles = access.roles.values().map(|role| role.data_percent);
         let limits_data = of_users.chain(of_roles).any(|percent| percent.is_some());
+        let only_writer = only_writer(&access);
         let encoded = access.encode();
         Self {
             version,
@@ -162,6 +166,7 @@ impl Rules {
             users,
             roots,
             limits_data,
+            only_writer,
             since_ms: now_ms,
             now_ms: AtomicU64::new(now_ms),
             refused: Mutex::default(),
@@ -246,13 +251,10 @@ impl Rules {
         self.limits_data
     }
 
-    /// Whether a user must leave space for others. An admin need not, nor the only user.
+    /// Whether a user must leave space for others. An admin need not, nor the only writer.
     pub(crate) fn shares_data(&self, user: &[u8]) -> bool {
-        let mut defined = self.access.users.keys().filter(|name| *name != ADMIN);
-        let is_only_user =
-            defined.next().is_some_and(|name| name.as_bytes() == user) && defined.next().is_none();
-
-        has_limited_share(user) && !self.is_admin(user) && !is_only_user
+        let is_only_writer = self.only_writer.as_deref().map(str::as_bytes) == Some(user);
+        has_limited_share(user) && !self.is_admin(user) && !is_only_writer
     }
 
     /// The limit that an admin has set on the data of a user, in percent of `--state-max`.
@@ -482,6 +484,22 @@ fn granted(access: &Access) -> HashMap<Bytes, Vec<Arc<Granted>>> {
     let node = (Bytes::from_static(NODE.as_bytes()), Vec::new());
     let users = access.users.iter().map(of_user);
     users.chain([node]).collect()
+}
+
+/// The defined user who can write, if there is only one besides [`ADMIN`].
+fn only_writer(access: &Access) -> Option<String> {
+    let can_write = |name: &str, user: &User| {
+        // While access is open, users write without a grant. `monitor` is not meant to.
+        let needs_no_grant = user.roles.contains(ROOT) || (!access.closed && name != MONITOR);
+        let roles = user.roles.iter().filter_map(|role| access.roles.get(role));
+        let mut grants = roles.flat_map(|role| &role.grants).chain(&user.grants);
+        needs_no_grant || grants.any(|grant| grant.rights.write())
+    };
+
+    let users = access.users.iter();
+    let mut writers = users.filter(|(name, user)| *name != ADMIN && can_write(name, user));
+    let (first, _) = writers.next()?;
+    writers.next().is_none().then(|| first.clone())
 }
 
 /// Copies the keys, so that they do not keep the whole request in memory.

@@ -190,10 +190,10 @@ pub enum RequestError {
     /// prefix. Another node may have room.
     #[error("there are too many watches; those of single keys and short prefixes need less room")]
     TooManyWatches,
-    /// The user has as much data as one user may have. Commands of this user that add data are
-    /// refused until keys are deleted. Not applied.
+    /// The user has as much data as one user may have, or the command would take it beyond both
+    /// its share and the limit for all. Not applied.
     #[error(
-        "user {user} has used up its share of the data with {}: delete keys, or ask an admin for more", bytes_text(*.bytes)
+        "user {user} has used up its share of the data, or would with this write (it has {}): delete keys, or ask an admin for more", bytes_text(*.bytes)
     )]
     ShareUsed {
         /// The name of the user.

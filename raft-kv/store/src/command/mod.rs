@@ -326,6 +326,26 @@ impl Operation {
         }
     }
 
+    /// The puts that the command would execute in this state. Empty if it would delete too, because
+    /// that may free the space for them.
+    pub(crate) fn puts_that_need_space(&self, store: &Store, fetch: Fetch<'_>) -> Vec<&Put> {
+        match self {
+            Self::Put(put, _) if self.check_conditions(store, fetch).is_none() => vec![put],
+            Self::Transaction(transaction) => {
+                let mut puts = Vec::new();
+                for step in transaction.chosen_steps(store, fetch) {
+                    match step {
+                        Step::Put(put) => puts.push(put),
+                        Step::Delete(_) => return Vec::new(),
+                        Step::Get(_) | Step::Transaction(_) => {}
+                    }
+                }
+                puts
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// Checks everything that does not depend on the state. Clients check it as well, because a
     /// node cannot even decode a command with far too many parts.
     pub fn validate(&self) -> Result<(), RequestError> {

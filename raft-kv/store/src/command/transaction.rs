@@ -158,6 +158,25 @@ impl Transaction {
         puts.collect()
     }
 
+    /// The steps that would be executed in this state, with those of nested transactions instead of
+    /// these. Empty if the conditions are refused.
+    pub(super) fn chosen_steps(&self, store: &Store, fetch: Fetch<'_>) -> Vec<&Step> {
+        let mut run = Run::new(store, &[], fetch);
+        match run.decide(store, self) {
+            Ok(()) => self.steps_after(&mut run.decisions),
+            Err(_) => Vec::new(),
+        }
+    }
+
+    fn steps_after(&self, decisions: &mut VecDeque<bool>) -> Vec<&Step> {
+        let succeeded = decisions.pop_front().unwrap_or_default();
+        let steps = self.branch(succeeded).iter().flat_map(|step| match step {
+            Step::Transaction(nested) => nested.steps_after(decisions),
+            step => vec![step],
+        });
+        steps.collect()
+    }
+
     /// The number of conditions and steps, including those of nested transactions.
     #[must_use]
     pub fn part_count(&self) -> usize {
