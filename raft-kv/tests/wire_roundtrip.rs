@@ -427,7 +427,6 @@ proptest! {
             initial_membership: membership,
             current,
             current_at: LogId::new(node, incarnation),
-            committed: true,
         });
         prop_assert_eq!(wire::decode_bootstrap(wire::encode_bootstrap(&formed)), Ok(formed));
     }

@@ -51,7 +51,7 @@ pub(crate) enum MemberCommand {
         /// Make it a standby, which replaces a dead voter automatically
         #[arg(long, conflicts_with = "voter")]
         standby: bool,
-        /// Replace a member that still answers, or reuse a removed id while a voter is down
+        /// Replace a member that still answers
         #[arg(long)]
         force: bool,
     },

@@ -120,7 +120,6 @@ fn introduction(of: &[MemberId]) -> BootstrapMessage {
         initial_membership: membership.clone(),
         current: membership,
         current_at: LogId::new(1, 1),
-        committed: true,
     })
 }
 

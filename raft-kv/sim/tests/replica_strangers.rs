@@ -4,6 +4,7 @@
 use crate::replica_harness::{ELECTION_TICKS, Tally, TestReplica, World, initial_members};
 use bytes::Bytes;
 use raft_core::*;
+use raft_kv::internals::config::tick_times;
 use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, Formed, Hello};
 use raft_kv::node::replica::{Action, FormedDisk, Origin, ReplicaConfig, Start};
@@ -184,7 +185,6 @@ fn announce(replica: &mut TestReplica, from: MemberId) {
         initial_membership: membership.clone(),
         current: membership,
         current_at: LogId::new(1 << 40, to.term.0),
-        committed: true,
     });
     let hello = BootstrapMessage::Hello(Hello {
         from,
@@ -259,26 +259,16 @@ fn strangers_prevent_no_election() {
     world.check();
 }
 
-/// It still takes the removed node for a member, until it has heard the leader.
+/// It still takes the removed node for a member, until it has caught up.
 #[test]
-fn a_node_that_was_away_ignores_a_removed_member_once_it_hears_the_leader() {
+fn a_node_that_was_away_ignores_a_removed_member_once_it_has_caught_up() {
     let mut world = without_node_4(true);
     let leader = world.leader().unwrap();
-    let (away, term) = (1 + leader % 3, world.replica(leader).view().term);
+    let away = 1 + leader % 3;
     world.start(away);
-    while !world.replica(away).view().hears_leader {
-        if !world.deliver_next() {
-            world.tick();
-        }
-    }
-    let raft = world.replica(away).raft().unwrap();
-    assert!(raft.may_know_as_member(NodeId(4)), "this tests nothing");
-    for _ in 0..LONG {
-        forge(world.replica_mut(away), stranger(4));
-        world.run(1);
-    }
-    assert_eq!(world.leader(), Some(leader));
-    assert_eq!(world.replica(leader).view().term, term);
+    assert!(world.replica(away).listens_to(NodeId(4)));
+
+    world.run(LONG);
     assert_ignores(world.replica_mut(away), stranger(4));
     world.check();
 }
@@ -299,18 +289,6 @@ fn add(world: &mut World, member: MemberId) {
     );
 }
 
-/// Real members connect to each other at once. Here, they do so only when they send a message.
-fn connect(world: &mut World, from: u64, to: u64) {
-    let replica = world.replica(from);
-    let connected = PeerEvent::NodeInfo {
-        from: replica.identity().member,
-        boot: replica.identity().boot,
-        release: replica.release().clone(),
-        address: None,
-    };
-    connected.pass_to(world.replica_mut(to));
-}
-
 fn lead(world: &mut World, node: u64) {
     let leader = world.leader().unwrap();
     if leader != node {
@@ -321,164 +299,106 @@ fn lead(world: &mut World, node: u64) {
     assert_eq!(world.leader(), Some(node));
 }
 
-/// While node 3 is away, node 4 takes the place of node 2. Node 1 leads. Returns the former node 2.
-fn replace_node_2() -> (World, MemberId) {
+fn remove(world: &mut World, node: u64) {
+    let member = world.replica(node).identity().member;
+    change(world, ChangeStep::Remove(member));
+    world.crash(node);
+}
+
+/// Node 3 knows that node 2 was removed, and then goes away. Node 2 returns and leads, and node 1
+/// is removed. So no running node can confirm to node 3 that node 2 has returned. `others` are
+/// further new members.
+fn with_node_2_added_again(others: &[u64]) -> World {
     let mut world = World::new(3);
     world.start_all();
     world.elect();
     world.run(LONG);
     lead(&mut world, 1);
-    world.crash(3);
-    let (new, removed) = (world.join(4), world.replica(2).identity().member);
-    add(&mut world, new);
-    change(&mut world, ChangeStep::Remove(removed));
-    world.crash(2);
-    (world, removed)
-}
 
-/// The removed member is heard first, and leads in ever later terms. Each of them would depose the
-/// real leader. Node 3 knows only one other member, so it needs the new one as its second witness.
-#[test]
-fn a_node_that_was_away_leaves_a_removed_member_that_it_heard_first() {
-    for commit in [Index::ZERO, Index(1 << 40)] {
-        let (mut world, removed) = replace_node_2();
-        world.start(3);
-        connect(&mut world, 4, 3);
-        let attack = |world: &mut World| {
-            for _ in 0..LONG {
-                let to = world.replica(3).status().unwrap();
-                let (member, boot) = (removed, Boot(9));
-                let id = RequestId { boot, number: 1 };
-                world.replica_mut(3).receive(Envelope {
-                    cluster: to.identity.cluster,
-                    from: Sender { member, boot },
-                    to: to.identity.member,
-                    term: to.term.next(),
-                    message: Message::HeartbeatRequest { id, commit },
-                });
-                world.run(1);
-            }
-        };
-        attack(&mut world);
-        let leader = world.leader().unwrap();
-        let term = world.replica(leader).view().term;
-        attack(&mut world);
-        assert_eq!(world.replica(leader).view().term, term);
-        assert_eq!(
-            world.replica(3).view().applied,
-            world.replica(leader).view().applied
-        );
-        assert_ignores(world.replica_mut(3), removed);
-        world.check();
-    }
-}
-
-/// The removed member says that the leader was removed. It is only one witness.
-#[test]
-fn one_witness_does_not_remove_the_leader() {
-    let (mut world, removed) = replace_node_2();
-    let forged = {
-        let mut other = World::new(3);
-        other.start_all();
-        other.elect();
-        other.run(LONG);
-        lead(&mut other, 2);
-        let leader = other.replica(1).identity().member;
-        change(&mut other, ChangeStep::Remove(leader));
-        other.replica(2).status().unwrap().membership
-    };
-    assert_eq!(forged.removed(), [NodeId(1)]);
-    world.start(3);
-    let formed = Formed {
-        cluster: world.replica(3).identity().cluster,
-        initial_membership: forged.clone(),
-        current: forged,
-        current_at: LogId::new(1 << 40, 1 << 40),
-        committed: true,
-    };
-    for _ in 0..LONG {
-        let message = BootstrapMessage::Formed(formed.clone());
-        world.replica_mut(3).receive_bootstrap(removed, message);
-        assert!(world.replica(3).listens_to(NodeId(1)));
-        world.run(1);
-    }
-    assert_eq!(
-        world.replica(3).view().applied,
-        world.replica(1).view().applied
-    );
-}
-
-/// Node 3 knows that node 2 was removed, and then goes away. Node 2 returns and leads, and all
-/// other members that node 3 knows are replaced.
-#[test]
-fn a_node_that_was_away_follows_a_leader_that_was_added_again() {
-    let (mut world, _) = replace_node_2();
-    world.start(3);
+    // Without a vote, so that the others can go on without it.
+    let third = world.replica(3).identity().member;
+    change(&mut world, ChangeStep::Role(third, MemberRole::Learner));
+    let second = world.replica(2).identity().member;
+    remove(&mut world, 2);
+    world.write(1, 5);
     world.run(LONG);
     world.crash(3);
-    world.wipe(2);
-    for node in [2, 5, 6] {
+
+    world.start(2);
+    add(&mut world, second);
+    for &node in others {
         let member = world.join(node);
         add(&mut world, member);
     }
     lead(&mut world, 2);
-    for node in [1, 4] {
-        let member = world.replica(node).identity().member;
-        change(&mut world, ChangeStep::Remove(member));
-        world.crash(node);
-    }
+    remove(&mut world, 1);
+    world
+}
+
+fn assert_node_3_catches_up(world: &mut World) {
     world.start(3);
-    connect(&mut world, 5, 3);
+    world.settle();
+    assert!(!world.replica(3).listens_to(NodeId(2)));
+
     world.run(LONG);
     assert_eq!(world.leader(), Some(2));
     assert_eq!(
         world.replica(3).view().applied,
         world.replica(2).view().applied
     );
+    world.check();
 }
 
-/// A node without a leader asks the members that a removed node names, but only real ones.
 #[test]
-fn a_removed_node_does_not_make_a_member_connect_to_invented_nodes() {
-    let mut world = without_node_4(false);
-    world.isolate(1);
-    let invented = Membership::of_voters([(stranger(9), Bytes::from("evil:1"))]).unwrap();
-    let formed = Formed {
-        cluster: world.replica(1).identity().cluster,
-        initial_membership: invented.clone(),
-        current: invented,
-        current_at: LogId::new(1 << 40, 1 << 40),
-        committed: true,
-    };
-    for _ in 0..LONG {
-        let message = BootstrapMessage::Formed(formed.clone());
-        world.replica_mut(1).receive_bootstrap(stranger(4), message);
-        world.run(1);
-        assert!(!world.knows(1, 9));
+fn a_node_that_was_away_follows_a_leader_that_was_added_again() {
+    for others in [&[][..], &[4, 5]] {
+        assert_node_3_catches_up(&mut with_node_2_added_again(others));
     }
 }
 
-/// Node 2 may have to be elected once more, to commit its own removal.
 #[test]
-fn witnesses_of_a_removal_count_only_when_it_is_committed() {
-    let (mut world, _) = replace_node_2();
-    let leader = world.replica(1).status().unwrap();
-    let witnesses = [1, 4].map(|node| world.replica(node).identity().member);
+fn a_damaged_node_follows_a_leader_that_was_added_again() {
+    let mut world = with_node_2_added_again(&[]);
     world.start(3);
-    for committed in [false, true] {
-        let formed = Formed {
-            cluster: leader.identity.cluster,
-            initial_membership: leader.membership.clone(),
-            current: leader.membership.clone(),
-            current_at: leader.membership_at,
-            committed,
-        };
-        for from in witnesses {
-            let message = BootstrapMessage::Formed(formed.clone());
-            world.replica_mut(3).receive_bootstrap(from, message);
-        }
-        assert_eq!(world.replica(3).listens_to(NodeId(2)), !committed);
-    }
+    let last = world.replica(3).status().unwrap().last;
+    world.crash(3);
+    let index = last.index.next();
+    world.claims.insert(3, LogId { index, ..last });
+
+    assert_node_3_catches_up(&mut world);
+    assert_eq!(world.replica(3).status().unwrap().claim, None);
+}
+
+/// Otherwise, the whole cluster would stay without a leader.
+#[test]
+fn a_node_that_was_away_votes_for_a_candidate_that_was_added_again() {
+    let mut world = World::new(4);
+    world.start_all();
+    world.elect();
+    world.run(LONG);
+    lead(&mut world, 1);
+    let second = world.replica(2).identity().member;
+    remove(&mut world, 2);
+    world.write(1, 5);
+    world.run(LONG);
+
+    // Node 3 misses that node 2 takes the place of node 4.
+    world.crash(3);
+    world.start(2);
+    add(&mut world, second);
+    remove(&mut world, 4);
+    world.write(1, 5);
+    world.run(LONG);
+
+    world.crash(1);
+    world.start(3);
+    world.run(2 * LONG);
+    let leader = world.leader().unwrap();
+    let before = world.acknowledged();
+    world.write(leader, 1);
+    world.run(LONG);
+    assert_eq!(world.acknowledged(), before + 1);
+    world.check();
 }
 
 #[test]
@@ -521,10 +441,9 @@ fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
             assert_eq!(matches!(action, Some(Action::Snapshot(_))), from == member);
         }
     }
-    // A node that has a leader vouches for the members instead, which may include one that was
-    // added again.
-    let (from, message) = (member, RepairMessage::Request(RepairRequest::Inventory));
-    PeerEvent::Repair { from, message }.pass_to(world.replica_mut(1));
-    let action = world.replica_mut(1).next_action();
-    assert!(matches!(action, Some(Action::SendBootstrap { to, .. }) if to == member.node));
+
+    // The removed node may have been added again, and be the only one that can help.
+    let long = 10 * damaged.election_timeout_ticks();
+    damaged.advance(tick_times(long.into()));
+    assert!(damaged.listens_to(NodeId(4)));
 }

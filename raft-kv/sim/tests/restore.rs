@@ -406,7 +406,6 @@ fn a_restored_node_reports_a_running_cluster_at_its_addresses() {
         initial_membership: old.clone(),
         current: old,
         current_at: LogId::new(1, 1),
-        committed: true,
     };
     let new = |restored| Bootstrap::new(member(1, 21), list.clone(), restored, 1).unwrap();
     let restored = new(Some(restored(1, 100))).on_formed(&formed).unwrap_err();

@@ -330,7 +330,7 @@
 //! | message | | |
 //! |---|---|---|
 //! | 1 | hello | packed: node `u64`, incarnation `u64`; list of first members (node `u64`, address); list of nodes that the sender has heard from (node `u64`, incarnation `u64`); at most 128 elements in total, addresses at most 1024 bytes |
-//! | 2 | formed | cluster 16; the entry of the current membership in the sender's log (index 8, term 8); it is committed 1: 0 or 1; length 4 and first membership; length 4 and current membership |
+//! | 2 | formed | cluster 16; the entry of the current membership in the sender's log (index 8, term 8); length 4 and first membership; length 4 and current membership |
 //! | 3 | hello of a restored node | the restored state: the backup's file and the file of the restored state, each as last entry (index 8, term 8), length 8, checksum 4; then as message 1 |
 //!
 //! The restored state is the state that a restored cluster starts with. Nodes bootstrap a cluster

@@ -214,7 +214,6 @@ pub(super) fn stored() -> Vec<Sample> {
         initial_membership: membership(),
         current: Membership::of_voters([(member(1, 0x11), "a:1".into())]).expect("one voter"),
         current_at: LogId::new(9, 7),
-        committed: true,
     });
     let metadata = |voted_for| {
         Value::Metadata(Metadata {
@@ -241,7 +240,7 @@ pub(super) fn stored() -> Vec<Sample> {
         (
             "formed",
             Value::Bootstrap(formed),
-            "01 02 0000 636c75737465722d6964656e74697479 0900000000000000 0700000000000000 01 1f000000 \
+            "01 02 0000 636c75737465722d6964656e74697479 0900000000000000 0700000000000000 1f000000 \
                 01 03 0111 03613a31 0000 0222 03623a32 0000 0333 00 0000 \
                 02 01 02 01 01 00 00 00 \
                 10000000 01 01 0111 03613a31 0000 01 01 00 00 00 00",

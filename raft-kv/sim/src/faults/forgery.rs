@@ -23,22 +23,20 @@ impl<A: App> World<A> {
         let (to, Some(raft)) = (replica.identity(), replica.raft()) else {
             return Ok(());
         };
-        // A node that is no member may be added by anyone.
-        if raft.status().member_role.is_none() {
+        // A node that is no member may be added by anyone, and one without a leader may have to
+        // follow anyone.
+        if raft.status().member_role.is_none() || raft.leader().is_none() {
             return Ok(());
         }
         // It may have been added again. Then another member has told this node about it.
         let is_member = |node: NodeId| {
             let mut memberships = self.checks.possible_memberships();
-            raft.may_know_as_member(node) || memberships.any(|all| all.member(node).is_some())
+            raft.may_know_as_member(node)
+                || raft.leader() == Some(node)
+                || memberships.any(|all| all.member(node).is_some())
         };
         let removed = raft.membership().removed().last().copied();
-        let from = match removed.filter(|node| !is_member(*node)) {
-            Some(removed) => removed,
-            // Without a leader, the node may be the only one that can lead.
-            None if raft.leader().is_some() => UNKNOWN,
-            None => return Ok(()),
-        };
+        let from = removed.filter(|node| !is_member(*node)).unwrap_or(UNKNOWN);
         let state = |raft: &Raft| {
             let role = raft.status().member_role;
             (raft.term(), raft.leader(), raft.last(), raft.commit(), role)

@@ -104,9 +104,6 @@ impl<A: App> World<A> {
             MemberRole::Promotable
         };
         let Some(known) = now.member(node) else {
-            if self.takes_all_for_removed(picked, now) {
-                return None;
-            }
             return Some((format!("add {here}"), MembershipChange::of(add(role))));
         };
         let member = MemberId {
@@ -137,17 +134,6 @@ impl<A: App> World<A> {
             )),
             _ => None,
         }
-    }
-
-    /// Returns whether the old log of a node says that all voters were removed. They were added
-    /// again since, but no other member can confirm that. So the node needs an empty directory.
-    pub(super) fn takes_all_for_removed(&self, host: usize, now: &Membership) -> bool {
-        let process = self.hosts[host].process.as_ref();
-        let raft = process.and_then(|process| process.replica.raft());
-        raft.is_some_and(|raft| {
-            let removed = raft.membership().removed();
-            now.voters().iter().all(|voter| removed.contains(voter))
-        })
     }
 
     /// Returns whether the remaining voters have a majority with data.

@@ -76,9 +76,9 @@ impl<A: App> World<A> {
         if standbys(now).next().is_some() {
             return true;
         }
-        let running = (0..self.hosts.len()).filter_map(|it| Some(replica(it)?.identity().member));
-        let mut candidates = running.filter(|it| !self.takes_all_for_removed(host_of(*it), now));
-        let Some(member) = candidates.find(|it| !now.is_voter(*it)) else {
+        let mut running =
+            (0..self.hosts.len()).filter_map(|it| Some(replica(it)?.identity().member));
+        let Some(member) = running.find(|it| !now.is_voter(*it)) else {
             return false;
         };
         let known = now.member(member.node);

@@ -18,7 +18,6 @@ use raft_core::{
 use raft_kv::convert;
 use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, NodeAddresses};
-use raft_kv::node::replica::repair::RepairJob;
 use raft_kv::node::replica::{
     Action, Fatal, Freshness, Notice, Origin, ReadRequest, Replica, ReplicaConfig, SnapshotAction,
     Start, WorkerJob, WriteFailure,
@@ -549,10 +548,11 @@ impl World {
                     live.replica.fetched(job.id, entries);
                 }
                 Action::Peers(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
+                // A damaged node finds no copies here, so only a leader can repair it.
                 Action::Members(_)
-                | Action::Snapshot(SnapshotAction::Do(WorkerJob::Repair(
-                    RepairJob::RecordMembers { .. },
-                ))) => {}
+                | Action::Snapshot(
+                    SnapshotAction::Do(WorkerJob::Repair(_)) | SnapshotAction::SendRepair { .. },
+                ) => {}
                 Action::Notice(notice) => self.notices.push((node, notice)),
                 Action::Written { waiter, at, .. } => self.answer(waiter, Answer::Written(at)),
                 Action::WriteFailed { waiter, why } => {

@@ -35,8 +35,6 @@ pub(super) struct LearnedAddresses {
     pub(super) addresses: NodeAddresses,
     /// The log position of the membership that they come from.
     pub(super) at: LogId,
-    /// The node that announced it.
-    pub(super) by: Option<NodeId>,
     /// How long they are used.
     for_ticks: u32,
 }
@@ -69,15 +67,13 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let core = &self.config.core;
         match self.raft()? {
             raft if raft.role() == RoleName::Leader => Some(core.heartbeat_ticks),
-            raft if raft.leader().is_none() || self.has_doubts() => {
-                Some(core.election_timeout_ticks)
-            }
+            raft if raft.leader().is_none() => Some(core.election_timeout_ticks),
             _ => None,
         }
     }
 
     /// Announces the membership if it is time: a leader to silent members, and a member without a
-    /// leader, or with doubts about a member, to all others.
+    /// leader to all others.
     pub(super) fn announce_membership(&mut self) {
         let Some(every) = self.announcement_interval() else {
             return;
@@ -101,8 +97,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if status.member_role.is_none() {
             return;
         }
-        // Witnesses may have to be connected first.
-        self.refresh_addresses();
         let me = self.identity.member.node;
         let others = self.addresses.keys().copied().filter(|node| *node != me);
         let others: Vec<NodeId> = others.collect();
@@ -113,7 +107,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let Some(status) = self.status() else { return };
         let membership = &status.membership;
         let is_silent = |peer: &&PeerStatus| {
-            // A node that was away may not know all members, and listen to one that was removed.
+            // A node that was away may not know all members.
             peer.match_index < status.membership_at.index
                 || peer
                     .silent_ticks
@@ -138,7 +132,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 initial_membership: initial_membership.clone(),
                 current: status.membership.clone(),
                 current_at: status.membership_at,
-                committed: status.membership_committed,
             });
             self.actions
                 .push_back(Action::SendBootstrap { to, message });
@@ -147,7 +140,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     /// Another node has announced the membership to this node.
     pub(super) fn on_membership_announced(&mut self, from: MemberId, formed: &Formed) {
-        self.note_statement(from.node, formed);
         if !self.listens_to(from.node) {
             return;
         }
@@ -192,7 +184,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     fn learn_addresses(&mut self, from: MemberId, formed: &Formed) {
         let announced = addresses(&formed.current);
-        let was_removed = self.lost_removal(from.node).is_some();
         let learned = &mut self.learned_addresses;
         match &self.phase {
             Phase::Formed(member) if member.core.leader() != Some(from.node) => {
@@ -203,18 +194,17 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 }
                 // Of several memberships, the latest one has the addresses of the nodes that moved.
                 let status = member.core.status();
-                let is_later = formed.current_at > status.membership_at
-                    && formed.current_at >= learned.at
-                    // A node that was added again counts only while another one vouches for it.
-                    && !status.membership.removed().contains(&from.node)
-                    && !was_removed;
+                let is_later =
+                    formed.current_at > status.membership_at && formed.current_at >= learned.at;
                 if is_later {
-                    (learned.at, learned.by) = (formed.current_at, Some(from.node));
+                    learned.at = formed.current_at;
                 }
-                // An older membership may have members that were removed since.
+
+                // An older membership may have members that were removed since. The sender needs
+                // an answer in any case.
                 let is_known = |node| {
                     status.membership.member(node).is_some()
-                        || status.membership.removed().contains(&node)
+                        || (node != from.node && status.membership.removed().contains(&node))
                         || learned.addresses.contains_key(&node)
                 };
                 let news = announced
@@ -224,7 +214,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 learned.addresses.extend(news);
             }
             _ => {
-                (learned.at, learned.by) = (formed.current_at, Some(from.node));
+                learned.at = formed.current_at;
                 learned.addresses = announced;
             }
         }
@@ -282,9 +272,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return;
         }
         all.extend(self.learned_addresses.addresses.clone());
-        for (node, address) in self.witness_addresses() {
-            all.entry(node).or_insert(address);
-        }
         let until = self.former_until();
         let before: Vec<NodeId> = self.former_members.keys().copied().collect();
         let left = self.addresses.iter();

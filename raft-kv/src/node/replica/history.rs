@@ -83,7 +83,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     pub(super) fn receive_history(&mut self, from: MemberId, message: HistoryMessage) {
         // A removed node must not read the data, or supply any.
         let is_member = |raft: &Raft| raft.membership().contains(from);
-        if self.raft().is_some_and(is_member) && !self.ignores(from.node) {
+        if self.raft().is_some_and(is_member) && self.listens_to(from.node) {
             self.history.on_message(from.node, message);
         }
     }

@@ -35,7 +35,6 @@ mod start;
 mod strangers;
 mod time;
 mod upgrade;
-mod witnesses;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -71,9 +70,7 @@ use repair::Repair;
 use shutdown::Shutdown;
 use snapshots::Snapshots;
 use standby::Observations;
-use strangers::CatchingUp;
 use upgrade::Upgrade;
-use witnesses::Statement;
 use writes::Writes;
 
 /// How far the node is on its way into a cluster.
@@ -139,11 +136,6 @@ where
     former_members: BTreeMap<NodeId, FormerMember>,
     /// For how many ticks this node has known no leader.
     leaderless_ticks: u32,
-    catching_up: Option<CatchingUp>,
-    /// The newest announcement of each node that is ahead of this node's log.
-    statements: BTreeMap<NodeId, Statement>,
-    /// The nodes that have connected to this one most recently.
-    visitors: VecDeque<NodeId>,
     announce_in_ticks: u32,
     /// Nodes that answer at another address than the one in the membership.
     moved: NodeAddresses,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_core::RoleName;
+use raft_core::{Raft, RoleName};
 
 use super::{Action, NotDone, Phase, Replica};
 use crate::node::ReplicaState;
@@ -64,7 +64,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.announce_in_ticks = self.announce_in_ticks.saturating_sub(elapsed_ticks);
         self.tick_leaderless(elapsed_ticks);
         self.expire_learned_addresses(elapsed_ticks);
-        self.expire_statements(elapsed_ticks);
         self.forget_former_members();
         self.upgrade.tick(elapsed_ticks);
         self.tick_standbys(elapsed_ticks);
@@ -78,6 +77,19 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 why: NotDone::Failed,
             });
         }
+    }
+
+    fn tick_leaderless(&mut self, elapsed_ticks: u32) {
+        self.leaderless_ticks = match self.raft().and_then(Raft::leader) {
+            Some(_) => 0,
+            None => self.leaderless_ticks.saturating_add(elapsed_ticks),
+        };
+    }
+
+    /// Whether this node has known no leader for this number of election timeouts.
+    pub(super) fn is_leaderless_for(&self, timeouts: u32) -> bool {
+        let patience = timeouts.saturating_mul(self.config.core.election_timeout_ticks);
+        self.leaderless_ticks >= patience && self.raft().and_then(Raft::leader).is_none()
     }
 
     /// Passes the time to the state machine, and proposes the commands that it returns.

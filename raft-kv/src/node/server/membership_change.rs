@@ -86,9 +86,6 @@ impl MemberCommand {
                 role,
                 force,
             } => {
-                if !force {
-                    check_return(now, node.member.node, answers)?;
-                }
                 let keeps = |node| !force && answers(node);
                 add(now, node.member, address, *role, keeps)
             }
@@ -255,22 +252,6 @@ fn add_unstarted(
         incarnation: UNSTARTED,
     };
     add(now, member, address, role, |_| false)
-}
-
-/// Refuses to add a removed node again while a voter is away. That voter may only know of the
-/// removal. It would then refuse its vote until another member tells it that the node has returned.
-fn check_return(
-    now: &Membership,
-    node: NodeId,
-    answers: impl Fn(NodeId) -> bool,
-) -> Result<(), NotDone> {
-    let silent = now.voters().iter().find(|voter| !answers(**voter));
-    match silent.filter(|_| now.removed().contains(&node)) {
-        Some(voter) => Err(NotDone::NotNow(format!(
-            "node {node} was removed before, and voter {voter}, which does not answer, may know only that; give the new node another id, or use --force"
-        ))),
-        None => Ok(()),
-    }
 }
 
 fn promote(now: &Membership, id: u64) -> Planned {
@@ -558,25 +539,6 @@ mod tests {
             add(&now, id(4, 4), "h:1", Voter, answers),
             Ok(Some(_))
         ));
-    }
-
-    /// The silent voter may have missed it, and would ignore the node.
-    #[test]
-    fn a_removed_node_returns_only_if_all_voters_answer() {
-        let now = Membership::from_parts(MembershipParts {
-            members: [1, 2, 3]
-                .map(|n| (NodeId(n), Member::new(Incarnation(n), HERE.into())))
-                .into(),
-            voters: vec![NodeId(1), NodeId(2)],
-            removed: vec![NodeId(4)],
-            ..MembershipParts::default()
-        })
-        .unwrap();
-        let silent = |silent: u64| move |node: NodeId| node.0 != silent;
-        let refused = check_return(&now, NodeId(4), silent(2));
-        assert!(matches!(refused, Err(NotDone::NotNow(why)) if why.contains("another id")));
-        assert_eq!(check_return(&now, NodeId(4), silent(3)), Ok(()));
-        assert_eq!(check_return(&now, NodeId(5), silent(2)), Ok(()));
     }
 
     #[test]

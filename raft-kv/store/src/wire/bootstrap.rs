@@ -84,7 +84,6 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
             out.put_slice(&[FORMED, 0, 0]);
             out.put_slice(&formed.cluster.0);
             put_log_id(&mut out, formed.current_at);
-            out.put_u8(u8::from(formed.committed));
             put_membership(&mut out, &formed.initial_membership);
             put_membership(&mut out, &formed.current);
         }
@@ -110,7 +109,6 @@ pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
             let formed = Formed {
                 cluster: ClusterId(reader.cluster()?),
                 current_at: read_log_id(&mut reader)?,
-                committed: reader.bool()?,
                 initial_membership: read_membership(&mut reader)?,
                 current: read_membership(&mut reader)?,
             };

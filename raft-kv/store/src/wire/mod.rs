@@ -180,8 +180,6 @@ pub struct Formed {
     /// The log entry of the current membership. Of two memberships, the later one has the newer
     /// addresses.
     pub current_at: LogId,
-    /// Whether the sender knows that this entry is committed.
-    pub committed: bool,
 }
 
 /// The identity of a snapshot file. Files with equal identities have equal content, on every node.

@@ -144,7 +144,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         members
             .map(|(member, _)| member)
             .filter(|member| *member != self.identity.member)
-            .filter(|member| !self.is_witnessed_as_removed(member.node))
     }
 
     /// The nodes to ask.
@@ -170,11 +169,9 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let Some(raft) = self.raft() else { return };
         let last = (raft.last(), raft.status().durable);
         let is_for_items = matches!(request, RepairRequest::Items(_));
-        // The leader sends entries and snapshots, which disturbs the clients less. But the damaged
-        // node may take it for a removed member, until another member vouches for it.
+        // The leader sends entries and snapshots, which disturbs the clients less.
         if raft.leader().is_some() && !is_for_items {
-            let status = raft.status();
-            return self.announce_to(&status, std::iter::once(to));
+            return;
         }
         if !self.repair.responding.insert(to) {
             return;

@@ -44,7 +44,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Passes a message about a snapshot's file. `from` is the node that the handshake of the
     /// connection named.
     pub fn receive_transfer(&mut self, from: MemberId, message: Transfer) {
-        if self.ignores(from.node) {
+        if !self.listens_to(from.node) {
             return;
         }
         let Some(core) = self.raft_mut() else { return };
