@@ -416,6 +416,26 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
     open
 }
 
+/// If there were users, it could have missed that one was removed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
+    let mut nodes = Nodes::start(|config| config).await;
+    let certificate = nodes.ca.user("web");
+    let client = nodes.client(Some(certificate.clone()));
+    soon(client.put("a", "1")).await.unwrap();
+    // This write records that the first one is committed.
+    soon(client.put("b", "2")).await.unwrap();
+    let alone = soon(client.leader()).await.unwrap().node;
+    for id in 1..=3 {
+        nodes.stop(id).await;
+    }
+
+    nodes.again(alone, nodes.config(alone)).await;
+    let client = nodes.client(Some(certificate));
+    let found = soon(client.get("a").stale()).await.unwrap();
+    assert_eq!(found.kv.unwrap().value, "1");
+}
+
 /// The key of a removed node may be in the wrong hands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_no_member_keeps_no_member_out() {

@@ -24,6 +24,7 @@ mod replica_bootstrap;
 mod replica_crash;
 mod replica_damage;
 mod replica_membership;
+mod replica_readability;
 mod replica_requests;
 mod replica_standby;
 mod replica_strangers;

@@ -249,13 +249,18 @@ fn a_node_that_has_lost_its_state_answers_no_stale_read_until_a_snapshot_is_rest
     node.read_stale();
     node.run(3 * ELECTION_TICKS);
     assert_eq!(node.reads, [false, false]);
+
     // Now the log has recorded the snapshot.
+    let commit = RECEIVED.index;
+    node.receive(|id| Message::HeartbeatRequest { id, commit });
     node.read_stale();
     node.run(1);
-    assert_eq!(node.reads, [false, false]);
+    assert_eq!(node.reads, [false, false, false]);
+
     drop(node.replica.snapshot_restored(RECEIVED, state()));
+    node.read_stale();
     node.run(1);
-    assert_eq!(node.reads, [false, false, true]);
+    assert_eq!(node.reads, [false, false, false, true]);
 }
 
 /// Clients cannot renew their leases during this time.

@@ -120,6 +120,9 @@ statuses! {
     NO_LEADER = Unavailable "etcdserver: no leader";
     TIMED_OUT = Unavailable "etcdserver: request timed out";
     STOPPING = Unavailable "etcdserver: server stopped";
+    CATCHING_UP = Unavailable "etcdserver: this node has not caught up yet; try again soon";
+    REMOVED = Unavailable "etcdserver: this node was removed from the cluster; use another endpoint";
+    NO_CONNECTION = Unavailable "there is no connection available";
     COMPACTED_MEANWHILE = Unavailable "etcdserver: the history was compacted during the read; try again";
     USER_EMPTY = InvalidArgument "etcdserver: user name is empty";
     AUTH_FAILED = InvalidArgument "etcdserver: authentication failed, invalid user ID or password";

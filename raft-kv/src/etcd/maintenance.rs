@@ -64,6 +64,7 @@ pub(super) async fn status_when(
 }
 
 pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
+    call.until_readable().await?;
     let (header, status) = own_status(&call.client).await?;
     let leader = status.leader.as_ref().map_or(0, |leader| leader.node);
     let no_leader = (leader == 0).then(|| NO_LEADER.text.into_owned());
@@ -148,6 +149,7 @@ pub(super) async fn hash_keys(
     call: Call,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
+    call.until_readable().await?;
     let call = call.unhurried();
     let all = Query {
         revision: at_least_0(request.revision),

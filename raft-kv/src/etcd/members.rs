@@ -22,6 +22,8 @@ pub(super) async fn list(
     call: Call,
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Status> {
+    call.until_readable().await?;
+
     // A membership that was in force before the call must be in the answer, so this node has to
     // apply its entry first.
     let applied_min = match request.linearizable {

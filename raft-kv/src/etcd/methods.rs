@@ -3,12 +3,13 @@
 use tokio::time::sleep;
 
 use super::body::{Messages, Requests};
-use super::error::{self, NO_LEADER, Status};
+use super::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
 use super::proto::etcdserverpb::{MemberListRequest, RangeRequest, TxnRequest};
 use super::{
     Call, LOOK_EVERY, Queue, WITHOUT_LEADER_MAX, keys, lease, login, maintenance, members, one,
     queued, range, recipes, stream, transaction, users, watch,
 };
+use crate::api::Readability;
 
 /// Calls the function for a method.
 pub(super) async fn dispatch(
@@ -16,6 +17,15 @@ pub(super) async fn dispatch(
     method: &str,
     requests: Requests,
 ) -> Result<Messages, Status> {
+    // A removed member of etcd exits, and its clients use the others.
+    if call.readability() == Readability::Removed {
+        return Err(match method.strip_prefix("etcdserverpb.KV/") {
+            // etcd's client for Go repeats a write only after exactly this text.
+            Some("Put" | "DeleteRange" | "Txn" | "Compact") => NO_CONNECTION,
+            _ => REMOVED,
+        });
+    }
+
     while call.needs_leader && !call.front_end.knows_leader().await {
         // After a restart, clients may connect before the leader does. A refusal would end their
         // watches for good.

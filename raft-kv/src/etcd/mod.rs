@@ -46,11 +46,13 @@ use raft_net_tcp::Security;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::api::{Header, KeyRange, Query, Revision};
+use crate::api::{Header, KeyRange, Query, Readability, Revision};
 use crate::client::Client;
 use crate::client::raw::{NO_KEYS, read};
 use body::{Encoded, Format, Messages, Requests, ResponseCapacity, encode, encode_later};
-use error::{INVALID_TOKEN, NO_LEADER, STOPPING, Status, TOO_MANY_REQUESTS, USER_EMPTY};
+use error::{
+    CATCHING_UP, INVALID_TOKEN, NO_LEADER, REMOVED, STOPPING, Status, TOO_MANY_REQUESTS, USER_EMPTY,
+};
 use login::{Agent, Clients};
 use proto::etcdserverpb::ResponseHeader;
 
@@ -137,6 +139,7 @@ pub(crate) struct FrontEnd {
     /// How often a watch without events reports its progress, if its client wants that.
     progress_interval: Duration,
     started: Instant,
+    readability: tokio::sync::watch::Receiver<Readability>,
     /// Whether this node knew a leader, and when.
     leader_known: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
@@ -252,6 +255,7 @@ impl FrontEnd {
         defragment: Defragment,
         groups: Arc<Groups>,
         progress_interval: Duration,
+        readability: tokio::sync::watch::Receiver<Readability>,
     ) -> Option<Self> {
         Some(Self {
             clients: Clients::new(login)?,
@@ -270,6 +274,7 @@ impl FrontEnd {
             groups,
             progress_interval,
             started: Instant::now(),
+            readability,
             leader_known: tokio::sync::Mutex::new(None),
         })
     }
@@ -504,6 +509,31 @@ impl Call {
         self.front_end.large_reads.acquire().await.ok()
     }
 
+    /// Whether this node shows its own state.
+    fn readability(&self) -> Readability {
+        *self.front_end.readability.borrow()
+    }
+
+    /// Waits until this node shows its own state. etcd's clients expect no refusal after a start,
+    /// because etcd accepts no connections until then.
+    async fn until_readable(&self) -> Result<(), Status> {
+        let mut readability = self.front_end.readability.clone();
+        let decided = readability.wait_for(|now| *now != Readability::CatchingUp);
+        let decided = timeout_at(self.ends, decided).await;
+        match decided.map_err(|_| CATCHING_UP)?.as_deref() {
+            Ok(Readability::Removed) => Err(REMOVED),
+            Ok(_) => Ok(()),
+            Err(_) => Err(STOPPING),
+        }
+    }
+
+    /// Waits until this node knows that it was removed. False if the node has stopped instead.
+    async fn is_removed_later(&self) -> bool {
+        let mut readability = self.front_end.readability.clone();
+        let removed = readability.wait_for(|now| *now == Readability::Removed);
+        removed.await.is_ok()
+    }
+
     /// Waits until a caller who asked for a leader has been without one for some time.
     async fn leader_lost(&self) {
         if !self.needs_leader {
@@ -648,6 +678,7 @@ where
             // The client has left.
             () = replies.closed() => return,
             _ = closing.changed() => Err(STOPPING),
+            true = call.is_removed_later() => Err(REMOVED),
             () = call.leader_lost() => Err(NO_LEADER),
             () = call.token_ended() => Err(INVALID_TOKEN),
         };

@@ -22,8 +22,8 @@ use super::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use super::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use super::{Call, Replies, spawn_stream};
 use crate::api::{
-    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, RequestError, RevisionError,
-    SortBy, VALUE_BYTES_MAX,
+    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Readability, RequestError,
+    RevisionError, SortBy, VALUE_BYTES_MAX,
 };
 use crate::client::ReadError;
 use crate::client::raw::{Readable, read, read_first};
@@ -72,6 +72,15 @@ impl Source {
             Self::ThisNode => return read_first(&call.client, query, true).await,
             Self::Stale => {}
         }
+
+        // Another follower may be behind what this node had shown before its start.
+        if call.readability() != Readability::Readable {
+            tokio::select! {
+                answered = read(&call.client, query.clone(), false) => return answered,
+                Ok(()) = call.until_readable() => {}
+            }
+        }
+
         // The leader may have answered a write that this node applies a moment later. The client
         // expects to read it.
         let soon = call.client.until(call.ends.min(Instant::now() + APPLY_MAX));

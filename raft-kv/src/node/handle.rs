@@ -28,7 +28,7 @@ use super::server::{ClientRead, Service};
 use super::status::ClusterView;
 use super::{Exit, NodeConfig, NodeMachine, SessionSettings, Sessions, StartError, StateMachine};
 use crate::access::ADMIN;
-use crate::api::{Admin, AdminReply, Custom, MemberStatus, NodeStatus, RequestError};
+use crate::api::{Admin, AdminReply, Custom, MemberStatus, NodeStatus, Readability, RequestError};
 use crate::client::backup_file::{BackupWriter, Summary};
 use crate::client::{AdminError, Client, Comparison, Options, Overview, WriteError, WriteRefusal};
 use crate::store::{AppliedCommand, Settings, Store};
@@ -65,6 +65,7 @@ struct Shared {
     local_addr: SocketAddr,
     security: Arc<NodeSecurity>,
     view: watch::Receiver<ClusterView>,
+    readability: watch::Receiver<Readability>,
     /// None while the node runs.
     exit: watch::Receiver<Option<Exit>>,
     /// A client of the cluster that this node belongs to.
@@ -141,6 +142,7 @@ impl Node {
                 local_addr,
                 security: clients.security,
                 view: clients.view,
+                readability: clients.readability,
                 exit: exit_seen,
                 client,
             }),
@@ -288,7 +290,8 @@ impl<M: StateMachine> NodeHandle<M> {
     }
 
     /// Reads the state that this node has now. It may lack the newest commands. This asks no other
-    /// node, so it also works without a leader.
+    /// node, so it also works without a leader. After a start, it waits until the node has applied
+    /// its log, and has caught up with the leader if there is one. It fails on a removed node.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -318,8 +321,12 @@ impl<M: StateMachine> NodeHandle<M> {
         T: Send + 'static,
         F: FnOnce(&M) -> T + Send + 'static,
     {
+        let readability = self.node.readability.clone();
         let inspect = |machine: &NodeMachine| {
-            let changes = Changes(Some(machine.follow()));
+            let changes = Changes {
+                commands: Some(machine.follow()),
+                readability,
+            };
             (inspect(state_of(machine)), changes)
         };
         self.read_with(Freshness::LinearizableHere, inspect).await
@@ -396,16 +403,26 @@ fn state_of<M: StateMachine>(machine: &NodeMachine) -> &M {
 
 /// The commands that a node applies after a read, see [`NodeHandle::follow`].
 #[derive(Debug)]
-pub struct Changes(Option<broadcast::Receiver<AppliedCommand>>);
+pub struct Changes {
+    /// None after the end.
+    commands: Option<broadcast::Receiver<AppliedCommand>>,
+    readability: watch::Receiver<Readability>,
+}
 
 impl Changes {
     /// Waits for the next command. Returns none if there may be a gap: the caller took too long for
-    /// the last 256 commands, a snapshot has replaced the state, or the node has stopped. Then call
-    /// [`NodeHandle::follow`] again.
+    /// the last 256 commands, a snapshot has replaced the state, or the node has stopped or was
+    /// removed. Then call [`NodeHandle::follow`] again.
     pub async fn next(&mut self) -> Option<AppliedCommand> {
-        let change = self.0.as_mut()?.recv().await.ok();
+        let commands = self.commands.as_mut()?;
+        let change = tokio::select! {
+            biased;
+            change = commands.recv() => change.ok(),
+            Ok(_) = self.readability.wait_for(|now| *now == Readability::Removed) => None,
+        };
+
         if change.is_none() {
-            self.0 = None;
+            self.commands = None;
         }
         change
     }

@@ -28,6 +28,7 @@ use super::history::{Archive, HistoryConfig};
 #[cfg(feature = "http")]
 use super::http::{self, Members, Site};
 use super::inbox::{Inbox, LocalEvent, inbox};
+use super::marker_file::MarkerFile;
 use super::monitoring::Liveness;
 use super::network::network_with;
 use super::node_loop::{NodeLoop, Parts};
@@ -44,6 +45,9 @@ use super::{Exit, NodeMachine, random};
 
 /// Limit on the HTTP connections that wait to be served.
 const HTTP_WAITING_MAX: usize = 16;
+
+/// The file in the data directory that exists while the node knows that it was removed.
+const REMOVED_FILE: &str = "removed";
 
 /// Limit on the connections that wait in the kernel.
 const BACKLOG: u32 = 1024;
@@ -117,6 +121,7 @@ pub(crate) async fn launch(
     let peers = peers(&config, replica.identity(), dialer);
     let port = Port::open(listener, http_ended, handshakes, security, &inbox, &service);
     let parts = Parts {
+        removed: recall_removal(&config, &mut replica),
         replica,
         arrivals,
         service,
@@ -144,6 +149,18 @@ pub(crate) async fn launch(
         clients,
         exit: tokio::spawn(NodeLoop::new(parts).run()),
     })
+}
+
+/// Tells the replica if it knew of its removal before this start. Returns the file that says so.
+fn recall_removal(
+    config: &NodeConfig,
+    replica: &mut Replica<NodeMachine, ClientWrite, ClientRead>,
+) -> Arc<MarkerFile> {
+    let removed = MarkerFile::open(&config.data_dir, REMOVED_FILE);
+    if removed.is_set() {
+        replica.note_removal();
+    }
+    removed
 }
 
 fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig {
@@ -357,7 +374,7 @@ fn etcd(config: &NodeConfig, dialer: &Dialer, clients: &LocalClients) -> http::E
         security,
         Arc::new(clients.connector()),
         clients.password_salts(),
-        super::network::client_connections_max(config),
+        clients.readability.clone(),
     )
 }
 

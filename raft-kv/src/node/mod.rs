@@ -4,7 +4,8 @@
 //!
 //! 1. The files of the store: `history` (old revisions) and `data` (the keys of a large store),
 //!    which consist of `blocks`. The `members_file`. Settings: `config`, `network`.
-//!    `replica_state` gives access to the store, and `watched_files` to the disk.
+//!    `replica_state` gives access to the store, and `watched_files` to the disk. A `marker_file`
+//!    keeps one fact for the next start.
 //! 2. Decisions, without a clock, a file or a socket: `unstarted` (members before their nodes run),
 //!    [`bootstrap`] (the first membership) and [`replica`] (the core, the state machine, and the
 //!    clients that wait).
@@ -39,6 +40,7 @@ pub mod history;
 mod http;
 pub(crate) mod inbox;
 mod launch;
+mod marker_file;
 mod members_file;
 mod monitoring;
 pub(crate) mod network;

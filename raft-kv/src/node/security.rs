@@ -1,14 +1,12 @@
 //! How a node secures its connections: with the certificates in a directory, or not at all.
 
 use std::fmt;
-use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raft_core::{MemberId, Membership};
-use raft_log::{FileHandle, Files as _};
 use raft_net_tcp::{OnlyTls, Plain, Security, Transport};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -16,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 use super::config::{NodeConfig, NodeConfigError};
+use super::marker_file::MarkerFile;
 use super::watched_files::WatchedFiles;
 use crate::api::{CERTIFICATES_UNUSED, days_until, ends_in};
 
@@ -93,8 +92,8 @@ pub(crate) struct NodeSecurity {
     closed: watch::Sender<bool>,
     /// The newest membership that contains this node, once it knows one.
     members: watch::Sender<Option<Membership>>,
-    /// See [`CLOSED_FILE`]. Locked while it is created or removed.
-    closed_file: Mutex<PathBuf>,
+    /// See [`CLOSED_FILE`].
+    closed_file: Arc<MarkerFile>,
     failure: Mutex<Option<Failure>>,
     own_certificate: Mutex<CertificateCheck>,
 }
@@ -131,14 +130,15 @@ impl NodeSecurity {
         allows_plain: bool,
     ) -> Self {
         // Until the node has caught up, it goes by the state at its last stop.
-        let closed = watch::Sender::new(was_closed(&config.data_dir));
+        let closed_file = MarkerFile::open(&config.data_dir, CLOSED_FILE);
+        let closed = watch::Sender::new(closed_file.is_set());
         let security = Self {
             transport: Arc::new(OnlyTls::new(transport, closed.subscribe())),
             files,
             allows_plain,
             closed,
             members: watch::Sender::new(None),
-            closed_file: Mutex::new(config.data_dir.join(CLOSED_FILE)),
+            closed_file,
             failure: Mutex::default(),
             own_certificate: Mutex::default(),
         };
@@ -185,7 +185,7 @@ impl NodeSecurity {
     }
 
     /// Notes whether access is closed. If so, connections without TLS end.
-    pub(crate) fn set_closed(self: &Arc<Self>, closed: bool, disk: &WatchedFiles) {
+    pub(crate) fn set_closed(&self, closed: bool, disk: &WatchedFiles) {
         // This is called after each round, but access is rarely closed or opened.
         if closed == self.is_closed() {
             return;
@@ -194,33 +194,7 @@ impl NodeSecurity {
             error!("{NEEDS_TLS}");
         }
         self.closed.send_replace(closed);
-        let (security, disk) = (self.clone(), disk.clone());
-        // On another thread, because the disk may hang.
-        spawn_blocking(move || {
-            if let Err(error) = security.remember_closed(&disk) {
-                let what = "cannot note in the data directory whether access is closed";
-                error!(%error, "{what}");
-                disk.report_failure(format!("{what}: {error}"));
-            }
-        });
-    }
-
-    /// Creates or removes the file for the next start.
-    fn remember_closed(&self, disk: &WatchedFiles) -> io::Result<()> {
-        let file = self.closed_file.lock();
-        let file = file.unwrap_or_else(PoisonError::into_inner);
-        // There may be several of these calls, and the last one sees the last state.
-        if self.is_closed() {
-            // Creating it again would remove it for a moment.
-            let opened = disk.open(&file).or_else(|_| disk.create(&file));
-            opened?.sync_all()?;
-        } else if let Err(error) = disk.remove(&file)
-            && error.kind() != ErrorKind::NotFound
-        {
-            return Err(error);
-        }
-        // Only this makes the new file, or its removal, durable.
-        file.parent().map_or(Ok(()), |dir| disk.sync_dir(dir))
+        self.closed_file.set(closed, disk);
     }
 
     /// Notes the members, if node `me` is one of them. Their certificates are good for clients,

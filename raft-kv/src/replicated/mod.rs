@@ -194,7 +194,8 @@ impl<T: State> Replicated<T> {
     }
 
     /// Reads the state that this node has now. It may lack the newest commands. This asks no other
-    /// node, so it also works without a leader.
+    /// node, so it also works without a leader. After a start, it waits until the node has applied
+    /// its log, and has caught up with the leader if there is one. It fails on a removed node.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -255,7 +256,7 @@ pub struct StateChanges<T> {
 impl<T: State> StateChanges<T> {
     /// Waits for the next command, and returns it with its output. Returns none if there may be a
     /// gap: the caller took too long for the last 256 commands, a snapshot has replaced the state,
-    /// or the node has stopped. Then call [`Replicated::follow`] again.
+    /// or the node has stopped or was removed. Then call [`Replicated::follow`] again.
     pub async fn next(&mut self) -> Option<(T::Command, T::Output)> {
         loop {
             let change = self.changes.next().await?;

@@ -12,6 +12,7 @@ mod operators;
 #[path = "../../src/etcd/proto/mod.rs"]
 mod proto;
 mod read_transactions;
+mod readability;
 mod traps;
 mod watches;
 

@@ -23,6 +23,7 @@ use super::cluster::Connect;
 use super::host::KnownHosts;
 use super::routes::{self, SendRequest, UNKNOWN_HOST};
 use super::{Connection, HEAD_BYTES_MAX, LAST_RESPONSE_MAX, Site};
+use crate::api::Readability;
 use crate::client::Options;
 use crate::etcd::{
     Body, ClientConnection, FairIo, FrontEnd, Groups, Identity, Login, PasswordSalt,
@@ -30,6 +31,7 @@ use crate::etcd::{
 use crate::node::config::NodeConfig;
 use crate::node::handshake::HandshakePolicy;
 use crate::node::monitoring::MonitorRequest;
+use crate::node::network::client_connections_max;
 use crate::node::security::NodeSecurity;
 
 /// How long a connection may be unused, and how long a client may take for the head of a request.
@@ -59,6 +61,7 @@ pub(crate) struct Etcd {
     security: Arc<NodeSecurity>,
     connect: Arc<Connect>,
     password_salt: Arc<PasswordSalt>,
+    readability: watch::Receiver<Readability>,
     /// Made for the first request, because it needs a runtime.
     front_end: OnceLock<Option<Arc<FrontEnd>>>,
     connections: Arc<Groups>,
@@ -66,8 +69,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// `endpoints` are the addresses of the cluster, with this node first. `connections_max` is the
-    /// limit on open connections of etcd's clients.
+    /// `endpoints` are the addresses of the cluster, with this node first.
     pub(crate) fn new(
         config: &NodeConfig,
         endpoints: Vec<String>,
@@ -75,7 +77,7 @@ impl Etcd {
         security: Arc<NodeSecurity>,
         connect: Arc<Connect>,
         password_salt: Arc<PasswordSalt>,
-        connections_max: usize,
+        readability: watch::Receiver<Readability>,
     ) -> Self {
         Self {
             node: config.id,
@@ -85,8 +87,9 @@ impl Etcd {
             security,
             connect,
             password_salt,
+            readability,
             front_end: OnceLock::new(),
-            connections: Arc::new(Groups::new(connections_max)),
+            connections: Arc::new(Groups::new(client_connections_max(config))),
             progress_interval: config.watch_progress_notify_interval,
         }
     }
@@ -99,8 +102,17 @@ impl Etcd {
                 send(MonitorRequest::Defragment(Index(from), done));
             });
             let groups = self.connections.clone();
+            let readability = self.readability.clone();
             let interval = self.progress_interval;
-            FrontEnd::new(self.node, self.login(), defragment, groups, interval).map(Arc::new)
+            FrontEnd::new(
+                self.node,
+                self.login(),
+                defragment,
+                groups,
+                interval,
+                readability,
+            )
+            .map(Arc::new)
         };
         self.front_end.get_or_init(make).clone()
     }

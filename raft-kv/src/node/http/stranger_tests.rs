@@ -85,7 +85,7 @@ impl Server {
             node_security.clone(),
             Arc::new(|endpoints, options| Client::connect(endpoints, options).ok()),
             Arc::new(|_| None),
-            1000,
+            tokio::sync::watch::channel(crate::api::Readability::Readable).1,
         );
         let members = Members::new(local_addr, BTreeMap::new(), Box::new(|_, _| None));
         let site = Site::new(

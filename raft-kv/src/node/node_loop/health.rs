@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft_core::{Envelope, Index, LogId, Message, NodeId, Term};
+use raft_core::{Envelope, Index, Message, NodeId, Term};
 
 use crate::node::config::tick_times;
 use crate::node::monitoring::SeenLeader;
@@ -28,11 +28,6 @@ pub(super) struct Health {
     /// Commit indexes that the node has not applied yet, each with the time when it heard of the
     /// first one that the entry covers. Oldest first.
     unapplied: VecDeque<(u64, Index)>,
-    /// What was committed when the node first knew a leader. The leader may still have to find out
-    /// which later entries are committed.
-    first_committed: Option<Index>,
-    /// Whether the node has once applied what was committed before its start.
-    has_caught_up: bool,
 }
 
 #[derive(Debug)]
@@ -54,12 +49,12 @@ impl Health {
         }
     }
 
-    /// Records the state at the end of a round of the loop. `applied` is the last applied entry.
+    /// Records the state at the end of a round of the loop. `applied` is the last applied index.
     pub(super) fn note(
         &mut self,
         leader: Option<(NodeId, Term)>,
         committed: Index,
-        applied: LogId,
+        applied: Index,
         now: u64,
     ) {
         if leader != self.leader {
@@ -82,12 +77,7 @@ impl Health {
             (self.leader, self.leader_since) = (leader, now);
         }
         self.committed = self.committed.max(committed);
-        self.note_applied(applied.index, now);
-        if let Some((_, term)) = leader {
-            let first = *self.first_committed.get_or_insert(self.committed);
-            // An entry of the leader's term comes after everything that was committed before.
-            self.has_caught_up |= applied.term == term && applied.index >= first;
-        }
+        self.note_applied(applied, now);
     }
 
     /// Under load, a node is always a few entries behind what it hears. So this does not ask
@@ -123,11 +113,11 @@ impl Health {
     }
 
     /// How long ago the node heard of the oldest committed entry that it has not applied. Zero if
-    /// it has applied all of them. None until it has applied what was committed before its start.
-    pub(super) fn behind_for(&self, now: u64) -> Option<Duration> {
+    /// it has applied all of them.
+    pub(super) fn behind_for(&self, now: u64) -> Duration {
         let oldest = self.unapplied.front();
         let late = oldest.map_or(0, |(since, _)| now.saturating_sub(*since));
-        self.has_caught_up.then(|| tick_times(late))
+        tick_times(late)
     }
 }
 
@@ -137,21 +127,13 @@ mod tests {
 
     const LEADER: Option<(NodeId, Term)> = Some((NodeId(1), Term(5)));
 
-    fn entry(index: u64, term: u64) -> LogId {
-        LogId {
-            index: Index(index),
-            term: Term(term),
-        }
-    }
-
     #[test]
     fn a_node_that_is_always_a_few_entries_behind_is_up_to_date() {
         let mut health = Health::default();
         for now in 0..1_000 {
-            health.note(LEADER, Index(now + 30), entry(now, 5), now);
+            health.note(LEADER, Index(now + 30), Index(now), now);
             let late = health.behind_for(now);
-            assert_eq!(late.is_some(), now >= 30);
-            assert!(late <= Some(tick_times(30 + SAMPLE_TICKS)));
+            assert!(late <= tick_times(30 + SAMPLE_TICKS));
         }
         assert!(health.unapplied.len() <= SAMPLES_MAX);
     }
@@ -160,34 +142,12 @@ mod tests {
     fn a_node_that_applies_nothing_falls_behind() {
         let mut health = Health::default();
         for now in 0..1_000 {
-            health.note(LEADER, Index(now + 1), entry(1, 5), now);
+            health.note(LEADER, Index(now + 1), Index(1), now);
         }
-        assert_eq!(health.behind_for(1_000), Some(tick_times(999)));
+        assert_eq!(health.behind_for(1_000), tick_times(999));
         assert!(health.unapplied.len() <= SAMPLES_MAX);
-        health.note(LEADER, Index(1_000), entry(1_000, 5), 1_001);
-        assert_eq!(health.behind_for(1_001), Some(Duration::ZERO));
-    }
-
-    /// After a restart, nobody knows how much of the log is committed until the leader has
-    /// committed an entry of its own term.
-    #[test]
-    fn a_node_has_not_caught_up_before_it_applies_its_whole_log() {
-        let mut health = Health::default();
-        let mut behind_for = |leader, committed, applied| {
-            health.note(leader, Index(committed), applied, 0);
-            health.behind_for(0)
-        };
-        assert_eq!(behind_for(None, 10, entry(10, 4)), None);
-        assert_eq!(behind_for(LEADER, 10, entry(10, 4)), None);
-        assert_eq!(behind_for(LEADER, 82_001, entry(5_000, 4)), None);
-        let whole = behind_for(LEADER, 82_001, entry(82_001, 5));
-        assert_eq!(whole, Some(Duration::ZERO));
-        assert_eq!(behind_for(None, 82_001, entry(82_001, 5)), whole);
-
-        // The leader has led since before the restart.
-        let mut health = Health::default();
-        health.note(LEADER, Index(82_001), entry(10, 5), 0);
-        assert_eq!(health.behind_for(0), None);
+        health.note(LEADER, Index(1_000), Index(1_000), 1_001);
+        assert_eq!(health.behind_for(1_001), Duration::ZERO);
     }
 
     #[test]
@@ -195,7 +155,7 @@ mod tests {
         let mut health = Health::default();
         let mut note = |leader: Option<(u64, u64)>, now| {
             let leader = leader.map(|(node, term)| (NodeId(node), Term(term)));
-            health.note(leader, Index(1), entry(1, 5), now);
+            health.note(leader, Index(1), Index(1), now);
         };
         note(None, 10);
         note(Some((1, 5)), 40);

@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use raft_core::{FetchJob, LogId, ProposalId};
+use raft_core::{FetchJob, ProposalId};
 use raft_log::Reader;
 use raft_log::writer::Writer;
 use tokio::sync::{oneshot, watch};
@@ -37,6 +37,7 @@ use super::config::tick_times;
 use super::handshake::HandshakePolicy;
 use super::history::Archive;
 use super::inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
+use super::marker_file::MarkerFile;
 use super::monitoring::Liveness;
 use super::peers::Peers;
 use super::processor_wait::ProcessorMonitor;
@@ -48,6 +49,7 @@ use super::status::ClusterView;
 use super::watched_files::WatchedFiles;
 use super::workers::{Task, Workers};
 use super::{EntryReply, Exit, NodeMachine};
+use crate::api::Readability;
 use close::CLOSE_MAX;
 use counts::Counts;
 use failures::Failures;
@@ -84,6 +86,8 @@ pub(crate) struct Parts {
     pub(crate) name_checks: mpsc::SyncSender<Archive>,
     /// Whether this start has repaired the data directory.
     pub(crate) repaired: bool,
+    /// Exists while this node knows that it was removed.
+    pub(crate) removed: Arc<MarkerFile>,
     pub(crate) processor: ProcessorMonitor,
     pub(crate) port: Port,
     pub(crate) liveness: Arc<Liveness>,
@@ -354,9 +358,7 @@ impl NodeLoop {
             self.carry_out(action)?;
         }
         if let Some(raft) = self.parts.replica.raft() {
-            let index = self.parts.replica.view().applied;
-            let term = raft.term_at(index).unwrap_or_default();
-            let applied = LogId { index, term };
+            let applied = self.parts.replica.view().applied;
             let leader = raft.leader().map(|leader| (leader, raft.term()));
             let ticks = self.parts.replica.ticks();
             self.health.note(leader, raft.commit(), applied, ticks);
@@ -366,7 +368,11 @@ impl NodeLoop {
         // Connections cannot access the replica, so they get what they need after each round.
         self.update_view();
         self.report_defragmentation();
+        let readability = self.parts.replica.readability();
+        let is_removed = readability == Readability::Removed;
+        self.parts.removed.set(is_removed, &self.parts.files);
         let service = self.parts.service.clone();
+        service.set_readability(readability);
         self.service_is_busy = service.observe(&self.context());
         if let Some(is_closed) = service.is_closed(self.parts.replica.machine()) {
             self.parts

@@ -5,7 +5,7 @@ use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use super::NodeLoop;
 use super::failures::Task;
 use super::problems::slow_member;
-use crate::api::{DATA_FILE_DAMAGED, LeaderHint, NodeStatus, days_until};
+use crate::api::{DATA_FILE_DAMAGED, LeaderHint, NodeStatus, Readability, days_until};
 use crate::convert;
 use crate::node::config::tick_times;
 use crate::node::monitoring::{
@@ -183,7 +183,9 @@ impl NodeLoop {
         let replica = &self.parts.replica;
         let status = replica.status();
         let election_in = status.as_ref().and_then(|status| status.election_in_ticks);
-        let member = status.filter(|status| status.member_role.is_some());
+        let is_removed = replica.readability() == Readability::Removed;
+        let member = status.filter(|status| status.member_role.is_some() && !is_removed);
+        let behind_for = self.health.behind_for(replica.ticks());
         NodeState {
             node: self.status(),
             election_in: election_in.map(|ticks| tick_times(ticks.into())),
@@ -193,7 +195,7 @@ impl NodeLoop {
             waits_for: replica.waits_for(),
             leaders: self.health.leaders(replica.ticks()),
             same_leader_for: self.health.same_leader_for(replica.ticks()),
-            behind_for: self.health.behind_for(replica.ticks()),
+            behind_for: replica.has_caught_up().then_some(behind_for),
             stopping: replica.is_shutting_down(),
         }
     }
@@ -267,6 +269,10 @@ impl NodeLoop {
     /// Problems with the other members. Former members do not count.
     fn peer_problems(&self) -> Vec<String> {
         let replica = &self.parts.replica;
+        if replica.readability() == Readability::Removed {
+            return vec!["this node was removed from the cluster; stop it".into()];
+        }
+
         let known = |node| {
             let member = replica.raft()?.membership().member(node)?;
             Some(member.incarnation)

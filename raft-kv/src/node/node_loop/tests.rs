@@ -92,11 +92,12 @@ async fn gives_turns(requests: impl IntoIterator<Item = LoopRequest>) -> bool {
     let (_closing, closing) = watch::channel(false);
     let node = start(home.path(), closing).await;
     let (inbox, local) = (&node.inbox.requests, node.inbox.local.clone());
-    // Until the cluster is formed.
+    // Until the node answers reads.
     loop {
-        let (request, state) = backup();
+        let (answer, is_answered) = oneshot::channel();
+        let request = read(move |state| assert!(answer.send(state.is_ok()).is_ok()));
         inbox.send(request).await.ok().unwrap();
-        if state.await.unwrap().unwrap().is_some() {
+        if is_answered.await.unwrap() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -324,11 +324,20 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return;
         }
         let from = envelope.from.member;
+        let leaders_commit = match envelope.message {
+            Message::AppendRequest { commit, .. } | Message::HeartbeatRequest { commit, .. } => {
+                Some(commit)
+            }
+            _ => None,
+        };
         self.on_heard(from);
         let Some(core) = self.raft_mut() else { return };
         if let Err(why) = core.receive(envelope) {
             self.actions
                 .push_back(Action::Notice(Notice::Rejected { from, why }));
+        }
+        if let Some(commit) = leaders_commit {
+            self.note_leaders_commit(from.node, commit);
         }
     }
 

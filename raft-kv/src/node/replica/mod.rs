@@ -24,6 +24,7 @@ mod history;
 mod membership;
 pub(crate) mod persist;
 mod pings;
+mod readability;
 mod reads;
 #[doc(hidden)]
 pub mod repair;
@@ -65,6 +66,7 @@ use apply::{Task, Unapplied};
 use backlog::Backlog;
 use data::Data;
 use pings::Pings;
+use readability::Progress;
 use reads::Reads;
 use repair::Repair;
 use shutdown::Shutdown;
@@ -136,6 +138,7 @@ where
     former_members: BTreeMap<NodeId, FormerMember>,
     /// For how many ticks this node has known no leader.
     leaderless_ticks: u32,
+    progress: Progress,
     announce_in_ticks: u32,
     /// Nodes that answer at another address than the one in the membership.
     moved: NodeAddresses,
@@ -343,6 +346,9 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 {
                     self.give_up_writes(Index(u64::MAX));
                 }
+                if let Event::Removed { .. } = event {
+                    self.note_removal();
+                }
                 // From now on, only the membership says where the other nodes are.
                 if let Event::ClaimEnded { .. } = event {
                     self.refresh_addresses();
@@ -367,6 +373,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 return Some(action);
             }
         }
+        self.update_progress();
         self.poll_data();
         if self.poll_history() {
             return self.next_action();

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::{Index, ReadError, ReadId, RoleName};
 
 use super::{Action, NotDone, Replica};
+use crate::api::Readability;
 use crate::node::ReplicaState;
 
 /// How recent an answer must be.
@@ -16,7 +17,7 @@ pub enum Freshness {
     /// As `Linearizable`, but a follower does not redirect to the leader. It asks the leader for
     /// the commit index, applies the log up to there, and answers (thesis §6.4).
     LinearizableHere,
-    /// It may come from an older state of this node.
+    /// It may come from an older state of this node, if that is [readable](Replica::readability).
     Stale,
 }
 
@@ -40,22 +41,27 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if let Some(why) = self.refusal() {
             return self.fail_reads(batch, &why);
         }
-        // After damage, the state may be empty. That is too old even for a stale read.
+
+        // The node may have caught up earlier in this round.
+        self.update_progress();
+        if self.readability() == Readability::Removed
+            && let Some(why) = self.reason_not_to_show()
+        {
+            return self.fail_reads(batch, &why);
+        }
+        // A repair takes too long to wait for it.
         if self.raft().is_some_and(|raft| raft.claim().is_some()) {
             return self.fail_reads(batch, &self.not_leader());
         }
-        let (mut stale, mut linearizable): (Vec<_>, Vec<_>) = batch
+
+        let (stale, mut linearizable): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .partition(|request| request.freshness == Freshness::Stale);
-        // After a repair, the state stays empty until the snapshot is restored.
-        if let (Index::ZERO, Some(raft)) = (self.applied, self.raft()) {
-            let status = raft.status();
-            let snapshot = status.installing.unwrap_or(status.snapshot).index;
-            for request in &mut stale {
-                request.min_applied = request.min_applied.max(snapshot);
-            }
+        match self.reason_not_to_show() {
+            Some(why) => self.fail_reads(stale, &why),
+            None => self.admit_reads(stale),
         }
-        self.admit_reads(stale);
+
         // A follower could answer too, but it would have to ask the leader first. It redirects the
         // client instead.
         if self.role() != RoleName::Leader {

@@ -9,7 +9,8 @@ use raft_core::{
 
 use super::{
     Action, Backlog, Data, Defragmentation, LearnedAddresses, Member, Observations, Phase, Pings,
-    Reads, RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade, Writes, address_discovery,
+    Progress, Reads, RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade, Writes,
+    address_discovery,
 };
 use crate::node::ReplicaState;
 use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
@@ -215,6 +216,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let file = found.as_ref().map(|(file, _)| *file);
         let mut replica = Self::new(config, identity, phase, machine, file);
         replica.repair.recorded_members = recorded;
+        replica.progress = Progress::after_start(replica.raft().and_then(Raft::claim).is_some());
         replica.keep_history();
         // The state machine already holds the restored state.
         replica.applied = replica.applied.max(restored_up_to);
@@ -260,6 +262,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             learned_addresses: LearnedAddresses::default(),
             former_members: BTreeMap::new(),
             leaderless_ticks: 0,
+            progress: Progress::default(),
             announce_in_ticks: 0,
             changes: BTreeSet::new(),
             reads: Reads::new(),

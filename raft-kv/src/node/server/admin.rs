@@ -192,7 +192,6 @@ async fn addition(
             id: (id != 0).then_some(NodeId(id)),
             address,
             role,
-            force,
             why_silent,
         },
     })

@@ -114,7 +114,7 @@ pub struct Observed {
     pub hears_leader: bool,
     /// Whether the node has once applied everything that was committed, since its start. If not,
     /// its rules may be from long ago, and open although access is closed. Always true without
-    /// certificates, because there are no users then.
+    /// certificates, and true after the replay if the node has never known any user.
     pub has_caught_up: bool,
 }
 

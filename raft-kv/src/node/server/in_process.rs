@@ -14,7 +14,7 @@ use super::connection::{Arrived, Connection, Held, Outgoing, Source};
 use super::metrics::Traffic;
 use super::requests::RequestQueue;
 use crate::access::{Caller, NODE, Token};
-use crate::api::{LeaderHint, Request};
+use crate::api::{LeaderHint, Readability, Request};
 use crate::client::{Client, ConnectError, LocalNode, Options, Respond};
 use crate::node::NodeConfig;
 use crate::node::config::reachable;
@@ -40,6 +40,7 @@ pub(crate) struct LocalClients {
     pub(crate) security: Arc<NodeSecurity>,
     /// The newest view of the cluster.
     pub(crate) view: watch::Receiver<ClusterView>,
+    pub(crate) readability: watch::Receiver<Readability>,
 }
 
 impl LocalClients {
@@ -68,6 +69,7 @@ impl LocalClients {
             inbox: inbox.clone(),
             security: security.clone(),
             view: view.clone(),
+            readability: service.readability.subscribe(),
         }
     }
 

@@ -28,7 +28,6 @@ pub(crate) enum MemberCommand {
         id: Option<NodeId>,
         address: String,
         role: NewRole,
-        force: bool,
         /// Why no node was found.
         why_silent: String,
     },
@@ -93,13 +92,9 @@ impl MemberCommand {
                 id,
                 address,
                 role,
-                force,
                 why_silent,
             } => {
                 let node = id.map_or_else(|| id_for(now, address), Ok)?;
-                if !force {
-                    check_return(now, node, answers)?;
-                }
                 add_unstarted(now, node, address, *role, why_silent)
             }
             Self::Promote { id } => promote(now, *id),

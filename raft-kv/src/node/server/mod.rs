@@ -51,7 +51,7 @@ use super::security::was_closed;
 use super::status::{Inspection, access_state};
 use super::{NodeConfig, NodeMachine, StateMachine, status};
 use crate::access::{Caller, Rules, may_monitor};
-use crate::api::{Header, MemberAddresses, Reply, Request, RequestError};
+use crate::api::{Header, MemberAddresses, Readability, Reply, Request, RequestError};
 use crate::store::{CLOCK_STEP_MS, Store};
 pub(super) use admin::authorize_admin;
 use admission::{Admission, MachineKind, Observed};
@@ -93,6 +93,10 @@ pub(crate) struct Service {
     observed: Mutex<Observed>,
     /// See [`Observed::has_caught_up`].
     has_caught_up: AtomicBool,
+    /// Whether access was closed when the node last stopped.
+    was_closed: bool,
+    /// Whether the node showed its own state after the last round of its loop.
+    readability: watch::Sender<Readability>,
     /// The rules after the last round of the node's loop. None before the first round.
     rules: watch::Sender<Option<Arc<Rules>>>,
     watch_streams: WatchStreams,
@@ -116,7 +120,8 @@ impl Service {
         alive: mpsc::Sender<Infallible>,
     ) -> Self {
         // Without TLS, and if access was open at the last stop, this node cannot miss any rights.
-        let has_caught_up = config.tls_dir.is_none() && !was_closed(&config.data_dir);
+        let was_closed = was_closed(&config.data_dir);
+        let has_caught_up = config.tls_dir.is_none() && !was_closed;
         Self {
             machine: MachineKind::of(machine),
             state_max: config.state_max,
@@ -134,6 +139,8 @@ impl Service {
                 has_caught_up,
             }),
             has_caught_up: AtomicBool::new(has_caught_up),
+            was_closed,
+            readability: watch::Sender::new(Readability::CatchingUp),
             rules: watch::Sender::new(None),
             watch_streams: WatchStreams::new(config.watch_progress_notify_interval),
             long_reads: LongReads::default(),
@@ -213,23 +220,35 @@ impl Service {
 
 /// What the node calls.
 impl Service {
+    /// Called by the node loop after each round, before [`observe`](Self::observe).
+    pub(super) fn set_readability(&self, now: Readability) {
+        self.readability
+            .send_if_modified(|known| std::mem::replace(known, now) != now);
+    }
+
     /// Called by the node loop after each round, with the node's current state. Returns whether it
     /// should be called again soon, even if nothing happens.
     pub(super) fn observe(&self, context: &Context<'_, NodeMachine>) -> bool {
         let store = context.machine.store();
         let header = status::header(&context.view, context.machine.store());
+        let readability = *self.readability.borrow();
+
+        // If nobody has ever defined a user, there are no rights that a replay could miss.
+        let has_no_users = !self.was_closed && store.is_some_and(|it| it.rules().version() == 0);
+        let needs_no_leader = has_no_users && readability == Readability::Readable;
         *self.observed() = Observed {
             header,
             cluster_version: context.machine.version(),
             leads: store.is_some_and(Store::leads),
             hears_leader: context.view.hears_leader,
-            has_caught_up: self.has_caught_up.load(Ordering::Relaxed),
+            has_caught_up: needs_no_leader || self.has_caught_up.load(Ordering::Relaxed),
         };
         self.observe_rules(store);
         let Some(store) = store else { return false };
         self.long_reads.begin(store, context.archive, context.view);
         // This node may not know yet who was removed. Clients continue their watches elsewhere.
-        if store.rules().is_closed() && !context.view.hears_leader {
+        let may_miss_rights = store.rules().is_closed() && !context.view.hears_leader;
+        if may_miss_rights || readability == Readability::Removed {
             self.watch_streams.end_all(header);
         }
         self.watch_streams.notify(store, context.archive, header)

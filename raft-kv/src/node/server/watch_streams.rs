@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::connection::{Held, Outgoing, Responder};
-use super::response::PreparedResponse;
+use super::response::{PreparedResponse, not_done};
 use super::watchers::{Bounds, Notification, WatchId, Watchers};
 use super::{ClientRead, ClientWrite, Service};
 use crate::access::Caller;
@@ -279,9 +279,10 @@ impl Service {
                 return watches.request_progress(responder.request_id, revision);
             }
         };
-        // The state may be that of a backup, and the client still that of the old cluster.
-        if let Some(why) = replica.waits_for() {
-            return responder.send(header, Err(RequestError::NotFormed(why)));
+        // A watch "from now" would begin in the past. Before the cluster is formed, the state may
+        // be that of a backup, and the client still that of the old cluster.
+        if let Some(why) = replica.reason_not_to_show() {
+            return responder.send(header, Err(not_done(why)));
         }
         let cluster = replica.view().cluster.0;
         let header = Header { cluster, ..header };

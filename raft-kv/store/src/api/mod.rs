@@ -36,7 +36,8 @@ pub use coordination::{
 pub use reply::{AccessReply, BackupChunk, Header, LeaderHint, Reply, RequestError, Response};
 pub use status::{
     Activity, CERTIFICATES_UNUSED, DATA_FILE_DAMAGED, DISK_HANGS, DISK_IS_FULL, MemberAddresses,
-    MemberStatus, NodeStatus, QuotaUse, TASK_FAILED, days_until, ends_in, state_percent,
+    MemberStatus, NodeStatus, QuotaUse, Readability, TASK_FAILED, days_until, ends_in,
+    state_percent,
 };
 pub use text::{bytes_text, counted, escape, escape_json, host_of};
 

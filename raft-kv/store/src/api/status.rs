@@ -8,6 +8,17 @@ use serde::{Deserialize, Serialize};
 use super::{Alarm, AlarmKind, LeaderHint};
 use crate::wire::packed;
 
+/// Whether a node shows its own state to clients: in stale reads, and to watchers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Readability {
+    /// Not yet, because the state may be much older than before the start of the node.
+    CatchingUp,
+    /// It does.
+    Readable,
+    /// Not any more, because the node knows that it was removed from the cluster.
+    Removed,
+}
+
 /// The line in [`NodeStatus::error`] about a full disk.
 pub const DISK_IS_FULL: &str = "the disk is full";
 

@@ -1,0 +1,145 @@
+//! When a node answers stale reads: after a start, as a new member, and after its removal.
+
+use std::time::Duration;
+
+use crate::replica_harness::{Answer, ELECTION_TICKS, World};
+use raft_core::{ChangeStep, MemberId, MemberRole, MembershipChange};
+use raft_kv::node::replica::Freshness;
+
+const LONG: u32 = 20 * ELECTION_TICKS;
+/// The number of commands that a cluster has at first.
+const COMMANDS: usize = 30;
+
+/// Three nodes that have applied all commands. Returns the leader and a follower, too.
+fn working() -> (World, u64, u64) {
+    let mut world = World::new(3);
+    world.start_all();
+    let leader = world.elect();
+    write(&mut world, leader, COMMANDS);
+    (world, leader, 1 + leader % 3)
+}
+
+fn write(world: &mut World, leader: u64, count: usize) {
+    for _ in 0..count {
+        world.write(leader, 1);
+        world.run(1);
+    }
+    world.run(ELECTION_TICKS);
+}
+
+fn change(world: &mut World, step: ChangeStep) {
+    let leader = world.replica_mut(world.leader().unwrap());
+    let seen = leader.status().unwrap().membership_at;
+    let change = leader.change_membership(MembershipChange::of(step), seen);
+    change.unwrap();
+}
+
+fn add(world: &mut World, member: MemberId) {
+    let address = format!("host{}:1", member.node).into();
+    change(world, ChangeStep::add(member, address, MemberRole::Learner));
+}
+
+/// Sends a stale read after each message, for a long time. Returns the numbers of commands that
+/// the node has shown, without repetitions.
+fn shown(world: &mut World, node: u64) -> Vec<usize> {
+    let mut reads = Vec::new();
+    for _ in 0..LONG {
+        loop {
+            reads.push(world.read(node, Freshness::Stale, 0));
+            if !world.deliver_next() {
+                break;
+            }
+        }
+        world.tick();
+    }
+
+    let count = |read| match world.answer_of(read) {
+        Some(Answer::Read(count)) => Some(*count),
+        _ => None,
+    };
+    let mut counts: Vec<usize> = reads.into_iter().filter_map(count).collect();
+    counts.dedup();
+    counts
+}
+
+#[test]
+fn a_restarted_node_shows_nothing_until_it_has_caught_up_with_the_leader() {
+    let (mut world, leader, follower) = working();
+    world.crash(follower);
+    write(&mut world, leader, 10);
+
+    world.start(follower);
+    assert_eq!(shown(&mut world, follower), [COMMANDS + 10]);
+}
+
+/// At first, not even the new leader knows that the last command is committed.
+#[test]
+fn a_restarted_cluster_shows_all_that_was_committed() {
+    for node in 1..=3 {
+        let (mut world, ..) = working();
+        (1..=3).for_each(|node| world.crash(node));
+
+        world.start_all();
+        assert_eq!(shown(&mut world, node), [COMMANDS]);
+    }
+}
+
+#[test]
+fn without_a_leader_a_node_shows_its_state_after_the_replay() {
+    let (mut world, _, follower) = working();
+    (1..=3).for_each(|node| world.crash(node));
+
+    // The replay takes longer than the node waits for a leader.
+    world.pace = Duration::from_millis(3);
+    world.start(follower);
+    world.suspend(follower, Duration::from_secs(1));
+    // No later write has recorded that the last command is committed.
+    assert_eq!(shown(&mut world, follower), [COMMANDS - 1]);
+}
+
+#[test]
+fn a_node_that_hears_a_leader_but_gets_no_entries_shows_nothing() {
+    let (mut world, leader, follower) = working();
+    world.crash(follower);
+    write(&mut world, leader, 1);
+
+    world.without_appends.insert(follower);
+    world.start(follower);
+    assert_eq!(shown(&mut world, follower), [0; 0]);
+}
+
+#[test]
+fn a_new_node_shows_nothing_until_it_has_the_state() {
+    let (mut world, ..) = working();
+    let new = world.join(4);
+    add(&mut world, new);
+
+    // It loses the leader when it has a part of the state.
+    while world.replica(4).machine().0.is_empty() {
+        if !world.deliver_next() {
+            world.tick();
+        }
+    }
+    world.isolate(4);
+    assert_eq!(shown(&mut world, 4), [0; 0]);
+
+    world.heal();
+    assert_eq!(shown(&mut world, 4), [COMMANDS]);
+}
+
+#[test]
+fn a_removed_node_shows_nothing_until_it_is_added_again() {
+    for is_leader in [false, true] {
+        let (mut world, leader, follower) = working();
+        let node = if is_leader { leader } else { follower };
+        let member = world.replica(node).identity().member;
+        change(&mut world, ChangeStep::Remove(member));
+        world.run(LONG);
+        assert_eq!(shown(&mut world, node), [0; 0]);
+
+        let leader = world.leader().unwrap();
+        write(&mut world, leader, 10);
+        add(&mut world, member);
+        assert_eq!(shown(&mut world, node), [COMMANDS + 10]);
+    }
+}

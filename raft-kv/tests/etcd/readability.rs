@@ -1,0 +1,96 @@
+//! What a node shows after its start, and after its removal.
+
+use raft_kv::api::{Admin, KeyRange, Query};
+use raft_kv::client::raw::{NO_KEYS, read_first};
+use serde_json::json;
+use tokio::task::block_in_place;
+
+use super::client::{Etcd, b64, number};
+use crate::nodes::{Nodes, client_of, soon, until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_answer_after_a_restart_has_the_replayed_state() {
+    let (mut nodes, client) = Nodes::working(1).await;
+    client.put("k", "w").await.unwrap();
+    let address = nodes.cluster[&1].clone();
+    let etcd = Etcd { address };
+
+    let range = json!({ "key": b64("k"), "serializable": true });
+    for (path, request) in [
+        ("kv/range", range),
+        ("maintenance/status", json!({})),
+        ("maintenance/hashkv", json!({})),
+    ] {
+        nodes.again(1).await;
+        let answer = block_in_place(|| etcd.ok(path, request));
+        assert_eq!(number(&answer["header"]["revision"]), 3, "{path}");
+    }
+}
+
+fn assert_sends_clients_away(etcd: &Etcd) {
+    let key = json!({ "key": b64("k") });
+    for (path, request) in [
+        ("kv/range", json!({ "key": b64("k"), "serializable": true })),
+        ("kv/range", key.clone()),
+        ("kv/put", key),
+        ("maintenance/status", json!({})),
+        ("maintenance/hashkv", json!({})),
+        ("cluster/member/list", json!({})),
+        ("lease/leases", json!({})),
+    ] {
+        let (status, answer) = etcd.post(path, &request.to_string());
+        assert_eq!((status, &answer["code"]), (503, &json!(14)), "{path}");
+    }
+
+    for (path, expected) in [("health", 503), ("readyz", 503), ("livez", 200)] {
+        let (status, text) = etcd.raw(&format!("GET /{path} HTTP/1.1\r\nHost: localhost"), b"");
+        assert_eq!(status, expected, "{path}: {text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
+    let (mut nodes, client) = Nodes::working(3).await;
+    let id = 1 + nodes.leader(&client).await % 3;
+    let address = nodes.cluster[&id].clone();
+    let at_node = client_of(&address);
+    let etcd = Etcd { address };
+
+    // Watches of all three kinds.
+    let (_, mut changes) = nodes.running[&id].follow(|_| ()).await.unwrap();
+    let mut ours = at_node
+        .watch(KeyRange::Key("k".into()))
+        .from(2)
+        .await
+        .unwrap();
+    soon(ours.next()).await.unwrap();
+    let mut theirs = block_in_place(|| etcd.watch(json!({ "key": b64("k") })));
+    assert_eq!(block_in_place(|| theirs.next())["result"]["created"], true);
+
+    let remove = Admin::RemoveMember { id, force: true };
+    client.admin(remove).await.unwrap();
+    soon(async { while changes.next().await.is_some() {} }).await;
+    let ended = block_in_place(|| theirs.next());
+    assert!(ended.to_string().contains("was removed"), "{ended}");
+    block_in_place(|| assert_sends_clients_away(&etcd));
+
+    // Our client goes on with the members.
+    client.put("k", "w").await.unwrap();
+    soon(ours.next()).await.unwrap();
+    let found = at_node.get("k").stale().await.unwrap();
+    assert_eq!(found.kv.unwrap().value, "w");
+
+    // After a restart, no member is left to tell it.
+    let marker = nodes.config(id).data_dir.join("removed");
+    until(async || marker.exists()).await;
+    nodes.stop_all().await;
+    nodes.again(id).await;
+    let why = soon(read_first(
+        &client_of(&etcd.address),
+        Query::new(NO_KEYS),
+        false,
+    ))
+    .await;
+    assert!(why.unwrap_err().to_string().contains("was removed"));
+    block_in_place(|| assert_sends_clients_away(&etcd));
+}
