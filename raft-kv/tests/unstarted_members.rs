@@ -206,7 +206,6 @@ fn a_node_that_hears_of_a_cluster_without_it_waits_to_be_added() {
         initial_membership: existing.clone(),
         current: existing,
         current_at: LogId::new(1, 1),
-        committed: true,
     };
 
     let list = [(NodeId(1), "a:1".into()), (NodeId(2), "b:1".into())];
