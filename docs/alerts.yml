@@ -112,15 +112,17 @@ groups:
           description: "`raft-cli status` names the file. Check the disk, or replace the node."
 
       - alert: RaftKvTaskFailing
-        # A task that fails again and again may seem to work in between.
+        # A failure may be over before Prometheus looks. Only a snapshot for a follower may fail
+        # now and then without a fault, as when the follower restarts.
         expr: >-
           raft_kv_task_failing{job="etcd-raft-kv"} == 1
           or increase(raft_kv_task_failures_total{job="etcd-raft-kv"}[15m]) >= 3
+          or increase(raft_kv_task_failures_total{job="etcd-raft-kv", task!~"send|transfer"}[15m]) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "the background task {{ $labels.task }} fails on {{ $labels.instance }}"
-          description: "The node tries again, but its log may grow, or a node may stay behind. `raft-cli status` and the log say why."
+          description: "Its log may grow, a node may stay behind, or audit records may be lost. `raft-cli status` and the log say why."
 
       - alert: RaftKvHistoryFullSoon
         expr: raft_kv_history_bytes{job="etcd-raft-kv"} > 0.8 * raft_kv_history_limit_bytes{job="etcd-raft-kv"}

@@ -3,6 +3,11 @@
 //! All voters may share the fault: their disks are overloaded, or a request hangs on each of them.
 //! Then a new leader would be no better, and would step down in turn. So followers report their own
 //! stalls, also those that have just ended, and the leader compares them with its own.
+//!
+//! | stall of | who has it if the fault is shared | the leader steps down if |
+//! | --- | --- | --- |
+//! | the log | all voters, because all write | the log of one voter is better |
+//! | the driver | perhaps only leaders, because they read for others | no voter had a similar one |
 
 use crate::effect::{Effect, Event};
 use crate::progress::Progress;
@@ -15,19 +20,42 @@ const LONGER_FACTOR: u64 = 2;
 const MEMORY_TIMEOUTS: u64 = 300;
 
 /// A stall that has ended counts as at most this many times the limit. Otherwise, a long one in the
-/// past would make a leader wait for as long.
+/// past would make a leader wait for as long. The same holds for a stall as a sign of a shared
+/// fault.
 const REMEMBERED_LIMITS_MAX: u64 = 5;
+
+/// The longest times in which the disk of a node has recently made no progress, in ticks. Short
+/// times count as 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Stalls {
+    /// For writes to the log.
+    pub log_ticks: u32,
+    /// For all other operations. See [`Raft::set_disk_wait`].
+    pub driver_ticks: u32,
+}
+
+impl Stalls {
+    pub(crate) fn longest(self) -> u32 {
+        self.log_ticks.max(self.driver_ticks)
+    }
+}
 
 /// Times are in ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct DiskStall {
     /// See [`Raft::set_disk_wait`].
     driver_wait: u64,
-    /// The longest recent stall, and when it is forgotten.
-    remembered: u64,
-    forget_at: u64,
+    recent_log: RecentStall,
+    recent_driver: RecentStall,
     /// A leader that continues reports its stall again at this time.
     report_at: u64,
+}
+
+/// The longest recent stall of one kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct RecentStall {
+    ticks: u64,
+    forget_at: u64,
 }
 
 impl Raft {
@@ -58,34 +86,68 @@ impl Raft {
         self.config.disk_stall_ticks.into()
     }
 
-    fn disk_wait(&self) -> u64 {
-        let write_since = self.pending_writes.waiting_since();
-        let write_wait = write_since.map_or(0, |since| self.now - since);
-        write_wait.max(self.disk_stall.driver_wait)
+    fn remembered_max(&self) -> u64 {
+        REMEMBERED_LIMITS_MAX * self.stall_limit()
     }
 
-    /// The present wait, if it is long enough to matter for the comparison.
-    fn long_disk_wait(&self) -> Option<u64> {
-        Some(self.disk_wait()).filter(|wait| wait * LONGER_FACTOR >= self.stall_limit())
+    fn log_wait(&self) -> u64 {
+        let since = self.pending_writes.waiting_since();
+        since.map_or(0, |since| self.now - since)
+    }
+
+    fn disk_wait(&self) -> u64 {
+        self.log_wait().max(self.disk_stall.driver_wait)
+    }
+
+    /// A wait as a stall: 0 if it is too short to matter for the comparison.
+    fn stall_of(&self, wait: u64) -> u64 {
+        if wait * LONGER_FACTOR >= self.stall_limit() {
+            wait
+        } else {
+            0
+        }
     }
 
     pub(crate) fn remember_disk_stall(&mut self) {
-        if self.now >= self.disk_stall.forget_at {
-            self.disk_stall.remembered = 0;
+        let stall = self.disk_stall;
+        self.disk_stall.recent_log = self.remember(stall.recent_log, self.log_wait());
+        self.disk_stall.recent_driver = self.remember(stall.recent_driver, stall.driver_wait);
+    }
+
+    fn remember(&self, recent: RecentStall, wait: u64) -> RecentStall {
+        // A shorter stall must not keep the memory of a longer one alive.
+        let ticks = self.stall_of(wait).min(self.remembered_max());
+        if ticks < recent.ticks && self.now < recent.forget_at {
+            return recent;
+        }
+        if ticks == 0 {
+            return RecentStall::default();
         }
 
-        if let Some(wait) = self.long_disk_wait() {
-            let wait = wait.min(REMEMBERED_LIMITS_MAX * self.stall_limit());
-            let memory = MEMORY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
-            self.disk_stall.remembered = self.disk_stall.remembered.max(wait);
-            self.disk_stall.forget_at = self.now + memory;
+        let memory = MEMORY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        let forget_at = self.now + memory;
+        RecentStall { ticks, forget_at }
+    }
+
+    /// The longest present or recent stalls, for the leader.
+    pub(crate) fn stalls(&self) -> Stalls {
+        let longest = |recent: RecentStall, wait| {
+            u32::try_from(self.stall_of(wait).max(recent.ticks)).unwrap_or(u32::MAX)
+        };
+        Stalls {
+            log_ticks: longest(self.disk_stall.recent_log, self.log_wait()),
+            driver_ticks: longest(self.disk_stall.recent_driver, self.disk_stall.driver_wait),
         }
     }
 
-    /// The longest present or recent stall, for the leader.
-    pub(crate) fn stall_ticks(&self) -> u32 {
-        let present = self.long_disk_wait().unwrap_or(0);
-        u32::try_from(present.max(self.disk_stall.remembered)).unwrap_or(u32::MAX)
+    /// Whether another voter, such as the previous leader, has had a similar stall of its driver.
+    /// Then the remaining voters may seem better only because they have not led yet.
+    fn is_driver_stall_shared(&self) -> bool {
+        let is_similar = |peer: &Progress| {
+            let ticks = u64::from(peer.stalls.driver_ticks).min(self.remembered_max());
+            ticks * LONGER_FACTOR >= self.disk_stall.driver_wait
+        };
+        self.best_transfer_target_where(is_similar).is_some()
     }
 
     /// Steps down if the disk has stalled, and another voter can do better. Returns whether it did.
@@ -97,17 +159,28 @@ impl Raft {
             return false;
         };
 
+        // The waits that are reasons to step down.
+        let log_wait = Some(self.log_wait()).filter(|&wait| wait >= self.stall_limit());
+        let driver_wait = Some(self.disk_stall.driver_wait)
+            .filter(|_| self.is_driver_stalled() && !self.is_driver_stall_shared());
+        let is_much_longer = |wait: Option<u64>, stall: u32| {
+            wait.is_some_and(|wait| u64::from(stall) * LONGER_FACTOR < wait)
+        };
+
         // A voter that is behind cannot win, so this node would only be elected again.
-        let (ticks, needed) = (self.disk_wait(), self.commit.max(term_start));
+        let needed = self.commit.max(term_start);
         let is_better = |peer: &Progress| {
-            peer.match_index >= needed && u64::from(peer.stall_ticks) * LONGER_FACTOR < ticks
+            // Without a log, nothing works. So even a voter whose reads hang is better then.
+            peer.match_index >= needed
+                && (is_much_longer(log_wait, peer.stalls.log_ticks)
+                    || is_much_longer(driver_wait, peer.stalls.longest()))
         };
         let stepped_down = self.best_transfer_target_where(is_better).is_some();
 
         if stepped_down || self.now >= self.disk_stall.report_at {
             self.disk_stall.report_at = self.now + self.stall_limit();
             self.outbox.push(Effect::Event(Event::DiskStalled {
-                ticks,
+                ticks: self.disk_wait(),
                 stepped_down,
             }));
         }

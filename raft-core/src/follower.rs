@@ -151,7 +151,7 @@ impl Raft {
                 match_index,
                 full: self.full,
                 unusable: self.unusable,
-                stall_ticks: self.stall_ticks(),
+                stalls: self.stalls(),
                 delays: self.delays,
             },
             Some(match_index),

@@ -194,6 +194,7 @@ mod types;
 mod wait_for_disk;
 
 pub use config::{Config, ConfigError, SnapshotPolicy, StateMachineKind};
+pub use disk_stall::Stalls;
 pub use effect::{
     AbortReason, ApplyJob, Effect, Event, FetchId, FetchJob, Outcome, PersistJob, ProposalId,
     ProposalIds, ReadId,

@@ -2,6 +2,7 @@
 
 use core::fmt;
 
+use crate::disk_stall::Stalls;
 use crate::entries::Entries;
 use crate::slow_members::Delays;
 use crate::snapshot::Snapshot;
@@ -161,9 +162,8 @@ pub enum Message {
         full: bool,
         /// Whether clients cannot connect to the follower.
         unusable: bool,
-        /// The longest time in which the follower's disk has recently made no progress, in ticks.
-        /// 0 if that was short.
-        stall_ticks: u32,
+        /// For how long the follower's disk has recently made no progress.
+        stalls: Stalls,
         /// How long the follower waits for its machine.
         delays: Delays,
     },

@@ -6,6 +6,7 @@
 use alloc::collections::VecDeque;
 
 use crate::config::Config;
+use crate::disk_stall::Stalls;
 use crate::slow_members::Delays;
 use crate::types::{Index, LogId, MemberId};
 
@@ -82,8 +83,8 @@ pub(crate) struct Progress {
     /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
     /// before the first one.
     pub(crate) unusable: Option<bool>,
-    /// The stall of its disk in its last heartbeat response.
-    pub(crate) stall_ticks: u32,
+    /// The stalls of its disk in its last heartbeat response.
+    pub(crate) stalls: Stalls,
     /// The delays in its last heartbeat response.
     pub(crate) delays: Delays,
     /// Whether the driver is reading entries for this peer.
@@ -113,7 +114,7 @@ impl Progress {
             sent_commit: Index::ZERO,
             full: false,
             unusable: None,
-            stall_ticks: 0,
+            stalls: Stalls::default(),
             delays: Delays::default(),
             fetching: false,
             fetch_not_before: 0,

@@ -90,7 +90,7 @@ impl Raft {
                         match_index: Index::ZERO,
                         full: self.full,
                         unusable: self.unusable,
-                        stall_ticks: self.stall_ticks(),
+                        stalls: self.stalls(),
                         delays: self.delays,
                     };
                     self.send(from, message, None);
@@ -244,10 +244,10 @@ impl Raft {
                 match_index,
                 full,
                 unusable,
-                stall_ticks,
+                stalls,
                 delays,
             } => {
-                self.with_peer(from.node, |peer| peer.stall_ticks = stall_ticks);
+                self.with_peer(from.node, |peer| peer.stalls = stalls);
                 self.on_heartbeat_response(from, id, match_index, full, unusable, delays);
             }
             _ => {}

@@ -118,7 +118,7 @@ impl Raft {
                     !peer.full,
                     // A priority must not select a target that first needs many entries.
                     peer.match_index >= self.commit,
-                    core::cmp::Reverse(peer.stall_ticks),
+                    core::cmp::Reverse(peer.stalls.longest()),
                     // After a failure, try each of the others first.
                     core::cmp::Reverse(self.last_attempt(peer.member).map(|last| last.at)),
                     member.map_or(0, |member| member.priority),

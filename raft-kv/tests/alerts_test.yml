@@ -77,6 +77,8 @@ tests:
       - {series: 'raft_kv_disk_hanging_seconds{job="etcd-raft-kv", instance="a"}', values: '3+60x3000'}
       - {series: 'raft_kv_task_failing{job="etcd-raft-kv", instance="a", task="snapshot"}', values: '1x3000'}
       - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="send"}', values: '0+1x3000'}
+      # A single failure.
+      - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="files"}', values: '0x2951 1x48'}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 2960m
@@ -89,7 +91,7 @@ tests:
           - {labels: '{alertname="RaftKvSlowNetwork"}', value: 1}
           - {labels: '{alertname="RaftKvDiskFullSoon"}', value: 2}
           - {labels: '{alertname="RaftKvDiskHangs"}', value: 1}
-          - {labels: '{alertname="RaftKvTaskFailing"}', value: 2}
+          - {labels: '{alertname="RaftKvTaskFailing"}', value: 3}
           - {labels: '{alertname="RaftKvCertificateEnds"}', value: 1}
           - {labels: '{alertname="RaftKvCertificatesFailed"}', value: 1}
           - {labels: '{alertname="RaftKvStateFullSoon"}', value: 1}

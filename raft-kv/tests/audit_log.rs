@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::access::{change, user};
 use crate::binary::{Node, PATIENCE, alone, refused_with};
 use crate::free_ports::port;
-use crate::nodes::patient;
+use crate::nodes::{patient, until};
 use crate::tls::certificates::Authority;
 
 /// The records in a file, without their times. Waits until the last one contains `end`.
@@ -101,6 +101,26 @@ async fn the_audit_log_says_who_has_changed_what() {
     let all = records(&file, "member");
     let expected = r#"{"user":"admin","action":"update member","node":1,"address":"127.0.0.1:1"}"#;
     assert_eq!(all, [serde_json::from_str::<Value>(expected).unwrap()]);
+}
+
+#[tokio::test]
+async fn the_status_says_that_audit_records_were_lost() {
+    let home = tempfile::tempdir().unwrap();
+    let (file, port) = (home.path().join("audit.jsonl"), port());
+    let mut arguments = alone(&home.path().join("data"), port);
+    arguments.extend(["--audit-log".into(), file.to_str().unwrap().into()]);
+    arguments.push("--audit-keys".into());
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let node = Node::start(&arguments);
+    node.says("role=\"leader\"");
+
+    fs::remove_file(&file).unwrap();
+    fs::create_dir(&file).unwrap();
+    let client = Client::connect([format!("127.0.0.1:{port}")], patient()).unwrap();
+    client.put("key", "value").await.unwrap();
+
+    let is_loss = |fault: String| fault.contains("audit records were lost");
+    until(async || client.overview().await.disk_faults().any(is_loss)).await;
 }
 
 #[test]

@@ -162,7 +162,10 @@ fn message() -> impl Strategy<Value = Message> {
                     match_index: index,
                     full: granted,
                     unusable: index.0 % 2 == 1,
-                    stall_ticks: index.0 as u32,
+                    stalls: raft_core::Stalls {
+                        log_ticks: index.0 as u32,
+                        driver_ticks: id.number as u32
+                    },
                     delays: delays(number)
                 }),
                 Just(Message::AppendResponse {

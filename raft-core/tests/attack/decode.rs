@@ -160,7 +160,7 @@ impl Source<'_> {
                 match_index: self.index(),
                 full: granted,
                 unusable: id.number % 2 == 1,
-                stall_ticks: id.number as u32,
+                stalls: stalls(id.number),
                 delays: delays(id.number),
             },
             10 => Message::ReadRequest { id },
@@ -305,5 +305,12 @@ fn delays(number: u64) -> raft_core::Delays {
             time_percent: u8::MAX >> (number % 7),
             slowdown_percent: u16::MAX >> (number % 15),
         },
+    }
+}
+
+fn stalls(number: u64) -> raft_core::Stalls {
+    raft_core::Stalls {
+        log_ticks: number as u32,
+        driver_ticks: u32::MAX >> (number % 32),
     }
 }

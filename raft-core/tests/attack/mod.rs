@@ -446,7 +446,7 @@ impl Victim {
                 match_index: if granted { commit } else { Index::ZERO },
                 full: false,
                 unusable: false,
-                stall_ticks: 0,
+                stalls: raft_core::Stalls::default(),
                 delays: raft_core::Delays::default(),
             },
             Message::ReadRequest { id } => Message::ReadResponse {

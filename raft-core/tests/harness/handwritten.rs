@@ -78,7 +78,7 @@ pub fn handwritten(kind: &str, id: RequestId, fields: Fields) -> Option<Message>
             match_index,
             full: false,
             unusable: false,
-            stall_ticks: 0,
+            stalls: raft_core::Stalls::default(),
             delays: raft_core::Delays::default(),
         },
         _ => return None,

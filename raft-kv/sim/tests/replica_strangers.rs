@@ -115,7 +115,7 @@ fn messages(to: &Status, term: Term) -> Vec<Message> {
             match_index,
             full: true,
             unusable: true,
-            stall_ticks: 0,
+            stalls: raft_core::Stalls::default(),
             delays: Delays::default(),
         },
         Message::TimeoutNow {

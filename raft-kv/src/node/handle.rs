@@ -26,6 +26,7 @@ use super::security::NodeSecurity;
 use super::server::requests::LoopRequest;
 use super::server::{ClientRead, Service};
 use super::status::ClusterView;
+use super::watched_files::WatchedFiles;
 use super::{Exit, NodeConfig, NodeMachine, SessionSettings, Sessions, StartError, StateMachine};
 use crate::access::ADMIN;
 use crate::api::{Admin, AdminReply, Custom, MemberStatus, NodeStatus, Readability, RequestError};
@@ -64,6 +65,7 @@ struct Shared {
     liveness: Arc<Liveness>,
     local_addr: SocketAddr,
     security: Arc<NodeSecurity>,
+    files: WatchedFiles,
     view: watch::Receiver<ClusterView>,
     readability: watch::Receiver<Readability>,
     /// None while the node runs.
@@ -123,6 +125,7 @@ impl Node {
             exit,
             local_addr,
             clients,
+            files,
             member,
         } = launch(config, machine, Arc::new(service)).await?;
         tracing::info!(%member, listen = %local_addr, version = crate::release::RELEASE, "node started");
@@ -141,6 +144,7 @@ impl Node {
                 liveness,
                 local_addr,
                 security: clients.security,
+                files,
                 view: clients.view,
                 readability: clients.readability,
                 exit: exit_seen,
@@ -472,6 +476,12 @@ impl<M: StateMachine> NodeHandle<M> {
     /// seconds.
     pub async fn reload_certificates(&self) {
         self.node.security.clone().reload().await;
+    }
+
+    /// Reports that the program cannot write a file of its own, such as an audit log. For 15 s, the
+    /// status shows `why`, and `/health` fails. The metrics count a failure of the task `files`.
+    pub fn report_file_failure(&self, why: String) {
+        self.node.files.report_failure(why);
     }
 
     /// Whether the node loop works, as at `/livez`. If not, only a restart helps.

@@ -59,6 +59,7 @@ pub(crate) struct Running {
     pub member: raft_core::MemberId,
     pub local_addr: SocketAddr,
     pub clients: LocalClients,
+    pub files: WatchedFiles,
     pub exit: JoinHandle<Exit>,
 }
 
@@ -132,7 +133,7 @@ pub(crate) async fn launch(
         fetches,
         _checks,
         name_checks,
-        files,
+        files: files.clone(),
         workers,
         restored_state_in,
         repaired: directory.repaired,
@@ -147,6 +148,7 @@ pub(crate) async fn launch(
         member,
         local_addr,
         clients,
+        files,
         exit: tokio::spawn(NodeLoop::new(parts).run()),
     })
 }

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, Thread};
 
 use raft_log::{FileHandle, Files, OsFiles};
-use rustix::io::Errno;
 
 /// The file system. Clones share what they know.
 #[derive(Clone, Debug, Default)]
@@ -162,10 +161,8 @@ impl WatchedFiles {
 
         let _running = self.begin("sync", path.clone());
         sync().inspect_err(|error| {
-            if !is_from_opening(error) {
-                let why = || format!("{}: {error}", path.display());
-                self.0.failed_sync.get_or_init(why);
-            }
+            let why = || format!("{}: {error}", path.display());
+            self.0.failed_sync.get_or_init(why);
         })
     }
 
@@ -183,14 +180,6 @@ impl WatchedFiles {
             closing: None,
         })
     }
-}
-
-/// Whether a directory could not be opened for a sync. Then nothing was synced, and nothing lost.
-fn is_from_opening(error: &io::Error) -> bool {
-    matches!(
-        Errno::from_io_error(error),
-        Some(Errno::MFILE | Errno::NFILE | Errno::NOENT | Errno::NOTDIR | Errno::ACCESS)
-    )
 }
 
 impl Files for WatchedFiles {
@@ -236,7 +225,8 @@ impl Files for WatchedFiles {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.sync(dir.into(), || OsFiles.sync_dir(dir))
+        // If the directory cannot be opened, nothing was synced, and nothing is lost.
+        self.open_read(dir)?.sync_all()
     }
 }
 
@@ -282,6 +272,8 @@ impl Drop for Running {
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
 
     #[test]
@@ -313,7 +305,8 @@ mod tests {
         files.sync_dir(&dir.path().join("missing")).unwrap_err();
         file.sync_all().unwrap();
 
-        let failed = files.sync(Path::new("other").into(), || Err(Errno::IO.into()));
+        // NFS and FUSE may return any error.
+        let failed = files.sync(Path::new("other").into(), || Err(Errno::ACCESS.into()));
         assert!(failed.is_err());
         assert!(files.failed_sync().unwrap().starts_with("other: "));
         assert!(file.sync_all().is_err() && file.sync_data().is_err());

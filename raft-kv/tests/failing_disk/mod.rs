@@ -120,14 +120,47 @@ async fn a_read_that_hangs_on_all_voters_causes_no_election() {
     }
 }
 
+/// F-O17. Followers read nothing for a get, so the first leader cannot know that they are no better.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_checkpoint_that_hangs_is_reported_and_a_leader_without_a_backlog_stays() {
+async fn a_get_that_hangs_on_each_leader_does_not_depose_the_second_one() {
+    let cluster = Cluster::evicted(3).await;
+    let get = || {
+        let client = cluster.client.clone();
+        tokio::spawn(async move { client.get("k").await })
+    };
+
+    let first = hang_leader(&cluster, "read", "data-").await;
+    let waiting = get();
+    is_replaced(&cluster, first, "waits to read").await;
+    waiting.abort();
+
+    let second = hang_leader(&cluster, "read", "data-").await;
+    let waiting = get();
+    cluster.nodes[&second].says(STAYS);
+    assert!(cluster.status(second).await.is_leader());
+    waiting.abort();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_steps_down_if_many_changes_wait_for_a_history_file() {
+    let cluster = Cluster::working(3, NEVER).await;
+    let old = hang_leader(&cluster, "write", "history-").await;
+    // The newest 16 MiB are part of the state, and 32 MiB may wait.
+    cluster.write(52, MIB).await;
+    is_replaced(&cluster, old, "thread history waits to write").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_checkpoint_that_hangs_is_reported_and_deposes_only_a_leader_with_a_backlog() {
     let cluster = Cluster::working(3, 20).await;
     let leader = hang_leader(&cluster, "write", "data-").await;
     cluster.write(20, 1).await;
     cluster.shows(leader, "thread snapshot-take", HANGING).await;
     cluster.write(1, 1).await;
     assert_eq!(cluster.leader().await, leader);
+
+    cluster.write(130, MIB).await;
+    is_replaced(&cluster, leader, "thread snapshot-take").await;
 }
 
 /// F-L8.

@@ -194,7 +194,10 @@ pub(super) fn heartbeats() -> Vec<Sample> {
                 match_index: Index(4),
                 full: false,
                 unusable: false,
-                stall_ticks: 0x70,
+                stalls: raft_core::Stalls {
+                    log_ticks: 0x70,
+                    driver_ticks: 0x71,
+                },
                 delays: raft_core::Delays {
                     sync_micros: Some(0x500),
                     processor: raft_core::ProcessorWait {
@@ -205,7 +208,7 @@ pub(super) fn heartbeats() -> Vec<Sample> {
             }),
             "01 08 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
                 0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
-                0900000000000000 0400000000000000 00 00 70000000 01 00050000 60 0007",
+                0900000000000000 0400000000000000 00 00 70000000 71000000 01 00050000 60 0007",
         ),
     ]
 }
@@ -219,12 +222,12 @@ pub(super) fn fullness_and_reads() -> Vec<Sample> {
                 match_index: Index(4),
                 full: true,
                 unusable: false,
-                stall_ticks: 0,
+                stalls: raft_core::Stalls::default(),
                 delays: raft_core::Delays::default(),
             }),
             "01 08 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
                 0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
-                0900000000000000 0400000000000000 01 00 00000000 00 00000000 00 0000",
+                0900000000000000 0400000000000000 01 00 00000000 00000000 00 00000000 00 0000",
         ),
         (
             "append response: full",

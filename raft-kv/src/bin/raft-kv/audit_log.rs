@@ -4,14 +4,19 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::thread;
 
+use raft_kv::node::Server;
 use tracing::error;
 
 use crate::lines::LineQueue;
 
 /// The records that are not in the file yet.
 pub(crate) static LINES: LineQueue = LineQueue::new();
+
+/// The node that reports lost records, once it runs.
+pub(crate) static NODE: OnceLock<Server> = OnceLock::new();
 
 /// Appends all records to a file from now on. Fails if it cannot be opened.
 pub(crate) fn write_to(path: &Path) -> io::Result<()> {
@@ -28,13 +33,21 @@ pub(crate) fn write_to(path: &Path) -> io::Result<()> {
 fn append(path: &Path, lines: &[u8], dropped: u64) {
     let name = path.display();
     if dropped > 0 {
-        error!(
-            dropped,
-            "audit records were lost, because writing {name} took too long"
-        );
+        report(format!(
+            "{dropped} audit records were lost, because writing {name} took too long"
+        ));
     }
     if let Err(error) = open(path).and_then(|mut file| file.write_all(lines)) {
-        error!(%error, "audit records were lost, because {name} cannot be written");
+        report(format!(
+            "audit records were lost, because {name} cannot be written: {error}"
+        ));
+    }
+}
+
+fn report(why: String) {
+    error!("{why}");
+    if let Some(node) = NODE.get() {
+        node.report_file_failure(why);
     }
 }
 

@@ -77,6 +77,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     let server = Server::start(settings.node)
         .await
         .map_err(|error| not_started(&error, &settings.given))?;
+    audit_log::NODE.get_or_init(|| server.clone());
     let supervisor = Arc::new(Supervisor::from_environment());
     // The log is replayed and the port is open. Do not wait for a leader: systemd may start the
     // next node only after this one is ready.

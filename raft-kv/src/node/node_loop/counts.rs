@@ -138,7 +138,7 @@ mod tests {
                 match_index: Index(1),
                 full: false,
                 unusable: false,
-                stall_ticks: 0,
+                stalls: raft_core::Stalls::default(),
                 delays: raft_core::Delays::default(),
             };
             counts.heard(&envelope(2, 1, message));

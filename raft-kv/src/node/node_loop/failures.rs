@@ -27,7 +27,7 @@ pub(super) enum Task {
     History,
     /// Find the files intact.
     Check,
-    /// Write a small file, or remove any.
+    /// Write a small file or the audit log, or remove any file.
     Files,
 }
 

@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes};
 use raft_core::{
     AppendResult, Boot, ClusterId, Delays, Entry, Envelope, Incarnation, Index, LogId, MemberId,
-    Message, NodeId, Payload, ProcessorWait, RequestId, Sender, SlowLeader, Snapshot, Term,
+    Message, NodeId, Payload, ProcessorWait, RequestId, Sender, SlowLeader, Snapshot, Stalls, Term,
 };
 
 use super::buffer::{Chunks, Reader, SHARE_BYTES_MIN};
@@ -99,14 +99,15 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             match_index,
             full,
             unusable,
-            stall_ticks,
+            stalls,
             delays,
             ..
         } => {
             out.put_u64_le(match_index.0);
             out.put_u8(u8::from(*full));
             out.put_u8(u8::from(*unusable));
-            out.put_u32_le(*stall_ticks);
+            out.put_u32_le(stalls.log_ticks);
+            out.put_u32_le(stalls.driver_ticks);
             put_delays(&mut out, *delays);
         }
         // `Message` is non-exhaustive, so the compiler does not report a new kind here.
@@ -312,7 +313,10 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             match_index: Index(reader.u64()?),
             full: reader.bool()?,
             unusable: reader.bool()?,
-            stall_ticks: reader.u32()?,
+            stalls: Stalls {
+                log_ticks: reader.u32()?,
+                driver_ticks: reader.u32()?,
+            },
             delays: read_delays(reader)?,
         },
         // A newer release sends new messages only to nodes that know them.
