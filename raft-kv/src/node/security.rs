@@ -186,6 +186,8 @@ impl NodeSecurity {
 
     /// Notes whether access is closed. If so, connections without TLS end.
     pub(crate) fn set_closed(&self, closed: bool, disk: &WatchedFiles) {
+        self.closed_file.set(closed, disk);
+
         // This is called after each round, but access is rarely closed or opened.
         if closed == self.is_closed() {
             return;
@@ -194,7 +196,6 @@ impl NodeSecurity {
             error!("{NEEDS_TLS}");
         }
         self.closed.send_replace(closed);
-        self.closed_file.set(closed, disk);
     }
 
     /// Notes the members, if node `me` is one of them. Their certificates are good for clients,
