@@ -119,14 +119,13 @@ pub(crate) async fn launch(
         &liveness,
         &inbox,
     )?;
-    let peers = peers(&config, replica.identity(), dialer);
     let port = Port::open(listener, http_ended, handshakes, security, &inbox, &service);
     let parts = Parts {
+        peers: peers(&config, replica.identity(), dialer),
         removed: recall_removal(&config, &mut replica),
         replica,
         arrivals,
         service,
-        peers,
         handshake,
         writer,
         reader: directory.reader,

@@ -120,7 +120,7 @@ async fn a_read_that_hangs_on_all_voters_causes_no_election() {
     }
 }
 
-/// F-O17. Followers read nothing for a get, so the first leader cannot know that they are no better.
+/// F-O17. Followers read nothing for a get, so the first leader cannot know better.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_get_that_hangs_on_each_leader_does_not_depose_the_second_one() {
     let cluster = Cluster::evicted(3).await;
