@@ -19,7 +19,7 @@ use crate::snapshot::{SnapshotDamage, SnapshotReadError};
 #[non_exhaustive]
 pub enum OpenError {
     /// Another process, or another [`Log`](crate::Log) in this process, uses the directory.
-    #[error("{} is in use by another process, or by another log in this process; stop it and wait until it has ended, or choose another directory",
+    #[error("{} is in use by another process, perhaps on another machine, or by another log in this process; stop it and wait until it has ended, or choose another directory. Never delete its file `lock`",
             dir.display())]
     Locked {
         /// The directory.

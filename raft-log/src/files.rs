@@ -9,6 +9,7 @@ mod os;
 use std::io;
 use std::path::Path;
 
+pub(crate) use os::LOCK_FILE;
 pub use os::{OsFiles, OsLock};
 
 /// A file system. Clones refer to the same one.
@@ -26,10 +27,19 @@ pub trait Files: Clone + Send + Sync + 'static {
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Locks a directory for one holder. Returns `None` if it is already locked, and never waits.
+    /// It may create an empty file named `lock`.
     ///
     /// # Errors
     /// Any error of the file system.
     fn lock(&self, dir: &Path) -> io::Result<Option<Self::Lock>>;
+
+    /// Like [`Files::lock`], for a holder that only reads. It must not create a file.
+    ///
+    /// # Errors
+    /// Any error of the file system.
+    fn lock_read(&self, dir: &Path) -> io::Result<Option<Self::Lock>> {
+        self.lock(dir)
+    }
 
     /// The names in a directory, in any order.
     ///

@@ -92,8 +92,6 @@ impl<F: Files> Inspection<F> {
             Err(error) => return Err(error.into()),
         }
         Ok(Inspection {
-            // Lock only a directory that contains a log, because locking creates a file on some
-            // systems.
             _lock: lock(&files, dir)?,
             files,
             dir: dir.to_path_buf(),

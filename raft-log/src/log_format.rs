@@ -12,14 +12,17 @@
 //! | Name | Content |
 //! |---|---|
 //! | `superblock` | identity, boot number, segments in use; 8192 bytes |
+//! | `lock` | empty |
 //! | `superblock.new` | a new superblock that is not complete yet; ignored |
 //! | `superblock.repair-<number>`, `….snap.damaged` | see [Repair](#repair) |
 //! | `00000000000000000001.seg` … | segments; the number in 20 decimal digits |
 //! | `<index>-<term>.snap`, `….tmp` | snapshots, finished or not: [`snapshot_format`](crate::snapshot_format) |
 //!
-//! The directory has mode 0700, and the process that uses it locks it with `flock`. If there is a
-//! superblock, files with other names are ignored. Without a superblock, a directory with other
-//! names (except `lost+found`) is not a log and is left alone.
+//! The directory has mode 0700. A process that uses it locks the directory and the file `lock` with
+//! `flock`. One that only reads takes a shared lock on the file, and does not create it.
+//!
+//! If there is a superblock, files with other names are ignored. Without a superblock, a directory
+//! with other names (except `lost+found`, `.snapshot` and `.zfs`) is not a log and is left alone.
 //!
 //! # Blocks
 //!

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::batch::Batch;
 use crate::error::{Damage, Failure, OpenError, WriteError};
-use crate::files::{Files, OsFiles};
+use crate::files::{Files, LOCK_FILE, OsFiles};
 use crate::format::{Checkpoint, Content, HEADER_BYTES, RecordType};
 use crate::index::Index;
 use crate::log::{Log, write_checkpoint};
@@ -205,6 +205,11 @@ impl<F: Files> Log<F> {
 
 /// Locks the directory of a log.
 pub(crate) fn lock<F: Files>(files: &F, dir: &Path) -> Result<F::Lock, OpenError> {
+    // Locking creates a file, and the directory of another program must stay as it is.
+    if let Err(error @ (OpenError::NotALog { .. } | OpenError::Io(_))) = survey(files, dir) {
+        return Err(error);
+    }
+
     let lock = files.lock(dir);
     lock.map_err(|source| Failure::new("lock the directory", dir, source))?
         .ok_or_else(|| OpenError::Locked {
@@ -351,8 +356,8 @@ pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenErro
         ));
     }
     // These do not make a directory a log: a superblock whose creation a crash interrupted, the
-    // lock file of some platforms, and a directory of the file system.
-    let ignored = [SUPERBLOCK_NEW, "lock", "lost+found"];
+    // lock file, and what file systems put into an empty volume.
+    let ignored = [SUPERBLOCK_NEW, LOCK_FILE, "lost+found", ".snapshot", ".zfs"];
     match names
         .into_iter()
         .find(|name| !ignored.contains(&name.as_str()))

@@ -1,6 +1,6 @@
 //! The file system of the operating system.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::path::Path;
 
@@ -13,16 +13,84 @@ use super::{FileHandle, Files};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OsFiles;
 
+/// The empty file that a process locks together with the directory.
+pub(crate) const LOCK_FILE: &str = "lock";
+
 /// The lock on a directory of [`OsFiles`]. Dropping it releases it.
+///
+/// It consists of two locks. Network file systems pass the lock on a file to other machines, but
+/// not that on a directory. And the directory stays locked if somebody deletes the file.
 #[derive(Debug)]
-pub struct OsLock(File);
+pub struct OsLock(Vec<File>);
+
+impl OsLock {
+    /// Locks the directory, and the lock file if there is one. `None` if another holder has either.
+    fn take(
+        dir: &Path,
+        file: Option<File>,
+        try_lock: fn(&File) -> Result<(), TryLockError>,
+    ) -> io::Result<Option<OsLock>> {
+        let mut lock = OsLock(Vec::new());
+
+        if let Some(file) = file {
+            match try_lock(&file) {
+                Ok(()) => lock.0.push(file),
+                Err(TryLockError::WouldBlock) => return Ok(None),
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+        }
+
+        // Some systems cannot open a directory, or cannot lock one. There, the file must do.
+        if let Ok(dir) = File::open(dir) {
+            match dir.try_lock() {
+                Ok(()) => lock.0.push(dir),
+                Err(TryLockError::WouldBlock) => return Ok(None),
+                Err(TryLockError::Error(_)) => {}
+            }
+        }
+        Ok(Some(lock))
+    }
+}
 
 impl Drop for OsLock {
     fn drop(&mut self) {
-        // Closing the file is not enough: while another thread starts a program, the new process
+        // Closing a file is not enough: while another thread starts a program, the new process
         // has a copy of each descriptor, and so of the lock. After an error, closing must do.
-        let _ = self.0.unlock();
+        for file in &self.0 {
+            let _ = file.unlock();
+        }
     }
+}
+
+impl OsFiles {
+    /// Makes the name of a directory durable, as far as that is up to this process.
+    fn sync_name(&self, parent: &Path) -> io::Result<()> {
+        // Then the parent belongs to another user, or to a file system that cannot be written,
+        // such as the image of a container. Its owner has created the directory, or mounted it.
+        let is_not_ours = |error: &io::Error| {
+            use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
+            matches!(
+                error.kind(),
+                PermissionDenied | ReadOnlyFilesystem | InvalidInput | Unsupported
+            )
+        };
+        match self.sync_dir(parent) {
+            Err(error) if is_not_ours(&error) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+/// Whether a directory is on another file system than its parent.
+#[cfg(unix)]
+fn is_mount_point(dir: &Path, parent: &Path) -> io::Result<bool> {
+    use std::os::unix::fs::MetadataExt;
+    Ok(fs::symlink_metadata(dir)?.dev() != fs::metadata(parent)?.dev())
+}
+
+#[cfg(not(unix))]
+fn is_mount_point(_: &Path, _: &Path) -> io::Result<bool> {
+    Ok(false)
 }
 
 impl Files for OsFiles {
@@ -35,14 +103,16 @@ impl Files for OsFiles {
             // The parent of a relative path with one part is an empty path.
             _ => Path::new("."),
         };
+
         if dir.is_dir() {
-            // Another process may have created it without syncing the parent. If this user has no
-            // permission to open the parent, it was created by someone else.
-            return match self.sync_dir(parent) {
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-                result => result,
-            };
+            // The files do not depend on the file system above theirs, which may even hang.
+            if is_mount_point(dir, parent).unwrap_or(false) {
+                return Ok(());
+            }
+            // Another process may have created the directory without syncing the parent.
+            return self.sync_name(parent);
         }
+
         // `create_dir_all` would create the parents too, but not sync them.
         self.create_dir(parent)?;
         let mut builder = fs::DirBuilder::new();
@@ -53,25 +123,31 @@ impl Files for OsFiles {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        self.sync_dir(parent)
+        self.sync_name(parent)
     }
 
-    /// Unix locks the directory itself, because a lock file could be deleted while it is locked.
     fn lock(&self, dir: &Path) -> io::Result<Option<OsLock>> {
+        // NFS gives an exclusive lock only to a process that has opened the file for writing.
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false);
         #[cfg(unix)]
-        let file = File::open(dir)?;
-        #[cfg(not(unix))]
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(dir.join("lock"))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(OsLock(file))),
-            Err(fs::TryLockError::WouldBlock) => Ok(None),
-            Err(fs::TryLockError::Error(error)) => Err(error),
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+
+        match options.open(dir.join(LOCK_FILE)) {
+            Ok(file) => OsLock::take(dir, Some(file), File::try_lock),
+            // A failing disk is often mounted like this, and its data can still be salvaged.
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => self.lock_read(dir),
+            Err(error) => Err(error),
         }
+    }
+
+    fn lock_read(&self, dir: &Path) -> io::Result<Option<OsLock>> {
+        let file = match File::open(dir.join(LOCK_FILE)) {
+            Ok(file) => Some(file),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && dir.is_dir() => None,
+            Err(error) => return Err(error),
+        };
+        OsLock::take(dir, file, File::try_lock_shared)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -174,8 +250,50 @@ mod tests {
     fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let lock = OsFiles.lock(dir.path()).unwrap().unwrap();
-        let _as_in_a_new_process = lock.0.try_clone().unwrap();
+        let copies = lock.0.iter().map(|file| file.try_clone().unwrap());
+        let _as_in_a_new_process: Vec<File> = copies.collect();
         drop(lock);
         assert!(OsFiles.lock(dir.path()).unwrap().is_some());
+    }
+
+    /// Of a process on another machine, only the lock on the file arrives here. F-L14.
+    #[test]
+    fn a_holder_on_another_machine_excludes_writers_and_readers() {
+        let dir = tempfile::tempdir().unwrap();
+        let elsewhere = File::create(dir.path().join(LOCK_FILE)).unwrap();
+
+        elsewhere.try_lock().unwrap();
+        assert!(OsFiles.lock(dir.path()).unwrap().is_none());
+        assert!(OsFiles.lock_read(dir.path()).unwrap().is_none());
+        elsewhere.unlock().unwrap();
+
+        for lock in [OsFiles::lock, OsFiles::lock_read] {
+            let _here = lock(&OsFiles, dir.path()).unwrap().unwrap();
+            assert!(elsewhere.try_lock().is_err());
+        }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn deleting_the_file_does_not_unlock_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let _lock = OsFiles.lock(dir.path()).unwrap().unwrap();
+        fs::remove_file(dir.path().join(LOCK_FILE)).unwrap();
+        assert!(OsFiles.lock(dir.path()).unwrap().is_none());
+    }
+
+    #[test]
+    fn a_reader_creates_no_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let _lock = OsFiles.lock_read(dir.path()).unwrap().unwrap();
+        assert_eq!(OsFiles.list(dir.path()).unwrap(), Vec::<String>::new());
+    }
+
+    /// Like squashfs and other images, `/proc` refuses every sync.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn the_parent_of_a_directory_need_not_support_syncs() {
+        OsFiles.sync_dir(Path::new("/proc/self")).unwrap_err();
+        OsFiles.create_dir(Path::new("/proc/self/fd")).unwrap();
     }
 }

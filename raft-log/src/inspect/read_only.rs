@@ -54,7 +54,7 @@ impl<F: Files> Files for ReadOnly<F> {
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Option<F::Lock>> {
-        self.files.lock(dir)
+        self.files.lock_read(dir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
