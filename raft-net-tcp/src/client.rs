@@ -63,10 +63,12 @@ impl Client {
             Overflow::Reject,
         ));
         // The limit of the other side is known now. A larger request fails when it is queued.
-        queue.set_body_bytes_max(task.connection().send_bytes_max().unwrap_or(0));
+        let agreed = task.connection().agreed();
+        queue.set_body_bytes_max(agreed.send_bytes_max);
+
         let requests = Arc::new(Requests::default());
         let connection = ClientConnection {
-            version: task.connection().version().unwrap_or(0),
+            version: agreed.version,
             hello,
             remote,
             queue: queue.clone(),

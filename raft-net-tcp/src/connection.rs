@@ -82,6 +82,8 @@ pub enum Event {
 pub struct Connection {
     config: Arc<Config>,
     state: State,
+    /// Set by a successful handshake. It stays when the connection closes.
+    agreed: Option<Agreed>,
     decoder: Decoder,
     encoder: Encoder,
     events: VecDeque<Event>,
@@ -114,12 +116,17 @@ enum State {
     Closed(CloseReason),
 }
 
+/// What both sides have agreed on in the handshake.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Agreed {
+    pub(crate) version: u16,
+    /// The largest body that the other side accepts.
+    pub(crate) send_bytes_max: u32,
+}
+
 #[derive(Clone, Debug)]
 struct Open {
     role: Role,
-    version: u16,
-    /// The largest body that the other side accepts.
-    send_bytes_max: u32,
     silence_timeout: Duration,
     ping_interval: Duration,
     stall_timeout: Duration,
@@ -155,6 +162,7 @@ impl Connection {
         Connection {
             config,
             state,
+            agreed: None,
             // Before the handshake, the other side may send only a hello.
             decoder: Decoder::new(HELLO_BYTES_MAX),
             encoder: Encoder::default(),
@@ -176,10 +184,10 @@ impl Connection {
         }
     }
 
-    /// The newest version of the caller's protocol that both sides support. `None` during the
-    /// handshake.
+    /// The newest version of the caller's protocol that both sides support. `None` until the
+    /// handshake has succeeded. It does not change when the connection closes.
     pub fn version(&self) -> Option<u16> {
-        self.open().map(|open| open.version)
+        self.agreed.map(|agreed| agreed.version)
     }
 
     /// The role of the dialer. `None` during the handshake.
@@ -187,9 +195,15 @@ impl Connection {
         self.open().map(|open| open.role)
     }
 
-    /// The largest body that can be sent. `None` during the handshake.
+    /// The largest body that can be sent. `None` until the handshake has succeeded. It does not
+    /// change when the connection closes.
     pub fn send_bytes_max(&self) -> Option<u32> {
-        self.open().map(|open| open.send_bytes_max)
+        self.agreed.map(|agreed| agreed.send_bytes_max)
+    }
+
+    /// The result of the handshake, which must have succeeded. The connection may be closed since.
+    pub(crate) fn agreed(&self) -> Agreed {
+        self.agreed.expect("the handshake has succeeded")
     }
 
     /// The number of bytes that wait to be sent.
@@ -360,20 +374,20 @@ impl Connection {
     /// # Errors
     /// [`SendError::Closed`], [`SendError::ReservedKind`] or [`SendError::TooLarge`].
     pub fn send(&mut self, kind: u8, request_id: u64, body: &Body) -> Result<(), SendError> {
-        let Some(open) = self.open() else {
+        if self.open().is_none() {
             return Err(SendError::Closed);
-        };
-        let body_bytes = body.len();
+        }
         // The other side would take the frame for one of this crate, such as a ping.
         if kind > KIND_MAX {
             return Err(SendError::ReservedKind { kind });
         }
-        if body_bytes > open.send_bytes_max as usize {
-            return Err(SendError::TooLarge {
-                body_bytes,
-                max: open.send_bytes_max,
-            });
+
+        let body_bytes = body.len();
+        let max = self.agreed().send_bytes_max;
+        if body_bytes > max as usize {
+            return Err(SendError::TooLarge { body_bytes, max });
         }
+
         self.encoder.push_frame(kind, request_id, body);
         Ok(())
     }
@@ -418,10 +432,13 @@ impl Connection {
         let limits = self.config.role(hello.role);
         // The limit of the handshake no longer applies.
         self.decoder.set_body_bytes_max(limits.frame_bytes_max);
-        self.state = State::Open(Open {
-            role: hello.role,
+
+        self.agreed = Some(Agreed {
             version,
             send_bytes_max: limits.frame_bytes_max.min(hello.frame_bytes_max),
+        });
+        self.state = State::Open(Open {
+            role: hello.role,
             silence_timeout: limits.silence_timeout,
             // Three pings within the silence timeout of the other side. The minimum keeps many
             // clients from requesting a flood of them.
@@ -528,7 +545,9 @@ impl std::fmt::Debug for Connection {
             State::Greeting { .. } => "greeting".to_owned(),
             State::Listening { .. } => "listening".to_owned(),
             State::Deciding { .. } => "deciding".to_owned(),
-            State::Open(open) => format!("open as {}, version {}", open.role, open.version),
+            State::Open(open) => {
+                format!("open as {}, version {}", open.role, self.agreed().version)
+            }
             State::Closed(reason) => format!("closed: {reason}"),
         };
         f.debug_struct("Connection")

@@ -164,9 +164,12 @@ pub(crate) fn spawn(
     // Rejects frames when it is full, because the caller can wait or give up.
     let queue = Arc::new(SendQueue::new(limits, Overflow::Reject));
     let receive_queue = Arc::new(ReceiveQueue::new(limits.receive_queue_bytes));
-    let version = task.connection().version().unwrap_or(0);
+
     // The limit of the other side is known now. A larger frame fails when it is queued.
-    queue.set_body_bytes_max(task.connection().send_bytes_max().unwrap_or(0));
+    let agreed = task.connection().agreed();
+    queue.set_body_bytes_max(agreed.send_bytes_max);
+
+    let version = agreed.version;
     let link = Link {
         version,
         remote,

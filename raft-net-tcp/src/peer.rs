@@ -255,8 +255,8 @@ impl Task {
             debug!(%remote, %role, %who, version, "peer connected, but the previous connections were unstable");
         }
         // The process that answers now may have another limit than the last one.
-        self.queue
-            .set_body_bytes_max(task.connection().send_bytes_max().unwrap_or(0));
+        let agreed = task.connection().agreed();
+        self.queue.set_body_bytes_max(agreed.send_bytes_max);
         self.statuses.send_modify(|status| {
             status.connected = Some(info.clone());
             status.last_connected = Some(info.clone());
@@ -378,7 +378,7 @@ async fn connect(dial: &Dial, address: &str) -> Result<(ConnectionTask, PeerInfo
     } = dial.attempt(address).await?;
     let info = PeerInfo {
         address: address.to_owned(),
-        version: task.connection().version().unwrap_or(0),
+        version: task.connection().agreed().version,
         hello,
         remote,
         security,

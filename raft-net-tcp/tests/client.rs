@@ -1,11 +1,14 @@
 //! Requests and responses.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{address, dial, echo_client, listen, soon};
+use crate::common::{address, dial, echo_client, listen, local, soon};
 use raft_net_tcp::{
-    Client, CloseReason, Config, Link, NotSent, Refusal, RequestError, Role, SendError,
+    Client, CloseReason, Config, Connection, Link, NotSent, Refusal, RequestError, Role, SendError,
 };
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
 
 /// Connects a client to a listener with these settings. Returns it with the other end.
 async fn connected(config: Config) -> (Client, Link) {
@@ -160,4 +163,46 @@ async fn dropping_the_client_closes() {
         soon(link.receiver.recv()).await,
         Err(CloseReason::Remote(Refusal::Finished))
     );
+}
+
+/// Starts a server that accepts a connection and closes it, with one write. Returns its address.
+async fn closes_with_its_hello() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let now = Duration::ZERO;
+        let mut connection = Connection::accept(Arc::new(Config::default()), now);
+        while connection.next_event().is_none() {
+            let read = stream.read_buf(&mut connection.read_buffer()).await;
+            connection.handle_read(read.unwrap(), now);
+        }
+
+        connection.admit(&local(1)(), |_| Ok(()), now);
+        connection.close();
+        let bytes = connection.take_transmit(now).concat();
+        stream.write_all(&bytes).await.unwrap();
+        let _ = stream.read_to_end(&mut Vec::new()).await;
+    });
+    address
+}
+
+/// Callers repeat a request after a lost connection, but never one that is too large.
+#[tokio::test]
+async fn a_connection_that_closes_with_its_handshake_keeps_its_limit_and_version() {
+    let dial = dial(Role::Client);
+
+    let address = closes_with_its_hello().await;
+    let client = Client::connect(&address, &dial).await.unwrap();
+    let error = soon(client.request(1, "small")).await.unwrap_err();
+    let is_closed = matches!(error, RequestError::NotSent(NotSent::Closed(_)));
+    assert!(is_closed, "{error}");
+    assert_eq!(client.version(), 1);
+
+    let address = closes_with_its_hello().await;
+    let link = dial.connect(&address).await.unwrap();
+    let sent = link.sender.try_send(1, 1, "small");
+    assert!(matches!(sent, Ok(()) | Err(SendError::Closed)), "{sent:?}");
+    assert_eq!(link.version, 1);
 }
