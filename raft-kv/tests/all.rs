@@ -15,6 +15,7 @@ mod free_ports;
 mod nodes;
 mod store_machine;
 mod wire_samples;
+mod wire_transfers;
 
 #[cfg(feature = "tls")]
 mod access;

@@ -10,6 +10,7 @@
 mod history_harness;
 mod linearizability_harness;
 mod lone_replica;
+mod replica_growth;
 mod replica_harness;
 
 mod data_files;

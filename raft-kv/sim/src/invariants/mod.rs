@@ -30,6 +30,7 @@
 //! | I24 | A node keeps its history until it is compacted, except after a snapshot, damage or a limit |
 //! | I25 | The data files have all items of the snapshot, unless a fault has damaged them |
 //! | I26 | A standby replaces only a voter that was silent for a majority. The number of voters stays the same, and the next replacement waits |
+//! | I27 | A node sends only what its own release can decode |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
 //! | L7 | Leadership moves once if the leader is slow, and at most twice if each leader is. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |

@@ -103,9 +103,9 @@ impl Client {
         let Some(&connection) = self.names.get(&link) else {
             return;
         };
-        if frame.kind == kind::RESPONSE
-            && let Ok(response) = wire::decode_response(frame.body)
-        {
+        if frame.kind == kind::RESPONSE {
+            let response = wire::decode_response(frame.body);
+            let response = response.expect("I27: a node sends only responses that can be decoded");
             self.machine
                 .received(now, connection, frame.request_id, response);
         }

@@ -16,6 +16,7 @@ use crate::random::between;
 use crate::world::{Checked, Event, World};
 use raft_kv::internals::accept;
 use raft_kv::internals::inbox::{Context, PeerEvent};
+use raft_kv::wire::DecodeError;
 
 impl<A: App> World<A> {
     /// Draws the latency of a packet.
@@ -310,15 +311,11 @@ impl<A: App> World<A> {
             // Nodes send messages only on the connections that they opened.
             (Endpoint::Host(_), _) if side == Side::Dialer => Ok(()),
             (Endpoint::Host(host), _) => {
-                match accept::decode_frame(&remote, frame) {
-                    Ok(heard) => {
-                        if let Some(process) = &mut self.hosts[host].process {
-                            process.inbox.heard.push(heard);
-                        }
-                        self.schedule_round(host);
-                    }
-                    Err(_) => self.close_end(id, side),
+                let heard = accept::decode_frame(&remote, frame).map_err(undecodable)?;
+                if let Some(process) = &mut self.hosts[host].process {
+                    process.inbox.heard.push(heard);
                 }
+                self.schedule_round(host);
                 Ok(())
             }
         }
@@ -526,4 +523,12 @@ fn garble(chunks: &[Bytes], rng: &mut Rng) -> Vec<Bytes> {
         bytes[at] ^= rng.u8(1..);
     }
     vec![bytes.into()]
+}
+
+/// The simulated network delivers frames unchanged or not at all, so the sender is at fault.
+fn undecodable(error: DecodeError) -> Violation {
+    Violation {
+        invariant: "I27 every message can be decoded",
+        what: format!("a node has sent a frame that its own release cannot decode: {error}"),
+    }
 }

@@ -283,12 +283,18 @@ impl World {
 
     /// Starts a new node that waits until it is added. Returns its member id.
     pub fn join(&mut self, node: u64) -> MemberId {
+        self.start_new(node, NodeAddresses::new())
+    }
+
+    /// Starts a node on an empty disk. Without initial members, it waits until it is added.
+    pub fn start_new(&mut self, node: u64, initial_members: NodeAddresses) -> MemberId {
         let host = Host {
             disk: SimDisk::new(),
             live: None,
-            lives: 0,
-            initial_members: NodeAddresses::new(),
-            joins: true,
+            // An earlier node with this id had another incarnation.
+            lives: self.hosts.get(&node).map_or(0, |earlier| earlier.lives),
+            joins: initial_members.is_empty(),
+            initial_members,
             peers: NodeAddresses::new(),
             fatal: None,
         };

@@ -126,6 +126,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let Some(initial_membership) = &member.initial_membership else {
             return;
         };
+        // A node that has just joined has no membership until the leader sends it the log.
+        if status.membership.voters().is_empty() {
+            return;
+        }
+
         for to in nodes {
             let message = BootstrapMessage::Formed(Formed {
                 cluster: self.identity.cluster,
