@@ -37,7 +37,7 @@ pub enum Fault {
     Nothing,
     /// The write is applied, but the connection closes before the reply.
     LoseResponse,
-    /// The connection closes, and the write is not applied.
+    /// The connection closes, and the write is not applied. Also hits the request for a backup.
     LoseRequest,
     /// The write is applied, but the leader replies that the outcome is unknown.
     AppliedButUnknown,
@@ -414,6 +414,10 @@ impl FakeState {
             }
             Request::Access if !leads => Fate::answer(Err(self.not_leader())),
             Request::Access => Fate::answer(Ok(Reply::Access(AccessReply::of(&self.store)))),
+            Request::Backup { .. } if self.faults.front() == Some(&Fault::LoseRequest) => {
+                self.faults.pop_front();
+                Fate::HangUp
+            }
             Request::Admin(_) | Request::Backup { .. } => {
                 Fate::answer(Err(RequestError::Invalid("no operator here".into())))
             }

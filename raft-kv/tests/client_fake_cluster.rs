@@ -286,3 +286,13 @@ async fn dropping_the_last_client_closes_its_connections() {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
+
+/// The fake cluster refuses every backup. The client gets that answer only if it asks again.
+#[tokio::test]
+async fn the_request_for_a_backup_is_repeated_after_a_lost_connection() {
+    let cluster = FakeCluster::start(1).await;
+    cluster.fault([Fault::LoseRequest]);
+
+    let error = client(&cluster, 5000).backup().await.unwrap_err();
+    assert!(error.to_string().contains("no operator here"), "{error}");
+}

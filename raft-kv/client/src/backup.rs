@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Client;
 use super::admin::AdminError;
+#[cfg(feature = "backup-file")]
 use super::backup_file::Backup;
 use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End};
@@ -79,6 +80,7 @@ impl Client {
     ///
     /// # Errors
     /// [`BackupFailure::NotBegun`].
+    #[cfg(feature = "backup-file")]
     pub async fn incremental_backup(&self, base: &Backup) -> Result<BackupStream, BackupFailure> {
         self.begin_backup(base.summary().revision.unwrap_or(0))
             .await
@@ -92,8 +94,21 @@ impl Client {
             base,
         };
         // Each chunk may take this time again, however long the whole backup takes.
-        let silence = self.deadline().saturating_duration_since(Instant::now());
-        let begun = self.find_and_ask_leader(&ask).await;
+        let deadline = self.deadline();
+        let silence = deadline.saturating_duration_since(Instant::now());
+
+        let begun = loop {
+            match self.until(deadline).find_and_ask_leader(&ask).await {
+                // The connection was lost. If the node has begun a backup, it discards it soon.
+                Err(AdminError::Unknown(failure))
+                    if failure.cause != Cause::Protocol && Instant::now() + PAUSE < deadline =>
+                {
+                    sleep(PAUSE).await;
+                }
+                begun => break begun,
+            }
+        };
+
         match begun.map_err(BackupFailure::NotBegun)? {
             (address, Reply::Backup(chunk)) if chunk.offset == 0 => Ok(BackupStream {
                 client: self.clone(),

@@ -17,7 +17,8 @@ use super::read::{ReadError, read};
 use super::watch::WatchError;
 use super::write::{WriteError, WriteRefusal, into_future, write};
 use crate::api::{
-    Condition, KeyRange, KeyValue, LeaseId, Operation, Refusal, Revision, Token, escape,
+    Condition, KeyRange, KeyValue, LeaseId, Operation, Refusal, RequestError, Revision, Token,
+    escape,
 };
 
 /// The default time to live of a lock's lease.
@@ -26,7 +27,7 @@ const TTL: Duration = Duration::from_secs(10);
 const GIVE_UP_MAX: Duration = Duration::from_secs(1);
 /// The least time for reading the queue. The client's turn may come right before its deadline.
 const LOOK_MIN: Duration = Duration::from_secs(1);
-/// The pause before another attempt to watch the client's own key, if there are too many watches.
+/// The pause before another attempt to watch a key, if there are too many watches.
 const RETRY_WATCH: Duration = Duration::from_secs(1);
 
 /// Why a lock was not acquired. The client's key is deleted by then. If that is not possible, the
@@ -372,11 +373,7 @@ impl Attempt<'_> {
                     // The error of the watch says why the lease is lost, if the cluster was
                     // replaced.
                     biased;
-                    changed = key_changed(self.client, &kv, seen) => match changed {
-                        // The deletion may be among the changes that are no longer available.
-                        Ok(()) | Err(WatchError::Compacted { .. }) => {}
-                        Err(error) => return Err(error.into()),
-                    },
+                    changed = key_may_have_changed(self.client, &kv, seen) => changed?,
                     () = lease.lost() => return Err(LockError::Lost),
                     () = until(self.deadline) => return Err(LockError::TimedOut),
                 }
@@ -456,6 +453,24 @@ pub async fn key_changed(
     }
 }
 
+/// Like [`key_changed`], but also returns if only a read can tell.
+async fn key_may_have_changed(
+    client: &Client,
+    key: &KeyValue,
+    after: Revision,
+) -> Result<(), WatchError> {
+    match key_changed(client, key, after).await {
+        // The deletion may be among the changes that are no longer available.
+        Ok(()) | Err(WatchError::Compacted { .. }) => Ok(()),
+        // After a lost connection, the other nodes may be full.
+        Err(WatchError::Refused(RequestError::TooManyWatches)) => {
+            sleep(RETRY_WATCH).await;
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Waits until a client's own key is deleted or gets another lease. Then the client does not hold
 /// the lock, though its lease may live.
 async fn key_lost(client: Client, own: KeyValue) {
@@ -476,15 +491,19 @@ async fn key_lost(client: Client, own: KeyValue) {
                 Ok(_) => return,
                 Err(_) => {}
             },
-            // This client has as many watches as it may have, or its cluster was replaced. Until
-            // that changes, only the lease tells whether the lock is held.
-            Err(WatchError::Unavailable(failure))
-                if matches!(failure.cause, Cause::Busy | Cause::OtherCluster) =>
-            {
-                sleep(RETRY_WATCH).await;
-            }
+            // Until a watch is possible again, only the lease tells whether the lock is held.
+            Err(error) if may_watch_later(&error) => sleep(RETRY_WATCH).await,
             _ => return,
         }
+    }
+}
+
+/// Whether a watch has failed for a reason that says nothing about its key, and may end.
+fn may_watch_later(error: &WatchError) -> bool {
+    match error {
+        WatchError::Unavailable(failure) => failure.cause != Cause::Closed,
+        WatchError::Refused(error) => *error == RequestError::TooManyWatches,
+        WatchError::Compacted { .. } => false,
     }
 }
 
@@ -630,5 +649,26 @@ impl Client {
     /// keys, or as the name of another lock or election: they would block each other.
     pub fn lock(&self, name: impl Into<Bytes>) -> Acquire {
         Acquire::new(self.clone(), name.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_survives_a_watch_that_no_node_can_take_now() {
+        let full = WatchError::Refused(RequestError::TooManyWatches);
+        assert!(may_watch_later(&full));
+        assert!(may_watch_later(&WatchError::Unavailable(
+            Cause::Deadline.into()
+        )));
+
+        assert!(!may_watch_later(&WatchError::Unavailable(
+            Cause::Closed.into()
+        )));
+        assert!(!may_watch_later(&WatchError::Refused(
+            RequestError::Unauthenticated
+        )));
     }
 }

@@ -21,7 +21,7 @@ use super::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRes
 use super::{Call, Replies, Requests};
 use crate::api::{
     CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Query,
-    Revision, SortBy, Step, StepReply, Transaction, TransactionReply,
+    QueryReply, Revision, SortBy, Step, StepReply, Transaction, TransactionReply,
 };
 use crate::client::raw::{key_changed, read, write};
 use crate::client::{Client, LeaseError, ReadError, WatchError, lock_queue};
@@ -80,15 +80,7 @@ impl QueuedKey {
             ..Query::new(lock_queue::keys(name))
         };
         loop {
-            let (header, found) = match read(&self.client, before.clone(), false).await {
-                Ok(answered) => answered,
-                // Without a leader for a moment, the client keeps its place.
-                Err(ReadError::Unavailable(_)) => {
-                    sleep(PAUSE).await;
-                    continue;
-                }
-                Err(error) => return Err(error.into()),
-            };
+            let (header, found) = self.read_patiently(&before).await?;
             let Some(before) = found.kvs.first() else {
                 return self.still_exists(header).await;
             };
@@ -102,12 +94,27 @@ impl QueuedKey {
 
     /// Someone may have deleted the key while its client was waiting.
     async fn still_exists(&self, reached: Header) -> Result<Header, Status> {
+        let exists = |kv: KeyValue| kv.create_revision == self.revision;
+        if self.read_own().await?.is_some_and(exists) {
+            Ok(reached)
+        } else {
+            Err(NO_SUCH_LEASE)
+        }
+    }
+
+    async fn read_own(&self) -> Result<Option<KeyValue>, Status> {
         let own = Query::new(KeyRange::Key(self.key.clone()));
-        let (_, found) = read(&self.client, own, false).await?;
-        let exists = |kv: &KeyValue| kv.create_revision == self.revision;
-        match found.kvs.first().is_some_and(exists) {
-            true => Ok(reached),
-            false => Err(NO_SUCH_LEASE),
+        let (_, found) = self.read_patiently(&own).await?;
+        Ok(found.kvs.into_iter().next())
+    }
+
+    /// Reads until a leader answers. An error would cost the client its position in the queue.
+    async fn read_patiently(&self, query: &Query) -> Result<(Header, QueryReply), Status> {
+        loop {
+            match read(&self.client, query.clone(), false).await {
+                Err(ReadError::Unavailable(_)) => sleep(PAUSE).await,
+                answered => return Ok(answered?),
+            }
         }
     }
 }
@@ -231,8 +238,7 @@ pub(super) async fn campaign(
         lease: queued.lease.cast_signed(),
     };
     // A client that campaigns again with the same lease may have another value now.
-    let found = call.client.get(queued.key.clone()).await?;
-    if found.kv.is_none_or(|kv| kv.value != value) {
+    if queued.read_own().await?.is_none_or(|kv| kv.value != value) {
         header = change(&call, &leader, Some(value))
             .await?
             .ok_or(ELECTION_NOT_LEADER)?;
