@@ -480,6 +480,7 @@ async fn members_are_added_moved_replaced_and_removed() {
         true => (3, &third),
         false => (4, &fourth),
     };
+    first.transfer_leadership(Some(0)).await.unwrap_err();
     assert_eq!(first.transfer_leadership(Some(id)).await, Ok(id));
     sees(next, |view| view.is_leader).await;
     sees(&second, |view| {

@@ -396,10 +396,11 @@ impl Overview {
                 .iter()
                 .filter(|m| self.is_member(m) == Some(true))
         };
-        let supported =
-            |member: &Member| member.status.as_ref().map_or(0, |s| s.cluster_version_max);
-        let newest = members().map(supported).max()?;
-        let older: Vec<&Member> = members().filter(|m| supported(m) < newest).collect();
+        // A member that does not answer may have any release.
+        let supported = |member: &Member| Some(member.status.as_ref().ok()?.cluster_version_max);
+        let newest = members().filter_map(supported).max()?;
+        let is_older = |member: &&Member| supported(member).is_some_and(|max| max < newest);
+        let older: Vec<&Member> = members().filter(is_older).collect();
         let is_old = leader.cluster_version_max < newest;
         is_old.then(|| (newest, format!("upgrade {}", names(&older))))
     }
@@ -645,6 +646,12 @@ mod tests {
         }
         let note = "cluster version 1 is in force, and not 2: upgrade nodes 1, 3";
         assert_eq!(overview.notes(), [note]);
+
+        let mut one_is_down = overview.clone();
+        one_is_down.members[2].status = Err(EndpointState::Silent);
+        let note = "cluster version 1 is in force, and not 2: upgrade node 1";
+        assert_eq!(one_is_down.notes().last().unwrap(), note);
+
         status(&mut overview, 1).cluster_version_max = 2;
         status(&mut overview, 1).held_back = "node 3 runs release 1".into();
         let note = "cluster version 1 is in force, and not 2: node 3 runs release 1";

@@ -587,6 +587,12 @@ impl<M: StateMachine> NodeHandle<M> {
     /// # Errors
     /// See [`NodeError`].
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, NodeError> {
+        // In the request, 0 lets the leader choose.
+        if to == Some(0) {
+            let why = "there is no node 0".to_owned();
+            return Err(NodeError::Refused(RequestError::Invalid(why)));
+        }
+
         let to = to.unwrap_or(0);
         match self.admin(Admin::TransferLeadership { to }).await? {
             AdminReply::Transferring { to } => Ok(to),

@@ -75,11 +75,14 @@ pub fn validate_range(range: &KeyRange) -> Result<(), RequestError> {
         // Unlike a key, a prefix or the end of a range may be empty.
         KeyRange::Prefix(prefix) => at_most("the prefix", prefix.len(), KEY_BYTES_MAX),
         KeyRange::Range(from, to) => {
-            // A list continues at its last key with an additional zero byte.
-            let start = from.strip_suffix(&[0]).unwrap_or(from);
-            at_most("the range's start", start.len(), KEY_BYTES_MAX)?;
-            let to_bytes = to.as_ref().map_or(0, Bytes::len);
-            at_most("the range's end", to_bytes, KEY_BYTES_MAX)
+            // The bound right after a key is that key with an additional zero byte.
+            let length = |bound: &Bytes| bound.strip_suffix(&[0]).unwrap_or(bound).len();
+            at_most("the range's start", length(from), KEY_BYTES_MAX)?;
+            at_most(
+                "the range's end",
+                to.as_ref().map_or(0, length),
+                KEY_BYTES_MAX,
+            )
         }
     }
 }

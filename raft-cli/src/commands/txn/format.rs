@@ -164,7 +164,7 @@ fn step(value: &Value, place: &str) -> Result<Step, String> {
     } else if let Some(key) = fields.bytes("get")? {
         let keys = fields.keys(key)?;
         Step::Get(Query {
-            limit: fields.number("limit")?.unwrap_or(0),
+            limit: fields.limit()?,
             keys_only: fields.flag("keys_only")?.unwrap_or(false),
             count_only: fields.flag("count")?.unwrap_or(false),
             reverse: fields.flag("reverse")?.unwrap_or(false),
@@ -246,6 +246,14 @@ impl<'a> Fields<'a> {
                 .ok_or(self.wrong_type(name, "a whole number"))
         };
         value.map(number).transpose()
+    }
+
+    /// The limit of a query, in which 0 means that there is none.
+    fn limit(&mut self) -> Result<u64, String> {
+        match self.number("limit")? {
+            Some(0) => Err(self.wrong_type("limit", "a number above 0")),
+            limit => Ok(limit.unwrap_or(0)),
+        }
     }
 
     /// A string, because that is how the commands print the ids of leases. A number could be taken
@@ -415,6 +423,10 @@ mod tests {
                 "then[0]: there are no keys",
             ),
             (json!({}), "the transaction is empty"),
+            (
+                json!({ "then": [{ "get": "a", "limit": 0 }] }),
+                "a number above 0",
+            ),
             (
                 json!({ "iff": [] }),
                 "the transaction: \"iff\" is not allowed here",
