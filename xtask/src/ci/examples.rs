@@ -32,20 +32,26 @@ pub(super) fn check() -> Result<()> {
         let readme = read(&root.join(name).join("README.md"))?;
         let project =
             Project::of_readme(&readme, &root).with_context(|| format!("{name}/README.md"))?;
-        project.write(&folder, &format!("{}-examples", name.replace('/', "-")))?;
+        project.write(&folder, &package_name(name))?;
     }
+
     let manifest = folder.join("Cargo.toml");
     write(&manifest, &workspace(&read(&root.join("Cargo.toml"))?)?)?;
     // The same versions as everywhere. Cargo adds the new projects.
     fs::copy(root.join("Cargo.lock"), folder.join("Cargo.lock"))?;
     let manifest = manifest.display().to_string();
-    // One call for all takes a third of the time. But cargo gives all projects the features of
-    // each, so it may not notice that a README leaves out a feature of a dependency.
     let place = ["--target-dir", "target", "--manifest-path", &manifest];
-    super::cargo_passes(
-        &[&["check", "--quiet", "--workspace"], &place[..]].concat(),
-        &[],
-    )
+
+    // In one call for all, cargo would give each project the features of the others.
+    CRATES.into_iter().try_for_each(|name| {
+        let check = ["check", "--quiet", "--package", &package_name(name)];
+        super::cargo_passes(&[&check[..], &place].concat(), &[])
+    })
+}
+
+/// The name of the project for the README in a folder.
+fn package_name(folder: &str) -> String {
+    format!("{}-examples", folder.replace('/', "-"))
 }
 
 /// The manifest of a workspace with all projects, so that cargo checks a common dependency once.

@@ -3,14 +3,16 @@
 //! The tests often wait for clocks, disks and other processes. Meanwhile, parts that only compute
 //! run in the background, at low priority (`STAGES`). All parts share one target directory, so that
 //! each can use what an earlier one has compiled. After a failure, no other part starts. At the
-//! end, a table shows the time of each part.
+//! end, a table shows the time of each part, and a list names the tests that did not run.
 
+mod alone;
 mod background;
 mod bare;
 mod circles;
 mod examples;
 mod graph;
 mod language;
+pub(crate) mod needs;
 mod programs;
 mod references;
 mod test_program;
@@ -25,6 +27,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 
 use self::background::{Background, Ended};
+use self::needs::NotRun;
 use self::test_program::TestProgram;
 use crate::cargo::{self, Binaries};
 
@@ -33,8 +36,8 @@ use crate::cargo::{self, Binaries};
 /// Stop at the first check that fails, and print the time of each.
 #[derive(Args)]
 #[command(
-    after_help = "The process tests start real clusters on 127.0.0.1. Some need `strace`: without it they are skipped, \
-                        or fail if the variable CI is set."
+    after_help = "The process tests start real clusters on 127.0.0.1. Some tests need other programs. Without them, \
+                  the summary names these tests and what to install. If the variable CI is set, that is a failure."
 )]
 pub struct Arguments {
     /// Run only this part; can be repeated
@@ -51,7 +54,7 @@ struct Part {
     run: fn() -> Result<()>,
 }
 
-const PARTS: [Part; 21] = [
+const PARTS: [Part; 23] = [
     Part {
         name: "fmt",
         what: "formatting",
@@ -133,6 +136,16 @@ const PARTS: [Part; 21] = [
         run: install,
     },
     Part {
+        name: "features",
+        what: "each crate compiles alone, without features and with each feature",
+        run: alone::features,
+    },
+    Part {
+        name: "oldest-rust",
+        what: "everything compiles with the `rust-version` of the manifests",
+        run: alone::oldest_rust,
+    },
+    Part {
         name: "doc",
         what: "documentation without warnings",
         run: doc,
@@ -184,14 +197,49 @@ const STAGES: [Stage; 3] = [
     Stage {
         parts: &["process", "test"],
         background: [
-            &["bare", "install", "doc", "fuzz", "examples", "search"],
+            &[
+                "bare",
+                "install",
+                "features",
+                "oldest-rust",
+                "doc",
+                "fuzz",
+                "examples",
+                "search",
+            ],
             &["simulator", "sim", "bugs", "spec", "replay"],
         ],
     },
 ];
 
-/// The time of a part, and whether it has passed.
-type Times = Vec<(&'static str, Duration, bool)>;
+/// How a part has ended.
+struct Outcome {
+    name: &'static str,
+    time: Duration,
+    has_passed: bool,
+    not_run: Vec<NotRun>,
+}
+
+impl Outcome {
+    fn of_background(part: &Ended) -> Self {
+        let printed = part.output.as_ref().map(|output| &output.stdout[..]);
+        let printed = String::from_utf8_lossy(printed.unwrap_or_default());
+        Self {
+            name: part.name,
+            time: part.time,
+            has_passed: part.has_passed(),
+            not_run: needs::noted_in(&printed),
+        }
+    }
+
+    fn verdict(&self) -> String {
+        match (self.has_passed, self.not_run.len()) {
+            (false, _) => "FAILED".to_owned(),
+            (true, 0) => "ok".to_owned(),
+            (true, count) => format!("incomplete: {count} not run"),
+        }
+    }
+}
 
 /// Runs the selected parts.
 ///
@@ -205,19 +253,19 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     let begun = Instant::now();
-    let mut times = Times::new();
+    let mut outcomes = Vec::new();
     let outcome = if arguments.only.is_empty() {
-        run_stages(&mut times)
+        run_stages(&mut outcomes)
     } else {
         let named = |part: &&Part| arguments.only.iter().any(|name| name == part.name);
         let mut parts = PARTS.iter().filter(named);
-        parts.try_for_each(|part| run_part(part, &mut times))
+        parts.try_for_each(|part| run_part(part, &mut outcomes))
     };
-    print_table(&times, begun.elapsed());
+    print_summary(&outcomes, begun.elapsed());
     outcome
 }
 
-fn run_stages(times: &mut Times) -> Result<()> {
+fn run_stages(outcomes: &mut Vec<Outcome>) -> Result<()> {
     // Cargo may replace the file of this program. The path stays the same.
     let xtask = std::env::current_exe().context("cannot find this program")?;
     let alone = |name| {
@@ -242,7 +290,7 @@ fn run_stages(times: &mut Times) -> Result<()> {
         let parts = PARTS.iter().filter(|part| stage.parts.contains(&part.name));
         // A thread waits for more parts, so it ends only after a failure.
         let mut parts = parts.take_while(|_| !threads.iter().any(JoinHandle::is_finished));
-        parts.try_for_each(|part| run_part(part, times))
+        parts.try_for_each(|part| run_part(part, outcomes))
     });
     drop(queues);
     if outcome.is_err() {
@@ -252,17 +300,22 @@ fn run_stages(times: &mut Times) -> Result<()> {
     let mut ended: Vec<Ended> = threads.into_iter().flat_map(join).collect();
     // The output ends with the failure, if there is one.
     ended.sort_by_key(|part| !part.has_passed());
-    let time = |part: &Ended| (part.name, part.time, part.has_passed());
-    times.extend(ended.iter().map(time));
+    outcomes.extend(ended.iter().map(Outcome::of_background));
     outcome.and(ended.into_iter().try_for_each(show))
 }
 
-fn run_part(part: &Part, times: &mut Times) -> Result<()> {
+fn run_part(part: &Part, outcomes: &mut Vec<Outcome>) -> Result<()> {
     let Part { name, what, run } = part;
     println!("── {name}: {what}");
     let begun = Instant::now();
     let outcome = run();
-    times.push((name, begun.elapsed(), outcome.is_ok()));
+
+    outcomes.push(Outcome {
+        name,
+        time: begun.elapsed(),
+        has_passed: outcome.is_ok(),
+        not_run: needs::take_noted(),
+    });
     outcome.map_err(|error| {
         anyhow!(
             "part `{name}` failed: {error:#}\nhint: `cargo xtask ci --only {name}` runs it alone"
@@ -282,18 +335,22 @@ fn show(part: Ended) -> Result<()> {
     Ok(())
 }
 
-/// Prints the time of each part, and the total. It is less than the sum, because parts run at the
-/// same time.
-fn print_table(times: &Times, total: Duration) {
+/// Prints the time of each part, and what did not run. The total is less than the sum, because
+/// parts run at the same time.
+fn print_summary(outcomes: &[Outcome], total: Duration) {
     println!();
-    for (name, time, passed) in times {
+    for outcome in outcomes {
+        let seconds = outcome.time.as_secs_f64();
         println!(
-            "{name:<11}  {:>7.1} s  {}",
-            time.as_secs_f64(),
-            if *passed { "ok" } else { "FAILED" }
+            "{:<11}  {seconds:>7.1} s  {}",
+            outcome.name,
+            outcome.verdict()
         );
     }
     println!("{:<11}  {:>7.1} s", "total", total.as_secs_f64());
+
+    let not_run = outcomes.iter().flat_map(|outcome| &outcome.not_run);
+    print!("{}", needs::summary(not_run));
 }
 
 /// Runs cargo, and shows its output.
@@ -451,10 +508,12 @@ fn process() -> Result<()> {
 
 fn process_tests(threads: &str, filter: &[&str]) -> Result<()> {
     let tests = Tests::compiled()?;
-    let arguments = [&["--test-threads", threads], filter].concat();
-    let environment = [(PROGRAMS_FOLDER, tests.programs_folder.as_str())];
+    let environment = [
+        ("RUST_TEST_THREADS", threads),
+        (PROGRAMS_FOLDER, tests.programs_folder.as_str()),
+    ];
     let mut process = tests.process.iter();
-    process.try_for_each(|tests| tests.run(&arguments, &environment))
+    process.try_for_each(|tests| tests.run(filter, &environment))
 }
 
 /// The compiled tests.

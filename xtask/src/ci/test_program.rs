@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::TESTED;
+use super::{TESTED, needs};
 use crate::cargo;
 
 /// A compiled test program.
@@ -39,19 +39,28 @@ impl TestProgram {
         Ok(tests.collect())
     }
 
-    /// Runs the tests, and ends them if they hang. The limit is ten times what the slowest program
-    /// takes on a slow machine. The output shows which tests were still running.
-    pub(super) fn run(&self, arguments: &[&str], environment: &[(&str, &str)]) -> Result<()> {
-        println!("   {} {}", self.path.display(), arguments.join(" "));
-        let limit: &[&str] = match cfg!(target_os = "linux") {
-            true => &["timeout", "--foreground", "900"],
-            // Other systems may not have `timeout`.
-            false => &[],
-        };
+    /// Runs the tests that a filter selects, except those whose [needs] are not met.
+    ///
+    /// Ends them if they hang. The limit is ten times what the slowest program takes on a slow
+    /// machine. The output shows which tests were still running.
+    pub(super) fn run(&self, filter: &[&str], environment: &[(&str, &str)]) -> Result<()> {
+        println!("   {} {}", self.path.display(), filter.join(" "));
+        let tests = self.runnable(filter)?;
+        // Without a name, the program would run all of its tests.
+        if tests.is_empty() {
+            return Ok(());
+        }
+
         let mut command = Command::new("env");
-        command.args(limit).arg(&self.path).args(arguments);
+        // Other systems may not have `timeout`.
+        if cfg!(target_os = "linux") {
+            command.args(["timeout", "--foreground", "900"]);
+        }
+        command.arg(&self.path);
+        command.args(["--include-ignored", "--exact"]).args(tests);
         command.envs(environment.iter().copied());
         command.current_dir(cargo::workspace_root().join(&self.package));
+
         let status = command.status().context("cannot run the tests")?;
         ensure!(
             status.success(),
@@ -60,4 +69,43 @@ impl TestProgram {
         );
         Ok(())
     }
+
+    /// The names of the tests that a filter selects, and that can run on this machine.
+    fn runnable(&self, filter: &[&str]) -> Result<Vec<String>> {
+        let mut tests = self.list(filter)?;
+
+        for test in self.list(&[filter, &["--ignored"]].concat())? {
+            // Only an attempt to run an ignored test prints the reason.
+            let printed = self.printed(&["--color", "never", "--exact", &test])?;
+            let needs = needs_in(&printed)
+                .with_context(|| format!("{test} is ignored, but does not say what it needs"))?;
+
+            if !needs::are_met(&format!("{}: {test}", self.package.display()), needs)? {
+                tests.retain(|other| *other != test);
+            }
+        }
+        Ok(tests)
+    }
+
+    fn list(&self, filter: &[&str]) -> Result<Vec<String>> {
+        let printed = self.printed(&[&["--list"], filter].concat())?;
+        let names = printed
+            .lines()
+            .filter_map(|line| line.strip_suffix(": test"));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    fn printed(&self, arguments: &[&str]) -> Result<String> {
+        let shown = self.path.display();
+        let output = Command::new(&self.path).args(arguments).output();
+        let output = output.with_context(|| format!("cannot run {shown}"))?;
+        ensure!(output.status.success(), "{shown} cannot list its tests");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+}
+
+/// What an ignored test needs, according to the output of its program.
+fn needs_in(printed: &str) -> Option<&str> {
+    let (_, rest) = printed.split_once(" ... ignored, needs ")?;
+    rest.lines().next()
 }

@@ -59,7 +59,8 @@ const LEFT_BEHIND: [&str; 6] = [
     concat!("XX", "X:"),
     concat!("to", "do!("),
     concat!("unimple", "mented!("),
-    concat!("#[ig", "nore"),
+    // Only with a reason, which says what the test needs.
+    concat!("#[ig", "nore]"),
 ];
 
 /// Words that make the core impure: the standard library, threads and synchronization, clocks, hash

@@ -60,8 +60,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 /// Runs the checks that take seconds.
 pub(crate) fn ci() -> Result<()> {
-    if !tlc::has_java() && std::env::var_os("CI").is_none() {
-        println!("   skipped, because `java` is missing");
+    if !crate::ci::needs::are_met("the TLA+ specification", "java")? {
         return Ok(());
     }
     let tlc = Tlc::find()?.for_short_runs();

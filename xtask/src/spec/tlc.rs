@@ -19,7 +19,7 @@ pub(super) struct Tlc {
     java_options: Vec<&'static str>,
 }
 
-pub(super) fn has_java() -> bool {
+fn has_java() -> bool {
     output(Command::new("java").arg("-version")).is_ok()
 }
 
