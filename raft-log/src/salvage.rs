@@ -121,8 +121,8 @@ impl<F: Files> Salvage<F> {
     }
 
     fn read(files: F, dir: &Path, uses_snapshot: bool) -> Result<Self, OpenError> {
-        let lock = Arc::new(lock(&files, dir)?);
         let read_only = ReadOnly::for_salvage(files.clone());
+        let lock = Arc::new(lock(&read_only, dir)?);
         let names =
             (files.list(dir)).map_err(|source| Failure::new("list the directory", dir, source))?;
         let superblock = read_superblock(&read_only, dir, &names)?;

@@ -21,7 +21,7 @@ use super::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRes
 use super::{Call, Replies, Requests};
 use crate::api::{
     CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Query,
-    QueryReply, Revision, SortBy, Step, StepReply, Transaction, TransactionReply,
+    QueryReply, RequestError, Revision, SortBy, Step, StepReply, Transaction, TransactionReply,
 };
 use crate::client::raw::{key_changed, read, write};
 use crate::client::{Client, LeaseError, ReadError, WatchError, lock_queue};
@@ -38,6 +38,8 @@ struct QueuedKey {
     lease: LeaseId,
     /// The create revision of the key.
     revision: Revision,
+    /// The value when the client entered the queue.
+    value: Bytes,
     is_kept: bool,
 }
 
@@ -86,7 +88,9 @@ impl QueuedKey {
             };
             match key_changed(&self.client, before, header.revision).await {
                 Ok(()) | Err(WatchError::Compacted { .. }) => {}
-                Err(WatchError::Unavailable(_)) => sleep(PAUSE).await,
+                Err(
+                    WatchError::Unavailable(_) | WatchError::Refused(RequestError::TooManyWatches),
+                ) => sleep(PAUSE).await,
                 Err(error) => return Err(error.into()),
             }
         }
@@ -94,18 +98,15 @@ impl QueuedKey {
 
     /// Someone may have deleted the key while its client was waiting.
     async fn still_exists(&self, reached: Header) -> Result<Header, Status> {
-        let exists = |kv: KeyValue| kv.create_revision == self.revision;
-        if self.read_own().await?.is_some_and(exists) {
+        let own = Query::new(KeyRange::Key(self.key.clone()));
+        let (_, found) = self.read_patiently(&own).await?;
+
+        let exists = |kv: &KeyValue| kv.create_revision == self.revision;
+        if found.kvs.first().is_some_and(exists) {
             Ok(reached)
         } else {
             Err(NO_SUCH_LEASE)
         }
-    }
-
-    async fn read_own(&self) -> Result<Option<KeyValue>, Status> {
-        let own = Query::new(KeyRange::Key(self.key.clone()));
-        let (_, found) = self.read_patiently(&own).await?;
-        Ok(found.kvs.into_iter().next())
     }
 
     /// Reads until a leader answers. An error would cost the client its position in the queue.
@@ -155,11 +156,13 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
     let [.., StepReply::Got(own), StepReply::Got(holder)] = reply.steps.as_slice() else {
         return Err(UNEXPECTED);
     };
+    let own = own.kvs.first().ok_or(UNEXPECTED)?;
     let is_held = holder.kvs.first().is_some_and(|holder| holder.key == key);
     Ok(QueuedKey {
         // The client may wait for as long as it likes.
         client: call.lasting().client,
-        revision: own.kvs.first().ok_or(UNEXPECTED)?.create_revision,
+        revision: own.create_revision,
+        value: own.value.clone(),
         key,
         lease,
         is_kept: !reply.succeeded && is_held,
@@ -238,7 +241,7 @@ pub(super) async fn campaign(
         lease: queued.lease.cast_signed(),
     };
     // A client that campaigns again with the same lease may have another value now.
-    if queued.read_own().await?.is_none_or(|kv| kv.value != value) {
+    if queued.value != value {
         header = change(&call, &leader, Some(value))
             .await?
             .ok_or(ELECTION_NOT_LEADER)?;

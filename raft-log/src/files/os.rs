@@ -133,12 +133,8 @@ impl Files for OsFiles {
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
 
-        match options.open(dir.join(LOCK_FILE)) {
-            Ok(file) => OsLock::take(dir, Some(file), File::try_lock),
-            // A failing disk is often mounted like this, and its data can still be salvaged.
-            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => self.lock_read(dir),
-            Err(error) => Err(error),
-        }
+        let file = options.open(dir.join(LOCK_FILE))?;
+        OsLock::take(dir, Some(file), File::try_lock)
     }
 
     fn lock_read(&self, dir: &Path) -> io::Result<Option<OsLock>> {

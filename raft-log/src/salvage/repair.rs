@@ -10,7 +10,7 @@ use crate::batch::Batch;
 use crate::error::{Failure, OpenError, WriteError};
 use crate::files::Files;
 use crate::log::Log;
-use crate::open::{Names, assemble, first_segment, sync_dir};
+use crate::open::{Names, assemble, first_segment, lock, sync_dir};
 use crate::options::Options;
 use crate::prepare::Preparer;
 use crate::recycle::SpareSegments;
@@ -40,10 +40,10 @@ impl<F: Files> Salvage<F> {
     /// what was lost**. The damaged files stay until [`Batch::remove_damaged_files`].
     ///
     /// # Errors
-    /// [`OpenError::Io`], also if the disk is full, or [`OpenError::Options`]. After an error or a
-    /// crash, the log is either repaired or can be repaired again.
+    /// [`OpenError::Io`], also if the disk is full, [`OpenError::Locked`] or [`OpenError::Options`].
+    /// After an error or a crash, the log is either repaired or can be repaired again.
     pub fn repair(
-        self,
+        mut self,
         options: Options,
         metadata: &[u8],
         fallback: &[u8],
@@ -54,6 +54,11 @@ impl<F: Files> Salvage<F> {
             ..options
         };
         options.validate()?;
+
+        // Until now, the lock was that of a reader, which need not be allowed to write.
+        drop(self.lock);
+        self.lock = Arc::new(lock(&self.files, &self.dir)?);
+
         let (files, dir) = (&self.files, self.dir.as_path());
         let segment_dir = SegmentDir {
             epoch: self.recovery.boot,
