@@ -185,7 +185,13 @@ pub(super) const METRICS: &[Metric] = &[
     gauge(
         &["raft_kv_disk_limit_bytes"],
         "Size of the data directory plus the free space of its file system",
-        |all| one(all.disk.used_bytes + all.disk.free_bytes),
+        |all| {
+            some(
+                all.disk
+                    .free_bytes
+                    .map(|free| (all.disk.used_bytes + free) as f64),
+            )
+        },
     ),
     gauge(
         &[
