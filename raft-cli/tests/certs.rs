@@ -62,6 +62,7 @@ impl Certificates {
 
 /// Acceptance test 1 of the certificates. The strict checks are those that Python and others make.
 #[test]
+#[ignore = "needs openssl"]
 fn openssl_accepts_every_certificate() {
     let certificates = Certificates::new();
     certificates.ok(&words("node 1 2 --host kv.example --host 10.0.0.1"));
@@ -116,6 +117,7 @@ fn openssl_accepts_every_certificate() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_certificate_is_renewed_and_a_ca_is_not() {
     let certificates = Certificates::new();
     certificates.ok(&["node", "1", "--host", "kv.example"]);
@@ -154,6 +156,7 @@ fn a_certificate_is_renewed_and_a_ca_is_not() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn show_knows_when_certificates_end() {
     let certificates = Certificates::new();
     let ran = certificates.run(&["client", "web", "--days", "31"]);

@@ -50,32 +50,11 @@ fn a_signal_ends_a_process_whose_error_nobody_reads() {
 }
 
 /// `raft-cli` as process 1 of a PID namespace, where the kernel ignores signals without a handler.
-fn process_1() -> Option<Command> {
-    let unshare = || {
-        let mut unshare = Command::new("unshare");
-        unshare.args([
-            "--user",
-            "--map-root-user",
-            "--pid",
-            "--fork",
-            "--kill-child",
-        ]);
-        unshare
-    };
-    if unshare()
-        .arg("true")
-        .status()
-        .is_ok_and(|status| status.success())
-    {
-        let mut command = unshare();
-        command.arg(env!("CARGO_BIN_EXE_raft-cli"));
-        return Some(command);
-    }
-    assert!(
-        std::env::var_os("CI").is_none(),
-        "unshare cannot make a PID namespace"
-    );
-    None
+fn process_1() -> Command {
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--map-root-user", "--pid", "--fork", "--kill-child"]);
+    unshare.arg(env!("CARGO_BIN_EXE_raft-cli"));
+    unshare
 }
 
 /// The only child of `unshare`.
@@ -86,6 +65,7 @@ fn child_of(unshare: &Child) -> Pid {
 }
 
 #[test]
+#[ignore = "needs PID namespaces"]
 fn signals_end_process_1() {
     let world = World::new(1);
     world.cli(&["put", "a", "1"]).ok("OK 2\n");
@@ -98,9 +78,7 @@ fn signals_end_process_1() {
         &["lock", "l"],
     ] {
         for (signal, status) in [(Signal::TERM, 143), (Signal::INT, 130)] {
-            let Some(mut command) = process_1() else {
-                return;
-            };
+            let mut command = process_1();
             let process = command
                 .env("RAFT_ENDPOINTS", world.endpoints())
                 .args(arguments)

@@ -9,7 +9,6 @@ use std::time::Duration;
 use raft_kv::node::NodeConfig;
 use tokio::task::spawn_blocking;
 
-use crate::binary::is_installed;
 use crate::http::get;
 use crate::nodes::{Nodes, found};
 
@@ -103,7 +102,6 @@ async fn the_metrics_match_their_documentation() {
     assert!(value("process_resident_memory_bytes ") > 1e6);
     assert!(value("process_start_time_seconds ") > 1e9);
     assert_eq!(value("etcd_server_has_leader "), 1.0);
-    check_format(&text);
 }
 
 fn promtool(arguments: &[&str], input: &str) -> Output {
@@ -120,12 +118,11 @@ fn promtool(arguments: &[&str], input: &str) -> Output {
     child.wait_with_output().unwrap()
 }
 
-/// Checks the output with `promtool`. It must accept all of our names. It dislikes some of etcd's
-/// names, which cannot change.
-fn check_format(text: &str) {
-    if !is_installed("promtool") {
-        return;
-    }
+/// It must accept all of our names. It dislikes some of etcd's names, which cannot change.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs promtool"]
+async fn promtool_accepts_the_metrics() {
+    let text = &metrics_of_a_leader().await;
     let ours: String = text
         .lines()
         .filter(|line| !line.contains("etcd_"))
@@ -150,10 +147,8 @@ fn check_format(text: &str) {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn the_recommended_alerts_are_valid_and_fire() {
-    if !is_installed("promtool") {
-        return;
-    }
     let rules = docs("alerts.yml");
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/alerts_test.yml");
     for arguments in [

@@ -12,8 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::binary::{
-    Node, PATIENCE, alone, command, error_of, finish, is_installed, refused, refused_with, run,
-    start,
+    Node, PATIENCE, alone, command, error_of, finish, refused, refused_with, run, start,
 };
 use crate::free_ports::port;
 use crate::nodes::client_of;
@@ -476,10 +475,8 @@ fn a_member_list_that_differs_from_the_membership_is_logged() {
 /// of a leader. The process logs one line and exits with status 3. It must not try the sync again:
 /// the kernel has dropped the pages by then, so a second sync would appear to succeed. F-L8.
 #[test]
+#[ignore = "needs strace"]
 fn a_failed_sync_causes_exit_status_3() {
-    if !is_installed("strace") {
-        return;
-    }
     let home = tempfile::tempdir().unwrap();
     for (failed, sync) in (1..40).enumerate() {
         let mut arguments = alone(&home.path().join(sync.to_string()), port());
@@ -572,10 +569,7 @@ fn a_lost_data_directory_causes_exit_status_3() {
 }
 
 /// From now on, every sync of this node takes a minute, until the returned tracer is killed.
-fn hang_the_disk(node: &Node) -> Option<Child> {
-    if !is_installed("strace") {
-        return None;
-    }
+fn hang_the_disk(node: &Node) -> Child {
     let id = node.child.as_ref().unwrap().id().to_string();
     let mut tracer = Command::new("strace")
         .args(["-f", "-o", "/dev/null", "-p", &id])
@@ -588,18 +582,17 @@ fn hang_the_disk(node: &Node) -> Option<Child> {
     let attached = stderr.any(|line| line.unwrap().contains("attached"));
     assert!(attached, "strace cannot attach");
     std::thread::spawn(move || stderr.for_each(drop));
-    Some(tracer)
+    tracer
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_hanging_disk_does_not_prevent_a_stop() {
     let home = tempfile::tempdir().unwrap();
     for (name, again) in [("patient", false), ("twice", true)] {
         let node = start(&alone(&home.path().join(name), port()));
         node.says("membership committed");
-        let Some(mut tracer) = hang_the_disk(&node) else {
-            return;
-        };
+        let mut tracer = hang_the_disk(&node);
         let told = Instant::now();
         node.signal("-TERM");
         let (status, says) = if again {

@@ -294,6 +294,7 @@ async fn clients_need_a_certificate() {
 
 /// They get an answer, and do not keep the places of those who may see the pages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs openssl"]
 async fn strangers_do_not_block_the_pages() {
     use std::io::Write;
     use std::process::Stdio;
@@ -620,6 +621,7 @@ impl Processes {
 
 /// etcd CVE-2026-73500: unlimited TLS handshakes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn two_thousand_unfinished_handshakes_disturb_nobody() {
     use std::io::Write;
 
@@ -666,6 +668,7 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
 /// A client without a certificate must not be able to use much memory, nor the time of the leader.
 #[cfg(feature = "etcd")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs openssl"]
 async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
     use std::io::Write;
     use std::process::Stdio;

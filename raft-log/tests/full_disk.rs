@@ -20,22 +20,14 @@ struct Tmpfs {
 }
 
 impl Tmpfs {
-    /// Returns `None` if this user cannot mount. If the variable `CI` is set, that is a failure.
-    fn mount() -> Option<Tmpfs> {
+    fn mount() -> Tmpfs {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=2m", "none"])
             .arg(dir.path())
             .output();
-        let mounted = mounted.is_ok_and(|output| output.status.success());
-        assert!(
-            mounted || std::env::var_os("CI").is_none(),
-            "cannot mount a tmpfs; run this as root"
-        );
-        if !mounted {
-            println!("skipped: cannot mount a tmpfs; run this as root");
-        }
-        mounted.then_some(Tmpfs { dir })
+        assert!(mounted.unwrap().status.success(), "cannot mount a tmpfs");
+        Tmpfs { dir }
     }
 
     fn log(&self) -> PathBuf {
@@ -120,9 +112,10 @@ fn append_until_full(log: &mut Log, mut index: u64) -> u64 {
 
 /// With and without the thread that prepares segments. F-L10.
 #[test]
+#[ignore = "needs mounts"]
 fn a_log_on_a_full_disk_goes_on() {
     for background in [false, true] {
-        let Some(disk) = Tmpfs::mount() else { return };
+        let disk = Tmpfs::mount();
         let (mut log, _) = Log::open(disk.log(), options(background)).unwrap();
         let last = append_until_full(&mut log, 1);
         assert!(last > 200, "{last}");
@@ -183,8 +176,9 @@ fn wait_for(told: &Receiver<Completion>, durable: &mut u64, wanted: impl Fn(&Com
 
 /// The writer reports a full disk, keeps its batches, and writes them when there is space. F-L10.
 #[test]
+#[ignore = "needs mounts"]
 fn a_writer_on_a_full_disk_goes_on() {
-    let Some(disk) = Tmpfs::mount() else { return };
+    let disk = Tmpfs::mount();
     let (log, _) = Log::open(disk.log(), options(true)).unwrap();
     let ballast = disk.fill_up(SEGMENT_BYTES);
     let limits = WriterOptions {

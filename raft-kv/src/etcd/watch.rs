@@ -74,7 +74,8 @@ pub(super) async fn watch(
 }
 
 /// The present state, if the sender may read these keys. It is the leader's, so that a new watch
-/// gets no event from before its request. Without a leader it is this node's, as always in etcd.
+/// gets no event from before its request. If no leader answers soon, it is this node's, as always
+/// in etcd.
 async fn present(call: &Call, keys: KeyRange) -> Result<Header, Status> {
     // Only the leader knows for certain which rights are in force.
     if (call.front_end.clients.login().is_closed)() {

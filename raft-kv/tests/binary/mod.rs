@@ -173,13 +173,3 @@ pub(crate) fn refused_with(arguments: &[String], status: i32, says: &[&str]) {
         says,
     );
 }
-
-/// Whether a program of another project is installed. In CI, it must be.
-pub(crate) fn is_installed(program: &str) -> bool {
-    let is_there = Command::new(program).arg("--version").output().is_ok();
-    if !is_there {
-        assert!(std::env::var_os("CI").is_none(), "install {program}");
-        eprintln!("skipped, because {program} is not installed");
-    }
-    is_there
-}

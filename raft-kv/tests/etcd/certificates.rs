@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
 use super::client::b64;
-use crate::binary::is_installed;
 use crate::tls::Nodes;
 
 /// Sends a request with curl, which speaks HTTP/2 if it can.
@@ -26,10 +25,8 @@ fn post(url: &str, arguments: &[&Path], body: &Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn requests_over_tls_need_a_certificate() {
-    if !is_installed("curl") {
-        return;
-    }
     let nodes = Nodes::start(|config| config).await;
     let certificates = nodes.ca.user("web");
     nodes

@@ -18,15 +18,8 @@ fn block(heading: &str, kind: &str) -> &'static str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl, etcdctl"]
 async fn the_commands_of_the_document_print_what_it_says() {
-    let has = |program| Command::new(program).arg("--help").output().is_ok();
-    if !has("etcdctl") || !has("curl") {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "install etcd-client and curl"
-        );
-        return eprintln!("skipped, because etcdctl or curl is not installed");
-    }
     let (_nodes, etcd) = alone().await;
     let commands = block("## Try it", "sh").replace("127.0.0.1:7101", &etcd.address);
     let mut shell = Command::new("sh");

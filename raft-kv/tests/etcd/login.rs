@@ -12,7 +12,6 @@ use tokio::task::block_in_place;
 
 use super::client::{Etcd, b64};
 use crate::access::{change, known, user};
-use crate::binary::is_installed;
 use crate::nodes::soon;
 use crate::tls::{Nodes, migrating, plain};
 
@@ -23,16 +22,12 @@ struct Curl {
 }
 
 impl Curl {
-    /// None if curl is not installed.
-    fn new(nodes: &Nodes, node: u64) -> Option<Self> {
-        if !is_installed("curl") {
-            return None;
-        }
+    fn new(nodes: &Nodes, node: u64) -> Self {
         let (_, port) = nodes.cluster[&node].rsplit_once(':').unwrap();
-        Some(Self {
+        Self {
             url: format!("https://localhost:{port}/v3"),
             arguments: Vec::new(),
-        })
+        }
     }
 
     /// With the certificate in a directory.
@@ -108,11 +103,10 @@ const CALLS: [&str; 4] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn users_may_do_only_what_is_granted() {
     let nodes = Nodes::start(|config| config).await;
-    let Some(curl) = Curl::new(&nodes, 1) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, 1);
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     let token = Token::generate("worker").unwrap();
     change(&admin, |access| {
@@ -255,11 +249,10 @@ fn enable(admin: &Curl, web: &Curl) {
 
 /// The steps of etcd's guide, and what has gone wrong in etcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn users_and_roles_are_managed_as_in_etcd() {
     let nodes = Nodes::start(|config| config).await;
-    let Some(curl) = Curl::new(&nodes, 1) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, 1);
     soon(nodes.client(Some(nodes.ca.user("admin"))).confirm())
         .await
         .unwrap();
@@ -340,11 +333,10 @@ fn send_all(sender: &Curl, requests: &[(&str, Value)]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn a_setup_script_for_etcd_works_and_can_be_repeated() {
     let nodes = Nodes::start(|config| config).await;
-    let Some(curl) = Curl::new(&nodes, 1) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     soon(client.confirm()).await.unwrap();
     let admin = curl.certified(&nodes.ca.user("admin"));
@@ -396,11 +388,10 @@ async fn a_setup_script_for_etcd_works_and_can_be_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn monitor_can_have_a_password_but_admin_cannot() {
     let mut nodes = Nodes::start(|config| config).await;
-    let Some(curl) = Curl::new(&nodes, 1) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     soon(client.confirm()).await.unwrap();
     let [admin, web] = ["admin", "web"].map(|user| curl.certified(&nodes.ca.user(user)));
@@ -427,11 +418,10 @@ async fn monitor_can_have_a_password_but_admin_cannot() {
 
 /// The others may have closed access meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn a_node_without_a_majority_does_not_say_that_access_is_open() {
     let mut nodes = Nodes::start(|config| config).await;
-    let Some(curl) = Curl::new(&nodes, 1) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     soon(client.confirm()).await.unwrap();
     let mut nobody = curl.with_token(&nodes.ca.user("admin").join("ca.crt"), None);
@@ -445,11 +435,10 @@ async fn a_node_without_a_majority_does_not_say_that_access_is_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn a_move_logs_in_over_tls() {
     let nodes = Nodes::start(|config| config).await;
-    let Some(curl) = Curl::new(&nodes, 1) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, 1);
     let client = nodes.client(Some(nodes.ca.user("admin")));
     soon(client.put("a", "1")).await.unwrap();
     let [admin, web] = ["admin", "web"].map(|user| nodes.ca.user(user));
@@ -528,6 +517,7 @@ async fn without_tls_nothing_works_while_access_is_closed() {
 
 /// A node without TLS does not know any user, but nobody needs one yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn certificates_work_while_the_leader_has_no_tls_yet() {
     let mut nodes = Nodes::start(plain).await;
     let client = nodes.client(None);
@@ -537,9 +527,7 @@ async fn certificates_work_while_the_leader_has_no_tls_yet() {
     nodes
         .again(follower, migrating(nodes.config(follower)))
         .await;
-    let Some(curl) = Curl::new(&nodes, follower) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, follower);
     let web = curl.certified(&nodes.ca.user("web"));
     soon(client.confirm()).await.unwrap();
     let written = block_in_place(|| web.post("kv/put", &json!({ "key": b64("a") })));
@@ -547,15 +535,14 @@ async fn certificates_work_while_the_leader_has_no_tls_yet() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn only_the_user_who_used_up_its_share_gets_no_space() {
     let nodes = Nodes::start(|config| NodeConfig {
         state_max: 100_000,
         ..config
     })
     .await;
-    let Some(curl) = Curl::new(&nodes, 1) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, 1);
     let [eve, web] = ["eve", "web"].map(|user| curl.certified(&nodes.ca.user(user)));
     block_in_place(|| {
         let put = |key: &str| json!({ "key": b64(key), "value": b64(&"0".repeat(40_000)) });
@@ -574,11 +561,10 @@ async fn only_the_user_who_used_up_its_share_gets_no_space() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
 async fn only_admins_may_defragment() {
     let nodes = Nodes::start(|config| config).await;
-    let Some(curl) = Curl::new(&nodes, 1) else {
-        return;
-    };
+    let curl = Curl::new(&nodes, 1);
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     change(&admin, |access| {
         access.users.insert("web".into(), user(&[]));

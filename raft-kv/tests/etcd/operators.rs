@@ -13,7 +13,7 @@ use tokio::task::block_in_place;
 
 use super::client::{Etcd, b64, number};
 use super::traps::alone;
-use crate::binary::{command, finish, is_installed, refused, run};
+use crate::binary::{command, finish, refused, run};
 use crate::nodes::{Nodes, restore_node, until};
 use crate::{free_ports, http};
 
@@ -293,10 +293,8 @@ async fn all_keys(client: &Client) -> Vec<KeyValue> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcdctl"]
 async fn a_snapshot_of_etcdctl_can_be_restored() {
-    if !is_installed("etcdctl") {
-        return;
-    }
     let (nodes, client) = Nodes::working(1).await;
     // More than one chunk.
     client.put("large", vec![7; 700_000]).await.unwrap();

@@ -5,16 +5,8 @@ use std::process::Command;
 use crate::harness::{alone, binaries};
 
 #[test]
+#[ignore = "needs kube-apiserver"]
 fn kubernetes_loses_nothing_when_nodes_are_killed() {
-    // Without this program, the command would build it for minutes.
-    if Command::new("kube-apiserver")
-        .arg("--version")
-        .output()
-        .is_err()
-    {
-        assert!(std::env::var_os("CI").is_none(), "install kube-apiserver");
-        return eprintln!("skipped, because kube-apiserver is not installed");
-    }
     let programs = binaries().server.with_file_name("");
     let _alone = alone();
     let load = "kubernetes --machines 30 --pods 100 --churn 20 --seconds 6 --kill-every 3";

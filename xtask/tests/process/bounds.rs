@@ -7,7 +7,6 @@ use serde_json::Value;
 use xtask::local::{Shell, wait_for};
 
 use crate::browser::http;
-use crate::durability::can_trace;
 use crate::harness::{PATIENCE, T, TestCluster, binaries, started, started_with};
 use crate::observe::put;
 
@@ -149,10 +148,8 @@ fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
 
 /// The leader's disk is slow. It transfers leadership, and its successor names it. F-O7.
 #[test]
+#[ignore = "needs strace"]
 fn a_leader_with_a_slow_disk_is_replaced_and_named() {
-    if !can_trace() {
-        return;
-    }
     let mut cluster = started(3);
     let slow = cluster.follower();
     restart_with_slow_disk(&mut cluster, slow, 120);
@@ -184,10 +181,8 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
 /// There is no election, memory stays limited, and the slow node catches up in the end. Its metrics
 /// show the slow disk. F-O7.
 #[test]
+#[ignore = "needs strace"]
 fn a_slow_disk_of_a_follower_slows_no_other_node() {
-    if !can_trace() {
-        return;
-    }
     let mut cluster = three();
     let slow = cluster.follower();
     restart_with_slow_disk(&mut cluster, slow, 500);

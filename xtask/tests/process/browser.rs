@@ -52,21 +52,14 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser. None if chromedriver is missing, but if CI is set, that is a failure.
-    pub(crate) fn start() -> Option<Browser> {
+    /// Starts a browser.
+    pub(crate) fn start() -> Browser {
         let mut command = Command::new("chromedriver");
         command
             .arg("--port=0")
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
-        let Ok(mut driver) = command.spawn() else {
-            assert!(
-                std::env::var_os("CI").is_none(),
-                "chromedriver is missing; install the packages chromium and chromium-driver"
-            );
-            println!("skipped: chromedriver is missing");
-            return None;
-        };
+        let mut driver = command.spawn().expect("chromedriver is installed");
         let mut lines = BufReader::new(driver.stdout.take().unwrap())
             .lines()
             .map(Result::unwrap);
@@ -111,7 +104,7 @@ impl Browser {
         // The size of the window includes its frame.
         let size = json!({"width": 1280, "height": 900, "deviceScaleFactor": 1, "mobile": false});
         browser.devtools("Emulation.setDeviceMetricsOverride", &size);
-        Some(browser)
+        browser
     }
 
     fn ask(&self, method: &str, command: &str, arguments: &Value) -> Value {

@@ -20,10 +20,9 @@ fn start(folder: &tempfile::TempDir, more: &[&str]) -> (ClusterCommand, String) 
 }
 
 #[test]
+#[ignore = "needs chromedriver"]
 fn the_page_shows_nodes_and_kills_one() {
-    let Some(browser) = Browser::start() else {
-        return;
-    };
+    let browser = Browser::start();
     let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, address) = start(&folder, &[]);
@@ -94,10 +93,9 @@ fn a_command_needs_the_token_and_the_origin() {
 }
 
 #[test]
+#[ignore = "needs chromedriver"]
 fn an_exercise_shows_a_write_that_waits_for_a_majority() {
-    let Some(browser) = Browser::start() else {
-        return;
-    };
+    let browser = Browser::start();
     let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, address) = start(&folder, &[]);
@@ -147,10 +145,9 @@ fn save_picture(browser: &Browser, theme: &str) {
 /// With `DEMO_IMAGES=1`, this renews the pictures in the README. `pngquant --force --ext .png`
 /// compresses them.
 #[test]
+#[ignore = "needs chromedriver"]
 fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
-    let Some(browser) = Browser::start() else {
-        return;
-    };
+    let browser = Browser::start();
     let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (_cluster, address) = start(&folder, &["--nodes", "5", "--slow"]);

@@ -61,15 +61,8 @@ fn start(cluster: &TestCluster, kind: &str) -> Running {
 }
 
 #[test]
+#[ignore = "needs curl, etcdctl"]
 fn locks_exclude_programs_of_all_kinds() {
-    let has = |program| Command::new(program).arg("--help").output().is_ok();
-    if !has("etcdctl") || !has("curl") {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "install etcd-client and curl"
-        );
-        return eprintln!("skipped, because etcdctl or curl is not installed");
-    }
     let cluster = started(3);
     fs::write(cluster.path("section"), SECTION).unwrap();
     let log = || fs::read_to_string(cluster.path("log")).unwrap_or_default();

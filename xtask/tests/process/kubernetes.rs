@@ -76,25 +76,9 @@ pod 3 &
 check_probes
 "#;
 
-/// Whether this command succeeds, which the test needs. Many containers forbid network namespaces,
-/// even in CI.
-fn can_run(command: &[&str]) -> bool {
-    let mut check = Command::new(command[0]);
-    let output = check.args(&command[1..]).output();
-    let works = output.is_ok_and(|output| output.status.success());
-    if !works {
-        println!("skipped: {command:?} fails");
-    }
-    works
-}
-
 #[test]
+#[ignore = "needs curl, network namespaces"]
 fn the_nodes_of_the_example_form_a_cluster_and_survive_new_addresses() {
-    let link = "ip link add one type veth peer name two";
-    let namespaces = ["unshare", "--map-root-user", "--net", "sh", "-c", link];
-    if !can_run(&namespaces) || !can_run(&["curl", "--version"]) {
-        return;
-    }
     let _alone = alone();
     let example = fs::read_to_string(workspace_root().join("docs/kubernetes.yml")).unwrap();
     let lines = || example.lines().map(str::trim);

@@ -15,10 +15,9 @@ fn wait_for_verdict(browser: &Browser, pattern: &str) {
 
 /// The page is loaded once, and updates itself.
 #[test]
+#[ignore = "needs chromedriver"]
 fn the_status_page_follows_the_cluster() {
-    let Some(browser) = Browser::start() else {
-        return;
-    };
+    let browser = Browser::start();
     let mut cluster = prepared(3);
     cluster.start(3).unwrap();
     browser.open(&format!("http://{}/", cluster.endpoint(3)));

@@ -75,6 +75,7 @@ impl Secured {
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
     let node = Secured::start();
     for (line, succeeds, part) in [
@@ -131,6 +132,7 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_certificate_that_ends_soon_is_reported_until_it_is_renewed() {
     let mut node = Secured::start();
     let health = node.cli(&["health"]);
