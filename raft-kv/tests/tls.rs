@@ -294,7 +294,7 @@ async fn clients_need_a_certificate() {
 
 /// They get an answer, and do not keep the places of those who may see the pages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs openssl"]
+#[ignore = "needs curl, openssl"]
 async fn strangers_do_not_block_the_pages() {
     use std::io::Write;
     use std::process::Stdio;
