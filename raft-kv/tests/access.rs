@@ -20,7 +20,7 @@ use raft_net_tcp::{Config, Dial, Identity, Link, Local, Role};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::nodes::soon;
+use crate::nodes::{soon, until};
 use crate::tls::certificates::Authority;
 use crate::tls::{self, Nodes};
 use crate::{binary, free_ports, http};
@@ -283,6 +283,57 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     while note.exists() {
         sleep(Duration::from_millis(20)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_not_caught_up_denies_no_token_for_good() {
+    let (mut nodes, token) = alone_without_token().await;
+    let address = nodes.cluster[&1].clone();
+    let hello = || encode_hello("worker", Some(&token));
+
+    // With a certificate, the answer to the first request says it.
+    let certificates = nodes.ca.user("worker");
+    let mut raw = Raw::connect(&address, &certificates, hello())
+        .await
+        .unwrap();
+    raw.send(1, &Request::Status).await;
+    let answer = raw.answer().await;
+    let is_temporary = matches!(answer, Some((1, Err(RequestError::NotNow(_)))));
+    assert!(is_temporary, "{answer:?}");
+    assert_eq!(raw.answer().await, None);
+
+    // Without one, the handshake does.
+    fs::remove_file(certificates.join("tls.crt")).unwrap();
+    fs::remove_file(certificates.join("tls.key")).unwrap();
+    let refusal = async |hello| Raw::connect(&address, &certificates, hello).await.err();
+    let why = refusal(hello()).await.unwrap();
+    assert!(why.contains("not caught up"), "{why}");
+
+    nodes.again(2, nodes.config(2)).await;
+    until(async || refusal(hello()).await.is_none()).await;
+    let made_up = Token::generate("worker").unwrap();
+    until(async || {
+        let why = refusal(encode_hello("worker", Some(&made_up))).await;
+        why.unwrap().contains("the token is not valid")
+    })
+    .await;
+}
+
+/// Only node 1 runs. It was down when the token was added.
+pub(crate) async fn alone_without_token() -> (Nodes, Token) {
+    let mut nodes = Nodes::start(|config| config).await;
+    let admin = nodes.client(Some(nodes.ca.user("admin")));
+    for node in nodes.running.values() {
+        soon(node.ready()).await.unwrap();
+    }
+
+    nodes.stop(1).await;
+    let token = add_worker(&admin).await;
+    nodes.stop(2).await;
+    nodes.stop(3).await;
+
+    nodes.again(1, nodes.config(1)).await;
+    (nodes, token)
 }
 
 /// The machine may be in the wrong hands.

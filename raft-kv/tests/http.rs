@@ -295,6 +295,17 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
     .unwrap();
 }
 
+/// Probes would restart it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_waits_for_others_passes_the_serializable_check() {
+    let mut nodes = Nodes::new(3);
+    nodes.again(1).await;
+
+    for (path, status) in [("/health?serializable=true", 200), ("/health", 503)] {
+        until(&nodes.cluster[&1], path, |answer| answer.status == status).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_store_is_ready_but_not_healthy() {
     let mut nodes = Nodes::new(1);

@@ -14,8 +14,8 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout_at};
 
 use super::error::{
-    AUTH_FAILED, AUTH_NOT_ENABLED, INVALID_TOKEN, NO_LEADER, PERMISSION_DENIED, Status, TIMED_OUT,
-    USER_EMPTY,
+    AUTH_FAILED, AUTH_NOT_ENABLED, CATCHING_UP, INVALID_TOKEN, NO_LEADER, PERMISSION_DENIED,
+    Status, TIMED_OUT, USER_EMPTY,
 };
 use super::maintenance::status_when;
 use super::proto::etcdserverpb::{
@@ -68,6 +68,9 @@ type KnowsHost = dyn Fn(&Uri, &HeaderMap) -> Result<(), &'static str> + Send + S
 pub(crate) struct Login {
     /// Whether a request is for a host name that belongs to the node.
     pub(crate) knows_host: Box<KnowsHost>,
+    /// Whether the next two may deny a valid user, because the node has not caught up. Ask this
+    /// first.
+    pub(crate) may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether the user of a certificate may send requests now.
     pub(crate) admits: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
     /// Whether a token is valid now.
@@ -98,6 +101,9 @@ impl Login {
                 None => Ok(Identity::Node),
             };
         }
+
+        let may_lack_users = (self.may_lack_users)();
+        let denied = |why| if may_lack_users { CATCHING_UP } else { why };
         let Some(token) = token else {
             let user = connection.user().ok_or(USER_EMPTY)?;
             let caller = Caller {
@@ -106,14 +112,17 @@ impl Login {
             };
             return match (self.admits)(&caller) {
                 true => Ok(Identity::User(user.to_owned())),
-                false => Err(PERMISSION_DENIED),
+                false => Err(denied(PERMISSION_DENIED)),
             };
         };
         let text = token.to_str().unwrap_or_default();
         let token = Token::parse(text.strip_prefix("Bearer ").unwrap_or(text));
         // A wrong token is refused, even if the certificate is good.
-        let token = token.filter(|token| (self.has_token)(token));
-        token.map(Identity::Token).ok_or(INVALID_TOKEN)
+        match token {
+            Some(token) if (self.has_token)(&token) => Ok(Identity::Token(token)),
+            Some(_) => Err(denied(INVALID_TOKEN)),
+            None => Err(INVALID_TOKEN),
+        }
     }
 }
 
@@ -230,10 +239,13 @@ pub(super) async fn authenticate(
 ) -> Result<AuthenticateResponse, Status> {
     let clients = &call.front_end.clients;
     let login = clients.login();
+    let may_lack_users = (login.may_lack_users)();
     let token = match Token::parse(&password) {
         // Without TLS, an eavesdropper could read the token in the response.
         _ if !call.uses_tls => None,
-        Some(token) => Some(token).filter(|it| it.user() == name && (login.has_token)(it)),
+        Some(token) if token.user() == name && (login.has_token)(&token) => Some(token),
+        Some(_) if may_lack_users => return Err(CATCHING_UP),
+        Some(_) => None,
         None => password::check(&call, name, password).await?,
     };
     let Some(token) = token else {
@@ -306,6 +318,7 @@ mod tests {
         let (known, takes_plain, made) = (known.clone(), takes_plain.clone(), made.clone());
         Login {
             knows_host: Box::new(|_, _| Ok(())),
+            may_lack_users: Box::new(|| false),
             admits: Box::new(|_| true),
             has_token: Box::new(move |token| *token == known),
             password_salt: Arc::new(|_| None),

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::body::Messages;
 use super::error::{
-    BAD_TRANSFEREE, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER, NOT_DEFRAGMENTED, NOT_LEADER,
-    STOPPING, Status, TRANSFER_TIMED_OUT, UNEXPECTED,
+    BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER, NOT_DEFRAGMENTED,
+    NOT_LEADER, STOPPING, Status, TRANSFER_TIMED_OUT, UNEXPECTED,
 };
 use super::keys::{at_least_0, key_value};
 use super::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -29,7 +29,7 @@ use super::range::{Parts, Source};
 use super::{Call, Replies, VERSION, spawn_stream};
 use crate::api::{
     Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
-    Query, RevisionError, SetAlarm,
+    Query, Readability, RevisionError, SetAlarm,
 };
 use crate::client::backup_file::etcd_padding;
 use crate::client::raw::{NO_KEYS, read_first, write};
@@ -37,6 +37,11 @@ use crate::client::{BackupStream, Client, EndpointState, ReadError};
 
 /// The pause before another look at the status of this node.
 const STATUS_PAUSE: Duration = Duration::from_millis(5);
+
+/// How long a request for the status or the members waits for a node that cannot catch up.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+/// How often it looks at the node after that.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 /// The status of the node that the client is connected to.
 pub(super) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), Status> {
@@ -63,8 +68,31 @@ pub(super) async fn status_when(
     }
 }
 
+/// Waits until this node shows its state, or is stuck behind the leader. Operators need its status
+/// most in that case.
+pub(super) async fn until_status_is_shown(call: &Call) -> Result<(), Status> {
+    let left = call.ends.saturating_duration_since(Instant::now());
+    let mut pause = CATCH_UP_MAX.min(left / 2);
+    loop {
+        if let Ok(readable) = timeout(pause, call.until_readable()).await {
+            return readable;
+        }
+
+        let (_, status) = own_status(&call.client).await?;
+        let follows = matches!(&status.leader, Some(leader) if leader.node != status.id);
+        // A replay goes on by itself, unless the disk is full.
+        if follows && (status.applied >= status.commit || status.has_full_disk()) {
+            return Ok(());
+        }
+        pause = CATCH_UP_PAUSE;
+    }
+}
+
 pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
-    call.until_readable().await?;
+    until_status_is_shown(&call).await?;
+    let is_behind = call.readability() == Readability::CatchingUp;
+    let behind = is_behind.then(|| CATCHING_UP.text.into_owned());
+
     let (header, status) = own_status(&call.client).await?;
     let leader = status.leader.as_ref().map_or(0, |leader| leader.node);
     let no_leader = (leader == 0).then(|| NO_LEADER.text.into_owned());
@@ -82,7 +110,7 @@ pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
         raft_index: status.last.max(1),
         raft_term: status.term,
         raft_applied_index: status.applied.max(1),
-        errors: no_leader.into_iter().chain(alarms).collect(),
+        errors: no_leader.into_iter().chain(behind).chain(alarms).collect(),
         db_size_in_use: status.state_bytes.max(1).cast_signed(),
         is_learner: status.members.iter().any(is_learner),
         storage_version: VERSION.to_owned(),

@@ -7,7 +7,7 @@ use super::error::{
     BAD_URLS, Code, LEARNER_NOT_READY, MEMBER_NOT_FOUND, NO_LEADER, NOT_A_LEARNER,
     NOT_ENOUGH_MEMBERS, PEER_URL_EXISTS, Status, TIMED_OUT, UNEXPECTED, UNHEALTHY,
 };
-use super::maintenance::{own_status, status_when};
+use super::maintenance::{own_status, status_when, until_status_is_shown};
 use super::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
@@ -22,7 +22,7 @@ pub(super) async fn list(
     call: Call,
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Status> {
-    call.until_readable().await?;
+    until_status_is_shown(&call).await?;
 
     // A membership that was in force before the call must be in the answer, so this node has to
     // apply its entry first.

@@ -11,6 +11,15 @@ use super::{
 };
 use crate::api::Readability;
 
+/// The error for a request that this node has not begun, so that the client tries another one.
+pub(super) fn send_away(method: &str, why: Status) -> Status {
+    match method.strip_prefix("etcdserverpb.KV/") {
+        // etcd's client for Go repeats a write only after exactly this text.
+        Some("Put" | "DeleteRange" | "Txn" | "Compact") => NO_CONNECTION,
+        _ => why,
+    }
+}
+
 /// Calls the function for a method.
 pub(super) async fn dispatch(
     call: Call,
@@ -19,11 +28,7 @@ pub(super) async fn dispatch(
 ) -> Result<Messages, Status> {
     // A removed member of etcd exits, and its clients use the others.
     if call.readability() == Readability::Removed {
-        return Err(match method.strip_prefix("etcdserverpb.KV/") {
-            // etcd's client for Go repeats a write only after exactly this text.
-            Some("Put" | "DeleteRange" | "Txn" | "Compact") => NO_CONNECTION,
-            _ => REMOVED,
-        });
+        return Err(send_away(method, REMOVED));
     }
 
     while call.needs_leader && !call.front_end.knows_leader().await {

@@ -392,6 +392,9 @@ impl FrontEnd {
                 Err(refused) if refused == USER_EMPTY && method == AUTH_STATUS => {
                     (Identity::Node, slot)
                 }
+                Err(refused) if refused == CATCHING_UP => {
+                    return Err(methods::send_away(method, refused));
+                }
                 sender => (sender?, slot.or_else(shared)),
             }
         };

@@ -26,6 +26,13 @@ const IMPOSSIBLE_BOOT: u16 = 2;
 /// Refusal code: the refusing node belongs to a cluster, and the other node is no member of it.
 const CLUSTER_WITHOUT_NODE: u16 = 3;
 
+/// Refusal code: the token of a client is not known, but it may be valid.
+const NOT_CAUGHT_UP: u16 = 4;
+
+/// What a node says instead of a denial, until it has caught up after its start.
+pub(crate) const MAY_LACK_USERS: &str =
+    "this node has not caught up yet, and may not know your user, token or rights; try again soon";
+
 /// Whether a refusal says that a cluster exists, and that the refused node is no member of it.
 pub(crate) fn is_cluster_without_node(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code, .. } if *code == CLUSTER_WITHOUT_NODE)
@@ -47,6 +54,7 @@ pub struct HandshakePolicy {
     /// The release that this node runs.
     release: Release,
     admits: Admits,
+    may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
     state: Mutex<PolicyState>,
 }
 
@@ -70,6 +78,7 @@ impl HandshakePolicy {
         Self {
             release,
             admits: Box::new(|_| false),
+            may_lack_users: Box::new(|| false),
             state: Mutex::new(state),
         }
     }
@@ -77,6 +86,20 @@ impl HandshakePolicy {
     /// Sets which clients may send requests. With a valid token, they need no certificate.
     pub(crate) fn with_clients(self, admits: Admits) -> Self {
         Self { admits, ..self }
+    }
+
+    /// Sets what answers [`may_lack_users`](Self::may_lack_users).
+    pub(crate) fn with_catch_up(self, may_lack_users: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
+        Self {
+            may_lack_users,
+            ..self
+        }
+    }
+
+    /// Whether a client that is not admitted may be valid, because this node has not caught up.
+    /// Ask this first.
+    pub(crate) fn may_lack_users(&self) -> bool {
+        (self.may_lack_users)()
     }
 
     /// Whether a client may send requests now: its user is known, and its token is valid.
@@ -164,9 +187,16 @@ pub struct SharedHandshakePolicy(pub std::sync::Arc<HandshakePolicy>);
 
 impl Policy for SharedHandshakePolicy {
     fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
+        let may_lack_users = self.0.may_lack_users();
         let token = decode_hello(&remote.application).ok();
         let message = match token.and_then(|(_, token)| token) {
             Some(token) if self.0.has_token(&token) => return Ok(()),
+            Some(_) if may_lack_users => {
+                return Err(Refusal::Application {
+                    code: NOT_CAUGHT_UP,
+                    message: MAY_LACK_USERS.into(),
+                });
+            }
             Some(_) => "the token is not valid, or not any more",
             None => "log in with a certificate or a token",
         };

@@ -217,6 +217,12 @@ fn handshake_policy(
 ) -> Arc<HandshakePolicy> {
     let policy = HandshakePolicy::new(replica.identity(), replica.release().clone());
     // Handshakes may go on for longer than the service.
+    let starting = Arc::downgrade(service);
+    let policy = policy.with_catch_up(Box::new(move || {
+        let service = starting.upgrade();
+        service.is_none_or(|service| service.may_lack_users())
+    }));
+
     let service = Arc::downgrade(service);
     Arc::new(policy.with_clients(Box::new(move |caller| {
         let service = service.upgrade();

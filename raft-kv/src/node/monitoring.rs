@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::histogram::Histogram;
 use super::replica::{Freshness, NotDone};
 use super::server::metrics::StoreMetrics;
-use crate::api::NodeStatus;
+use crate::api::{NodeStatus, Readability};
 
 /// A request to the node loop.
 #[derive(Debug)]
@@ -53,6 +53,7 @@ pub(crate) struct NodeState {
     /// How long ago the node heard of the oldest committed entry that it has not applied. None
     /// until it has applied what was committed before its start.
     pub(crate) behind_for: Option<Duration>,
+    pub(crate) readability: Readability,
     /// Whether the node was told to stop.
     pub(crate) stopping: bool,
 }

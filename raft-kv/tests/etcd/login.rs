@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use super::client::{Etcd, b64};
-use crate::access::{change, known, user};
+use crate::access::{alone_without_token, change, known, user};
 use crate::nodes::soon;
 use crate::tls::{Nodes, migrating, plain};
 
@@ -414,6 +414,23 @@ async fn monitor_can_have_a_password_but_admin_cannot() {
     for refused in ["monitor:a", "root:r"] {
         assert_eq!(nobody.metrics_status(refused), "401", "{refused}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
+async fn a_node_that_has_not_caught_up_is_unavailable_for_a_new_token() {
+    let (nodes, token) = alone_without_token().await;
+    let curl = Curl::new(&nodes, 1);
+    let ca = nodes.ca.user("admin").join("ca.crt");
+    let worker = curl.with_token(&ca, Some(token.secret()));
+
+    let key = json!({ "key": b64("/a") });
+    let login = with_password("worker", token.secret());
+    for (path, body) in [("kv/range", key.clone()), ("auth/authenticate", login)] {
+        assert_eq!(block_in_place(|| worker.code(path, &body)), 14, "{path}");
+    }
+    let why = send(&worker, "kv/put", key);
+    assert_eq!(why, "there is no connection available");
 }
 
 /// The others may have closed access meanwhile.

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "tls")]
 mod certificates;
-mod client;
+pub(crate) mod client;
 mod conformance;
 mod document;
 mod grpc;

@@ -42,7 +42,12 @@ fn assert_sends_clients_away(etcd: &Etcd) {
         assert_eq!((status, &answer["code"]), (503, &json!(14)), "{path}");
     }
 
-    for (path, expected) in [("health", 503), ("readyz", 503), ("livez", 200)] {
+    for (path, expected) in [
+        ("health", 503),
+        ("health?serializable=true", 503),
+        ("readyz", 503),
+        ("livez", 200),
+    ] {
         let (status, text) = etcd.raw(&format!("GET /{path} HTTP/1.1\r\nHost: localhost"), b"");
         assert_eq!(status, expected, "{path}: {text}");
     }

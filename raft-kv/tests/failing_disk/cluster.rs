@@ -161,6 +161,21 @@ impl Cluster {
         .await;
     }
 
+    /// Waits until etcd's commands for operators work at a node that cannot catch up.
+    #[cfg(feature = "etcd")]
+    pub(super) async fn shows_etcd_that_it_is_behind(&self, id: u64) {
+        let address = self.addresses[&id].clone();
+        let etcd = crate::etcd::client::Etcd { address };
+        let post = |path| tokio::task::block_in_place(|| etcd.post(path, "{}"));
+
+        until(async || {
+            let errors = post("maintenance/status").1["errors"].to_string();
+            errors.contains("not caught up")
+        })
+        .await;
+        until(async || post("cluster/member/list").0 == 200).await;
+    }
+
     pub(super) async fn becomes_healthy(&self, id: u64) {
         until(async || get(&self.addresses[&id], "/health").status == 200).await;
     }

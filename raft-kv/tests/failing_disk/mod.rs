@@ -224,6 +224,8 @@ async fn a_follower_without_space_for_a_snapshot_says_so() {
     let problems = cluster.status(leader).await.error;
     assert!(problems.contains("could not store it"), "{problems}");
 
+    #[cfg(feature = "etcd")]
+    cluster.shows_etcd_that_it_is_behind(follower).await;
     cluster.heal(follower);
     cluster.becomes_healthy(follower).await;
 }

@@ -127,6 +127,7 @@ impl Etcd {
             added: self.added_hosts.clone(),
         };
         let users = handshake.clone();
+        let starting = handshake.clone();
         // Functions, because the answers change while the node runs, and the etcd API does not know
         // the types of the node.
         Login {
@@ -134,6 +135,7 @@ impl Etcd {
                 true => Ok(()),
                 false => Err(UNKNOWN_HOST),
             }),
+            may_lack_users: Box::new(move || starting.may_lack_users()),
             admits: Box::new(move |caller| users.admits(caller)),
             has_token: Box::new(move |token| handshake.has_token(token)),
             password_salt: self.password_salt.clone(),

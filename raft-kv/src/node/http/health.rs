@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::routes::{self, HttpResponse, SendRequest, Site};
-use crate::api::{AlarmKind, NodeStatus};
+use crate::api::{AlarmKind, NodeStatus, Readability};
 use crate::node::monitoring::{Liveness, MonitorRequest, NodeState};
 use crate::node::replica::Freshness;
 
@@ -219,6 +219,11 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
         return Err(format!("{kind}; see `raft-cli status`"));
     }
 
+    // Catching up depends on other nodes, and after a restart it would begin again.
+    if is_serializable && state.readability == Readability::CatchingUp {
+        return is_live(&site.liveness);
+    }
+
     let freshness = if is_serializable {
         Freshness::Stale
     } else if state.node.leader.is_some() {
@@ -286,6 +291,7 @@ mod tests {
             leaders: Vec::new(),
             same_leader_for: Duration::from_secs(1),
             behind_for: Some(BEHIND_MAX),
+            readability: Readability::Readable,
             stopping: false,
         }
     }

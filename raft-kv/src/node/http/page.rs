@@ -360,7 +360,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::api::{LeaderHint, MemberStatus};
+    use crate::api::{LeaderHint, MemberStatus, Readability};
     use crate::client::EndpointState;
     use crate::node::monitoring::NodeState;
 
@@ -431,6 +431,7 @@ mod tests {
                 leaders: vec![seen(2, 7, 61, Some(212)), seen(1, 6, 3 * 86_400, None)],
                 same_leader_for: Duration::from_secs(61),
                 behind_for: Some(Duration::ZERO),
+                readability: Readability::Readable,
                 stopping: false,
             },
             health: overview.health(),

@@ -374,6 +374,9 @@ impl NodeLoop {
         let service = self.parts.service.clone();
         service.set_readability(readability);
         self.service_is_busy = service.observe(&self.context());
+        if self.parts.replica.has_caught_up() {
+            service.note_caught_up();
+        }
         if let Some(is_closed) = service.is_closed(self.parts.replica.machine()) {
             self.parts
                 .port

@@ -196,6 +196,7 @@ impl NodeLoop {
             leaders: self.health.leaders(replica.ticks()),
             same_leader_for: self.health.same_leader_for(replica.ticks()),
             behind_for: replica.has_caught_up().then_some(behind_for),
+            readability: replica.readability(),
             stopping: replica.is_shutting_down(),
         }
     }

@@ -24,6 +24,7 @@ use crate::access::{Caller, Rules};
 use crate::api::{
     Admin, CommandReply, Header, QueryReply, Reply, Request, RequestError, Response, StepReply,
 };
+use crate::node::handshake::MAY_LACK_USERS;
 use crate::node::replica::ReadRequest;
 
 /// How often the end of a token is checked, while its client sends nothing.
@@ -295,6 +296,8 @@ impl Connection {
             ..Batch::default()
         };
         let now = Instant::now();
+        // Without a caller, a denial does not depend on the rules.
+        let may_lack_user = self.caller.is_some() && self.service.may_lack_users();
         for Arrived {
             request_id,
             request,
@@ -328,9 +331,14 @@ impl Connection {
                 permit,
                 start: kind.map(|kind| RequestStart { kind, at: now }),
             };
+
+            let is_stranger = matches!(&admitted, Err(error) if error.is_about_stranger());
+            if may_lack_user && admitted.as_ref().is_err_and(RequestError::is_denial) {
+                admitted = Err(RequestError::NotNow(MAY_LACK_USERS.into()));
+            }
             match admitted {
                 // Answer once, then close. A stranger must not keep the node busy.
-                Err(error) if error.is_about_stranger() => {
+                Err(error) if is_stranger => {
                     responder.send(self.service.observed().header, Err(error));
                     self.forward(batch).await?;
                     return Err(Closed);

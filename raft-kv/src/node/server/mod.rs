@@ -93,6 +93,8 @@ pub(crate) struct Service {
     observed: Mutex<Observed>,
     /// See [`Observed::has_caught_up`].
     has_caught_up: AtomicBool,
+    /// See [`Service::may_lack_users`].
+    may_lack_users: AtomicBool,
     /// Whether access was closed when the node last stopped.
     was_closed: bool,
     /// Whether the node showed its own state after the last round of its loop.
@@ -139,6 +141,7 @@ impl Service {
                 has_caught_up,
             }),
             has_caught_up: AtomicBool::new(has_caught_up),
+            may_lack_users: AtomicBool::new(!has_caught_up && MachineKind::of(machine).is_store()),
             was_closed,
             readability: watch::Sender::new(Readability::CatchingUp),
             rules: watch::Sender::new(None),
@@ -360,6 +363,17 @@ impl Service {
         // A snapshot may be from before the closing.
         let knows = is_closed || self.has_caught_up.load(Ordering::Relaxed);
         knows.then_some(is_closed)
+    }
+
+    /// Called by the node loop after [`observe`](Self::observe), if the replica has caught up.
+    pub(super) fn note_caught_up(&self) {
+        self.may_lack_users.store(false, Ordering::Release);
+    }
+
+    /// Whether the rules may lack users, tokens and rights from before the start of this node. Then
+    /// a client that they deny is told to try again. Ask this before you look at the rules.
+    pub(super) fn may_lack_users(&self) -> bool {
+        self.may_lack_users.load(Ordering::Acquire)
     }
 
     /// Whether a client may send requests now: its user is known, and its token is valid.
