@@ -16,7 +16,7 @@ use crate::random::between;
 use crate::world::{Checked, Event, World};
 use raft_kv::internals::accept;
 use raft_kv::internals::inbox::{Context, PeerEvent};
-use raft_kv::wire::DecodeError;
+use raft_kv::wire::{self, DecodeError};
 
 impl<A: App> World<A> {
     /// Draws the latency of a packet.
@@ -311,11 +311,17 @@ impl<A: App> World<A> {
             // Nodes send messages only on the connections that they opened.
             (Endpoint::Host(_), _) if side == Side::Dialer => Ok(()),
             (Endpoint::Host(host), _) => {
-                let heard = accept::decode_frame(&remote, frame).map_err(undecodable)?;
-                if let Some(process) = &mut self.hosts[host].process {
-                    process.inbox.heard.push(heard);
+                match accept::decode_frame(&remote, frame.clone()) {
+                    Ok(heard) => {
+                        if let Some(process) = &mut self.hosts[host].process {
+                            process.inbox.heard.push(heard);
+                        }
+                        self.schedule_round(host);
+                    }
+                    // A replayed message of an earlier process does not match the handshake.
+                    Err(_) if is_valid_envelope(frame) => self.close_end(id, side),
+                    Err(error) => return Err(undecodable(error)),
                 }
-                self.schedule_round(host);
                 Ok(())
             }
         }
@@ -523,6 +529,10 @@ fn garble(chunks: &[Bytes], rng: &mut Rng) -> Vec<Bytes> {
         bytes[at] ^= rng.u8(1..);
     }
     vec![bytes.into()]
+}
+
+fn is_valid_envelope(frame: Frame) -> bool {
+    frame.kind == wire::kind::ENVELOPE && wire::decode_envelope(frame.body).is_ok()
 }
 
 /// The simulated network delivers frames unchanged or not at all, so the sender is at fault.

@@ -185,7 +185,10 @@ mod tests {
                     traffic: Traffic::default().metrics(),
                 },
             },
-            disk: DiskSpace::default(),
+            disk: DiskSpace {
+                used_bytes: 1 << 50,
+                free_bytes: Some(1 << 50),
+            },
             process: Process::read(),
         }
     }
