@@ -426,6 +426,8 @@ fn nothing_is_acknowledged_before_it_is_synced() {
             "fsync" => {
                 dirty.remove(&file);
             }
+            // The lock file has no content, and each opening creates it if it is missing.
+            "openat" if call.contains("/lock\"") => {}
             "openat" if call.contains("O_CREAT") && call.contains(in_dir) => {
                 dirty.insert(call.split('"').nth(1).unwrap().to_owned(), true);
                 names_dirty = true;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::body::Messages;
 use super::error::{
     BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER, NOT_DEFRAGMENTED,
-    NOT_LEADER, STOPPING, Status, TRANSFER_TIMED_OUT, UNEXPECTED,
+    NOT_LEADER, REMOVED, STOPPING, Status, TRANSFER_TIMED_OUT, UNEXPECTED,
 };
 use super::keys::{at_least_0, key_value};
 use super::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -309,6 +309,9 @@ pub(super) async fn defragment(
     call: Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
+    // A node that is far behind would not reach the entries below.
+    call.until_readable().await?;
+
     // The first entry shows that the sender is an admin, and follows all earlier compactions.
     let from = append_entry(&call).await?;
     let (answer, is_done) = oneshot::channel();
@@ -316,7 +319,11 @@ pub(super) async fn defragment(
 
     // The node needs a new entry for its snapshot, and may have taken one at the first already.
     append_entry(&call).await?;
-    if !is_done.await.map_err(|_| STOPPING)? {
+    let is_done = tokio::select! {
+        is_done = is_done => is_done.map_err(|_| STOPPING)?,
+        true = call.is_removed_later() => return Err(REMOVED),
+    };
+    if !is_done {
         return Err(NOT_DEFRAGMENTED);
     }
     Ok(DefragmentResponse { header: None })

@@ -9,7 +9,7 @@ use tokio::time::{sleep, sleep_until};
 
 use super::error::{
     ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, LEADER_NOT_PROVIDED,
-    NO_SUCH_LEASE, STOPPING, Status, TIMED_OUT, UNEXPECTED,
+    NO_SUCH_LEASE, REMOVED, STOPPING, Status, TIMED_OUT, UNEXPECTED,
 };
 use super::keys::{at_least_0, key_value};
 use super::lease::grant_lease;
@@ -192,6 +192,7 @@ async fn acquire(
         () = keep_alive(&queued.client, queued.lease) => return Err(NO_SUCH_LEASE),
         () = too_late => return Err(TIMED_OUT),
         _ = closing.changed() => return Err(STOPPING),
+        true = call.is_removed_later() => return Err(REMOVED),
         () = call.token_ended() => return Err(INVALID_TOKEN),
     };
     Ok((header, queued))

@@ -72,8 +72,18 @@ async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     let mut theirs = block_in_place(|| etcd.watch(json!({ "key": b64("k") })));
     assert_eq!(block_in_place(|| theirs.next())["result"]["created"], true);
 
+    // A client that waits for a lock.
+    let _held = client.lock("job").await.unwrap();
+    let address = etcd.address.clone();
+    let request = json!({ "name": b64("job") }).to_string();
+    let waiter = tokio::task::spawn_blocking(move || Etcd { address }.post("lock/lock", &request));
+    let queue = || client.range(KeyRange::Prefix("job/".into()));
+    until(async || queue().await.unwrap().kvs.len() == 2).await;
+
     let remove = Admin::RemoveMember { id, force: true };
     client.admin(remove).await.unwrap();
+    let (_, refused) = soon(waiter).await.unwrap();
+    assert!(refused.to_string().contains("was removed"), "{refused}");
     soon(async { while changes.next().await.is_some() {} }).await;
     let ended = block_in_place(|| theirs.next());
     assert!(ended.to_string().contains("was removed"), "{ended}");
