@@ -40,8 +40,9 @@ impl<F: Files> Salvage<F> {
     /// what was lost**. The damaged files stay until [`Batch::remove_damaged_files`].
     ///
     /// # Errors
-    /// [`OpenError::Io`], also if the disk is full, [`OpenError::Locked`] or [`OpenError::Options`].
-    /// After an error or a crash, the log is either repaired or can be repaired again.
+    /// [`OpenError::Io`], also if the disk is full, [`OpenError::Locked`] or
+    /// [`OpenError::Options`]. After an error or a crash, the log is either repaired or can be
+    /// repaired again.
     pub fn repair(
         mut self,
         options: Options,

@@ -1,8 +1,8 @@
 //! Checks that each crate compiles as its users compile it.
 //!
 //! When cargo compiles several packages together, each gets the features that any of them asks for.
-//! That hides a missing `#[cfg(feature)]`, and a feature that a manifest forgets to enable. So these
-//! checks call cargo once for each crate and feature.
+//! That hides a missing `#[cfg(feature)]`, and a feature that a manifest forgets to enable. So
+//! these checks call cargo once for each crate and feature.
 
 use std::process::Command;
 

@@ -34,7 +34,7 @@ const SNAPSHOTS_BYTES_MAX: u64 = 3 * (STATE_BYTES + HISTORY_BYTES);
 /// The memory of a node whose values have this size: an empty node, the cached end of the log, data
 /// on its way, four times the state, and its history.
 const fn memory_bytes_max(value_bytes: u64) -> u64 {
-    40 * MIB + 4 * KEYS * value_bytes + 17 * (value_bytes + KIB)
+    12 * MIB + 4 * KEYS * value_bytes + 17 * (value_bytes + KIB)
 }
 
 fn three() -> TestCluster {

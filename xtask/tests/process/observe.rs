@@ -73,11 +73,11 @@ impl TestCluster {
         assert_eq!(compared, self.ids().len(), "{check}");
     }
 
-    /// The resident memory of a node.
+    /// The resident memory of a node, without the code of its program, which is large in tests.
     pub(crate) fn memory_bytes(&mut self, id: u8) -> u64 {
         let pid = self.node(id).unwrap().pid().unwrap();
         let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:"));
         let kib = line.unwrap().trim().trim_end_matches(" kB");
         kib.parse::<u64>().unwrap() * 1024
     }
