@@ -150,6 +150,9 @@ impl Failure {
             Some(
                 "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a majority is running, and that no data file is damaged",
             )
+        } else if any(refuses_for_now) && any(|state| *state == EndpointState::NotAsked) {
+            // A stale read asks only one node, so nothing is known about a majority.
+            Some("name another member first in --endpoints; `raft-cli status` lists them")
         } else if any(has_answered) {
             Some(
                 "start enough members for a majority and check their network, see `raft-cli status`, which also reports damaged files; if a majority is lost permanently, see `raft-kv recover --help`",
@@ -422,6 +425,10 @@ fn is_disk_full(state: &EndpointState) -> bool {
     matches!(state, EndpointState::Error(RequestError::DiskFull))
 }
 
+fn refuses_for_now(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::Error(RequestError::NotNow(_)))
+}
+
 fn is_about_tls(state: &EndpointState) -> bool {
     matches!(state, EndpointState::TlsMismatch(_))
 }
@@ -635,6 +642,21 @@ mod tests {
             let failure = Failure::from(WriteError::NotApplied(failure));
             assert!(failure.hint.as_ref().unwrap().contains(hint), "{failure:?}");
         }
+    }
+
+    #[test]
+    fn a_stale_read_at_a_removed_node_gets_no_advice_to_recover() {
+        let removed = EndpointState::Error(RequestError::NotNow("removed".into()));
+        let endpoints = [removed, EndpointState::NotAsked].map(|state| EndpointReport {
+            address: "a:1".to_owned(),
+            state,
+        });
+
+        let failure = Failure::unavailable(&ClientFailure {
+            cause: Cause::Deadline,
+            endpoints: endpoints.into(),
+        });
+        assert!(failure.hint.unwrap().contains("name another member"));
     }
 
     #[test]

@@ -49,6 +49,8 @@ pub(crate) struct FoundNode {
     pub(crate) member: MemberId,
     pub(crate) boot: Boot,
     pub(crate) release: Release,
+    /// Whether its data directory belongs to a cluster already.
+    pub(crate) has_cluster: bool,
 }
 
 impl FoundNode {
@@ -59,6 +61,7 @@ impl FoundNode {
             member: convert::member_from_net(&hello.identity),
             boot: Boot(hello.identity.boot),
             release,
+            has_cluster: hello.identity.cluster != raft_net_tcp::ClusterId::UNKNOWN,
         }
     }
 }

@@ -60,6 +60,24 @@ async fn members_are_added_promoted_moved_and_removed() {
     });
 }
 
+/// Scripts expect that it has ended, and delete its data next.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn adding_the_address_of_a_removed_node_does_not_bring_it_back() {
+    let (nodes, client) = Nodes::working(2).await;
+    let leader = nodes.leader(&client).await;
+    let removed = 3 - leader;
+    let etcd = Etcd {
+        address: nodes.cluster[&leader].clone(),
+    };
+
+    let url = json!([format!("http://{}", nodes.cluster[&removed])]);
+    let added = block_in_place(|| {
+        etcd.ok("cluster/member/remove", json!({ "ID": removed }));
+        etcd.ok("cluster/member/add", json!({ "peerURLs": url }))
+    });
+    assert_eq!(added["member"], json!({ "ID": "3", "peerURLs": url }));
+}
+
 /// The steps of kubeadm and Kubespray.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_added_before_their_nodes_run() {

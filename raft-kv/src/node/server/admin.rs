@@ -184,6 +184,7 @@ async fn addition(
     Ok(match search.unwrap_or_else(no_answer)? {
         Search::Found(node) => MemberCommand::Add {
             node,
+            is_named: id != 0,
             address,
             role,
             force,

@@ -17,6 +17,8 @@ pub(crate) enum MemberCommand {
     Add {
         /// The node that answers at the address.
         node: FoundNode,
+        /// Whether the operator has given the id of the node. Clients of etcd give only an address.
+        is_named: bool,
         address: String,
         role: NewRole,
         /// Whether to replace a member that still answers.
@@ -81,10 +83,19 @@ impl MemberCommand {
         match self {
             Self::Add {
                 node,
+                is_named,
                 address,
                 role,
                 force,
             } => {
+                // A removed member of etcd exits. So scripts add its address again, and only then
+                // delete its data. The old node must not become a voter in between.
+                let was_removed = node.has_cluster && now.removed().contains(&node.member.node);
+                if was_removed && !is_named {
+                    let why = "a removed node still runs there";
+                    return add_unstarted(now, id_for(now, address)?, address, *role, why);
+                }
+
                 let keeps = |node| !force && answers(node);
                 add(now, node.member, address, *role, keeps)
             }
