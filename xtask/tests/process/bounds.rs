@@ -134,12 +134,23 @@ fn a_stopped_follower_costs_the_leader_no_memory() {
 /// Restarts a node so that each of its syncs takes this much longer.
 fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
     cluster.kill(id);
-    let mut command = Command::new("strace");
+
+    // Under `strace`, the node would also wait for the processor, and be called slow for that.
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/slow_sync.c");
+    let library = cluster.path("slow_sync.so");
+    let mut cc = Command::new("cc");
+    cc.args([
+        "-shared",
+        "-fPIC",
+        &format!("-DMILLIS={millis}"),
+        source,
+        "-o",
+    ]);
+    assert!(cc.arg(&library).status().unwrap().success());
+
+    let mut command = Command::new(binaries().server);
     command
-        .args(["-D", "-f", "-qq", "--seccomp-bpf", "-o", "/dev/null"])
-        .args(["-e", "trace=fdatasync", "-e", "signal=none"])
-        .args(["-e", &format!("inject=fdatasync:delay_enter={millis}000")])
-        .arg(binaries().server)
+        .env("LD_PRELOAD", library)
         .args(cluster.serve_arguments(id));
     let node = cluster.node(id).unwrap();
     node.start_command(&mut command).unwrap();
@@ -148,7 +159,6 @@ fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
 
 /// The leader's disk is slow. It transfers leadership, and its successor names it. F-O7.
 #[test]
-#[ignore = "needs strace"]
 fn a_leader_with_a_slow_disk_is_replaced_and_named() {
     let mut cluster = started(3);
     let slow = cluster.follower();
@@ -181,7 +191,6 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
 /// There is no election, memory stays limited, and the slow node catches up in the end. Its metrics
 /// show the slow disk. F-O7.
 #[test]
-#[ignore = "needs strace"]
 fn a_slow_disk_of_a_follower_slows_no_other_node() {
     let mut cluster = three();
     let slow = cluster.follower();
