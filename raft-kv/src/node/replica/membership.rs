@@ -11,7 +11,7 @@ use crate::node::unstarted::{UNSTARTED, binding};
 
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
-    /// comes as one [`Action::Changed`](super::Action::Changed) with the returned number.
+    /// comes as one [`Action::Changed`] with the returned number.
     ///
     /// # Errors
     /// Why nothing was changed. Then nothing will be.
