@@ -326,7 +326,8 @@
 //! 1. Create `superblock.repair-M`; sync the directory. While it exists, the log is *damaged*, and
 //!    a new repair first removes the segments from M on.
 //! 2. Write the new log, with this file as its superblock.
-//! 3. Append `.damaged` to the names of all other finished snapshots; sync the directory.
+//! 3. Append `.damaged` to the names of all other finished snapshots, or `.2.damaged` and so on if
+//!    an earlier repair has taken that name; sync the directory.
 //! 4. Rename the file to `superblock`; sync the directory.
 //!
 //! These snapshots and the segments below M are removed when the caller asks for it.

@@ -17,10 +17,10 @@ use crate::open::{Names, Recovery, describe, lock};
 use crate::open_files::OpenFiles;
 use crate::position::RecordId;
 use crate::reader::Reader;
-use crate::segment::{SegmentDir, segment_name};
+use crate::segment::{GUESSES_MAX, SegmentDir, segment_name};
 use crate::shared::Shared;
 use crate::snapshot::{self, SnapshotReader};
-use crate::superblock::{SUPERBLOCK, Superblock, read_full};
+use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts, read_full};
 pub use remains::{Remains, Run};
 pub(crate) use repair::{interrupted_repair, remove_damaged_files};
 use scan::Scan;
@@ -135,11 +135,16 @@ impl<F: Files> Salvage<F> {
         let segment_first = interrupted_repair(&names)
             .unwrap_or_else(|| in_use.max(numbers.last().copied()).unwrap_or(0) + 1);
         numbers.retain(|&number| number < segment_first);
-        let identity = match &superblock {
-            Some(superblock) => superblock.facts.identity.clone(),
-            None => identity_in_segments(&read_only, dir, &numbers)?,
+        let origin = match &superblock {
+            Some(superblock) => Some(Origin::of(&superblock.facts)),
+            None => Origin::in_segments(&read_only, dir, &numbers)?,
         };
-        let boot = superblock.as_ref().map(|found| found.facts.boot);
+        let Some(Origin { identity, boot }) = origin else {
+            let damage = Damage::SuperblockUnreadable;
+            return Err(OpenError::corrupt(&dir.join(SUPERBLOCK), 0, None, damage));
+        };
+        // A guess is not enough here: the new log needs a boot number above all old ones.
+        let boot = superblock.as_ref().and(boot);
         let segment_dir = SegmentDir::for_salvage(read_only.clone(), dir, &identity, boot);
         let snapshots = if uses_snapshot { &snapshots[..] } else { &[] };
         let id = snapshot::newest_valid(&read_only, dir, snapshots)?;
@@ -189,23 +194,44 @@ fn read_superblock<F: Files>(
     }
 }
 
-/// The identity in the newest valid segment header.
-fn identity_in_segments<F: Files>(
-    files: &F,
-    dir: &Path,
-    numbers: &[u64],
-) -> Result<Vec<u8>, OpenError> {
-    for &number in numbers.iter().rev() {
-        let path = dir.join(segment_name(number));
-        let mut block = vec![0; HEADER_BYTES as usize];
-        files
-            .open_read(&path)
-            .and_then(|file| read_full(&file, &mut block, 0))
-            .map_err(|source| Failure::new("read the segment", &path, source))?;
-        if let Some(identity) = SegmentHeader::identity(&block) {
-            return Ok(identity);
+/// What the checksums of a log's records depend on.
+#[derive(Default)]
+struct Origin {
+    identity: Vec<u8>,
+    /// The newest boot that may have created a segment.
+    boot: Option<u64>,
+}
+
+impl Origin {
+    fn of(facts: &SuperblockFacts) -> Origin {
+        Origin {
+            identity: facts.identity.clone(),
+            boot: Some(facts.boot),
         }
     }
-    let damage = Damage::SuperblockUnreadable;
-    Err(OpenError::corrupt(&dir.join(SUPERBLOCK), 0, None, damage))
+
+    /// Takes it from the newest valid segment header. `None` if there is none.
+    fn in_segments<F: Files>(
+        files: &F,
+        dir: &Path,
+        numbers: &[u64],
+    ) -> Result<Option<Origin>, OpenError> {
+        for &number in numbers.iter().rev() {
+            let path = dir.join(segment_name(number));
+            let mut block = vec![0; HEADER_BYTES as usize];
+            files
+                .open_read(&path)
+                .and_then(|file| read_full(&file, &mut block, 0))
+                .map_err(|source| Failure::new("read the segment", &path, source))?;
+
+            if let Ok(header) = SegmentHeader::decode(&block)
+                && let Some(identity) = SegmentHeader::identity(&block)
+            {
+                // A lost header may be older or newer than this one.
+                let boot = Some(header.epoch + GUESSES_MAX as u64 / 2);
+                return Ok(Some(Origin { identity, boot }));
+            }
+        }
+        Ok(None)
+    }
 }

@@ -23,6 +23,8 @@ const ZERO_SYNC_BYTES: u32 = 8 * 1024 * 1024;
 /// Memory for reading a segment, whatever its size.
 const WINDOW_BYTES: usize = 64 * 1024;
 const WINDOW_BYTES_MIN: usize = 8 * 1024;
+/// Limit on the epochs to try for a lost header, and on the places at which to try them.
+pub(crate) const GUESSES_MAX: usize = 1024;
 
 const ZEROS: [u8; 4096] = [0; 4096];
 
@@ -289,10 +291,39 @@ impl<F: Files> SegmentDir<F> {
         })
     }
 
+    /// The header with which the records in a file verify, whatever has happened to its first block
+    /// or its length. `None` if the file has no record of this log.
+    pub(crate) fn find_header(&self, number: u64) -> io::Result<Option<SegmentHeader>> {
+        let file = self.files.open_read(&self.dir.join(segment_name(number)))?;
+        let mut block = vec![0; HEADER_BYTES as usize];
+        read_full(&file, &mut block, 0)?;
+
+        let stored = SegmentHeader::decode(&block).ok();
+        match stored.filter(|header| header.identity_crc == identity_crc(&self.identity)) {
+            Some(header) if header.number == number => Ok(Some(header)),
+            // A header with another number was misplaced, or the file is being recycled.
+            stored => Ok(self.rebuild_header(&file, number)?.or(stored)),
+        }
+    }
+
+    /// Opens a file with the result of [`find_header`](Self::find_header). If the file has been
+    /// recycled since, none of its new records verifies.
+    pub(crate) fn open_unchecked(
+        &self,
+        number: u64,
+        header: &SegmentHeader,
+    ) -> io::Result<Segment<F>> {
+        let path = self.dir.join(segment_name(number));
+        Ok(Segment {
+            file: self.files.open_read(&path)?,
+            path,
+            salt: header.salt(),
+            header: header.clone(),
+        })
+    }
+
     /// Finds a header with which a record of the file verifies. Only its epoch has to be guessed.
     fn rebuild_header(&self, file: &F::Handle, number: u64) -> io::Result<Option<SegmentHeader>> {
-        /// Limit on the epochs to try, and on the places at which to try them.
-        const GUESSES_MAX: usize = 1024;
         let (Some(newest), Ok(size)) = (self.newest_epoch, u32::try_from(file.len()?)) else {
             return Ok(None);
         };

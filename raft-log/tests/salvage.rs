@@ -98,9 +98,7 @@ impl Written {
 
     /// Checks that all entries in the remains once existed, and after the terms that they name.
     fn check_remains(&self, disk: &SimDisk) {
-        let Ok(remains) = Remains::scan(disk.clone(), &dir()) else {
-            return;
-        };
+        let remains = Remains::scan(disk.clone(), &dir()).unwrap();
         for run in remains.runs() {
             let term = run.term;
             let before = self.term_before[&(run.first, term)];
@@ -500,10 +498,61 @@ fn two_damaged_copies_of_a_snapshot_complete_each_other() {
     let mut valid = Vec::new();
     for remains in copies.iter().cycle().take(3) {
         let last = RecordId { index: 7, term: 1 };
-        let bytes = remains.read_snapshot(last, receiver.received(), 1 << 20);
+        let bytes = remains
+            .read_snapshot(last, receiver.received(), 1 << 20)
+            .remove(0);
         valid.push(receiver.valid_bytes(&bytes));
         receiver.write(&bytes[..valid[valid.len() - 1]]).unwrap();
     }
     assert_eq!(valid[..2], [0, 512 + 4096]);
     assert_eq!(receiver.finish().unwrap().id(), id);
+}
+
+#[test]
+fn a_second_repair_keeps_the_snapshot_that_the_first_has_set_aside() {
+    let disk = SimDisk::new();
+    let mut damaged = Vec::new();
+    for at in [100, 6000] {
+        let mut log = open(&disk);
+        let snapshot = write_snapshot(&log, 7, 1, &[1; 10_000]);
+        log.commit(Batch::new().install_snapshot(&snapshot))
+            .unwrap();
+        drop(log);
+
+        flip(&disk, &snapshot_file(7, 1), at, 1);
+        damaged.push(content(&disk, &snapshot_file(7, 1)));
+        repair(salvage(&disk).unwrap()).unwrap();
+    }
+
+    let remains = Remains::scan(disk.clone(), &dir()).unwrap();
+    let copies = || remains.read_snapshot(RecordId { index: 7, term: 1 }, 0, 1 << 20);
+    assert!(damaged.iter().all(|bytes| copies().contains(bytes)));
+    assert_eq!(remains.snapshots().len(), 1);
+
+    let mut log = open(&disk);
+    log.commit(Batch::new().remove_damaged_files()).unwrap();
+    assert!(copies().is_empty());
+}
+
+#[test]
+fn entries_stay_readable_without_the_superblock_a_header_and_the_right_length() {
+    let disk = SimDisk::new();
+    let last = three_segments(&disk);
+    let first_header = content(&disk, &segment(1))[..512].to_vec();
+
+    disk.lose(&superblock());
+    disk.rot(&segment(1), |bytes| bytes.truncate(used(bytes) + 8));
+    disk.rot(&segment(2), |bytes| {
+        bytes[..512].copy_from_slice(&first_header);
+    });
+    disk.rot(&segment(3), |bytes| {
+        bytes[..512].fill(0);
+        bytes.push(0);
+    });
+
+    let remains = Remains::scan(disk, &dir()).unwrap();
+    for index in 1..=last {
+        let records = remains.read(RecordId { index, term: 1 }, 0);
+        assert_eq!(records.len(), 1, "entry {index}");
+    }
 }

@@ -1,37 +1,11 @@
 //! Compares the routes of a repair with an oracle that knows all logs as they were.
 
-use raft_core::{
-    Boot, ClusterId, Config, HardState, Identity, Incarnation, Index, LogId, MemberId, NodeId,
-    Raft, Recovered,
-};
-use raft_kv::node::replica::repair::route::{Inventories, Route};
+use raft_core::{LogId, NodeId};
+use raft_kv::node::replica::repair::route::{Inventories, OwnLog, Route};
 use raft_kv::wire::{EntryRun, Inventory, ListedSnapshot};
 
 /// The terms of the entries in all longest logs. Three leaders have replaced each other's entries.
 const BRANCHES: [[u64; 4]; 3] = [[1, 1, 1, 1], [1, 1, 2, 2], [1, 1, 2, 3]];
-
-/// A node that has lost everything.
-fn empty_node() -> Raft {
-    let member = MemberId {
-        node: NodeId(1),
-        incarnation: Incarnation(1),
-    };
-    let recovered = Recovered {
-        identity: Identity {
-            cluster: ClusterId([1; 16]),
-            member,
-            boot: Boot(1),
-        },
-        hard_state: HardState::default().fallback(),
-        base: LogId::ZERO,
-        snapshot: None,
-        runs: Vec::new(),
-        last: Index::ZERO,
-        memberships: Vec::new(),
-        applied: Index::ZERO,
-    };
-    Raft::recover(Config::new(1), recovered).unwrap()
-}
 
 /// What a node finds of a log, if the bits of `readable` say which entries it can read.
 fn inventory(log: &[u64], readable: usize) -> Inventory {
@@ -99,7 +73,6 @@ fn best_log(nodes: &[&Inventory]) -> Vec<u64> {
 
 #[test]
 fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
-    let raft = empty_node();
     // An entry that a node never had looks like one that it cannot read.
     let states = BRANCHES
         .iter()
@@ -109,7 +82,7 @@ fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
         for b in a..states.len() {
             for c in b..states.len() {
                 let nodes = [&states[a], &states[b], &states[c]];
-                let route = combined(&nodes).best_route(&raft);
+                let route = combined(&nodes).best_route(&OwnLog::EMPTY);
                 let found = route.as_ref().map(terms_of).unwrap_or_default();
                 assert_eq!(found, best_log(&nodes), "{nodes:?}");
                 lengths[found.len()] += 1;
@@ -121,7 +94,6 @@ fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
 
 #[test]
 fn a_snapshot_is_used_only_where_the_entries_continue_it() {
-    let raft = empty_node();
     let route = |snapshots: &[(u64, u64)], readable| {
         let node = Inventory {
             snapshots: snapshots
@@ -130,7 +102,7 @@ fn a_snapshot_is_used_only_where_the_entries_continue_it() {
                 .collect(),
             ..inventory(&BRANCHES[1], readable)
         };
-        let route = combined(&[&node]).best_route(&raft).unwrap();
+        let route = combined(&[&node]).best_route(&OwnLog::EMPTY).unwrap();
         (route.snapshot.map(|file| file.last), route.ends)
     };
     let (second, third, fourth) = (LogId::new(2, 1), LogId::new(3, 2), LogId::new(4, 2));
@@ -152,12 +124,12 @@ fn different_files_for_the_same_entry_are_never_mixed() {
     });
     let mut all = combined(&[&first, &second, &Inventory::default()]);
     for sources in [[false, true, true], [true, false, true]] {
-        let file = all.best_route(&empty_node()).unwrap().snapshot.unwrap();
+        let file = all.best_route(&OwnLog::EMPTY).unwrap().snapshot.unwrap();
         assert_eq!(
             [1, 2, 3].map(|node| !all.has_other_file(NodeId(node), file)),
             sources
         );
         all.exclude(file);
     }
-    assert_eq!(all.best_route(&empty_node()), None);
+    assert_eq!(all.best_route(&OwnLog::EMPTY), None);
 }

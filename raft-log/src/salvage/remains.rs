@@ -4,21 +4,24 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use super::repair::DAMAGED_SUFFIX;
-use super::scan::{next_record, open};
+use super::repair::name_before_repair;
+use super::scan::next_record;
+use super::{Origin, read_superblock};
 use crate::batch::OwnedRecord;
 use crate::error::{Failure, OpenError};
 use crate::files::{FileHandle, Files, OsFiles};
-use crate::format::{Checkpoint, HEADER_BYTES, MARK_REPLACES, RecordHeader, RecordType};
+use crate::format::{
+    Checkpoint, HEADER_BYTES, MARK_REPLACES, RecordHeader, RecordType, SegmentHeader,
+};
 use crate::inspect::ReadOnly;
 use crate::open::Names;
 use crate::position::RecordId;
 use crate::segment::{Segment, SegmentDir};
 use crate::snapshot::format::{FOOTER_BYTES, Footer, decode_mark};
 use crate::snapshot::{self, SnapshotId};
-use crate::superblock::{Superblock, read_full};
+use crate::superblock::read_full;
 
 /// A read skips at most about this many bytes to find its first entry.
 const CHUNK_BYTES: u32 = 1 << 20;
@@ -53,9 +56,11 @@ struct Chunk {
 /// belongs (Raft's Log Matching).
 pub struct Remains<F: Files = OsFiles> {
     segment_dir: SegmentDir<ReadOnly<F>>,
+    /// The header of each segment, by the number in the name of its file.
+    headers: BTreeMap<u64, SegmentHeader>,
     chunks: Vec<Chunk>,
-    /// The snapshots that records name, by index and term.
-    marks: BTreeMap<(u64, u64), SnapshotId>,
+    /// The snapshots that records name.
+    marks: Vec<SnapshotId>,
 }
 
 impl<F: Files> std::fmt::Debug for Remains<F> {
@@ -65,30 +70,44 @@ impl<F: Files> std::fmt::Debug for Remains<F> {
 }
 
 impl<F: Files> Remains<F> {
-    /// Reads all segments in the directory of a log that opens, or was repaired.
+    /// Reads all segments in the directory of a log, however damaged it is.
     ///
     /// # Errors
-    /// [`OpenError`] if the superblock cannot be read. Segments that cannot be read are skipped.
+    /// [`OpenError`] if the directory cannot be listed, or the superblock has an unknown version.
+    /// Segments that cannot be read are skipped.
     pub fn scan(files: F, dir: &Path) -> Result<Self, OpenError> {
         let files = ReadOnly::for_salvage(files);
-        let facts = Superblock::open(&files, dir)?.facts;
         let names = files.list(dir);
         let names = names.map_err(|source| Failure::new("list the directory", dir, source))?;
-        let mut remains = Remains {
-            segment_dir: SegmentDir::for_salvage(files, dir, &facts.identity, Some(facts.boot)),
-            chunks: Vec::new(),
-            marks: BTreeMap::new(),
+        let numbers = Names::of(&names).numbers;
+
+        let origin = match read_superblock(&files, dir, &names)? {
+            Some(superblock) => Some(Origin::of(&superblock.facts)),
+            None => Origin::in_segments(&files, dir, &numbers).unwrap_or(None),
         };
-        for number in Names::of(&names).numbers {
-            if let Ok(Some(segment)) = open(&remains.segment_dir, number) {
-                // The records before the error still count.
-                let _ = remains.scan_segment(&segment);
-            }
+        // Without the identity, no record verifies. Snapshots do not depend on it.
+        let Origin { identity, boot } = origin.unwrap_or_default();
+
+        let mut remains = Remains {
+            segment_dir: SegmentDir::for_salvage(files, dir, &identity, boot),
+            headers: BTreeMap::new(),
+            chunks: Vec::new(),
+            marks: Vec::new(),
+        };
+        for number in numbers {
+            // The records before an error still count.
+            let _ = remains.scan_segment(number);
         }
         Ok(remains)
     }
 
-    fn scan_segment(&mut self, segment: &Segment<ReadOnly<F>>) -> io::Result<()> {
+    fn scan_segment(&mut self, number: u64) -> io::Result<()> {
+        let Some(header) = self.segment_dir.find_header(number)? else {
+            return Ok(());
+        };
+        let segment = self.segment_dir.open_unchecked(number, &header)?;
+        self.headers.insert(number, header);
+
         let (mut window, mut offset) = (segment.window(), HEADER_BYTES);
         let (mut terms, mut chain) = (Terms::default(), None);
         while let Some((at, header)) = next_record(&mut window, offset)? {
@@ -107,7 +126,7 @@ impl<F: Files> Remains<F> {
                         last: index,
                         term_before: terms.append(RecordId { index, term }),
                     },
-                    segment: segment.header.number,
+                    segment: number,
                     bytes: at..offset,
                 }),
                 RecordType::Snapshot if window.read_body(at, &header, &mut body)? => {
@@ -129,7 +148,8 @@ impl<F: Files> Remains<F> {
     }
 
     fn note_mark(&mut self, id: Option<SnapshotId>) {
-        self.marks.extend(id.map(|id| ((id.index, id.term), id)));
+        let new = id.filter(|id| !self.marks.contains(id));
+        self.marks.extend(new);
     }
 
     fn add(&mut self, entry: Chunk) {
@@ -170,7 +190,9 @@ impl<F: Files> Remains<F> {
         };
         let mut records = Vec::new();
         for chunk in self.chunks.iter().filter(has_first) {
-            if let Ok(Some(segment)) = open(&self.segment_dir, chunk.segment) {
+            if let Some(header) = self.headers.get(&chunk.segment)
+                && let Ok(segment) = self.segment_dir.open_unchecked(chunk.segment, header)
+            {
                 // The records before the error still count.
                 let _ = read_chunk(&segment, chunk, first.index, bytes_max, &mut records);
             }
@@ -186,29 +208,53 @@ impl<F: Files> Remains<F> {
     /// The snapshots that have a file here, which may be damaged.
     #[must_use]
     pub fn snapshots(&self) -> Vec<SnapshotId> {
-        let SegmentDir { files, dir, .. } = &self.segment_dir;
-        let identify = |name: &String| {
-            let last = snapshot::parse_name(name.strip_suffix(DAMAGED_SUFFIX).unwrap_or(name))?;
+        let mut ids = Vec::new();
+        for (last, path) in self.snapshot_files() {
+            let known = ids.len();
+            ids.extend(self.marks.iter().filter(|id| id.last() == last));
+
             // A mark has a checksum of its own, and a footer has none.
-            let mark = self.marks.get(&last).copied();
-            mark.or_else(|| id_in_footer(&files.open_read(&dir.join(name)).ok()?, last))
-        };
-        let names = files.list(dir).unwrap_or_default();
-        names.iter().filter_map(identify).collect()
+            if ids.len() == known
+                && let Ok(file) = self.segment_dir.files.open_read(&path)
+            {
+                ids.extend(id_in_footer(&file, last));
+            }
+        }
+
+        ids.sort_by_key(|id| (id.index, id.term, id.bytes, id.checksum));
+        ids.dedup();
+        ids
     }
 
-    /// Reads bytes of the file of the snapshot that ends at `last`, without verifying them. Returns
-    /// none if there is no such file. See [`valid_bytes`](crate::SnapshotReceiver::valid_bytes).
+    /// Reads bytes of the snapshot that ends at `last`, without verifying them: see
+    /// [`valid_bytes`](crate::SnapshotReceiver::valid_bytes).
+    ///
+    /// Returns the bytes of each file of this snapshot, always in the same order. The file in use
+    /// comes before those that repairs have kept. A bad sector yields wrong bytes in its place.
     #[must_use]
-    pub fn read_snapshot(&self, last: RecordId, offset: u64, bytes_max: usize) -> Vec<u8> {
+    pub fn read_snapshot(&self, last: RecordId, offset: u64, bytes_max: usize) -> Vec<Vec<u8>> {
+        let read = |path: &Path| {
+            let mut bytes = vec![0; bytes_max];
+            let file = self.segment_dir.files.open_read(path);
+            let filled = file.and_then(|file| read_full(&file, &mut bytes, offset));
+            bytes.truncate(filled.unwrap_or(0));
+            bytes
+        };
+
+        let copies = self.snapshot_files().filter(|(id, _)| *id == last);
+        copies.map(|(_, path)| read(&path)).collect()
+    }
+
+    /// The finished snapshot files, each with its last entry.
+    fn snapshot_files(&self) -> impl Iterator<Item = (RecordId, PathBuf)> {
         let SegmentDir { files, dir, .. } = &self.segment_dir;
-        let name = snapshot::snapshot_name(last.index, last.term);
-        let file = files.open_read(&dir.join(&name));
-        let file = file.or_else(|_| files.open_read(&dir.join(name + DAMAGED_SUFFIX)));
-        let mut bytes = vec![0; bytes_max];
-        let filled = file.and_then(|file| read_full(&file, &mut bytes, offset));
-        bytes.truncate(filled.unwrap_or(0));
-        bytes
+        let mut names = files.list(dir).unwrap_or_default();
+        names.sort();
+
+        names.into_iter().filter_map(move |name| {
+            let (index, term) = snapshot::parse_name(name_before_repair(&name).unwrap_or(&name))?;
+            Some((RecordId { index, term }, dir.join(name)))
+        })
     }
 }
 
@@ -264,7 +310,7 @@ fn read_chunk<F: Files>(
     Ok(())
 }
 
-fn id_in_footer(file: &impl FileHandle, (index, term): (u64, u64)) -> Option<SnapshotId> {
+fn id_in_footer(file: &impl FileHandle, RecordId { index, term }: RecordId) -> Option<SnapshotId> {
     let (bytes, mut footer) = (file.len().ok()?, [0; FOOTER_BYTES]);
     read_full(file, &mut footer, bytes.checked_sub(FOOTER_BYTES as u64)?).ok()?;
     let checksum = Footer::decode(&footer)?.checksum;

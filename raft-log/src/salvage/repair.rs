@@ -22,7 +22,7 @@ use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts};
 /// segment follows.
 const DRAFT_PREFIX: &str = "superblock.repair-";
 /// Ends the name of a snapshot file that the new log does not use.
-pub(super) const DAMAGED_SUFFIX: &str = ".damaged";
+const DAMAGED_SUFFIX: &str = ".damaged";
 /// The most bytes of payload that are copied with one commit.
 const COPY_BYTES_MAX: u64 = 4 << 20;
 
@@ -30,6 +30,28 @@ const COPY_BYTES_MAX: u64 = 4 << 20;
 pub(crate) fn interrupted_repair(names: &[String]) -> Option<u64> {
     let mut drafts = names.iter();
     drafts.find_map(|name| name.strip_prefix(DRAFT_PREFIX)?.parse().ok())
+}
+
+/// The name that a snapshot file had before a repair set it aside. `None` for other files.
+pub(super) fn name_before_repair(name: &str) -> Option<&str> {
+    let name = name.strip_suffix(DAMAGED_SUFFIX)?;
+    let name = match name.rsplit_once('.') {
+        Some((name, copy)) if copy.parse::<u32>().is_ok() => name,
+        _ => name,
+    };
+    snapshot::is_name(name).then_some(name)
+}
+
+/// A name for a snapshot file that is set aside. It is none of `names`, because the file that an
+/// earlier repair has kept may have blocks that this one has lost.
+fn name_after_repair(name: &str, names: &[String]) -> String {
+    let mut new = format!("{name}{DAMAGED_SUFFIX}");
+    let mut copy = 1;
+    while names.contains(&new) {
+        copy += 1;
+        new = format!("{name}.{copy}{DAMAGED_SUFFIX}");
+    }
+    new
 }
 
 impl<F: Files> Salvage<F> {
@@ -84,15 +106,13 @@ impl<F: Files> Salvage<F> {
         Ok(sync_dir(files, dir)?)
     }
 
-    fn names(&self) -> Result<Names, Failure> {
+    fn names(&self) -> Result<Vec<String>, Failure> {
         let names = self.files.list(&self.dir);
-        let names =
-            names.map_err(|source| Failure::new("list the directory", &self.dir, source))?;
-        Ok(Names::of(&names))
+        names.map_err(|source| Failure::new("list the directory", &self.dir, source))
     }
 
     fn remove_new_segments(&self, segment_dir: &SegmentDir<F>) -> Result<(), Failure> {
-        let numbers = self.names()?.numbers.into_iter();
+        let numbers = Names::of(&self.names()?).numbers.into_iter();
         segment_dir.remove(numbers.filter(|&number| number >= self.segment_first))
     }
 
@@ -157,9 +177,12 @@ impl<F: Files> Salvage<F> {
     /// Renames the snapshots that the new log does not use. Opening it would remove them.
     fn set_other_snapshots_aside(&self) -> Result<(), Failure> {
         let kept = self.reader.snapshot().map(|id| snapshot::name_of(&id));
-        for name in self.names()?.snapshots {
+        let names = self.names()?;
+
+        for name in Names::of(&names).snapshots {
             if Some(&name) != kept.as_ref() && !snapshot::is_temporary(&name) {
-                let (from, to) = (self.dir.join(&name), self.dir.join(name + DAMAGED_SUFFIX));
+                let from = self.dir.join(&name);
+                let to = self.dir.join(name_after_repair(&name, &names));
                 let renamed = self.files.rename(&from, &to);
                 renamed.map_err(|source| Failure::new("rename the snapshot", &from, source))?;
             }
@@ -171,9 +194,7 @@ impl<F: Files> Salvage<F> {
 /// Removes the files that repairs have kept: segments below a number, and snapshots.
 pub(crate) fn remove_damaged_files<F: Files>(files: &F, dir: &Path, below: u64) -> io::Result<()> {
     for name in files.list(dir)? {
-        let is_snapshot = name
-            .strip_suffix(DAMAGED_SUFFIX)
-            .is_some_and(snapshot::is_name);
+        let is_snapshot = name_before_repair(&name).is_some();
         if is_snapshot || segment_number(&name).is_some_and(|number| number < below) {
             files.remove(&dir.join(name))?;
         }

@@ -122,7 +122,8 @@ impl<F: Files> RepairWorker<F> {
                 offset,
             } => {
                 let last = RecordId { index, term };
-                let bytes = remains.map(|it| it.read_snapshot(last, offset, RESPONSE_BYTES));
+                let copies = remains.map(|it| it.read_snapshot(last, offset, RESPONSE_BYTES));
+                let bytes = copies.into_iter().flatten().next();
                 RepairContent::Bytes(bytes.unwrap_or_default().into())
             }
             RepairRequest::Items(ref ids) => {

@@ -10,7 +10,7 @@ use raft_core::{Entry, LogId, NodeId};
 use raft_log::FinishedSnapshot;
 use raft_log::writer::SnapshotMark;
 
-use super::route::{Inventories, Route};
+use super::route::{Inventories, OwnLog, Route};
 use super::{NotFound, PATIENCE_TIMEOUTS, RepairJob, Search};
 use crate::node::ReplicaState;
 use crate::node::replica::events::Written;
@@ -138,7 +138,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     fn follow_best_route(&mut self, attempt: Attempt) {
         let Some(route) = self
             .raft()
-            .and_then(|raft| attempt.inventories.best_route(raft))
+            .and_then(|raft| attempt.inventories.best_route(&OwnLog::of(raft)))
         else {
             return self.end_attempt(attempt);
         };

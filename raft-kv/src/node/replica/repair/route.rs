@@ -21,6 +21,68 @@ pub struct Route {
     pub ends: Vec<LogId>,
 }
 
+/// The log that a route has to continue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OwnLog {
+    /// The highest term of which the log accepts entries.
+    pub term: Term,
+    /// What the log has to reach, before its node can be elected again.
+    pub claim: Option<LogId>,
+    /// The last entry that is known to be committed. No route replaces it.
+    pub commit: LogId,
+    /// The last entry of each term after `commit`, in ascending order.
+    pub ends: Vec<LogId>,
+}
+
+impl OwnLog {
+    /// A log without entries, which accepts all terms.
+    pub const EMPTY: Self = Self {
+        term: Term(u64::MAX),
+        claim: None,
+        commit: LogId::ZERO,
+        ends: Vec::new(),
+    };
+
+    pub fn of(raft: &Raft) -> Self {
+        let id_at = |index| LogId {
+            index,
+            term: raft.term_at(index).unwrap_or_default(),
+        };
+
+        let mut ends = Vec::new();
+        for index in raft.commit().next().0..=raft.last().index.0 {
+            let id = id_at(Index(index));
+            ends.pop_if(|end: &mut LogId| end.term == id.term);
+            ends.push(id);
+        }
+
+        Self {
+            term: raft.term(),
+            claim: raft.claim(),
+            commit: id_at(raft.commit()),
+            ends,
+        }
+    }
+
+    fn last(&self) -> LogId {
+        self.ends.last().copied().unwrap_or(self.commit)
+    }
+
+    /// The last entry of this log among those of one term, from `first` to `last`. Entries before
+    /// `commit` do not count.
+    fn last_among(&self, first: Index, last: LogId) -> Option<LogId> {
+        let mut ends = std::iter::once(&self.commit).chain(&self.ends).rev();
+        let end = ends.find(|end| end.term == last.term)?;
+        let lowest = match ends.next() {
+            Some(before) if before.term < last.term => before.index.next(),
+            _ => self.commit.index,
+        };
+
+        let index = end.index.min(last.index);
+        (index >= first.max(lowest)).then_some(LogId { index, ..last })
+    }
+}
+
 /// The entries and snapshots of all nodes that have answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inventories {
@@ -83,18 +145,18 @@ impl Inventories {
     }
 
     /// The route to the most up-to-date log. None if this node's log is that already.
-    pub fn best_route(&self, raft: &Raft) -> Option<Route> {
+    pub fn best_route(&self, own: &OwnLog) -> Option<Route> {
         let run_ends = self.runs.values().map(|run| LogId::new(run.last, run.term));
         let snapshot_ends = self.usable_snapshots().map(|file| file.last);
         let ends: BTreeSet<LogId> = run_ends.chain(snapshot_ends).collect();
         // The core refuses entries of a later term than its own.
-        let newest_first = ends.into_iter().rev().filter(|end| end.term <= raft.term());
+        let newest_first = ends.into_iter().rev().filter(|end| end.term <= own.term);
         newest_first
-            .take_while(|end| *end > raft.last())
-            .find_map(|end| self.route_to(end, raft))
+            .take_while(|end| *end > own.last())
+            .find_map(|end| self.route_to(end, own))
     }
 
-    fn route_to(&self, mut end: LogId, raft: &Raft) -> Option<Route> {
+    fn route_to(&self, mut end: LogId, own: &OwnLog) -> Option<Route> {
         let (mut ends, mut from_snapshot) = (Vec::new(), None);
         loop {
             let run = self.runs.range(..=end).next_back().map(|(_, run)| run);
@@ -110,13 +172,13 @@ impl Inventories {
                     ends,
                 }
             };
-            if let Some(prev) = last_in_log(raft, first, end) {
+            if let Some(prev) = own.last_among(first, end) {
                 return Some(route(None, prev));
             }
             // Entries usually cost less than a snapshot, so the search goes on.
             let is_here = |file: &&SnapshotFile| {
                 let LogId { index, term } = file.last;
-                term == end.term && (first..=end.index).contains(&index) && index > raft.commit()
+                term == end.term && (first..=end.index).contains(&index) && index > own.commit.index
             };
             if from_snapshot.is_none() {
                 let newest = self.usable_snapshots().rev().find(is_here);
@@ -134,23 +196,4 @@ impl Inventories {
             };
         }
     }
-}
-
-/// The last entry of this node's log among those of one term, from `first` to `last`.
-fn last_in_log(raft: &Raft, first: Index, last: LogId) -> Option<LogId> {
-    // Committed entries stay, so only the log from there on counts.
-    let (mut low, mut high) = (
-        first.max(raft.commit()).0,
-        last.index.min(raft.last().index).0,
-    );
-    // Terms never decrease in a log.
-    while low < high {
-        let middle = (low + high).div_ceil(2);
-        match raft.term_at(Index(middle)) <= Some(last.term) {
-            true => low = middle,
-            false => high = middle - 1,
-        }
-    }
-    let is_there = low == high && raft.term_at(Index(low)) == Some(last.term);
-    is_there.then(|| LogId::new(low, last.term.0))
 }
