@@ -12,6 +12,9 @@
 //! little-endian, of the file's name, the block's offset (8 bytes, little-endian) and its content.
 //! So a block is valid only at its place.
 //!
+//! A *length block* has 8 bytes of content: the length of the next block's content, little-endian.
+//! A reader can search for length blocks, so it finds the blocks after damage without the table.
+//!
 //! The content of a *compressed* block is an LZ4 block, zeros up to an eighth of the original
 //! length, the original length and the compressed length (4 bytes each, little-endian). If the
 //! compressed length is 0, the original takes the place of the LZ4 block.
@@ -31,6 +34,9 @@ use serde::{Deserialize, Serialize, Serializer};
 const VERSION: u8 = 1;
 const CHECKSUM_BYTES: u64 = 4;
 const LAST_BLOCK_BYTES: u64 = 8 + CHECKSUM_BYTES;
+const LENGTH_BLOCK_BYTES: usize = 12;
+/// A disk loses whole pages, so a search reads one at a time.
+const PAGE_BYTES: u64 = 4096;
 /// Limits on the size of files also limit the memory for them, so a block may not shrink further.
 const COMPRESSION_MAX: usize = 8;
 /// Compression must save this part of a block. If it does not, it is not tried for some blocks.
@@ -279,6 +285,45 @@ impl BlockFile {
         })?;
         content.truncate((bytes - CHECKSUM_BYTES) as usize);
         Ok(content)
+    }
+
+    /// Searches for the first intact length block from an offset on, and returns the block whose
+    /// length it has. That one may be damaged.
+    pub(super) fn find_after_length(&self, from: u64) -> Option<Block> {
+        // The bytes before `end` at which a length block may still begin.
+        let mut window = Vec::new();
+        let mut end = from;
+
+        while end < self.bytes {
+            let start = end;
+            end = (start + 1).next_multiple_of(PAGE_BYTES).min(self.bytes);
+            let Ok(page) = self.read_at(start..end, |_| true) else {
+                window.clear();
+                continue;
+            };
+            window.extend(page);
+
+            let offsets = end - window.len() as u64..;
+            let mut candidates = offsets.zip(window.windows(LENGTH_BLOCK_BYTES));
+            let found = candidates.find_map(|(offset, bytes)| self.after_length(offset, bytes));
+            if found.is_some() {
+                return found;
+            }
+            window.drain(..window.len().saturating_sub(LENGTH_BLOCK_BYTES - 1));
+        }
+        None
+    }
+
+    /// The next block, if the bytes at this offset are a length block.
+    fn after_length(&self, offset: u64, bytes: &[u8]) -> Option<Block> {
+        let (content, sum) = bytes.split_first_chunk::<8>()?;
+        let length = u64::from_le_bytes(*content);
+
+        // The offset of the table looks like a length, but no block follows it.
+        let next = offset + LENGTH_BLOCK_BYTES as u64;
+        let fits = (1..self.bytes - next).contains(&length);
+        let is_intact = fits && sum == checksum(self.name_checksum, offset, content);
+        is_intact.then(|| Block::with_content(next, length as usize))
     }
 
     /// Reads the original content of a compressed block.

@@ -11,7 +11,7 @@
 //! | two | the [`Table`] and its offset |
 //!
 //! So a node can load its keys without reading their large values. If the table is damaged, it
-//! still finds the groups before the first damaged one.
+//! still finds the intact groups by their lengths.
 
 use std::io;
 use std::sync::Arc;
@@ -148,18 +148,19 @@ impl DataFile {
         file
     }
 
-    /// Follows the groups from the start of the file, until one cannot be read.
+    /// Finds the groups whose length and records are intact.
     fn find_groups(&mut self) {
-        let mut next = Block::with_content(0, size_of::<u64>());
-        while let Ok(length) = self.blocks.read(next) {
-            let length = u64::from_le_bytes(length.try_into().unwrap_or_default());
-            let (block, mut ids) = (Block::with_content(next.end(), length as usize), Vec::new());
+        let mut next = 0;
+        while let Some(block) = self.blocks.find_after_length(next) {
+            let mut ids = Vec::new();
             let Ok(end) = self.read_records(block, |record| ids.push(record.id())) else {
-                return;
+                next = block.end();
+                continue;
             };
+
             self.record_blocks.push((block, self.ids.len()));
             self.ids.extend(ids);
-            next = Block::with_content(end, size_of::<u64>());
+            next = end;
         }
     }
 
