@@ -15,6 +15,9 @@ pub(crate) const RECORD_HEADER_BYTES: usize = 48;
 pub(crate) const CHECKPOINT_FIXED_BYTES: usize = 80;
 const SEGMENT_MAGIC: &[u8; 8] = b"RLOG-SEG";
 const FLAG_END: u8 = 1;
+/// Marks the first entry of a term. It has the term of the entry before it in place of the segment
+/// of its watermark, which is its own segment.
+const FLAG_NEW_TERM: u8 = 2;
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// The highest valid index, boot number, segment number and sequence number. They count up from 1,
 /// so no log ever gets there. A higher number is damage. Because of this limit, the next number can
@@ -246,6 +249,9 @@ pub(crate) struct RecordHeader {
     pub(crate) watermark: Position,
     pub(crate) index: u64,
     pub(crate) term: u64,
+    /// For the first entry of a term: the term of the entry before it. With this, any intact copy
+    /// of an entry shows which entry it follows.
+    pub(crate) term_before: Option<u64>,
 }
 
 /// The start value of the checksums of a record at `offset`. It differs for any two places in a
@@ -258,21 +264,45 @@ pub(crate) fn record_seed(salt: u32, offset: u32) -> u32 {
 const COVERED: std::ops::Range<usize> = 8..RECORD_HEADER_BYTES;
 
 impl RecordHeader {
-    /// Decodes a header with a valid CRC. Does not check the payload.
-    pub(crate) fn decode(bytes: &[u8], seed: u32) -> Option<RecordHeader> {
+    /// Whether bytes may be a record after the checkpoint of this segment. Needs no salt, and few
+    /// other bytes pass it.
+    pub(crate) fn is_likely(bytes: &[u8], segment: u64) -> bool {
+        let fields = Fields(bytes);
+        let starts_term = matches!(fields.bytes(16, 4), Some(&[record_type, _, flags, 0])
+            if record_type == RecordType::Entry as u8 && flags & !FLAG_END == FLAG_NEW_TERM);
+        if starts_term {
+            fields.u64(24) < fields.u64(40)
+        } else {
+            fields.u64(24) == Some(segment)
+        }
+    }
+
+    /// Decodes a header with a valid CRC, in the segment with this number. Does not check the
+    /// payload.
+    pub(crate) fn decode(bytes: &[u8], seed: u32, segment: u64) -> Option<RecordHeader> {
         let fields = Fields(bytes);
         // Cheap checks first, because recovery calls this for every eighth byte after the end of
         // the log.
         let record_type = RecordType::decode(fields.u8(16)?)?;
         let flags = fields.u8(18)?;
         let crc = fields.u32(0)?;
-        if flags & !FLAG_END != 0
+        if flags & !(FLAG_END | FLAG_NEW_TERM) != 0
             || fields.u8(19)? != 0
             || crc32c::crc32c_append(seed, bytes.get(COVERED)?) != crc
             || fields.u64(32)? > NUMBER_MAX
         {
             return None;
         }
+
+        let term = fields.u64(40)?;
+        let (segment, term_before) = match (flags & FLAG_NEW_TERM, fields.u64(24)?) {
+            (0, stored) => (stored, None),
+            (_, before) if record_type == RecordType::Entry && before < term => {
+                (segment, Some(before))
+            }
+            _ => return None,
+        };
+
         Some(RecordHeader {
             crc,
             body_crc: fields.u32(4)?,
@@ -280,13 +310,14 @@ impl RecordHeader {
             chain: fields.u32(12)?,
             record_type,
             kind: fields.u8(17)?,
-            end: flags == FLAG_END,
+            end: flags & FLAG_END != 0,
             watermark: Position {
                 offset: fields.u32(20)?,
-                segment: fields.u64(24)?,
+                segment,
             },
             index: fields.u64(32)?,
-            term: fields.u64(40)?,
+            term,
+            term_before,
         })
     }
 
@@ -330,12 +361,15 @@ pub(crate) struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// Appends a record. `last` marks the end of the batch.
-    pub(crate) fn push(&mut self, content: &Content<'_>, last: bool) {
+    /// Appends a record. `last` marks the end of the batch. See [`RecordHeader::term_before`].
+    pub(crate) fn push(&mut self, content: &Content<'_>, term_before: Option<u64>, last: bool) {
         let at = self.buf.len();
         // The caller has checked that the batch fits into a segment, so 32 bits are enough.
         let seed = record_seed(self.salt, self.start.offset + at as u32);
-        let flags = if last { FLAG_END } else { 0 };
+        let mut flags = if last { FLAG_END } else { 0 };
+        if term_before.is_some() {
+            flags |= FLAG_NEW_TERM;
+        }
         let what = u32::from_le_bytes([content.record_type as u8, content.kind, flags, 0]);
         let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
         // Writing whole words is faster, because the CRC reads whole words: a processor has to wait
@@ -343,7 +377,7 @@ impl Encoder<'_> {
         let words = [
             pair(content.payload.len() as u32, self.chain),
             pair(what, self.watermark.offset),
-            self.watermark.segment,
+            term_before.unwrap_or(self.watermark.segment),
             content.index,
             content.term,
         ];
@@ -542,16 +576,17 @@ mod tests {
                 term: 0,
                 payload: b"vote",
             },
+            None,
             false,
         );
-        encoder.push(&content, true);
+        encoder.push(&content, None, true);
         assert_eq!(hex(&buf), GOLDEN_BATCH.concat());
 
         let seed = record_seed(header.salt(), 512);
-        let first = RecordHeader::decode(&buf, seed).unwrap();
+        let first = RecordHeader::decode(&buf, seed, 7).unwrap();
         assert!(!first.end && first.chain == 0xaabb_ccdd && first.span() == 56);
         let seed = record_seed(header.salt(), 512 + 56);
-        let second = RecordHeader::decode(&buf[56..], seed).unwrap();
+        let second = RecordHeader::decode(&buf[56..], seed, 7).unwrap();
         assert!(
             second.end
                 && second.chain == first.crc
@@ -566,6 +601,31 @@ mod tests {
         "ca4821af1a96110c050000001ee464da0109010000020000070000000000000005000000000000000200000000000000",
         "68656c6c6f000000",
     ];
+
+    #[test]
+    fn golden_first_entry_of_a_term() {
+        let salt = header().salt();
+        let start = Position {
+            segment: 7,
+            offset: 512,
+        };
+        let mut buf = Vec::new();
+        let mut encoder = Encoder {
+            buf: &mut buf,
+            salt,
+            start,
+            watermark: start,
+            chain: 0xaabb_ccdd,
+        };
+        encoder.push(&Content::plain(RecordType::Entry, 5, 4), Some(2), true);
+        assert_eq!(hex(&buf), GOLDEN_FIRST_ENTRY);
+
+        let entry = RecordHeader::decode(&buf, record_seed(salt, 512), 7).unwrap();
+        assert_eq!((entry.term_before, entry.watermark), (Some(2), start));
+        assert!(entry.end);
+    }
+
+    const GOLDEN_FIRST_ENTRY: &str = "cb9fcb96cb9fcb9600000000ddccbbaa0100030000020000020000000000000005000000000000000400000000000000";
 
     #[test]
     fn golden_checkpoint() {
@@ -604,8 +664,8 @@ mod tests {
             watermark: start,
             chain: 0,
         }
-        .push(&Content::plain(RecordType::Boot, 1, 0), true);
-        assert!(RecordHeader::decode(&buf, record_seed(salt, 512)).is_some());
+        .push(&Content::plain(RecordType::Boot, 1, 0), None, true);
+        assert!(RecordHeader::decode(&buf, record_seed(salt, 512), 7).is_some());
         let other_places = [
             record_seed(salt, 520),
             record_seed(
@@ -634,13 +694,13 @@ mod tests {
             ),
         ];
         for seed in other_places {
-            assert_eq!(RecordHeader::decode(&buf, seed), None);
+            assert_eq!(RecordHeader::decode(&buf, seed, 7), None);
         }
         for bit in 0..buf.len() * 8 {
             let mut bad = buf.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             // The payload is empty, so its CRC equals that of the header.
-            let verifies = RecordHeader::decode(&bad, record_seed(salt, 512))
+            let verifies = RecordHeader::decode(&bad, record_seed(salt, 512), 7)
                 .is_some_and(|header| header.body_crc == header.crc);
             assert!(!verifies, "bit {bit}");
         }

@@ -191,6 +191,8 @@ pub(crate) struct Staged {
     snapshot: Option<SnapshotId>,
     /// The offsets of the snapshot marks that replace the log.
     replacements: Vec<u32>,
+    /// The offsets of the entries that begin a term, each with the term of the entry before it.
+    terms_before: Vec<(u32, u64)>,
     compact: Option<RecordId>,
     /// Recovery reads records that a later record compacts, so it accepts truncations before
     /// `base`.
@@ -211,6 +213,7 @@ impl Staged {
             after_truncation: index.after_truncation,
             snapshot: index.snapshot,
             replacements: Vec::new(),
+            terms_before: Vec::new(),
             compact: None,
             in_recovery,
         }
@@ -277,6 +280,14 @@ impl Staged {
         content
     }
 
+    /// If the record at `offset` is the first entry of a term: the term of the entry before it.
+    pub(crate) fn term_before(&self, offset: usize) -> Option<u64> {
+        let found = self
+            .terms_before
+            .binary_search_by_key(&offset, |&(at, _)| at as usize);
+        self.terms_before.get(found.ok()?).map(|&(_, term)| term)
+    }
+
     fn append(&mut self, content: &Content<'_>, offset: u32) -> Result<(), InvalidBatch> {
         let Content {
             index, term, kind, ..
@@ -298,6 +309,9 @@ impl Staged {
         // may be compacted.
         if term != self.last_term || self.last == self.base.index {
             self.term_starts.push((index, term));
+        }
+        if term != self.last_term {
+            self.terms_before.push((offset, self.last_term));
         }
         let far = self
             .points

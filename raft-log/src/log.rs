@@ -535,15 +535,17 @@ impl<F: Files> Log<F> {
             watermark: start,
             chain: self.chain,
         };
-        let (last, others) = batch
-            .ops()
-            .split_last()
-            .unwrap_or_else(|| unreachable!("the batch is not empty"));
-        for op in others {
-            encoder.push(&staged.as_written(op, encoder.buf.len()), false);
+        let ops = batch.ops();
+        for (nth, op) in ops.iter().enumerate() {
+            let offset = encoder.buf.len();
+            // Recovery accepts a batch only if its last record has the end flag.
+            let is_last = nth + 1 == ops.len();
+            encoder.push(
+                &staged.as_written(op, offset),
+                staged.term_before(offset),
+                is_last,
+            );
         }
-        // Recovery accepts a batch only if its last record has the end flag.
-        encoder.push(&staged.as_written(last, encoder.buf.len()), true);
         let chain = encoder.chain;
         assert_eq!(
             self.buf.len() as u64,
@@ -649,6 +651,7 @@ pub(crate) fn write_checkpoint<F: Files>(
             term: 0,
             payload: body,
         },
+        None,
         true,
     );
     let chain = encoder.chain;

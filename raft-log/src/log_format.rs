@@ -111,10 +111,10 @@
 //! | 12 | 4 | chain: the `header_crc` of the previous record, also across segments; 0 in the first record of the log |
 //! | 16 | 1 | type |
 //! | 17 | 1 | kind: chosen by the caller in entries; 0 or 1 in snapshot marks, see below; else 0 |
-//! | 18 | 1 | flags: 1 = end of a batch; others 0 |
+//! | 18 | 1 | flags: 1 = end of a batch; 2 = first entry of a term; others 0 |
 //! | 19 | 1 | 0 |
 //! | 20 | 4 | watermark, byte |
-//! | 24 | 8 | watermark, segment: everything before this position was durable when the record was written |
+//! | 24 | 8 | watermark, segment: everything before this position was durable when the record was written; but see flag 2 below |
 //! | 32 | 8 | index |
 //! | 40 | 8 | term |
 //! | 48 | … | payload |
@@ -123,13 +123,18 @@
 //! not in another log, another segment, an earlier epoch of the same segment number, or at another
 //! byte. A payload verifies only with its own header.
 //!
+//! An entry has flag 2 if the entry before it has another term, also if that one is compacted.
+//! Bytes 24 to 31 then contain that term (0 before entry 1), and the segment of the watermark is
+//! that of the record. So each entry by itself shows which entry it follows.
+//!
 //! The payload of an entry is at most as long as the segment header allows. Other payloads have at
 //! most 65536 + 80 bytes. A record never crosses the end of its segment. (The segment header may
 //! allow more than fits into the segment.)
 //!
-//! A record *verifies* in its place if its type is one of those below, no flag except 1 is set,
-//! byte 19 is 0, its index is below 2^63, `header_crc` is right, its payload is at most as long as
-//! the larger of both limits and ends within the segment, and `body_crc` is right. The chain is
+//! A record *verifies* in its place if its type is one of those below, no flag except 1 and 2 is
+//! set, byte 19 is 0, its index is below 2^63, `header_crc` is right, its payload is at most as
+//! long as the larger of both limits and ends within the segment, and `body_crc` is right. With
+//! flag 2, it must be an entry, and the term before must be lower than its own. The chain is
 //! checked separately. Where this page gives no value for kind, index, term or gaps, a writer sets
 //! them to zero, and a reader ignores them.
 //!
@@ -267,10 +272,10 @@
 //!    records of the chain, and in the superblock. Let E be the end of the last complete batch.
 //!    - **E < W**: something durable does not verify: *damaged*, at the place where the chain
 //!      ended. Do not change any file.
-//!    - **E ≥ W**: everything after E belongs to a write that was never acknowledged, or (in a
-//!      recycled segment) to an earlier use of the file. Trim it. Report this if there is a sign of
-//!      such a write: a record that verifies, or a byte that is not zero. In a recycled segment, a
-//!      non-zero byte counts only in the range that the write up to E has cleared.
+//!    - **E ≥ W**: everything after E counts as an incomplete write, or (in a recycled segment)
+//!      as an earlier use of the file. Trim it. Report this if there is a sign of such a write: a
+//!      record that verifies, or a byte that is not zero. In a recycled segment, a non-zero byte
+//!      counts only in the range that the write up to E has cleared.
 //!
 //!    The reported length is counted from E to the last sign: the last byte of a record (without
 //!    its alignment), or the last non-zero byte that counts as a sign. If only the zeros of the
@@ -307,8 +312,8 @@
 //! record states them again.
 //!
 //! It keeps the newest snapshot file that verifies, and the newest run of entries that continues
-//! it. Runs are joined across a gap if the entries on both sides of it have the same term, or if a
-//! checkpoint names an entry of the earlier run.
+//! it. Runs are joined across a gap if the entry after it follows an entry of the earlier run, or
+//! if a checkpoint names one.
 //!
 //! The end of the log is *known* if all of this holds:
 //!
@@ -330,7 +335,9 @@
 //!    an earlier repair has taken that name; sync the directory.
 //! 4. Rename the file to `superblock`; sync the directory.
 //!
-//! These snapshots and the segments below M are removed when the caller asks for it.
+//! These snapshots and the segments below M are removed when the caller asks for it. Until then,
+//! [`Remains`](crate::Remains) reads every entry in them that verifies, also in a segment whose
+//! length is wrong.
 //!
 //! # Versions
 //!

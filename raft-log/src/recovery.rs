@@ -3,11 +3,10 @@
 //! Every record contains the checksum of the record before it. Recovery follows this chain from the
 //! first segment on, up to the first record that is invalid or does not continue the chain.
 //!
-//! What comes after that is either an incomplete write, which was never acknowledged and is
-//! removed, or damage, which is an error. It is damage if anything proves that more was durable:
-//! the superblock or any valid record, also a later one, contains a watermark after the end of the
-//! last complete batch. (A watermark says that everything before it was durable when it was
-//! written.)
+//! What comes after that is either an incomplete write, which is removed, or damage, which is an
+//! error. It is damage if anything proves that more was durable: the superblock or any valid
+//! record, also a later one, contains a watermark after the end of the last complete batch. (A
+//! watermark says that everything before it was durable when it was written.)
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +25,9 @@ use crate::segment::{Segment, SegmentDir, Window};
 use crate::shared::View;
 use crate::superblock::SuperblockFacts;
 
-/// An incomplete write at the end of the log, which the opening removed. It was in progress when
-/// the process or the machine stopped, so it was never acknowledged.
+/// An incomplete write at the end of the log, which the opening removed. Usually it was in
+/// progress when the process or the machine stopped. But damage to the last acknowledged writes
+/// before a crash can leave the same bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TrimmedTail {

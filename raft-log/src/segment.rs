@@ -302,7 +302,16 @@ impl<F: Files> SegmentDir<F> {
         match stored.filter(|header| header.identity_crc == identity_crc(&self.identity)) {
             Some(header) if header.number == number => Ok(Some(header)),
             // A header with another number was misplaced, or the file is being recycled.
-            stored => Ok(self.rebuild_header(&file, number)?.or(stored)),
+            stored => {
+                // A shortened file may end before the padding of its last record.
+                let rebuilt = self
+                    .rebuild_header(&file, number)?
+                    .map(|header| SegmentHeader {
+                        size: header.size.saturating_add(7) & !7,
+                        ..header
+                    });
+                Ok(rebuilt.or(stored))
+            }
         }
     }
 
@@ -339,11 +348,11 @@ impl<F: Files> SegmentDir<F> {
             let filled = read_full(file, &mut bytes, start.into())?;
             let places = (bytes.get(..filled).unwrap_or_default()).windows(RECORD_HEADER_BYTES);
             for (at, place) in (start..size).zip(places).step_by(8) {
-                // The watermark of a record names its segment. Few other bytes look like that.
-                if place.get(24..32) != Some(&number.to_le_bytes()) {
+                if !RecordHeader::is_likely(place, number) {
                     continue;
                 }
-                let fits = |salt| RecordHeader::decode(place, record_seed(salt, at)).is_some();
+                let fits =
+                    |salt| RecordHeader::decode(place, record_seed(salt, at), number).is_some();
                 let found = guesses.iter().find(|(salt, _)| fits(*salt));
                 tried += 1;
                 if found.is_some() || tried == GUESSES_MAX {
@@ -453,8 +462,9 @@ impl<F: Files> Window<'_, F> {
     /// the segment.
     pub(crate) fn header(&mut self, offset: u32) -> io::Result<Option<RecordHeader>> {
         let seed = record_seed(self.segment.salt, offset);
-        let Some(header) = RecordHeader::decode(self.bytes_at(offset, RECORD_HEADER_BYTES)?, seed)
-        else {
+        let number = self.segment.header.number;
+        let bytes = self.bytes_at(offset, RECORD_HEADER_BYTES)?;
+        let Some(header) = RecordHeader::decode(bytes, seed, number) else {
             return Ok(None);
         };
         // Metadata and checkpoints may be larger than the largest entry.

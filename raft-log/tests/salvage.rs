@@ -102,7 +102,7 @@ impl Written {
         for run in remains.runs() {
             let term = run.term;
             let before = self.term_before[&(run.first, term)];
-            assert!(run.term_before.is_none_or(|found| found == before));
+            assert_eq!(run.term_before, (before != term).then_some(before));
             for index in run.first..=run.last {
                 let records = remains.read(RecordId { index, term }, 0);
                 assert_eq!(records[0].payload, payload(index, term));
@@ -555,4 +555,64 @@ fn entries_stay_readable_without_the_superblock_a_header_and_the_right_length() 
         let records = remains.read(RecordId { index, term: 1 }, 0);
         assert_eq!(records.len(), 1, "entry {index}");
     }
+}
+
+/// Entry 1 has term 1. Entries of term 2 follow it over this number of borders of segments, and are
+/// replaced with two entries of term 3. Returns the segment and the offset of the first of these.
+fn truncate_across(disk: &SimDisk, borders: u64) -> (PathBuf, usize) {
+    let mut log = open(disk);
+    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+        .unwrap();
+    append(&mut log, 100).unwrap();
+    while log.last_index() < 2 || log.counters().rotations < borders {
+        let entry = record_in_term(log.last_index() + 1, 2, &[2; 1000]);
+        log.commit(Batch::new().append(entry)).unwrap();
+    }
+
+    let mut batch = Batch::new();
+    batch.metadata(b"vote 3").truncate_from(2);
+    batch.append(record_in_term(2, 3, b"first of term 3"));
+    log.commit(&batch).unwrap();
+
+    let file = segment(borders + 1);
+    let offset = used(&content(disk, &file)) - b"first of term 3".len() - 48;
+    log.commit(Batch::new().append(record_in_term(3, 3, b"next")))
+        .unwrap();
+    (file, offset)
+}
+
+fn term_before_term_3(disk: &SimDisk) -> Option<u64> {
+    let runs = Remains::scan(disk.clone(), &dir()).unwrap().runs();
+    let run = runs.iter().find(|run| (run.first, run.term) == (2, 3));
+    run.unwrap().term_before
+}
+
+#[test]
+fn the_term_before_is_known_after_a_truncation_across_segments() {
+    for borders in 0..4 {
+        let disk = SimDisk::new();
+        truncate_across(&disk, borders);
+        assert_eq!(term_before_term_3(&disk), Some(1), "{borders} borders");
+    }
+}
+
+#[test]
+fn the_first_entry_of_a_term_needs_no_other_byte_of_its_segment() {
+    let disk = SimDisk::new();
+    let (file, offset) = truncate_across(&disk, 1);
+
+    disk.rot(&file, |bytes| {
+        bytes[..offset].fill(0);
+        bytes[offset + 64..].fill(0);
+    });
+    assert_eq!(term_before_term_3(&disk), Some(1));
+}
+
+#[test]
+fn a_lost_truncation_before_a_new_term_costs_no_entry() {
+    let disk = SimDisk::new();
+    let (file, offset) = truncate_across(&disk, 1);
+
+    flip(&disk, &file, offset - 48, 1);
+    assert_eq!(salvage(&disk).unwrap().kept, RecordId { index: 3, term: 3 });
 }

@@ -20,6 +20,7 @@ mod linearizability_histories;
 mod linearizability_revisions;
 mod linearizability_store;
 mod linearizability_transactions;
+mod repair_random_logs;
 mod repair_routes;
 mod replica_bootstrap;
 mod replica_crash;

@@ -1,6 +1,6 @@
 //! Compares the routes of a repair with an oracle that knows all logs as they were.
 
-use raft_core::{LogId, NodeId};
+use raft_core::{LogId, NodeId, Term};
 use raft_kv::node::replica::repair::route::{Inventories, OwnLog, Route};
 use raft_kv::wire::{EntryRun, Inventory, ListedSnapshot};
 
@@ -14,10 +14,7 @@ fn inventory(log: &[u64], readable: usize) -> Inventory {
         term: log[at],
         first: at as u64 + 1,
         last: at as u64 + 1,
-        term_before: match at.checked_sub(1) {
-            Some(before) => is_readable(before).then(|| log[before]),
-            None => Some(0),
-        },
+        term_before: Some(log[..at].last().copied().unwrap_or(0)).filter(|term| *term != log[at]),
     };
     Inventory {
         runs: (0..log.len())
@@ -51,24 +48,29 @@ fn terms_of(route: &Route) -> Vec<u64> {
     terms
 }
 
-/// The most up-to-date log of which each entry is readable. The first entry of a term counts only
-/// on a node that can read the entry before it too.
-fn best_log(nodes: &[&Inventory]) -> Vec<u64> {
-    let is_known = |log: &[u64], at: usize| {
-        let mut runs = nodes.iter().flat_map(|node| &node.runs);
-        runs.any(|run| {
-            let follows =
-                run.term_before.is_some() || log.get(at.wrapping_sub(1)) == Some(&log[at]);
-            (run.first, run.term) == (at as u64 + 1, log[at]) && follows
-        })
-    };
-    let starts = BRANCHES.iter().map(|log| {
-        let length = (0..log.len()).take_while(|at| is_known(log, *at)).count();
-        log[..length].to_vec()
-    });
-    starts
-        .max_by_key(|log| (log.last().copied(), log.len()))
-        .unwrap()
+fn is_readable(nodes: &[&Inventory], at: usize, term: u64) -> bool {
+    let mut runs = nodes.iter().flat_map(|node| &node.runs);
+    runs.any(|run| (run.first, run.term) == (at as u64 + 1, term))
+}
+
+/// The longest start of each branch of which all entries are readable.
+fn readable_logs(nodes: &[&Inventory]) -> [&'static [u64]; 3] {
+    BRANCHES.each_ref().map(|log| {
+        let readable = (0..log.len()).take_while(|at| is_readable(nodes, *at, log[*at]));
+        &log[..readable.count()]
+    })
+}
+
+fn last_of(log: &[u64]) -> LogId {
+    LogId::new(log.len() as u64, log.last().copied().unwrap_or(0))
+}
+
+/// Whether a log may be committed, with its last entry: no readable entry of a later term
+/// contradicts it.
+fn may_be_committed(nodes: &[&Inventory], log: &[u64]) -> bool {
+    let others = BRANCHES.iter().filter(|other| !other.starts_with(log));
+    let mut entries = others.flat_map(|other| other.iter().enumerate());
+    !entries.any(|(at, term)| Some(term) > log.last() && is_readable(nodes, at, *term))
 }
 
 #[test]
@@ -82,10 +84,27 @@ fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
         for b in a..states.len() {
             for c in b..states.len() {
                 let nodes = [&states[a], &states[b], &states[c]];
-                let route = combined(&nodes).best_route(&OwnLog::EMPTY);
-                let found = route.as_ref().map(terms_of).unwrap_or_default();
-                assert_eq!(found, best_log(&nodes), "{nodes:?}");
+                let (all, logs) = (combined(&nodes), readable_logs(&nodes));
+                let route = |own| all.best_route(&own).as_ref().map(terms_of);
+
+                let found = route(OwnLog::EMPTY).unwrap_or_default();
+                assert!(logs.iter().any(|log| log.starts_with(&found)), "{nodes:?}");
+                let starts = logs
+                    .iter()
+                    .flat_map(|log| (0..=log.len()).map(|n| &log[..n]));
+                for start in starts.filter(|start| may_be_committed(&nodes, start)) {
+                    assert!(found.starts_with(start), "{start:?} of {nodes:?}");
+                }
                 lengths[found.len()] += 1;
+
+                // Nothing is known to be committed, so each claim that can end must end.
+                let claim = logs.map(last_of).into_iter().max();
+                let found = route(OwnLog {
+                    claim,
+                    ..OwnLog::EMPTY
+                })
+                .unwrap_or_default();
+                assert_eq!(Some(last_of(&found)), claim, "{nodes:?}");
             }
         }
     }
@@ -111,8 +130,8 @@ fn a_snapshot_is_used_only_where_the_entries_continue_it() {
         (Some(third), vec![fourth])
     );
     assert_eq!(route(&[(3, 2)], 0b1000), (Some(third), vec![fourth]));
-    // Nobody knows which entry was before the third.
-    assert_eq!(route(&[(2, 1)], 0b1100), (Some(second), vec![]));
+    assert_eq!(route(&[(2, 1)], 0b1100), (Some(second), vec![fourth]));
+    assert_eq!(route(&[(2, 1)], 0b1000), (Some(second), vec![]));
     assert_eq!(route(&[(3, 2)], 0b1111), (None, vec![fourth, second]));
 }
 
@@ -132,4 +151,96 @@ fn different_files_for_the_same_entry_are_never_mixed() {
         all.exclude(file);
     }
     assert_eq!(all.best_route(&OwnLog::EMPTY), None);
+}
+
+/// The last entry of the route for a log that is empty, and has a claim.
+fn end_of_route(all: &Inventories, claim: LogId) -> Option<LogId> {
+    let own = OwnLog {
+        claim: Some(claim),
+        ..OwnLog::EMPTY
+    };
+    all.best_route(&own).map(|route| route.last())
+}
+
+#[test]
+fn entries_that_a_later_leader_has_replaced_are_taken_only_to_end_a_claim() {
+    // Entry 3 of term 2 is lost. It may never have been committed.
+    let all = combined(&[
+        &inventory(&BRANCHES[0], 0b1111),
+        &inventory(&BRANCHES[1], 0b1000),
+    ]);
+
+    assert_eq!(end_of_route(&all, LogId::new(4, 2)), Some(LogId::new(2, 1)));
+    assert_eq!(end_of_route(&all, LogId::new(2, 1)), Some(LogId::new(2, 1)));
+    assert_eq!(end_of_route(&all, LogId::new(3, 1)), Some(LogId::new(4, 1)));
+}
+
+#[test]
+fn a_branch_that_contradicts_a_snapshot_is_never_taken() {
+    // In the second case, the dead branch has the highest term (figure 8 of the paper).
+    for (dead, (index, term)) in [([1, 1, 1, 1], (3, 2)), ([1, 1, 3, 4], (3, 2))] {
+        let node = Inventory {
+            snapshots: vec![snapshot(index, term, 0)],
+            ..inventory(&dead, 0b1111)
+        };
+        let mut all = combined(&[&node]);
+        let file = all.best_route(&OwnLog::EMPTY).unwrap().snapshot.unwrap();
+
+        // A snapshot that nobody can read still proves what was committed.
+        all.exclude(file);
+        assert_eq!(end_of_route(&all, last_of(&dead)), Some(LogId::new(2, 1)));
+    }
+}
+
+#[test]
+fn a_branch_that_contradicts_a_committed_entry_hides_no_other() {
+    let all = combined(&[
+        &inventory(&[1, 1, 2, 2], 0b1111),
+        &inventory(&[1, 1, 3], 0b111),
+    ]);
+    let own = OwnLog {
+        commit: LogId::new(3, 2),
+        ..OwnLog::EMPTY
+    };
+
+    let route = all.best_route(&own).unwrap();
+    assert_eq!(
+        (route.prev, route.ends),
+        (own.commit, vec![LogId::new(4, 2)])
+    );
+}
+
+#[test]
+fn a_log_of_an_earlier_term_takes_only_what_the_later_leader_has_kept() {
+    let all = combined(&[
+        &inventory(&BRANCHES[0], 0b1111),
+        &inventory(&BRANCHES[1], 0b1111),
+    ]);
+    let own = OwnLog {
+        term: Term(1),
+        ..OwnLog::EMPTY
+    };
+
+    assert_eq!(all.best_route(&own).unwrap().ends, [LogId::new(2, 1)]);
+}
+
+#[test]
+fn a_route_starts_where_it_meets_the_log() {
+    let all = combined(&[&inventory(&BRANCHES[2], 0b1111)]);
+    let start = |ends: &[(u64, u64)]| {
+        let own = OwnLog {
+            commit: LogId::new(1, 1),
+            ends: ends
+                .iter()
+                .map(|&(index, term)| LogId::new(index, term))
+                .collect(),
+            ..OwnLog::EMPTY
+        };
+        all.best_route(&own).map(|route| route.prev)
+    };
+
+    assert_eq!(start(&[]), Some(LogId::new(1, 1)));
+    assert_eq!(start(&[(4, 1)]), Some(LogId::new(2, 1)));
+    assert_eq!(start(&[(2, 1), (4, 2)]), Some(LogId::new(3, 2)));
+    assert_eq!(start(&[(2, 1), (3, 2), (4, 3)]), None);
 }

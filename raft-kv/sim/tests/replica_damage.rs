@@ -125,6 +125,8 @@ struct Node {
     membership: Membership,
     /// For each read that has ended, whether it was answered.
     reads: Vec<bool>,
+    /// Whether a write has asked the log to remove the files that a repair has kept.
+    has_removed_damaged_files: bool,
 }
 
 impl Node {
@@ -149,6 +151,7 @@ impl Node {
             replica: Replica::start(config, start, machine).unwrap(),
             membership,
             reads: Vec::new(),
+            has_removed_damaged_files: false,
         }
     }
 
@@ -168,7 +171,14 @@ impl Node {
                 (replica.next_action()).or_else(|| replica.next_deferred_action(|| now))
             {
                 match action {
-                    Action::Persist(job) => replica.persisted(job.id),
+                    // These tests have no file for the mark of a snapshot.
+                    Action::Persist(job) if job.snapshot.is_some() => replica.persisted(job.id),
+                    Action::Persist(job) => {
+                        let id = job.id;
+                        self.has_removed_damaged_files |=
+                            replica.log_batch(job).remove_damaged_files;
+                        replica.persisted(id);
+                    }
                     Action::Snapshot(SnapshotAction::Do(WorkerJob::LoadValues { items })) => {
                         let loaded = items.iter().try_for_each(Item::load_value);
                         let loaded = loaded.map_err(|error| LostValues {
@@ -189,6 +199,10 @@ impl Node {
 
     /// Passes a request of the leader, node 2.
     fn receive(&mut self, message: impl FnOnce(RequestId) -> Message) {
+        self.receive_in(Term(1), message);
+    }
+
+    fn receive_in(&mut self, term: Term, message: impl FnOnce(RequestId) -> Message) {
         let (boot, number) = (Boot(1), self.replica.ticks() + 1);
         self.replica.receive(Envelope {
             cluster: self.replica.identity().cluster,
@@ -197,7 +211,7 @@ impl Node {
                 boot,
             },
             to: member(1),
-            term: Term(1),
+            term,
             message: message(RequestId { boot, number }),
         });
     }
@@ -323,4 +337,34 @@ fn the_history_gives_way_to_a_snapshot_that_finds_no_space() {
         node.run(TTL_TICKS);
         assert_eq!(node.replica.history().bytes_max() == 0, gives_way);
     }
+}
+
+/// The claim may have ended with another branch, and the other nodes may still need these files.
+#[test]
+fn damaged_files_stay_until_there_is_a_leader() {
+    let mut node = Node::start(disk(3), state());
+    node.run(2 * ELECTION_TICKS);
+
+    // The node stores a vote, and no claim.
+    node.receive_in(Term(2), |id| Message::VoteRequest {
+        id,
+        last: OWN,
+        transfer: false,
+    });
+    node.run(1);
+    assert_eq!(node.replica.view().term, Term(2));
+    assert!(!node.has_removed_damaged_files);
+
+    let entry = Entry {
+        id: LogId::new(4, 2),
+        payload: Payload::Noop,
+    };
+    node.receive_in(Term(2), |id| Message::AppendRequest {
+        id,
+        prev: OWN,
+        commit: OWN.index,
+        entries: vec![entry].into(),
+    });
+    node.run(1);
+    assert!(node.has_removed_damaged_files);
 }

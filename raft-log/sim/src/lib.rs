@@ -39,6 +39,7 @@ mod files;
 mod hold;
 mod image;
 mod power;
+mod records;
 mod state;
 
 use std::io;
@@ -52,6 +53,7 @@ use raft_log::{FileHandle, Files};
 pub use files::{SimFile, SimLock};
 pub use hold::Hold;
 pub use power::{Change, Fate, Keep, Tear};
+pub use records::{FoundRecord, records};
 use state::{Misdirection, Planned, ReadFault, State};
 
 /// The unit of an atomic write. Only [`Tear::Bytes`] tears a sector.

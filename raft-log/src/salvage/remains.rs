@@ -12,9 +12,7 @@ use super::{Origin, read_superblock};
 use crate::batch::OwnedRecord;
 use crate::error::{Failure, OpenError};
 use crate::files::{FileHandle, Files, OsFiles};
-use crate::format::{
-    Checkpoint, HEADER_BYTES, MARK_REPLACES, RecordHeader, RecordType, SegmentHeader,
-};
+use crate::format::{Checkpoint, HEADER_BYTES, RecordHeader, RecordType, SegmentHeader};
 use crate::inspect::ReadOnly;
 use crate::open::Names;
 use crate::position::RecordId;
@@ -35,7 +33,7 @@ pub struct Run {
     pub first: u64,
     /// The index of the last entry.
     pub last: u64,
-    /// The term of the entry before the first. `None` if damage hides it.
+    /// The term of the entry before the first, if that is another one.
     pub term_before: Option<u64>,
 }
 
@@ -109,13 +107,8 @@ impl<F: Files> Remains<F> {
         self.headers.insert(number, header);
 
         let (mut window, mut offset) = (segment.window(), HEADER_BYTES);
-        let (mut terms, mut chain) = (Terms::default(), None);
         while let Some((at, header)) = next_record(&mut window, offset)? {
             offset = at + header.span() as u32;
-            // Records are lost here, and one of them may have been a truncation.
-            if chain.replace(header.crc) != Some(header.chain) {
-                terms = Terms::default();
-            }
             let RecordHeader { index, term, .. } = header;
             let mut body = Vec::new();
             match header.record_type {
@@ -124,22 +117,16 @@ impl<F: Files> Remains<F> {
                         term,
                         first: index,
                         last: index,
-                        term_before: terms.append(RecordId { index, term }),
+                        term_before: header.term_before,
                     },
                     segment: number,
                     bytes: at..offset,
                 }),
                 RecordType::Snapshot if window.read_body(at, &header, &mut body)? => {
-                    if header.kind == MARK_REPLACES {
-                        terms = Terms(vec![RecordId { index, term }]);
-                    }
                     self.note_mark(decode_mark(index, term, &body));
                 }
                 RecordType::Checkpoint if window.read_body(at, &header, &mut body)? => {
-                    if let Some(checkpoint) = Checkpoint::decode(&body) {
-                        terms = Terms(vec![checkpoint.last]);
-                        self.note_mark(checkpoint.snapshot);
-                    }
+                    self.note_mark(Checkpoint::decode(&body).and_then(|it| it.snapshot));
                 }
                 _ => {}
             }
@@ -169,7 +156,7 @@ impl<F: Files> Remains<F> {
     #[must_use]
     pub fn runs(&self) -> Vec<Run> {
         let mut runs: Vec<Run> = self.chunks.iter().map(|chunk| chunk.run).collect();
-        runs.sort_by_key(|run| (run.term, run.first, run.term_before.is_none()));
+        runs.sort_by_key(|run| (run.term, run.first));
         runs.dedup_by(|next, run| {
             let touches = next.term == run.term && next.first <= run.last + 1;
             if touches {
@@ -255,23 +242,6 @@ impl<F: Files> Remains<F> {
             let (index, term) = snapshot::parse_name(name_before_repair(&name).unwrap_or(&name))?;
             Some((RecordId { index, term }, dir.join(name)))
         })
-    }
-}
-
-/// The first known entry of each term in a log.
-#[derive(Default)]
-struct Terms(Vec<RecordId>);
-
-impl Terms {
-    /// Appends an entry, which replaces those from its index on. Returns the term before it, if
-    /// that is known.
-    fn append(&mut self, entry: RecordId) -> Option<u64> {
-        while self.0.pop_if(|start| start.index >= entry.index).is_some() {}
-        let before = self.0.last().map(|start| start.term);
-        if before != Some(entry.term) {
-            self.0.push(entry);
-        }
-        before.or((entry.index == 1).then_some(0))
     }
 }
 

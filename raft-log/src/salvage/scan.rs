@@ -168,16 +168,12 @@ impl<F: Files> Scan<F> {
         match header.record_type {
             RecordType::Entry => {
                 if !self.knows_last {
-                    // Neighbours of the same term come from the log of one leader. So the entries
-                    // before the gap still lead to this one, even after a truncation.
-                    let before = index.saturating_sub(1);
-                    self.continue_after(
-                        RecordId {
-                            index: before,
-                            term,
-                        },
-                        0,
-                    );
+                    // If the entries before the gap contain the one that this entry follows, they
+                    // still lead to it, even after a truncation.
+                    self.continue_after(RecordId {
+                        index: index.saturating_sub(1),
+                        term: header.term_before.unwrap_or(term),
+                    });
                 }
                 self.change(&content, at);
             }
@@ -186,7 +182,7 @@ impl<F: Files> Scan<F> {
             RecordType::Boot => self.boot = self.boot.max(index),
             RecordType::Snapshot => {
                 if header.kind == MARK_REPLACES {
-                    self.continue_after(RecordId { index, term }, term);
+                    self.continue_after(RecordId { index, term });
                 }
                 return decode_mark(index, term, &body);
             }
@@ -195,7 +191,7 @@ impl<F: Files> Scan<F> {
                     self.note_gap();
                     return None;
                 };
-                self.continue_after(checkpoint.last, checkpoint.last.term);
+                self.continue_after(checkpoint.last);
                 (self.metadata, self.knows_metadata) = (checkpoint.metadata, true);
                 self.boot = self.boot.max(checkpoint.boot);
                 return checkpoint.snapshot;
@@ -206,17 +202,18 @@ impl<F: Files> Scan<F> {
         None
     }
 
-    /// Lets `entries` end with `last`. If they do not contain it, they start again after its index,
-    /// whose term is `known_term`, or 0 if that is unknown.
-    fn continue_after(&mut self, last: RecordId, known_term: u64) {
+    /// Lets `entries` end with `last`. If they do not contain it, they start again after it.
+    fn continue_after(&mut self, last: RecordId) {
         self.knows_last = true;
         if self.entries.term(last.index) == Some(last.term) {
             let truncation = Content::plain(RecordType::Truncate, last.index + 1, 0);
             return self.change(&truncation, Position::default());
         }
-        let mut entries = Index::default();
-        (entries.base.index, entries.base.term) = (last.index, known_term);
-        entries.last = last.index;
+        let entries = Index {
+            base: last,
+            last: last.index,
+            ..Index::default()
+        };
         let earlier = std::mem::replace(&mut self.entries, entries);
         if self.continues_snapshot(&earlier) {
             self.earlier_entries = Some(earlier);

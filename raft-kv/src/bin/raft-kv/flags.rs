@@ -147,8 +147,8 @@ pub(crate) enum LogVerb {
     Dump(DumpFlags),
     /// Check that a log, its snapshot and its data files are intact
     ///
-    /// An incomplete write at the end is not damage: it was never acknowledged, and the next start
-    /// removes it.
+    /// An incomplete write at the end of the log is normal after a crash, and the next start
+    /// removes it. Damage to the last writes before a crash can look the same.
     ///
     /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged, in use, or of another program.
     Verify(VerifyFlags),

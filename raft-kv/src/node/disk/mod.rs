@@ -327,7 +327,7 @@ pub(crate) fn open_as<F: Files>(
     );
     if let Some(tail) = &recovery.trimmed {
         warn!(file = %tail.file.display(), offset = tail.offset, bytes = tail.bytes, records = tail.records,
-            "removed an incomplete write at the end of the log; it was never acknowledged");
+            "removed an incomplete write at the end of the log. That is normal after a crash, but a disk that loses synced data leaves the same bytes");
     }
     let member = MemberId {
         node: identity.node,

@@ -126,6 +126,8 @@ where
     data: Data,
     defragmentation: Defragmentation,
     repair: Repair,
+    /// Whether the log has been given a hard state since the start, and the newest has no claim.
+    has_stored_no_claim: bool,
     upgrade: Upgrade,
     pings: Pings,
     observations: Observations,

@@ -45,10 +45,17 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let is_only_voter =
             (self.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
         let state = job.hard_state;
+
+        // Damaged files may have the only copy of an entry, even after the claim has ended with
+        // another branch. Only a leader is certain to have all committed entries.
+        if let Some(state) = state {
+            self.has_stored_no_claim = state.claim.is_none();
+        }
+        let has_leader = self.raft().is_some_and(|raft| raft.leader().is_some());
+
         OwnedBatch {
             fallback: state.map(|state| encode_fallback(cluster, state, is_only_voter)),
-            // While there is a claim, they may have the only copy of an entry.
-            remove_damaged_files: state.is_some_and(|state| state.claim.is_none()),
+            remove_damaged_files: self.has_stored_no_claim && has_leader,
             ..convert::batch(cluster, job, mark)
         }
     }

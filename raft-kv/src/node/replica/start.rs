@@ -248,6 +248,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             data: Data::default(),
             defragmentation: Defragmentation::default(),
             repair: Repair::default(),
+            has_stored_no_claim: false,
             config,
             identity,
             phase,

@@ -93,7 +93,7 @@ pub struct EntryRun {
     pub first: u64,
     /// The index of the last entry.
     pub last: u64,
-    /// The term of the entry before the first. None if damage hides it.
+    /// The term of the entry before the first, if that is another one.
     pub term_before: Option<u64>,
 }
 

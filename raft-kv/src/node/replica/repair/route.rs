@@ -1,9 +1,16 @@
 //! Finds the most up-to-date log that the inventories of all nodes add up to.
 //!
-//! An index and a term identify an entry and all entries before it (Log Matching). So the search
-//! goes backwards from an entry, until it reaches this node's log or a snapshot. Two entries are
-//! neighbours if they have the same term, or if some node knows that they were.
+//! An index and a term identify an entry and all entries before it (Log Matching), and each entry
+//! names the term of the one before it. So the entries of all nodes form a tree, with gaps. The
+//! search goes backwards from an entry, until it reaches this node's log or a snapshot.
+//!
+//! A branch is *dead* if it contradicts a snapshot or another committed entry. No route takes it.
+//! Of the other branches, the one with the highest entry is the *trunk*. It contains the last
+//! committed entry, if any node has listed that (Leader Completeness). A route follows the trunk as
+//! far as it can be read. The remaining branches are outdated, but a leader may still commit them
+//! (figure 8 of the paper). A route takes one only if a claim cannot end otherwise.
 
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::{Index, LogId, NodeId, Raft, Term};
@@ -19,6 +26,13 @@ pub struct Route {
     pub prev: LogId,
     /// The last entry of each term to fetch, in descending order.
     pub ends: Vec<LogId>,
+}
+
+impl Route {
+    /// The last entry of the log after the route.
+    pub fn last(&self) -> LogId {
+        self.ends.first().copied().unwrap_or(self.prev)
+    }
 }
 
 /// The log that a route has to continue.
@@ -83,6 +97,46 @@ impl OwnLog {
     }
 }
 
+/// Consecutive entries of one term that existed, whether or not they can be read.
+#[derive(Clone, Copy)]
+struct Span {
+    first: Index,
+    last: LogId,
+    /// The earliest entry that is known to be in one log with them.
+    root: LogId,
+}
+
+impl Span {
+    fn of_run(run: &EntryRun) -> Self {
+        let first = Index(run.first);
+        let root = LogId {
+            index: first.previous(),
+            term: Term(run.term_before.unwrap_or(run.term)),
+        };
+        let last = LogId::new(run.last, run.term);
+        Self { first, last, root }
+    }
+
+    fn of_entry(id: LogId) -> Self {
+        Self {
+            first: id.index,
+            last: id,
+            root: id,
+        }
+    }
+
+    /// The last of these entries that may be `entry`, or come before it in its log.
+    fn last_up_to(&self, entry: LogId) -> Option<LogId> {
+        let limit = match self.last.term.cmp(&entry.term) {
+            Ordering::Greater => return None,
+            Ordering::Equal => entry.index,
+            Ordering::Less => entry.index.previous(),
+        };
+        let index = self.last.index.min(limit);
+        (index >= self.first).then_some(LogId { index, ..self.last })
+    }
+}
+
 /// The entries and snapshots of all nodes that have answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inventories {
@@ -100,8 +154,7 @@ impl Inventories {
             .flat_map(|it| &it.runs)
             .copied()
             .collect();
-        // Of runs with the same start, one that knows the term before it comes first, and stays.
-        runs.sort_by_key(|run| (run.term, run.first, run.term_before.is_none()));
+        runs.sort_by_key(|run| (run.term, run.first));
         runs.dedup_by(|next, run| {
             let touches = next.term == run.term && next.first <= run.last + 1;
             if touches {
@@ -146,12 +199,53 @@ impl Inventories {
 
     /// The route to the most up-to-date log. None if this node's log is that already.
     pub fn best_route(&self, own: &OwnLog) -> Option<Route> {
-        let run_ends = self.runs.values().map(|run| LogId::new(run.last, run.term));
-        let snapshot_ends = self.usable_snapshots().map(|file| file.last);
-        let ends: BTreeSet<LogId> = run_ends.chain(snapshot_ends).collect();
+        // A snapshot that cannot be read is committed too.
+        let snapshots = self.snapshots.keys().map(|file| file.last);
+        let committed = snapshots.fold(own.commit, LogId::max);
+        let spans = self.spans(committed);
+
+        let on_trunk = self.first_route(trunk_ends(&spans), own);
+        let reached = on_trunk.as_ref().map_or(own.last(), Route::last);
+        let Some(claim) = own.claim.filter(|claim| *claim > reached) else {
+            return on_trunk;
+        };
+
+        // The trunk may end with lost entries that were never committed. If all other nodes kept
+        // their claims because of them, none could be elected.
+        let ends = spans.iter().map(|span| span.last);
+        let ends = ends.take_while(|end| *end >= claim.max(committed));
+        self.first_route(ends, own).or(on_trunk)
+    }
+
+    /// All known entries, the highest first, without the dead branches above `committed`.
+    fn spans(&self, committed: LogId) -> Vec<Span> {
+        let mut spans: Vec<Span> = self.runs.values().map(Span::of_run).collect();
+
+        // All entries of a term come from one log, so a later term is dead only as a whole.
+        let mut dead_terms = BTreeSet::new();
+        for span in spans.iter().filter(|span| span.last.term > committed.term) {
+            let LogId { index, term } = span.root;
+            let is_dead = match term.cmp(&committed.term) {
+                Ordering::Less => true,
+                Ordering::Equal => index < committed.index,
+                Ordering::Greater => index <= committed.index || dead_terms.contains(&term),
+            };
+            if is_dead {
+                dead_terms.insert(span.last.term);
+            }
+        }
+        spans.retain(|span| !dead_terms.contains(&span.last.term));
+
+        let snapshots = self.snapshots.keys().map(|file| file.last);
+        spans.extend(snapshots.chain([committed]).map(Span::of_entry));
+        spans.sort_by_key(|span| Reverse(span.last));
+        spans
+    }
+
+    /// The route to the first of these entries that has one. They are in descending order.
+    fn first_route(&self, ends: impl Iterator<Item = LogId>, own: &OwnLog) -> Option<Route> {
         // The core refuses entries of a later term than its own.
-        let newest_first = ends.into_iter().rev().filter(|end| end.term <= own.term);
-        newest_first
+        ends.filter(|end| end.term <= own.term)
             .take_while(|end| *end > own.last())
             .find_map(|end| self.route_to(end, own))
     }
@@ -187,13 +281,19 @@ impl Inventories {
             let Some(run) = run else {
                 return from_snapshot;
             };
-            // If the term before is unknown, only an entry of the same term is certain to fit.
-            let term_before = Term(run.term_before.unwrap_or(run.term));
             ends.push(end);
-            end = LogId {
-                index: first.previous(),
-                term: term_before,
-            };
+            end = Span::of_run(run).root;
         }
     }
+}
+
+/// The last entry that each span has on the trunk, in descending order. Where a gap hides which
+/// entry came before, the trunk continues with the highest one that fits.
+fn trunk_ends(spans: &[Span]) -> impl Iterator<Item = LogId> {
+    let mut reached = None;
+    spans.iter().filter_map(move |span| {
+        let end = span.last_up_to(reached.unwrap_or(span.last))?;
+        reached = Some(span.root);
+        Some(end)
+    })
 }
