@@ -101,7 +101,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has found damaged files"
-          description: "The node repairs them by itself. Its log names the damage. Check the disk, then restart the node to end this alert."
+          description: "The node repairs them by itself. Its log names the damage, and raft_kv_repairs_total counts the repairs. Check the disk. When `raft-cli check --files` passes, restart the node to end this alert."
+
+      - alert: RaftKvDamageNotRepaired
+        expr: raft_kv_damaged_files{job="etcd-raft-kv"} > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has not repaired a damaged file"
+          description: "`raft-cli status` names the file, and says what the repair needs. Do not restart the node before that."
 
       - alert: RaftKvDiskHangs
         expr: raft_kv_disk_hanging_seconds{job="etcd-raft-kv"} > 0

@@ -120,6 +120,27 @@ fn with_node(test: impl FnOnce(&Path, &dyn Fn(&[&str]) -> Command)) {
 }
 
 #[test]
+fn a_check_of_the_files_reports_what_was_read_and_repaired() {
+    with_node(|home, cli| {
+        let check = |more: &[&str]| run(cli(&["check", "--files"]).args(more), "");
+        check(&["--last"]).exits(6);
+        check(&["--node", "2"]).fails(3);
+
+        let segment = home.join("n1/00000000000000000001.seg");
+        let file = File::options().write(true).open(&segment).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 520).unwrap();
+
+        let text = check(&[]);
+        let repaired = format!("1 damaged, 1 repaired\n  repaired: {}", segment.display());
+        assert!(text.exits(0).out.contains(&repaired), "{text:?}");
+
+        let last = check(&["--last", "-o", "json"]).json().remove(0);
+        assert_eq!(last["intact"], true);
+        assert_eq!(last["members"][0]["damaged_files"][0]["kind"], "segment");
+    });
+}
+
+#[test]
 fn standard_output_has_only_the_backup() {
     with_node(|home, cli| {
         let file = home.join("backup.snap");

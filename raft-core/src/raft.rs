@@ -365,6 +365,11 @@ impl Raft {
         self.step(|raft| raft.snapshots.is_wanted = true);
     }
 
+    /// Ends the delay after a [failed](Self::snapshot_failed) snapshot, because its cause is gone.
+    pub fn retry_snapshot(&mut self) {
+        self.step(|raft| raft.snapshots.retry_at_once());
+    }
+
     /// Reports that the file of the snapshot that ends at `last` is damaged or missing.
     ///
     /// If it is the newest snapshot, the core requests another one at once. That one may end at the

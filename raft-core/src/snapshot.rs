@@ -115,7 +115,7 @@ impl Snapshots {
             .add(last, bytes, policy.retained_bytes / RETAINED_STEPS);
     }
 
-    /// Allows the next attempt at once, because the disk has space again.
+    /// Allows the next attempt at once, because the cause of the failure is gone.
     pub(crate) fn retry_at_once(&mut self) {
         (self.failed, self.retry_at) = (0, 0);
     }

@@ -25,7 +25,10 @@ tests:
       - {series: 'raft_kv_disk_hanging_seconds{job="etcd-raft-kv", instance="a"}', values: '0x120'}
       - {series: 'raft_kv_task_failing{job="etcd-raft-kv", instance="a", task="send"}', values: '0x120'}
       - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="send"}', values: '0x90 1x30'}
+      # A quick repair.
+      - {series: 'raft_kv_damaged_files{job="etcd-raft-kv", instance="a"}', values: '0x93 1x7 0x18'}
     alert_rule_test: &silent
+      - {eval_time: 100m, alertname: RaftKvDamageNotRepaired}
       - {eval_time: 100m, alertname: RaftKvDiskHangs}
       - {eval_time: 100m, alertname: RaftKvTaskFailing}
       - {eval_time: 100m, alertname: RaftKvNoLeader}
@@ -77,6 +80,8 @@ tests:
       - {series: 'raft_kv_disk_hanging_seconds{job="etcd-raft-kv", instance="a"}', values: '3+60x3000'}
       - {series: 'raft_kv_task_failing{job="etcd-raft-kv", instance="a", task="snapshot"}', values: '1x3000'}
       - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="send"}', values: '0+1x3000'}
+      - {series: 'raft_kv_repaired{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
+      - {series: 'raft_kv_damaged_files{job="etcd-raft-kv", instance="a"}', values: '2x3000'}
       # A single failure.
       - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="files"}', values: '0x2951 1x48'}
     promql_expr_test:
@@ -90,6 +95,8 @@ tests:
           - {labels: '{alertname="RaftKvSlowMember"}', value: 1}
           - {labels: '{alertname="RaftKvSlowNetwork"}', value: 1}
           - {labels: '{alertname="RaftKvDiskFullSoon"}', value: 2}
+          - {labels: '{alertname="RaftKvDamageFound"}', value: 1}
+          - {labels: '{alertname="RaftKvDamageNotRepaired"}', value: 1}
           - {labels: '{alertname="RaftKvDiskHangs"}', value: 1}
           - {labels: '{alertname="RaftKvTaskFailing"}', value: 3}
           - {labels: '{alertname="RaftKvCertificateEnds"}', value: 1}

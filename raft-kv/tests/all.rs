@@ -34,6 +34,7 @@ mod etcd;
 mod evicted_values;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod failing_disk;
+mod file_check;
 mod http;
 mod log_binary;
 mod metrics;

@@ -1,43 +1,53 @@
-//! Finds damage in an open log.
+//! Finds all damaged files of a log. Opening it stops at the first one.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::error::{Damage, Failure, OpenError};
 use crate::files::Files;
 use crate::format::HEADER_BYTES;
+use crate::inspect::ReadOnly;
 use crate::open_files::SegmentInfo;
 use crate::position::Position;
 use crate::reader::Reader;
 use crate::recovery::read_checkpoint;
-use crate::superblock::SUPERBLOCK;
+use crate::salvage::next_record;
+use crate::segment::Segment;
+use crate::superblock::{SUPERBLOCK, Superblock};
 
 impl<F: Files> Reader<F> {
     /// Reads the superblock and all durable records, as the next opening would. The log can be
     /// written meanwhile. `pace` receives the size of each record, and may sleep. If it returns
-    /// `false`, the check ends without an error.
+    /// `false`, the check ends early.
+    ///
+    /// Returns an [`OpenError::Corrupt`] or [`OpenError::Io`] for each damaged file. See
+    /// [`Log::retire_segments`](crate::Log::retire_segments) for the remedy.
     ///
     /// The bytes may come from the cache of the operating system. Snapshots are not checked.
-    ///
-    /// # Errors
-    /// [`OpenError::Corrupt`] or [`OpenError::Io`]. See
-    /// [`Log::retire_segments`](crate::Log::retire_segments) for the remedy.
-    pub fn check(&self, mut pace: impl FnMut(u64) -> bool) -> Result<(), OpenError> {
+    #[must_use]
+    pub fn check(&self, mut pace: impl FnMut(u64) -> bool) -> Vec<OpenError> {
         // A read that meets a write can return half of it.
-        self.check_superblock()
-            .or_else(|_| self.check_superblock())?;
-        // Backwards, because each checkpoint says where the segment before it ends.
-        let mut end = self.shared.view().end;
-        while let Some(segment) = self.segment(end.segment) {
-            match self.check_segment(&segment, end, &mut pace) {
-                Ok(Some(before)) if before < end => end = before,
-                Ok(_) => break,
+        let superblock = || both_copies(&self.shared.files.superblock()?, &self.shared.dir);
+        let mut damage = Vec::from_iter(superblock().or_else(|_| superblock()).err());
+
+        let end = self.shared.view().end;
+        let mut check = SegmentCheck::ending_at(end);
+        for number in (0..=end.segment).rev() {
+            let Some(info) = self.segment(number) else {
+                break;
+            };
+
+            // An open handle would hide a missing file and a damaged header.
+            let opened = self.shared.files.open_again(&info);
+            match opened.and_then(|segment| check.read(&segment, &mut pace)) {
+                Ok(true) => {}
+                Ok(false) => break,
                 // The segment was compacted meanwhile, and so were all before it.
-                Err(_) if self.segment(end.segment).is_none() => break,
-                Err(error) => return Err(error),
+                Err(_) if self.segment(number).is_none() => break,
+                Err(error) => damage.push(error),
             }
         }
-        Ok(())
+        damage
     }
 
     /// The files of the segments in use. The log keeps some open, so it may not notice that another
@@ -51,40 +61,103 @@ impl<F: Files> Reader<F> {
     fn segment(&self, number: u64) -> Option<Arc<SegmentInfo>> {
         self.shared.view().segments.get(&number).cloned()
     }
+}
 
-    fn check_superblock(&self) -> Result<(), OpenError> {
-        if self.shared.files.superblock()?.one_copy {
-            let file = self.shared.dir.join(SUPERBLOCK);
-            return Err(OpenError::corrupt(&file, 0, None, Damage::SuperblockCopy));
+/// Checks both copies of the superblock of a log that is not open. Opening the log repairs one
+/// damaged copy without a report.
+///
+/// # Errors
+/// [`OpenError::Corrupt`], [`OpenError::UnknownVersion`] or [`OpenError::Io`].
+pub fn check_superblock<F: Files>(files: &F, dir: &Path) -> Result<(), OpenError> {
+    both_copies(&Superblock::open(&ReadOnly::new(files.clone()), dir)?, dir)
+}
+
+fn both_copies<F: Files>(superblock: &Superblock<F>, dir: &Path) -> Result<(), OpenError> {
+    if superblock.one_copy {
+        let file = dir.join(SUPERBLOCK);
+        return Err(OpenError::corrupt(&file, 0, None, Damage::SuperblockCopy));
+    }
+    Ok(())
+}
+
+/// Checks segments from the last to the first, because each checkpoint says where the segment
+/// before it ends.
+pub(crate) struct SegmentCheck {
+    /// The end of the durable records in the next segment. If it is in another segment, damage
+    /// hides that end.
+    end: Position,
+    /// Whether `end` is only a lower limit.
+    may_end_later: bool,
+}
+
+impl SegmentCheck {
+    /// For an open log, whose later records may be incomplete.
+    fn ending_at(end: Position) -> Self {
+        Self {
+            end,
+            may_end_later: false,
         }
-        Ok(())
     }
 
-    /// Checks a segment up to `end`. Returns the end of the segment before, unless `pace` stops it.
-    fn check_segment(
-        &self,
-        info: &SegmentInfo,
-        end: Position,
+    /// For a log that is not open.
+    pub(crate) fn with_watermark(end: Position) -> Self {
+        Self {
+            end,
+            may_end_later: true,
+        }
+    }
+
+    /// Checks the next segment. Returns `false` if `pace` has stopped it.
+    pub(crate) fn read<F: Files>(
+        &mut self,
+        segment: &Segment<F>,
         pace: &mut impl FnMut(u64) -> bool,
-    ) -> Result<Option<Position>, OpenError> {
-        // An open handle would hide a missing file and a damaged header.
-        let segment = self.shared.files.open_again(info)?;
-        let failed = |source| Failure::new("read the segment", &info.path, source);
-        let corrupt = |offset: u32, what| OpenError::corrupt(&info.path, offset.into(), None, what);
+    ) -> Result<bool, OpenError> {
+        let failed = |source| Failure::new("read the segment", &segment.path, source);
+        let corrupt =
+            |offset: u32, what| OpenError::corrupt(&segment.path, offset.into(), None, what);
+        let number = segment.header.number;
+        let is_end_known = self.end.segment == number && !self.may_end_later;
+        let mut durable = self.end;
+        if durable.segment != number {
+            durable = Position {
+                segment: number,
+                offset: 0,
+            };
+        }
+
         let mut window = segment.window();
         let checkpoint = read_checkpoint(&mut window).map_err(failed)?;
         let (first, _) = checkpoint.ok_or_else(|| corrupt(HEADER_BYTES, Damage::Checkpoint))?;
-        let (mut offset, mut chain) = (HEADER_BYTES + first.span() as u32, first.crc);
-        while offset < end.offset {
+        *self = Self::ending_at(first.watermark);
+
+        let mut offset = HEADER_BYTES + first.span() as u32;
+        let mut chain = first.crc;
+        while offset < durable.offset || !is_end_known {
             let record = window.record(offset).map_err(failed)?;
             let Some(record) = record.filter(|record| record.chain == chain) else {
-                return Err(corrupt(offset, Damage::Record { durable: end }));
+                break;
             };
             if !pace(record.span()) {
-                return Ok(None);
+                return Ok(false);
             }
-            (offset, chain) = (offset + record.span() as u32, record.crc);
+            offset += record.span() as u32;
+            chain = record.crc;
         }
-        Ok(Some(first.watermark))
+
+        // Later records may show that the segment does not end here.
+        let mut next = offset;
+        while !is_end_known
+            && durable.offset <= offset
+            && let Some((at, record)) = next_record(&mut window, next).map_err(failed)?
+        {
+            durable = durable.max(record.watermark);
+            next = at + record.span() as u32;
+        }
+
+        if offset < durable.offset {
+            return Err(corrupt(offset, Damage::Record { durable }));
+        }
+        Ok(true)
     }
 }

@@ -76,6 +76,23 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// The message without the advice for damage, for a caller that has its own.
+    #[must_use]
+    pub fn without_advice(&self) -> String {
+        let OpenError::Corrupt {
+            file,
+            offset,
+            index,
+            what,
+        } = self
+        else {
+            return self.to_string();
+        };
+
+        let location = Location(what, *offset);
+        format!("{}: {location}{}: {what}", file.display(), AtIndex(*index))
+    }
+
     pub(crate) fn corrupt(file: &Path, offset: u64, index: Option<u64>, what: Damage) -> Self {
         OpenError::Corrupt {
             file: file.to_path_buf(),
@@ -114,8 +131,8 @@ pub enum Damage {
     /// Both copies of the superblock are damaged.
     #[error("both copies of the superblock are corrupt")]
     SuperblockUnreadable,
-    /// One copy of the superblock is damaged. Only [`Reader::check`](crate::Reader::check) reports
-    /// this, because opening the log repairs it.
+    /// One copy of the superblock is damaged. Only checks report this, because opening the log
+    /// repairs it.
     #[error("one copy of the superblock is corrupt")]
     SuperblockCopy,
     /// The superblock is older than the segments: it was restored or replaced, or the disk did not

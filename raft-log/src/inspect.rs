@@ -5,6 +5,7 @@
 //! This needs no write permission. But it locks the directory, so a log cannot be open and
 //! inspected at the same time. (On systems other than Unix, locking creates a file named `lock`.)
 
+mod damage;
 mod read_only;
 mod verify;
 

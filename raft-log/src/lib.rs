@@ -84,6 +84,7 @@ mod superblock;
 mod tail;
 
 pub use batch::{Batch, OwnedRecord, Record};
+pub use check::check_superblock;
 pub use counters::Counters;
 pub use error::{Damage, Failure, InvalidBatch, OpenError, Oversized, ReadError, WriteError};
 pub use files::{FileHandle, Files, OsFiles, OsLock};

@@ -24,6 +24,7 @@ use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts, read_full};
 pub use remains::{Remains, Run};
 pub(crate) use repair::{interrupted_repair, remove_damaged_files};
 use scan::Scan;
+pub(crate) use scan::next_record;
 
 /// What is known about the end of a damaged log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -196,8 +197,8 @@ fn read_superblock<F: Files>(
 
 /// What the checksums of a log's records depend on.
 #[derive(Default)]
-struct Origin {
-    identity: Vec<u8>,
+pub(crate) struct Origin {
+    pub(crate) identity: Vec<u8>,
     /// The newest boot that may have created a segment.
     boot: Option<u64>,
 }
@@ -211,7 +212,7 @@ impl Origin {
     }
 
     /// Takes it from the newest valid segment header. `None` if there is none.
-    fn in_segments<F: Files>(
+    pub(crate) fn in_segments<F: Files>(
         files: &F,
         dir: &Path,
         numbers: &[u64],

@@ -177,6 +177,14 @@ fn is_valid_id(index: u64, term: u64) -> bool {
     (1..NUMBER_MAX).contains(&index) && term > 0
 }
 
+impl SnapshotId {
+    /// The name of its file in the directory of the log.
+    #[must_use]
+    pub fn file_name(&self) -> String {
+        name_of(self)
+    }
+}
+
 pub(crate) fn snapshot_name(index: u64, term: u64) -> String {
     format!("{index:020}-{term:020}{SUFFIX}")
 }

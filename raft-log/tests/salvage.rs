@@ -401,6 +401,35 @@ fn damage_to_the_last_batch_is_reported_if_no_crash_explains_it() {
 }
 
 #[test]
+fn checks_name_every_damaged_file() {
+    let files = |errors: Vec<OpenError>| -> Vec<_> {
+        let file = |error| match error {
+            OpenError::Corrupt { file, .. } => file,
+            error => panic!("{error}"),
+        };
+        errors.into_iter().map(file).collect()
+    };
+
+    // Damage to a header or a checkpoint hides where the segment before it ends.
+    for at in [20, 520, 1000] {
+        let disk = SimDisk::new();
+        let mut log = open(&disk);
+        rotate(&mut log, 3);
+        flip(&disk, &superblock(), 4096, 1);
+        flip(&disk, &segment(3), at, 1);
+        flip(&disk, &segment(2), 1000, 1);
+
+        let expected = [superblock(), segment(3), segment(2)];
+        assert_eq!(files(log.reader().check(|_| true)), expected);
+
+        drop(log);
+        let dir = superblock().parent().unwrap().to_owned();
+        let inspection = raft_log::inspect::Inspection::open_with(disk, &dir).unwrap();
+        assert_eq!(files(inspection.damaged_files()), expected);
+    }
+}
+
+#[test]
 fn an_open_log_finds_all_damage_and_gets_rid_of_it() {
     let places = [(superblock(), 0), (superblock(), 4096)];
     let in_segments = (1..=3).flat_map(|number| [20, 520, 1000].map(|at| (segment(number), at)));
@@ -408,15 +437,15 @@ fn an_open_log_finds_all_damage_and_gets_rid_of_it() {
         let disk = SimDisk::new();
         let mut log = open(&disk);
         rotate(&mut log, 2);
-        log.reader().check(|_| true).unwrap();
+        assert!(log.reader().check(|_| true).is_empty());
         flip(&disk, &file, at, 1);
-        let error = log.reader().check(|_| true).unwrap_err();
-        assert_matches!(&error, OpenError::Corrupt { file: found, .. } if *found == file);
+        let errors = log.reader().check(|_| true);
+        assert_matches!(&errors[..], [OpenError::Corrupt { file: found, .. }] if *found == file);
 
         let last = log.retire_segments().unwrap();
         append(&mut log, 100).unwrap();
         log.compact(last).unwrap();
-        log.reader().check(|_| true).unwrap();
+        assert!(log.reader().check(|_| true).is_empty());
         assert!((1..=3).all(|number| disk.content(&segment(number)).is_none()));
         drop(log);
         assert_eq!(open(&disk).last_index(), last + 1);

@@ -4,19 +4,36 @@ use clap::Args;
 use raft_kv_client::{Comparison, ComparisonError};
 use serde_json::{Value, json};
 
+use super::check_files::{FileArgs, check_files};
 use super::status::no_answer;
 use crate::context::Context;
 use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
 
-/// Check that all members have the same data
+/// Check that all members have the same data, or that their files are intact
 ///
 /// All members hash their data after the same log entry. Exit with status 10 if the hashes
 /// differ.
+///
+/// With --files, each member reads all its files instead, at up to 64 MiB/s, and repairs the
+/// damaged ones. Exit with status 10 if damage is left, and with 6 if a member was not checked.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  raft-cli check || echo 'data differs'")]
-pub(crate) struct CheckArgs {}
+#[command(after_help = "\
+Example:
+  raft-cli check || echo 'data differs'
+  raft-cli check --files --node 2")]
+pub(crate) struct CheckArgs {
+    /// Read all files of the members, and repair damaged ones
+    #[arg(long)]
+    files: bool,
+    #[command(flatten)]
+    of_files: FileArgs,
+}
 
-pub(super) async fn check(context: &mut Context) -> Outcome {
+pub(super) async fn check(context: &mut Context, args: &CheckArgs) -> Outcome {
+    if args.files {
+        return check_files(context, &args.of_files).await;
+    }
+
     let compared = context.client().compare_states().await?;
     print(context, &compared)
 }

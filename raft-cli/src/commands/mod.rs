@@ -6,6 +6,7 @@ mod bench;
 mod cas;
 pub(crate) mod certs;
 mod check;
+mod check_files;
 mod compact;
 mod delete;
 pub(crate) mod elect;
@@ -124,7 +125,7 @@ impl ShellCommand {
             ShellCommand::Compact(args) => compact::compact(context, args).await,
             ShellCommand::Status(args) => status::status(context, &args).await,
             ShellCommand::Health(args) => health::health(context, &args).await,
-            ShellCommand::Check(_) => check::check(context).await,
+            ShellCommand::Check(args) => check::check(context, &args).await,
             ShellCommand::Leader(args) => leader::leader(context, args).await,
             ShellCommand::Member(command) => member::member(context, command).await,
             ShellCommand::Snapshot(command) => snapshot::snapshot(context, command).await,

@@ -1,4 +1,4 @@
-//! Requests of operators: changes of the membership, and leadership transfers.
+//! Requests of operators: changes of the membership, leadership transfers, and checks of files.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Client;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 use super::machine::{Ask, End};
-use crate::api::{Admin, AdminReply, Reply, RequestError};
+use crate::api::{Admin, AdminReply, FileCheck, Reply, RequestError};
 
 /// The longest wait for the status of one node, while the client looks for the leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,6 +43,36 @@ impl Client {
         match self.find_and_ask_leader(&ask).await? {
             (_, Reply::Admin(reply)) => Ok(reply),
             _ => Err(AdminError::Unknown(Cause::Protocol.into())),
+        }
+    }
+
+    /// Asks the node at `address` about the last check of its files, once. With `start`, the node
+    /// starts a check first, unless one is in progress. Returns none if no operator has started a
+    /// check since the start of the node.
+    ///
+    /// # Errors
+    /// The state of the endpoint, if it refused the request or did not answer.
+    pub async fn check_files(
+        &self,
+        address: &str,
+        start: bool,
+    ) -> Result<Option<FileCheck>, EndpointState> {
+        let ask = Ask::Admin {
+            address: address.to_owned(),
+            admin: Admin::CheckFiles { start },
+        };
+        let cause = match self.ask(ask).await {
+            End::Replied {
+                reply: Reply::Admin(AdminReply::FileCheck(check)),
+                ..
+            } => return Ok(check),
+            End::Replied { .. } => Cause::Protocol,
+            End::NotApplied(failure) | End::Unknown(failure) => failure.cause,
+        };
+
+        match cause {
+            Cause::Endpoint(state) => Err(state),
+            cause => Err(EndpointState::Lost(cause.to_string())),
         }
     }
 

@@ -663,6 +663,34 @@ fn a_checkpoint_replaces_a_damaged_file_from_memory() {
         .assert_equals(&expected);
 }
 
+/// The log refers to the checksum of the damaged file, and accepts no other one for that entry.
+#[test]
+fn a_snapshot_that_is_taken_again_keeps_its_form() {
+    let small = DataConfig {
+        value_memory: 0,
+        ..CONFIG
+    };
+    let mut node = Node::new();
+    node.apply([put(0, 10)]);
+    let whole = node.checkpoint().unwrap();
+
+    // From now on, the node prefers checkpoints.
+    let mut node = node.restart(Keep::All).unwrap();
+    node.data.config = small;
+    let (snapshots, disk) = (node.log.snapshots(), node.disk.clone());
+    node.worker = Worker::new(snapshots, node.data.clone(), disk, dir());
+
+    let taken = node.run(WorkerJob::Take {
+        head: Box::new(head(node.applied)),
+        image: node.store.snapshot(),
+        garbage: Garbage::Limit,
+    });
+    let Some(WorkerResult::Taken { finished, .. }) = taken else {
+        panic!("no snapshot was taken");
+    };
+    assert_eq!(snapshot_file(finished.unwrap().id()), whole);
+}
+
 #[test]
 fn a_damaged_table_costs_no_item() {
     let mut node = Node::new();

@@ -235,6 +235,12 @@ impl BlockFile {
         io::Error::new(ErrorKind::InvalidData, Damage(what))
     }
 
+    /// The path and the damage in words, if a reader has found any.
+    pub(super) fn known_damage(&self) -> Option<(PathBuf, String)> {
+        let why = self.damage.get()?;
+        Some((self.path.clone(), format!("{}: {why}", self.path.display())))
+    }
+
     /// Marks the file as damaged if another program has deleted or replaced it.
     pub(super) fn check_name(&self, files: &impl Files) {
         let why = match files.open_read(&self.path).and_then(|file| file.len()) {
@@ -375,6 +381,14 @@ impl BlockFile {
         };
         postcard::from_bytes(table).map_err(|error| self.damaged(error))
     }
+}
+
+/// Counts what a check reads, and sets its pace.
+pub(crate) trait Progress {
+    /// May sleep. Returns whether to go on.
+    fn add_bytes(&mut self, bytes: u64) -> bool;
+
+    fn add_files(&mut self, files: u64);
 }
 
 /// Whether an error means that the disk is full.

@@ -114,7 +114,7 @@ pub struct NodeConfig {
     pub watch_progress_notify_interval: Duration,
     /// Size of one log file, in bytes. Default 16 MiB. Two files are allocated at the start.
     pub segment_bytes: u64,
-    /// How often the node reads its log and its snapshot, to find and replace damaged files.
+    /// How often the node reads all its files, to find and replace damaged ones.
     /// Default one day.
     pub check_interval: Duration,
     /// Directory with the certificates of this node: `ca.crt`, `tls.crt` and `tls.key`. With it,

@@ -36,7 +36,20 @@ pub(crate) enum LocalEvent {
     /// A question of the HTTP server. It is not a [`LoopRequest`], because those wait while the
     /// disk lags, and then the answers matter most.
     Monitor(MonitorRequest),
+    Check(CheckEvent),
     Stop,
+}
+
+/// An event from the threads that check the files. They report damage as a [`DiskEvent`].
+pub(crate) enum CheckEvent {
+    /// The check with this number has read this much in total.
+    Progress {
+        number: u64,
+        files: u64,
+        bytes: u64,
+        has_read_all: bool,
+    },
+    MembersIntact,
 }
 
 /// The sending ends of the queues.

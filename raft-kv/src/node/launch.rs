@@ -19,12 +19,13 @@ use super::accept::Port;
 use super::bootstrap::NodeAddresses;
 use super::config::{NodeConfig, NodeConfigError};
 use super::data::{DataConfig, DataFiles};
+use super::disk::check::{CheckJob, ExpectedFiles};
 use super::disk::names::NodeFiles;
 use super::disk::restored_state::LoadedState;
 use super::disk::{self, Directory, DirectoryError, OpenedDirectory};
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy};
 use super::handshake_thread::HandshakeThread;
-use super::history::{Archive, HistoryConfig};
+use super::history::HistoryConfig;
 #[cfg(feature = "http")]
 use super::http::{self, Members, Site};
 use super::inbox::{Inbox, LocalEvent, inbox};
@@ -106,7 +107,7 @@ pub(crate) async fn launch(
     }
     log_list_differences(&config, replica.raft().map(Raft::membership));
     let threads = disk_threads(&config, &files, directory.log, directory.data, &inbox.local);
-    let (workers, writer, fetches, _checks, name_checks) = threads.map_err(StartError::Thread)?;
+    let (workers, writer, fetches, checks, name_checks) = threads.map_err(StartError::Thread)?;
     let (view, view_seen) = watch::channel(ClusterView::default());
     let queue = &inbox.requests;
     let clients = LocalClients::new(&config, local_addr, &service, queue, &security, &view_seen);
@@ -130,12 +131,14 @@ pub(crate) async fn launch(
         writer,
         reader: directory.reader,
         fetches,
-        _checks,
+        checks,
+        check_interval: config.check_interval,
         name_checks,
         files: files.clone(),
         workers,
         restored_state_in,
         repaired: directory.repaired,
+        damage_at_start: directory.damage,
         processor,
         port,
         liveness: liveness.clone(),
@@ -181,8 +184,8 @@ type DiskThreads = (
     Workers,
     Writer<WatchedFiles>,
     Sender<FetchJob>,
-    Sender<()>,
-    SyncSender<Archive>,
+    Sender<CheckJob>,
+    SyncSender<ExpectedFiles>,
 );
 
 /// Starts the threads that read and write the data directory. They report to the node loop.
@@ -200,12 +203,12 @@ fn disk_threads(
         snapshots: log.snapshots(),
         data,
     };
-    let (path, interval) = (config.data_dir.clone(), config.check_interval);
+    let path = config.data_dir.clone();
     Ok((
         Workers::spawn(&node, &path, events)?,
         disk::writer(log, dir.clone(), events.clone())?,
         disk::fetcher(node.reader.clone(), dir.clone(), events.clone())?,
-        disk::check::spawn(node.clone(), path, interval, events.clone())?,
+        disk::check::spawn(node.clone(), path, events.clone())?,
         disk::names::spawn(node, dir, events.clone())?,
     ))
 }

@@ -16,7 +16,7 @@ use raft_log::{FileHandle, Files};
 
 use crate::wire;
 
-const NAME: &str = "members";
+pub(crate) const NAME: &str = "members";
 const DRAFT_NAME: &str = "members.part";
 /// The halves do not share a page, because a disk loses whole pages.
 const PAGE_BYTES: usize = 4096;
@@ -26,16 +26,32 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The recorded membership, with its index. None if the file is missing, or both halves are
 /// damaged.
 pub(crate) fn read<F: Files>(files: &F, dir: &Path) -> Option<(Index, Membership)> {
-    let file = files.open_read(&dir.join(NAME)).ok()?;
-    let half_bytes = file.len().ok()?.min(FILE_BYTES_MAX) / 2;
-    [0, half_bytes].into_iter().find_map(|offset| {
+    read_halves(files, dir).ok()?.into_iter().flatten().next()
+}
+
+/// Describes the damage of the file, if either half has any.
+///
+/// # Errors
+/// The file cannot be opened.
+pub(crate) fn damage<F: Files>(files: &F, dir: &Path) -> io::Result<Option<&'static str>> {
+    Ok(match read_halves(files, dir)? {
+        [Some(first), Some(second)] if first == second => None,
+        [None, None] => Some("both of its copies are corrupt"),
+        _ => Some("one of its two copies is corrupt"),
+    })
+}
+
+fn read_halves<F: Files>(files: &F, dir: &Path) -> io::Result<[Option<(Index, Membership)>; 2]> {
+    let file = files.open_read(&dir.join(NAME))?;
+    let half_bytes = file.len()?.min(FILE_BYTES_MAX) / 2;
+    Ok([0, half_bytes].map(|offset| {
         let (mut half, mut filled) = (vec![0; half_bytes as usize], 0);
         while let Some(rest) = half.get_mut(filled..).filter(|rest| !rest.is_empty()) {
             let read = file.read_at(rest, offset + filled as u64);
             filled += read.ok().filter(|read| *read > 0)?;
         }
         decode(half.into())
-    })
+    }))
 }
 
 fn decode(mut half: Bytes) -> Option<(Index, Membership)> {

@@ -60,6 +60,8 @@ pub(crate) mod workers;
 use std::hash::{BuildHasher, Hasher, RandomState};
 
 pub use config::{AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError};
+#[doc(hidden)]
+pub use disk::verify;
 pub use disk::{DirectoryError, DiskError, NoRepair, recovered};
 pub use handle::{Changes, Node, NodeError, NodeHandle, Server};
 pub use launch::StartError;

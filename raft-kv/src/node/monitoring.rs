@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::histogram::Histogram;
 use super::replica::{Freshness, NotDone};
 use super::server::metrics::StoreMetrics;
-use crate::api::{NodeStatus, Readability};
+use crate::api::{FileKind, NodeStatus, Readability};
 
 /// A request to the node loop.
 #[derive(Debug)]
@@ -99,6 +99,10 @@ pub(crate) struct NodeMetrics {
     pub(crate) unusable: bool,
     /// Whether the node has found damage, at its start or since.
     pub(crate) repaired: bool,
+    /// The number of repaired files of each kind.
+    pub(crate) repairs: Vec<(FileKind, u64)>,
+    /// The number of damaged files that are not repaired yet.
+    pub(crate) damaged_files: usize,
     /// The age of the oldest disk operation, if it hangs. Otherwise 0.
     pub(crate) hanging_seconds: u64,
     pub(crate) tasks: Vec<TaskMetrics>,

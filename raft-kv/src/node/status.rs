@@ -91,7 +91,15 @@ pub(crate) fn of_node<S: ReplicaState, W, R>(inspection: &Inspection<'_, S, W, R
     let problems = &inspection.problems;
     match replica.status() {
         Some(status) => {
-            node.role = role(status.role).into();
+            // The core knows only the memberships in the log.
+            let is_voter =
+                status.role == RoleName::Learner && replica.is_voter_by_lost_membership();
+            let shown = if is_voter {
+                RoleName::Follower
+            } else {
+                status.role
+            };
+            node.role = role(shown).into();
             node.commit = status.commit.0;
             node.first = status.first.0;
             node.last = status.last.index.0;

@@ -231,7 +231,7 @@
 //! | 0 | never sent: a command has the form above | |
 //! | 1 | read | query; stale `bool`; least applied index `u64` |
 //! | 2 | status | |
-//! | 3 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause |
+//! | 3 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the check of this node's files: start one `bool` |
 //! | 4 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64`; for a new incremental backup the revision of its base `u64`, otherwise 0 |
 //! | 5 | a query of leases | 0 a lease: lease `u64`, after: bytes; 1 leases: after `u64`, limit `u64`; 2 keep alive: lease `u64` |
 //! | 6 | watch | keys; from revision `u64`, where 0 means the next change; want previous `bool` |
@@ -254,7 +254,7 @@
 //! | 0 | to a command | see below |
 //! | 1 | to a query | list of key-values, count `u64`, more `bool` |
 //! | 2 | status | `NodeStatus` in `api/status.rs`, in the order of its fields |
-//! | 3 | to an operator's request | 0 members: changed `bool`, list of `MemberStatus`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64` |
+//! | 3 | to an operator's request | 0 members: changed `bool`, list of `MemberStatus`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64`; 3 the check of the files: `Option` of `FileCheck` in `api/file_check.rs`, in the order of its fields |
 //! | 4 | to a query of leases | 0 a lease: `Option` of lease, time to live, `Option` of time left (`u64` each, in milliseconds), list of keys, more `bool`; 1 leases: list of lease and time to live, more `bool`; 2 kept alive: time to live |
 //! | 5 | to a watch | 0 changes: list of changes, unfinished `bool`; 1 progress: revision `u64`; 2 ended |
 //! | 6 | a chunk of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool` |

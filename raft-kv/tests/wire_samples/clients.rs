@@ -239,6 +239,16 @@ pub(super) fn admin() -> Vec<Sample> {
             Admin::PauseReplacements { pause_ms: 300 },
             "01010307ac02",
         ),
+        ask(
+            "admin check files",
+            Admin::CheckFiles { start: true },
+            "0101030801",
+        ),
+        (
+            "file check",
+            respond(Ok(Reply::Admin(AdminReply::FileCheck(Some(file_check()))))),
+            "01636c75737465722d6964656e746974790102030400030301010709010001040161016200",
+        ),
         (
             "members",
             respond(Ok(Reply::Admin(AdminReply::Members {
@@ -453,4 +463,20 @@ pub(super) fn announcements() -> Vec<Sample> {
         }))),
         "01636c75737465722d6964656e74697479010203040007ac020203613a3103623a32",
     )]
+}
+
+fn file_check() -> FileCheck {
+    FileCheck {
+        has_read_all: true,
+        files: 7,
+        bytes: 9,
+        damaged: 1,
+        repaired: 0,
+        damaged_files: vec![DamagedFile {
+            kind: FileKind::History,
+            name: "a".into(),
+            what: "b".into(),
+            is_repaired: false,
+        }],
+    }
 }

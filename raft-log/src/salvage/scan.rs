@@ -355,7 +355,7 @@ pub(super) fn open<F: Files>(
 }
 
 /// The first valid record from `offset` on, with its offset.
-pub(super) fn next_record<F: Files>(
+pub(crate) fn next_record<F: Files>(
     window: &mut Window<'_, F>,
     mut offset: u32,
 ) -> io::Result<Option<(u32, RecordHeader)>> {

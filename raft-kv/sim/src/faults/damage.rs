@@ -113,7 +113,7 @@ impl<A: App> World<A> {
         let before = disk.content(&file).unwrap_or_default();
         damage(&disk, &file, rng.u8(0..4), rng);
         // Damage in other places would matter only much later, when it cannot be foreseen.
-        if self.find_damage(host).is_none() && !self.has_damaged_data_file(host) {
+        if self.find_damage(host).is_empty() && !self.has_damaged_data_file(host) {
             return disk.rot(&file, |bytes| *bytes = before);
         }
         self.record_fault(format!(
@@ -128,8 +128,10 @@ impl<A: App> World<A> {
             .schedule_in(time, Event::Heal(Heal::Files { host, epoch }));
     }
 
-    fn find_damage(&self, host: usize) -> Option<FoundDamage> {
-        let process = self.hosts[host].process.as_ref()?;
+    fn find_damage(&self, host: usize) -> Vec<FoundDamage> {
+        let Some(process) = &self.hosts[host].process else {
+            return Vec::new();
+        };
         disk::check(&process.reader, &process.log.snapshots(), |_| true)
     }
 
@@ -146,11 +148,14 @@ impl<A: App> World<A> {
         };
         // A retired file is needed again if the node starts from the snapshot before.
         let is_replaced = !in_data_file && process.replica.catalog().oldest_retirement().is_none();
-        if found.is_none() && is_replaced {
+        if found.is_empty() && is_replaced {
             self.note_claim(host);
             return self.hit(Mark::ReplacedWhileRunning);
         }
-        process.inbox.disk.extend(found.map(DiskEvent::Damage));
+        process
+            .inbox
+            .disk
+            .extend(found.into_iter().map(DiskEvent::Damage));
         self.schedule_round(host);
         self.events.schedule_in(
             Duration::from_secs(1),

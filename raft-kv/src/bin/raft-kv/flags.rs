@@ -145,7 +145,7 @@ pub(crate) enum LogVerb {
     ///
     /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged or in use.
     Dump(DumpFlags),
-    /// Check that a log, its snapshot and its data files are intact
+    /// Check all files of a stopped node, and list the damaged ones
     ///
     /// An incomplete write at the end of the log is normal after a crash, and the next start
     /// removes it. Damage to the last writes before a crash can look the same.

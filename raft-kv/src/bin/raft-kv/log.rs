@@ -6,10 +6,10 @@ use std::io::{self, BufWriter, Write};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use raft_core::Incarnation;
-use raft_kv::api::escape_json;
-use raft_kv::node::data::DataFiles;
-use raft_kv::wire::{self, ItemIds};
+use raft_kv::api::{counted, escape_json};
+use raft_kv::node::replica::FormedDisk;
+use raft_kv::node::verify::{Findings, IntactLog};
+use raft_kv::wire;
 use raft_log::inspect::{InspectError, Inspection, Verified};
 use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError};
 use serde::Serialize;
@@ -25,9 +25,6 @@ const READ_BYTES: usize = 1 << 20;
 /// The hint if there is no log.
 const NO_LOG_HINT: &str = "give the --data-dir of a stopped node";
 
-/// The hint if a data file is damaged or missing.
-const DAMAGED_DATA_HINT: &str = "check the disk, and start the node; it fetches damaged keys from the other nodes when it reads them";
-
 /// Lists the entries of an intact log.
 pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
     let (from, to) = (flags.from.unwrap_or(0), flags.to.unwrap_or(u64::MAX));
@@ -38,7 +35,7 @@ pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
     let inspection = open(&flags.dir)?;
     let verified = match inspection.verify() {
         Ok(verified) => verified,
-        Err(error) => return refused(flags.output, false, error.to_string(), damage(&error)),
+        Err(error) => return unreadable(flags.output, &inspection, &flags.dir, &error),
     };
     let owner = match is_foreign(&verified.identity) {
         true => Owner::Other,
@@ -128,40 +125,60 @@ pub(crate) fn not_open(error: InspectError) -> Failure {
     }
 }
 
-/// Checks the log.
+/// Checks all files.
 pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     let inspection = open(&flags.dir)?;
     let format = flags.output;
-    let (line, checkpoint) = match inspection.verify().map(|mut verified| node(&mut verified)) {
+
+    let (line, log) = match inspection.verify().map(|mut verified| node(&mut verified)) {
         Ok(Ok(found)) => found,
         Ok(Err(message)) => return refused(format, true, message, json!({ "code": "not_a_node" })),
-        Err(error) => return refused(format, false, error.to_string(), damage(&error)),
+        Err(error) => return unreadable(format, &inspection, &flags.dir, &error),
     };
-    if let Some(Err(error)) = checkpoint.map(|it| check_data_files(&flags.dir, &it)) {
-        let code = json!({ "code": "damaged_data" });
-        return refused(format, false, error.to_string(), code).map_err(|failure| Failure {
-            hint: Some(DAMAGED_DATA_HINT.into()),
-            ..failure
-        });
-    }
-    printed(line.print(&mut io::stdout().lock(), format))
+
+    let findings = Findings::of(&inspection, &flags.dir, Ok(&log));
+    let Some(first) = findings.files.first() else {
+        return printed(line.print(&mut io::stdout().lock(), format));
+    };
+    let code = format!("damaged_{}", first.kind.name());
+    damaged(format, &findings, json!({ "code": code }))
 }
 
-/// The directory of a checkpoint, and its items.
-type Checkpoint = (Incarnation, ItemIds);
-
-fn check_data_files(dir: &Path, (incarnation, ids): &Checkpoint) -> io::Result<()> {
-    let mut data = DataFiles::open(OsFiles, dir, *incarnation)?;
-    // Only the check matters, so do not keep large values in memory.
-    data.config.value_memory = 0;
-    data.verify(|_| true);
-    // Loading tolerates damaged values, because a running node can fetch them.
-    if let Some(damage) = data.catalog.damage() {
-        return Err(io::Error::other(format!(
-            "a data file is damaged: {damage}"
-        )));
+/// Reports a log that would not open.
+fn unreadable(
+    format: LogFormat,
+    inspection: &Inspection,
+    dir: &Path,
+    error: &OpenError,
+) -> Result<(), Failure> {
+    let is_damage = match error {
+        OpenError::Io(failure) => failure.is_bad_sector(),
+        error => matches!(error, OpenError::Corrupt { .. }),
+    };
+    if !is_damage {
+        return refused(format, false, error.to_string(), damage(error));
     }
-    data.load(ids, &|| false).map(drop)
+
+    let findings = Findings::of(inspection, dir, Err(error));
+    damaged(format, &findings, damage(error))
+}
+
+/// Reports all damaged files. `error` has the fields of the first.
+fn damaged(format: LogFormat, findings: &Findings, mut error: Value) -> Result<(), Failure> {
+    let all: Vec<_> = findings.files.iter().map(|it| it.what.as_str()).collect();
+    let count = counted(all.len(), "damaged file");
+    let message = format!("found {count}: {}", all.join("; "));
+
+    let files = findings.files.iter();
+    let files = files.map(|it| json!({ "kind": it.kind.name(), "name": it.name, "what": it.what }));
+    if let Some(fields) = error.as_object_mut() {
+        fields.insert("files".into(), files.collect());
+    }
+
+    refused(format, false, message, error).map_err(|failure| Failure {
+        hint: Some(findings.advice().into()),
+        ..failure
+    })
 }
 
 /// Reports a directory that is damaged, or is not that of a node: with a line for programs, a
@@ -201,7 +218,7 @@ fn damage(error: &OpenError) -> Value {
 }
 
 /// Checks an intact log like `serve`, and returns the summary.
-fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, Option<Checkpoint>), String> {
+fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
     if is_foreign(&verified.identity) {
         let identity = foreign(&verified.identity);
         return Err(format!(
@@ -220,6 +237,14 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, Option<Checkpoint>), 
     let disk = raft_kv::node::recovered(recovery, &verified.reader, head).map_err(|error| {
         format!("the log is intact, but its content does not belong to a node: {error}")
     })?;
+    let log = IntactLog {
+        incarnation: identity.incarnation,
+        items: ids,
+        // A node writes the file some time after it has applied the first entry.
+        has_members: recovery.clean && disk.as_ref().is_some_and(|it| it.hard_state.commit.0 > 2),
+        has_one_voter: disk.as_ref().is_some_and(FormedDisk::has_one_voter),
+    };
+
     let mut line = Line::new("log");
     line.add("sound", true);
     line.add("node", identity.node.0);
@@ -251,7 +276,7 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, Option<Checkpoint>), 
         })
     });
     line.add("trimmed", trimmed);
-    Ok((line, ids.map(|ids| (identity.incarnation, ids))))
+    Ok((line, log))
 }
 
 /// The identity of a node starts with its version, which is less than any printable byte.

@@ -36,6 +36,15 @@ pub enum Garbage {
     Remove,
 }
 
+/// How a snapshot stores the items.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SnapshotForm {
+    /// It contains them.
+    Whole,
+    /// It lists their ids.
+    Checkpoint,
+}
+
 /// What a checkpoint has to do. It does not keep the map of keys in memory.
 pub(crate) struct Plan {
     /// The ids of all current items.
@@ -71,6 +80,21 @@ struct Usage {
 }
 
 impl Catalog {
+    /// Records a snapshot that was taken or restored.
+    pub(crate) fn note_snapshot(&self, at: Index, form: SnapshotForm) {
+        let newest = &mut self.lists().newest_snapshot;
+        if newest.is_none_or(|(newest, _)| newest <= at) {
+            *newest = Some((at, form));
+        }
+    }
+
+    /// The form that a snapshot at this entry must have, because it replaces a damaged one. The log
+    /// refers to the checksum of that file, which may come from a node that chose another form.
+    pub(crate) fn required_form(&self, at: Index) -> Option<SnapshotForm> {
+        let (newest, form) = self.lists().newest_snapshot?;
+        (newest == at).then_some(form)
+    }
+
     /// Whether the files are clearly larger than a checkpoint of this store would leave them.
     pub(crate) fn has_excess_garbage(&self, store: &Store, config: DataConfig) -> bool {
         let history = store.history();
@@ -88,10 +112,16 @@ impl<F: Files> DataFiles<F> {
     ///
     /// # Errors
     /// Two items have the same id, which only a forged backup can cause.
-    pub(crate) fn plan(&self, store: &Store, garbage: Garbage) -> io::Result<Option<Plan>> {
+    pub(crate) fn plan(
+        &self,
+        store: &Store,
+        garbage: Garbage,
+        form: Option<SnapshotForm>,
+    ) -> io::Result<Option<Plan>> {
         let (files, config) = (self.catalog.in_use(), self.config);
         // Once there are files, only checkpoints can remove them.
-        if files.is_empty() && store.state_bytes() <= config.file_bytes.min(config.value_memory) {
+        let is_small = store.state_bytes() <= config.file_bytes.min(config.value_memory);
+        if files.is_empty() && is_small && form != Some(SnapshotForm::Checkpoint) {
             return Ok(None);
         }
         let mut current = current_items(store);

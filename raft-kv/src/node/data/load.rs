@@ -39,13 +39,20 @@ pub struct LostValues {
 impl<F: Files> DataFiles<F> {
     /// Finds the values that cannot be read, after this error for one of them.
     pub(crate) fn lost_values(&self, items: &[Item], error: &io::Error) -> LostValues {
-        // Their copies stay in memory until a checkpoint has written them.
-        let mut left = 2 * self.config.file_bytes;
-        let lost = items.iter().filter(|item| item.read_value().is_err());
-        let lost = lost.take_while(|item| {
-            let had_room = left > 0;
-            left = left.saturating_sub(item_bytes(item));
-            had_room
+        // Their copies stay in memory until a checkpoint has written them. Values that no node had
+        // have their own limit, or they could hide all later ones.
+        let mut left_of_new = 2 * self.config.file_bytes;
+        let mut left_of_known = left_of_new;
+        let lost = items.iter().filter(|item| {
+            let left = match item.lost_value() {
+                Some(_) => &mut left_of_known,
+                None => &mut left_of_new,
+            };
+            let is_listed = *left > 0 && item.read_value().is_err();
+            if is_listed {
+                *left = left.saturating_sub(item_bytes(item));
+            }
+            is_listed
         });
         let mut items: Vec<Item> = lost.cloned().collect();
         items.sort_unstable_by_key(Item::id);

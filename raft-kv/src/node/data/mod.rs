@@ -12,6 +12,7 @@
 //! One rule decides about garbage: an item is garbage if a checkpoint in the log has reached its
 //! revision and does not list it. No later checkpoint, of any node, can list it again.
 
+mod check;
 mod checkpoint;
 mod file;
 mod load;
@@ -29,6 +30,7 @@ use super::blocks::{self, BlockFile, BlockWriter};
 use crate::store::large_value::ValueAddress;
 use crate::store::{Item, ItemId};
 pub use checkpoint::Garbage;
+pub(crate) use checkpoint::SnapshotForm;
 use file::DataFile;
 pub(crate) use load::salvage;
 pub use load::{LostValues, MissingItems};
@@ -78,6 +80,8 @@ struct Lists {
     last_number: u64,
     /// Whether a checkpoint or a start has decided to keep a value out of memory.
     has_evicted: bool,
+    /// The last entry and the form of the newest snapshot that was taken or restored.
+    newest_snapshot: Option<(Index, SnapshotForm)>,
 }
 
 impl fmt::Debug for Catalog {

@@ -8,6 +8,7 @@ pub(crate) mod names;
 mod recovered;
 pub(crate) mod repair;
 pub(crate) mod restored_state;
+pub mod verify;
 
 use std::fs::{File, Permissions};
 use std::io::ErrorKind;
@@ -28,9 +29,10 @@ use tracing::{info, warn};
 use super::data::{DataConfig, DataFiles};
 use super::inbox::{LocalEvent, spawn_thread};
 use super::replica::FormedDisk;
-use super::replica::events::DiskEvent;
+use super::replica::events::{DiskEvent, FoundDamage};
 use super::watched_files::WatchedFiles;
 use super::{ReplicaState, members_file, random, snapshot};
+use crate::api::FileKind;
 use crate::convert;
 use crate::wire::{self, DecodeError, DirectoryIdentity};
 pub use recovered::{DiskError, recovered};
@@ -147,6 +149,8 @@ pub struct Directory<F: Files = OsFiles> {
     pub disk: Option<FormedDisk>,
     /// Whether this start has repaired damage.
     pub repaired: bool,
+    /// The damaged files that this start has found, apart from data files.
+    pub damage: Vec<FoundDamage>,
     /// The incomplete write that was removed from the end of the log, if there was one.
     #[cfg_attr(
         not(feature = "test-util"),
@@ -165,7 +169,12 @@ pub(crate) fn open<S: ReplicaState>(
     data: DataConfig,
     machine: &mut S,
 ) -> Result<(Directory<WatchedFiles>, Option<LoadedState>), DirectoryError> {
-    let opened = load(
+    // The start writes these files again, whether they are damaged or not.
+    let superblock = raft_log::check_superblock(files, dir).err();
+    let superblock = superblock.filter(|error| matches!(error, OpenError::Corrupt { .. }));
+    let members = check::check_members(files, dir, false).and_then(Result::err);
+
+    let (mut directory, loaded) = load(
         files,
         dir,
         id,
@@ -173,8 +182,13 @@ pub(crate) fn open<S: ReplicaState>(
         draw_incarnation(),
         machine,
     )?;
+    let superblock = superblock.as_ref().and_then(check::damage_of_log);
+    directory
+        .damage
+        .extend(superblock.into_iter().chain(members));
+
     make_private(dir);
-    Ok(opened)
+    Ok((directory, loaded))
 }
 
 /// Calls [`open_with`] and [`restore`]. If they find damage, repairs it and calls them again.
@@ -187,10 +201,12 @@ pub fn load<F: Files, S: ReplicaState>(
     machine: &mut S,
 ) -> Result<(Directory<F>, Option<LoadedState>), DirectoryError> {
     let mut repairs = 0;
+    let mut damaged_files = Vec::new();
     loop {
         let opened = open_with(files.clone(), dir, id, options.clone(), || incarnation);
         let loaded = opened.and_then(|mut directory| {
             (directory.data.config, directory.repaired) = (data, repairs > 0);
+            directory.damage.clone_from(&damaged_files);
             let loaded = restore(files, &directory, dir, machine)?;
             Ok((directory, loaded))
         });
@@ -200,6 +216,9 @@ pub fn load<F: Files, S: ReplicaState>(
         else {
             return loaded;
         };
+        if let Err(DirectoryError::Open { source, .. }) = &loaded {
+            damaged_files = verify::all_damage_of_log(files, dir, source);
+        }
         repair::repair(files.clone(), dir, NodeId(id), options.clone(), &damage)?;
         repairs += 1;
         // It may contain the start of a damaged snapshot.
@@ -342,6 +361,7 @@ pub(crate) fn open_as<F: Files>(
         restored: identity.restored,
         disk,
         repaired: false,
+        damage: Vec::new(),
         trimmed: recovery.trimmed,
     })
 }
@@ -545,7 +565,8 @@ pub fn fetch<F: Files, S>(reader: &Reader<F>, job: FetchJob) -> Result<DiskEvent
                 file.display()
             );
             let index = Index(index);
-            return Ok(DiskEvent::DamagedEntry { id, index, what });
+            let found = FoundDamage::new(FileKind::Segment, &file, what);
+            return Ok(DiskEvent::DamagedEntry { id, index, found });
         }
         Err(error) => return Err(error.to_string()),
     };

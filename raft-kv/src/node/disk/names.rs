@@ -11,10 +11,11 @@ use raft_log::{Files, Reader, SnapshotReadError, Snapshots};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::OpenedDirectory;
+use super::check::{ExpectedFiles, check_members};
+use crate::api::FileKind;
 use crate::convert;
 use crate::node::data::DataFiles;
-use crate::node::history::Archive;
-use crate::node::inbox::{LocalEvent, spawn_thread};
+use crate::node::inbox::{CheckEvent, LocalEvent, spawn_thread};
 use crate::node::replica::events::{DiskEvent, FoundDamage};
 use crate::node::watched_files::WatchedFiles;
 
@@ -27,46 +28,53 @@ pub(crate) struct NodeFiles {
     pub(crate) data: DataFiles<WatchedFiles>,
 }
 
-/// Starts the thread for the checks. It does one for each list of history files that it is sent,
-/// and ends when the returned sender is dropped.
+/// Starts the thread for the checks. It does one for each message that it is sent, and ends when
+/// the returned sender is dropped.
 pub(crate) fn spawn(
     node: NodeFiles,
     dir: Arc<OpenedDirectory>,
     events: UnboundedSender<LocalEvent>,
-) -> io::Result<SyncSender<Archive>> {
-    let (checks, archives) = mpsc::sync_channel::<Archive>(1);
+) -> io::Result<SyncSender<ExpectedFiles>> {
+    let (checks, orders) = mpsc::sync_channel::<ExpectedFiles>(1);
     spawn_thread("name-check", events.clone(), move || {
         // This fails only if the node has stopped.
         let report = |event| drop(events.send(LocalEvent::Disk(event)));
-        for archive in archives {
+        for expected in orders {
             if node.files.watch("find", &dir.path, || dir.is_lost()) {
                 return report(DiskEvent::DirectoryLost(dir.path.clone()));
             }
 
-            // The log comes first, because its repair also replaces the other files.
-            if let Some(found) = node.lost_segment().or_else(|| node.lost_snapshot()) {
+            for found in node.lost_segments().chain(node.lost_snapshot()) {
                 report(DiskEvent::Damage(found));
             }
+
+            // This file is small enough to read it each time.
+            match check_members(&node.files, &dir.path, expected.has_members) {
+                Some(Ok(())) => drop(events.send(LocalEvent::Check(CheckEvent::MembersIntact))),
+                Some(Err(found)) => report(DiskEvent::Damage(found)),
+                None => {}
+            }
+
             // The replica finds their damage in its lists.
             node.data.check_names();
-            archive.check_names(&node.files);
+            expected.archive.check_names(&node.files);
         }
     })?;
     Ok(checks)
 }
 
 impl NodeFiles {
-    fn lost_segment(&self) -> Option<FoundDamage> {
-        let mut segments = self.reader.segment_files().into_iter();
-        let lost = segments.find(|path| {
+    fn lost_segments(&self) -> impl Iterator<Item = FoundDamage> {
+        let segments = self.reader.segment_files().into_iter();
+        let lost = segments.filter(|path| {
             let opened = self.files.open_read(path);
             opened.is_err_and(|error| error.kind() == ErrorKind::NotFound)
                 // Otherwise it was compacted meanwhile.
                 && self.reader.segment_files().contains(path)
-        })?;
-        Some(FoundDamage {
-            what: format!("{}: it was deleted or moved", lost.display()),
-            snapshot: None,
+        });
+        lost.map(|path| {
+            let what = format!("{}: it was deleted or moved", path.display());
+            FoundDamage::new(FileKind::Segment, &path, what)
         })
     }
 
@@ -76,9 +84,9 @@ impl NodeFiles {
             return None;
         };
         // Otherwise a newer snapshot has replaced it.
-        (self.reader.snapshot() == Some(id)).then(|| FoundDamage {
-            what: format!("{}: it was deleted or moved", file.display()),
-            snapshot: Some(convert::snapshot_file(id)),
+        (self.reader.snapshot() == Some(id)).then(|| {
+            let what = format!("{}: it was deleted or moved", file.display());
+            FoundDamage::in_snapshot(convert::snapshot_file(id), what)
         })
     }
 }

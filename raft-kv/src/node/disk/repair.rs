@@ -35,7 +35,7 @@ pub enum NoRepair {
     },
     /// The node cannot know in which terms it has voted.
     #[error(
-        "No file shows in which terms this node has voted. Nothing was changed; replace the node, using an empty directory"
+        "No file shows in which terms this node has voted. Nothing was changed; replace the node, using an empty directory. If no other node has the data, restore a backup"
     )]
     VotesLost,
     /// The disk is too full for a copy of the readable entries.
@@ -48,7 +48,9 @@ pub enum NoRepair {
         bytes: u64,
     },
     /// The files cannot be read or written, or do not belong together.
-    #[error("The repair has failed: {0}")]
+    #[error(
+        "The repair has failed: {0}. If a file comes from another directory, put this node's own file back. Otherwise replace the node, using an empty directory; if no other node has the data, restore a backup"
+    )]
     Failed(Box<dyn std::error::Error + Send + Sync>),
 }
 

@@ -10,6 +10,7 @@
 //! its tasks. Readers use the [`Archive`], the list of the files, for a `query` or a `watch`.
 
 mod archive;
+mod check;
 mod fetch;
 mod file;
 mod query;

@@ -54,6 +54,7 @@ impl NodeLoop {
                 }
             }
             Action::Members(members) => {
+                self.checks.note_members(self.parts.replica.ticks());
                 let addresses = members.addresses.clone();
                 self.parts.view.send_modify(|view| view.members = addresses);
                 // Clients need the members to find another node if theirs is removed.

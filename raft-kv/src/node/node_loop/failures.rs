@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 
 use raft_core::{Index, Raft};
 
+use super::damage::DamagedFiles;
 use crate::api::TASK_FAILED;
 use crate::node::history::HistoryResult;
 use crate::node::monitoring::TaskMetrics;
@@ -82,17 +83,9 @@ impl Failures {
 
     /// Records the failure or the success that an event reports.
     pub(super) fn observe<S>(&mut self, event: &DiskEvent<S>, now: u64) {
-        match event {
-            DiskEvent::Damage(found) => self.add_damage(&found.what, now),
-            DiskEvent::DamagedEntry { what, .. } => self.add_damage(what, now),
-            DiskEvent::Snapshot(result) => self.observe_result(result, now),
-            _ => {}
+        if let DiskEvent::Snapshot(result) = event {
+            self.observe_result(result, now);
         }
-    }
-
-    pub(super) fn add_damage(&mut self, what: &str, now: u64) {
-        let why = format!("a file is damaged, and is being replaced: {what}");
-        self.add(Task::Check, why, now);
     }
 
     fn observe_result<S>(&mut self, result: &WorkerResult<S>, now: u64) {
@@ -112,9 +105,6 @@ impl Failures {
                     self.add(Task::Send, why, now);
                 }
             },
-            WorkerResult::Verified {
-                sound: Err(what), ..
-            } => self.add_damage(what, now),
             WorkerResult::Written { file, written, .. } => {
                 self.observe_received(written, file.last.index);
             }
@@ -181,15 +171,19 @@ impl Failures {
         })
     }
 
-    pub(super) fn has_found_damage(&self) -> bool {
-        self.counts.contains_key(&Task::Check)
-    }
-
-    pub(super) fn metrics(&self) -> Vec<TaskMetrics> {
-        let of_task = |(task, name)| TaskMetrics {
-            name,
-            is_failing: self.present.contains_key(&task),
-            failures: self.counts.get(&task).copied().unwrap_or(0),
+    pub(super) fn metrics(&self, damage: &DamagedFiles) -> Vec<TaskMetrics> {
+        let of_task = |(task, name)| {
+            let mut is_failing = self.present.contains_key(&task);
+            let mut failures = self.counts.get(&task).copied().unwrap_or(0);
+            if task == Task::Check {
+                is_failing |= damage.unrepaired() > 0;
+                failures += damage.found();
+            }
+            TaskMetrics {
+                name,
+                is_failing,
+                failures,
+            }
         };
         TASKS.map(of_task).to_vec()
     }
@@ -217,7 +211,7 @@ mod tests {
 
         failures.expire(None, SHOWN_TICKS + 10);
         assert_eq!(status(&failures).error, "");
-        let files = failures.metrics().pop().unwrap();
+        let files = failures.metrics(&DamagedFiles::default()).pop().unwrap();
         assert_eq!((files.is_failing, files.failures), (false, 2));
     }
 

@@ -15,11 +15,6 @@ pub(super) fn notice(notice: &Notice) {
         Notice::Core(event) => core_event(event),
         Notice::Rejected { from, why } => debug!(%from, %why, "an envelope was not used"),
         Notice::Formed { cluster } => info!(%cluster, "cluster ready"),
-        Notice::Damage { what } => {
-            warn!(
-                "a file is damaged, so this node replaces it with a new snapshot. Check the disk. The damage: {what}"
-            );
-        }
         Notice::ValuesRepaired { count } => {
             info!(count, "received damaged values from other nodes");
         }

@@ -7,8 +7,10 @@
 //! The loop waits only for its inbox and its clock. Other threads write, read and send.
 
 mod actions;
+mod checks;
 mod close;
 mod counts;
+mod damage;
 mod failures;
 mod health;
 mod load;
@@ -34,14 +36,14 @@ use tokio::time::{Instant, sleep_until};
 
 use super::accept::Port;
 use super::config::tick_times;
+use super::disk::check::{CheckJob, ExpectedFiles};
 use super::handshake::HandshakePolicy;
-use super::history::Archive;
 use super::inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
 use super::marker_file::MarkerFile;
 use super::monitoring::Liveness;
 use super::peers::Peers;
 use super::processor_wait::ProcessorMonitor;
-use super::replica::events::{DiskEvent, PeerEvent};
+use super::replica::events::{DiskEvent, FoundDamage, PeerEvent};
 use super::replica::{Action, Replica};
 use super::server::requests::{ChangeOutcome, Context, LoopRequest};
 use super::server::{ClientRead, ClientWrite, LongWrites, Service, authorize_admin};
@@ -50,8 +52,10 @@ use super::watched_files::WatchedFiles;
 use super::workers::{Task, Workers};
 use super::{EntryReply, Exit, NodeMachine};
 use crate::api::Readability;
+use checks::Checks;
 use close::CLOSE_MAX;
 use counts::Counts;
+use damage::DamagedFiles;
 use failures::Failures;
 use health::Health;
 use load::Load;
@@ -81,9 +85,12 @@ pub(crate) struct Parts {
     /// when the cluster is formed.
     pub(crate) restored_state_in: Option<PathBuf>,
     /// The thread that checks the files ends when this is dropped.
-    pub(crate) _checks: std::sync::mpsc::Sender<()>,
-    /// Starts a check that the files are still there, with these history files.
-    pub(crate) name_checks: mpsc::SyncSender<Archive>,
+    pub(crate) checks: mpsc::Sender<CheckJob>,
+    pub(crate) check_interval: Duration,
+    /// Starts a check that the files are still there.
+    pub(crate) name_checks: mpsc::SyncSender<ExpectedFiles>,
+    /// The damaged files that this start has found.
+    pub(crate) damage_at_start: Vec<FoundDamage>,
     /// Whether this start has repaired the data directory.
     pub(crate) repaired: bool,
     /// Exists while this node knows that it was removed.
@@ -116,6 +123,8 @@ pub(crate) struct NodeLoop {
     long_writes: LongWrites,
     problems: Problems,
     failures: Failures,
+    checks: Checks,
+    damage: DamagedFiles,
     watchdog: Watchdog,
     health: Health,
     counts: Counts,
@@ -131,8 +140,10 @@ pub(crate) struct NodeLoop {
 }
 
 impl NodeLoop {
-    pub(crate) fn new(parts: Parts) -> Self {
+    pub(crate) fn new(mut parts: Parts) -> Self {
         Self {
+            checks: Checks::new(parts.check_interval),
+            damage: DamagedFiles::after_start(std::mem::take(&mut parts.damage_at_start)),
             parts,
             round: Round {
                 local: Vec::new(),
@@ -235,6 +246,7 @@ impl NodeLoop {
             match event {
                 LocalEvent::Disk(event) => self.on_disk_event(event)?,
                 LocalEvent::Monitor(ask) => self.on_ask(ask),
+                LocalEvent::Check(event) => self.on_check_event(&event),
                 LocalEvent::Stop => self.begin_shutdown(),
             }
         }
@@ -290,6 +302,14 @@ impl NodeLoop {
                 LoopRequest::Transfer { to, answer } => {
                     let _ = answer.send(self.parts.replica.transfer_leadership(to));
                 }
+                LoopRequest::CheckFiles {
+                    caller,
+                    start,
+                    answer,
+                } => {
+                    let allowed = authorize_admin(self.parts.replica.machine(), &caller);
+                    let _ = answer.send(allowed.map(|()| self.check_for_operator(start)));
+                }
                 // It has begun a round, which is all that it is for.
                 LoopRequest::Wake => {}
             }
@@ -320,6 +340,9 @@ impl NodeLoop {
     fn on_disk_event(&mut self, event: DiskEvent<NodeMachine>) -> Result<(), Exit> {
         if let DiskEvent::Full(full) = event {
             self.problems.full(full);
+        }
+        if !self.observe_damage(&event) {
+            return Ok(());
         }
         self.failures.observe(&event, self.parts.replica.ticks());
         if let Some(replaced) = event.pass_to(&mut self.parts.replica)? {

@@ -5,7 +5,7 @@ use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use super::NodeLoop;
 use super::failures::Task;
 use super::problems::slow_member;
-use crate::api::{DATA_FILE_DAMAGED, LeaderHint, NodeStatus, Readability, days_until};
+use crate::api::{FileKind, LeaderHint, NodeStatus, Readability, days_until};
 use crate::convert;
 use crate::node::config::tick_times;
 use crate::node::monitoring::{
@@ -49,6 +49,8 @@ impl NodeLoop {
         let lost_value = self.parts.replica.lost_value_problem();
         self.problems.lost_value(lost_value);
         self.watch_disk(elapsed);
+        self.poll_damage();
+        self.poll_checks();
         self.note_failures();
         self.sample();
         let wait = self.parts.processor.wait();
@@ -66,8 +68,12 @@ impl NodeLoop {
         if let Some(why) = self.parts.files.take_failure() {
             self.failures.add(Task::Files, why, now);
         }
-        if let Some(what) = self.parts.replica.take_history_damage() {
-            self.failures.add_damage(&what, now);
+        // The list of damaged files has only those that are still in use.
+        if let Some(what) = self.parts.replica.take_history_damage()
+            && !self.damage.has_unrepaired(FileKind::History)
+        {
+            let why = format!("a history file was damaged: {what}");
+            self.failures.add(Task::Check, why, now);
         }
         self.failures.expire(self.parts.replica.raft(), now);
     }
@@ -118,8 +124,7 @@ impl NodeLoop {
     /// Clients may ask for this without a pause, so it must take only microseconds.
     pub(super) fn inspection(&self) -> Inspection<'_, NodeMachine, ClientWrite, ClientRead> {
         let problems = self.problems.problems().chain(self.peer_problems());
-        let damage = self.parts.replica.catalog().damage();
-        let damage = damage.map(|what| format!("{DATA_FILE_DAMAGED}; check the disk: {what}"));
+        let damage = self.damage.problems();
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         let problems = problems
             .chain(self.watchdog.problem())
@@ -241,11 +246,11 @@ impl NodeLoop {
             certificate_ends: self.parts.port.security.certificate_ends(),
             certificates_failed: self.parts.port.security.has_failed(),
             unusable: self.parts.port.security.unusable().is_some(),
-            repaired: self.parts.repaired
-                || replica.has_found_damage()
-                || self.failures.has_found_damage(),
+            repaired: self.parts.repaired || self.damage.found() > 0,
+            repairs: self.damage.repairs(),
+            damaged_files: self.damage.unrepaired(),
             hanging_seconds: self.watchdog.hanging_seconds(),
-            tasks: self.failures.metrics(),
+            tasks: self.failures.metrics(&self.damage),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
             history: self.history_metrics(),
             data_files: replica.catalog().size(),

@@ -88,8 +88,7 @@ impl NodeLoop {
         if replica.ticks() >= self.watchdog.check_names_at {
             self.watchdog.check_names_at = replica.ticks() + NAME_CHECK_TICKS;
             // This fails while an earlier check still waits.
-            let archive = replica.history().archive().clone();
-            let _ = self.parts.name_checks.try_send(archive);
+            let _ = self.parts.name_checks.try_send(self.expected_files());
         }
     }
 }

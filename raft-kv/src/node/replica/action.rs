@@ -335,11 +335,6 @@ pub enum Notice {
         /// The reason.
         why: &'static str,
     },
-    /// A file is damaged, and is being replaced.
-    Damage {
-        /// The place and the kind.
-        what: String,
-    },
     /// Another node has supplied values that are damaged here.
     ValuesRepaired {
         /// Their number.

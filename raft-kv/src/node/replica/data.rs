@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_core::{Entry, Index, Payload, Raft};
 
-use super::events::FoundDamage;
 use super::{Replica, WorkerJob};
 use crate::node::ReplicaState;
 use crate::node::data::{Catalog, LostValues, take};
@@ -59,6 +58,12 @@ struct Blocked {
 }
 
 impl Data {
+    pub(super) fn on_snapshot_ended(&mut self) {
+        self.unsaved_bytes = None;
+        // A checkpoint that replaces a damaged file may end at the same entry as the last one.
+        self.removed_for = Index::ZERO;
+    }
+
     /// Forgets the values of a state that a snapshot has replaced.
     pub(super) fn forget_values(&mut self) {
         self.blocked = None;
@@ -160,6 +165,15 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// nodes that had no copy of those that were `not_found`.
     pub(super) fn on_values_fetched(&mut self, not_found: Vec<Item>, applied_max: Index) {
         let has_all = not_found.is_empty();
+
+        // A checkpoint that has failed because of these values gets further now.
+        let is_news = |item: &Item| !self.data.lost.contains_key(&item.id());
+        if (has_all || not_found.iter().any(is_news))
+            && let Some(core) = self.raft_mut()
+        {
+            core.retry_snapshot();
+        }
+
         self.data.lost.retain(|_, item| item.lost_value().is_some());
         for item in not_found {
             item.set_value_lost(true);
@@ -214,10 +228,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let mut keys = self.data.lost_keys.iter();
         Some(match keys.find_map(|key| store.lost_value(key)) {
             Some(lost) => format!(
-                "{lost}. Then run `raft-cli status` again: backups fail and the log grows as long as it shows a damaged value"
+                "{lost}. Then run `raft-cli status` again: as long as it shows a damaged value, backups fail, the log grows, and a node that is new or far behind cannot catch up"
             ),
             None => format!(
-                "the history has a damaged value of \"{}\", {NO_COPY}; run `raft-cli compact` with the current revision, which `raft-cli --json get KEY` shows. The damage is gone a minute later",
+                "the history has a damaged value of \"{}\", {NO_COPY}; run `raft-cli compact` with the current revision, which `raft-cli --json get KEY` shows. The damage is gone a minute later. Until then, a node that is new or far behind may not catch up",
                 old.key.escape_ascii()
             ),
         })
@@ -255,16 +269,13 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.data.poll_at = self.ticks + POLL_TICKS;
         self.collect_garbage();
         self.poll_defragmentation();
+        self.poll_retirement();
         let catalog = &self.data.catalog;
         let (retired_at, damage) = (catalog.oldest_retirement(), catalog.damage());
         // A checkpoint has replaced the file, so the value is no longer needed.
         if damage.is_none() {
             self.data.lost.clear();
             self.data.lost_keys.clear();
-        }
-        // The next checkpoint may end at the same entry, if it replaces a damaged file.
-        if retired_at.is_none() {
-            self.data.removed_for = Index::ZERO;
         }
         if retired_at.is_none() && damage.is_none() {
             return;
@@ -280,8 +291,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             self.data.removed_for = recorded;
             self.start_job(WorkerJob::RemoveRetired { recorded });
         }
-        if let (Some(what), snapshot @ Some(_)) = (damage, self.snapshots.file(recorded)) {
-            self.on_damage(FoundDamage { what, snapshot });
-        }
+        self.replace_data_files(recorded);
     }
 }

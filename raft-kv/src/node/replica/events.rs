@@ -1,6 +1,6 @@
 //! How events from the node's threads and from other nodes reach the replica.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use raft_core::{
@@ -11,6 +11,7 @@ use raft_log::writer::SnapshotMark;
 
 use super::action::Exit;
 use super::{Action, Notice, Replica};
+use crate::api::FileKind;
 use crate::convert;
 use crate::node::ReplicaState;
 use crate::node::bootstrap::BootstrapMessage;
@@ -77,7 +78,7 @@ pub enum DiskEvent<S> {
     DamagedEntry {
         id: FetchId,
         index: Index,
-        what: String,
+        found: FoundDamage,
     },
     /// The answer to [`Action::RetireSegments`]: the last entry in the old segments.
     SegmentsRetired(Index),
@@ -92,11 +93,37 @@ pub enum DiskEvent<S> {
 }
 
 /// Damage in the files of a running node.
+#[derive(Clone, Debug)]
 pub struct FoundDamage {
-    /// The place and the kind, in words.
+    /// The kind of the file.
+    pub kind: FileKind,
+    /// The name of the file in the data directory.
+    pub name: String,
+    /// The path and the damage, in words.
     pub what: String,
-    /// The snapshot that is damaged. None if it is the log.
+    /// The snapshot, if the file is one.
     pub snapshot: Option<SnapshotFile>,
+}
+
+impl FoundDamage {
+    pub(crate) fn new(kind: FileKind, file: &Path, what: String) -> Self {
+        let name = file.file_name().unwrap_or_default();
+        Self {
+            kind,
+            name: name.to_string_lossy().into_owned(),
+            what,
+            snapshot: None,
+        }
+    }
+
+    pub(crate) fn in_snapshot(file: SnapshotFile, what: String) -> Self {
+        Self {
+            kind: FileKind::Snapshot,
+            name: convert::snapshot_id(file).file_name(),
+            what,
+            snapshot: Some(file),
+        }
+    }
 }
 
 /// The result of a task for snapshots.
@@ -190,7 +217,9 @@ impl<S: ReplicaState> DiskEvent<S> {
             Self::Failed(why) => return Err(Exit::Log(why)),
             Self::Panicked(why) => return Err(Exit::Panicked(why)),
             Self::Damage(found) => replica.on_damage(found),
-            Self::DamagedEntry { id, index, what } => replica.on_damaged_entry(id, index, what)?,
+            Self::DamagedEntry { id, index, found } => {
+                replica.on_damaged_entry(id, index, found)?
+            }
             Self::SegmentsRetired(last) => replica.on_segments_retired(last),
             Self::DirectoryLost(dir) => return Err(Exit::DirectoryLost(dir)),
             Self::Fetched { id, entries } => replica.fetched(id, entries),

@@ -158,8 +158,7 @@ where
     machine_ticks: u32,
     /// Whether any round took requests since time was last passed to the state machine.
     took_requests: bool,
-    /// When the node last acted on damage in its files, in ticks since the start.
-    damage_found_at: Option<u64>,
+    damage: damage::Damage,
     /// Set once the node was told to stop.
     shutdown: Option<Shutdown>,
     /// Whether the node has stopped, or failed. Then all events are ignored.

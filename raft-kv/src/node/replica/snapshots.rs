@@ -124,6 +124,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             garbage: self.defragmentation.on_snapshot_begun(self.applied),
         };
         self.data.unsaved_bytes = Some(0);
+        self.note_tried_data_files();
         // The snapshot lacks the older changes, and the log that has them is compacted after it.
         let ready = match self.machine.store_mut() {
             Some(store) => {
@@ -140,7 +141,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     /// The snapshot at `last` is durable in this file, or could not be written.
     pub fn snapshot_taken(&mut self, last: LogId, file: Option<SnapshotFile>) {
-        self.data.unsaved_bytes = None;
+        self.data.on_snapshot_ended();
         if let Some(file) = file {
             self.set_snapshot_interval_factor(file);
             if self.snapshots.has(file) {

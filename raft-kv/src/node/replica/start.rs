@@ -7,6 +7,7 @@ use raft_core::{
     Raft, RecoverError, Recovered, Snapshot, StateMachineKind, Term,
 };
 
+use super::damage::Damage;
 use super::{
     Action, Backlog, Data, Defragmentation, LearnedAddresses, Member, Observations, Phase, Pings,
     Progress, Reads, RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade, Writes,
@@ -131,6 +132,13 @@ pub struct FormedDisk {
 }
 
 impl FormedDisk {
+    /// Whether the newest membership has only one voter.
+    #[must_use]
+    pub fn has_one_voter(&self) -> bool {
+        let newest = self.newest_membership();
+        newest.is_some_and(|(_, membership)| membership.voters().len() == 1)
+    }
+
     /// The membership in force, with its entry: the newest one, committed or not.
     pub(crate) fn newest_membership(&self) -> Option<(LogId, Membership)> {
         let snapshot = self.snapshot.as_ref().map(|(_, snapshot)| snapshot);
@@ -282,7 +290,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             ticks: 0,
             machine_ticks: 0,
             took_requests: false,
-            damage_found_at: None,
+            damage: Damage::default(),
             shutdown: None,
             stopped: false,
         }

@@ -1,4 +1,4 @@
-//! Commands of operators: membership changes and leadership transfers.
+//! Commands of operators: membership changes, leadership transfers, and checks of files.
 //!
 //! A node is added with the incarnation that it reports itself, over a connection made for this
 //! purpose, so an operator cannot enter a wrong one. If no node answers, the member is unstarted
@@ -48,6 +48,11 @@ pub(super) async fn run(
     caller: &Caller,
     admin: Admin,
 ) -> Result<AdminReply, RequestError> {
+    // Each node checks its own files, so this one need not lead.
+    if matches!(admin, Admin::CheckFiles { .. }) {
+        return carry_out(service, inbox, caller, admin).await;
+    }
+
     // The command has waited for its turn, and a new leader may know old rights.
     let user = caller.clone();
     read(inbox, Freshness::Linearizable, move |machine| {
@@ -131,6 +136,7 @@ async fn carry_out(
         Admin::PauseReplacements { pause_ms } => MemberCommand::Pause { pause_ms },
         Admin::TransferLeadership { to } => return transfer_leadership(inbox, to).await,
         Admin::HashState => return hash_state(inbox, caller).await,
+        Admin::CheckFiles { start } => return check_files(service, inbox, caller, start).await,
     };
     change_members(inbox, change).await
 }
@@ -312,6 +318,29 @@ async fn hash_state(inbox: &RequestQueue, caller: &Caller) -> Result<AdminReply,
         Err(WriteFailure::Unknown) => Err(RequestError::Unknown),
         Err(WriteFailure::NotApplied(why)) => Err(not_done(why)),
     }
+}
+
+/// Reports on the check of this node's files, and starts one first if `start` is set.
+async fn check_files(
+    service: &Service,
+    inbox: &RequestQueue,
+    caller: &Caller,
+    start: bool,
+) -> Result<AdminReply, RequestError> {
+    let (answer, report) = oneshot::channel();
+    let request = LoopRequest::CheckFiles {
+        caller: caller.clone(),
+        start,
+        answer,
+    };
+    let check = ask(inbox, request, report).await??;
+
+    if start {
+        let user = String::from_utf8_lossy(&caller.user);
+        let node = service.observed().header.node;
+        info!(target: AUDIT, %user, action = "check files", node);
+    }
+    Ok(AdminReply::FileCheck(check))
 }
 
 /// Sends a request to the node loop and waits for the answer.

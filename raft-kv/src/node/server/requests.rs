@@ -11,7 +11,7 @@ use super::reads::{self, StoreRead};
 use super::response;
 use super::watch_streams::WatchRequest;
 use crate::access::Caller;
-use crate::api::{Reply, RequestError};
+use crate::api::{FileCheck, Reply, RequestError};
 use crate::node::ReplicaState;
 use crate::node::history::Archive;
 use crate::node::replica::{NotDone, ReadRequest, Replica, View, WriteFailure};
@@ -68,6 +68,13 @@ pub(crate) enum LoopRequest {
     Transfer {
         to: Option<NodeId>,
         answer: oneshot::Sender<Result<NodeId, NotDone>>,
+    },
+    /// Report on the check of the files, if the rights allow that to the caller.
+    CheckFiles {
+        caller: Caller,
+        /// Whether to start one first.
+        start: bool,
+        answer: oneshot::Sender<Result<Option<FileCheck>, RequestError>>,
     },
     /// Begin a round, because there is work that had to wait.
     Wake,

@@ -15,7 +15,7 @@ use raft_log::{Files, FinishedSnapshot, SnapshotReader, SnapshotReceiver, Snapsh
 
 use crate::convert::snapshot_id;
 use crate::node::blocks::is_full;
-use crate::node::data::{Catalog, DataFiles, Garbage, ItemReceiver, ItemSender};
+use crate::node::data::{Catalog, DataFiles, Garbage, ItemReceiver, ItemSender, SnapshotForm};
 use crate::node::replica::events::Written;
 use crate::node::replica::{Chunk, panic_message};
 use crate::node::{ReplicaState, StateSnapshot};
@@ -32,9 +32,14 @@ pub(crate) fn take<F: Files>(
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<FinishedSnapshot> {
     let last = head.snapshot.last;
+    let required = data.catalog.required_form(last.index);
     let plan = image
         .store()
-        .map_or(Ok(None), |store| data.plan(store, garbage))?;
+        .map_or(Ok(None), |store| data.plan(store, garbage, required))?;
+    let form = required.unwrap_or(match plan {
+        Some(_) => SnapshotForm::Checkpoint,
+        None => SnapshotForm::Whole,
+    });
     let mut draft = snapshots.create(last.index.0, last.term.0)?;
     let out = Cancellable {
         inner: &mut draft,
@@ -43,7 +48,7 @@ pub(crate) fn take<F: Files>(
     // The state machine may write in small chunks.
     let mut out = io::BufWriter::with_capacity(64 << 10, out);
     // This drops the image. The store must copy what it changes as long as that exists.
-    if let Some(plan) = &plan {
+    if let (Some(plan), SnapshotForm::Checkpoint) = (&plan, form) {
         out.write_all(&wire::encode_checkpoint_head(head, &plan.ids).concat())?;
         image.write_checkpoint_to(&mut out)?;
     } else {
@@ -52,7 +57,11 @@ pub(crate) fn take<F: Files>(
         catch_panic(|| image.write_to(&mut out))?;
     }
     out.into_inner().map_err(io::IntoInnerError::into_error)?;
-    let finish = || Ok(draft.finish()?);
+    let finish = || {
+        let finished = draft.finish()?;
+        data.catalog.note_snapshot(last.index, form);
+        Ok(finished)
+    };
     match plan {
         Some(plan) => data.carry_out(plan, last.index, finish, is_cancelled),
         None => finish(),
@@ -333,6 +342,11 @@ pub fn restore<F: Files, S: ReplicaState>(
         .map_err(io::Error::other)?;
     let (head, ids) = wire::read_head_and_ids(&mut reader)?;
     check_head(head, file)?;
+    let form = match ids {
+        Some(_) => SnapshotForm::Checkpoint,
+        None => SnapshotForm::Whole,
+    };
+    data.catalog.note_snapshot(file.last.index, form);
     // Another state machine refuses the snapshot below.
     if let (Some(ids), Some(store)) = (ids, machine.store_mut()) {
         store.supply_items(data.load(&ids, is_cancelled)?);

@@ -5,6 +5,7 @@
 
 pub mod base64;
 mod coordination;
+mod file_check;
 mod reply;
 mod status;
 mod text;
@@ -33,9 +34,10 @@ pub use crate::range_set::RangeSet;
 pub use coordination::{
     Change, Event, LeaseInfo, LeaseReply, LeaseRequest, RevisionError, Token, Watch, WatchReply,
 };
+pub use file_check::{DamagedFile, FileCheck, FileKind};
 pub use reply::{AccessReply, BackupChunk, Header, LeaderHint, Reply, RequestError, Response};
 pub use status::{
-    Activity, CERTIFICATES_UNUSED, DATA_FILE_DAMAGED, DISK_HANGS, DISK_IS_FULL, MemberAddresses,
+    Activity, CERTIFICATES_UNUSED, DISK_HANGS, DISK_IS_FULL, FILE_DAMAGED, MemberAddresses,
     MemberStatus, NodeStatus, QuotaUse, Readability, TASK_FAILED, days_until, ends_in,
     state_percent,
 };
@@ -405,6 +407,12 @@ pub enum Admin {
         /// The time from now on, at most [`PAUSE_MS_MAX`]; 0 to end a pause.
         pause_ms: u64,
     },
+    /// Report on the last check of the node's files that an operator has started. Unlike the other
+    /// requests, this one is for the node that receives it, which need not lead.
+    CheckFiles {
+        /// Whether to start a check first, unless one is in progress.
+        start: bool,
+    },
 }
 
 /// The result of an operator's request.
@@ -430,6 +438,8 @@ pub enum AdminReply {
         /// The log index.
         at: u64,
     },
+    /// The last check of the files. None if no operator has started one since the node's start.
+    FileCheck(Option<FileCheck>),
 }
 
 /// Formats only the length of a value. Values do not belong in logs.

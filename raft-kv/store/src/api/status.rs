@@ -22,8 +22,8 @@ pub enum Readability {
 /// The line in [`NodeStatus::error`] about a full disk.
 pub const DISK_IS_FULL: &str = "the disk is full";
 
-/// The start of the line in [`NodeStatus::error`] about a data file that is not replaced yet.
-pub const DATA_FILE_DAMAGED: &str = "a data file is damaged";
+/// The start of a line in [`NodeStatus::error`] about a file that is not repaired yet.
+pub const FILE_DAMAGED: &str = "a file is damaged";
 
 /// The start of the line in [`NodeStatus::error`] about a disk operation that does not return.
 pub const DISK_HANGS: &str = "the disk hangs";
@@ -230,7 +230,7 @@ impl NodeStatus {
     /// if it still serves requests. Each comes after its kind, which names no file and no key.
     pub fn disk_faults(&self) -> impl Iterator<Item = (&'static str, &str)> {
         self.error.lines().filter_map(|line| {
-            let mut kinds = [DISK_HANGS, TASK_FAILED, DATA_FILE_DAMAGED].into_iter();
+            let mut kinds = [DISK_HANGS, TASK_FAILED, FILE_DAMAGED].into_iter();
             Some((kinds.find(|kind| line.starts_with(kind))?, line))
         })
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use raft_core::Slowness;
 
 use super::{All, Sample, Value};
+use crate::api::FileKind;
 use crate::node::histogram::Histogram;
 use crate::node::monitoring::{NodeMetrics, PeerMetrics, TaskMetrics};
 use crate::node::server::metrics::StoreMetrics;
@@ -374,6 +375,22 @@ pub(super) const METRICS: &[Metric] = &[
         &["raft_kv_repaired"],
         "1 if this process has found damage in its data directory; check the disk",
         |all| one(u64::from(all.node.repaired)),
+    ),
+    gauge(
+        &["raft_kv_damaged_files"],
+        "Damaged files that are not repaired yet; `status` names them",
+        |all| one(all.node.damaged_files as u64),
+    ),
+    counter(
+        &["raft_kv_repairs_total"],
+        "Damaged files that were repaired (segment, superblock, snapshot, data, history, members)",
+        |all| {
+            let repairs = all.node.repairs.iter();
+            let label = |kind: &FileKind| format!("kind=\"{}\"", kind.name());
+            repairs
+                .map(|(kind, count)| Sample::number(label(kind), *count))
+                .collect()
+        },
     ),
     gauge(
         &["raft_kv_disk_hanging_seconds"],

@@ -158,6 +158,8 @@ mod tests {
                 certificates_failed: false,
                 unusable: false,
                 repaired: false,
+                repairs: vec![(crate::api::FileKind::Data, 1 << 50)],
+                damaged_files: 0,
                 hanging_seconds: 0,
                 tasks: vec![crate::node::monitoring::TaskMetrics {
                     name: "snapshot",

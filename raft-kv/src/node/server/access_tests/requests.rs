@@ -107,6 +107,8 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
         admin("member pause", Admin::PauseReplacements { pause_ms: 1 }),
         admin("leader move", Admin::TransferLeadership { to: 0 }),
         admin("check", Admin::HashState),
+        admin("check files", Admin::CheckFiles { start: true }),
+        admin("last check", Admin::CheckFiles { start: false }),
     ]
 }
 

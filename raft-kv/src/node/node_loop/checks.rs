@@ -1,0 +1,212 @@
+//! Decides when the node reads all its files: regularly, after damage, and for an operator.
+//!
+//! Only one check runs at a time, at a limited speed. So no number of requests can overload a node.
+
+use std::time::Duration;
+
+use super::NodeLoop;
+use crate::api::FileCheck;
+use crate::node::config::ticks_in;
+use crate::node::disk::check::{CheckJob, ExpectedFiles};
+use crate::node::inbox::CheckEvent;
+
+const REGULAR_MIB_PER_SECOND: u32 = 8;
+const OPERATOR_MIB_PER_SECOND: u32 = 64;
+/// The time from the start to the first check, in ticks. A start skips the history and most large
+/// values, and a node may never run for a whole interval.
+const FIRST_CHECK_TICKS: u64 = 60_000;
+/// The shortest pause before a check that only damage has caused, in ticks.
+const DAMAGE_PAUSE_TICKS: u64 = 30_000;
+/// The shortest pause between two checks of operators, in ticks.
+const OPERATOR_PAUSE_TICKS: u64 = 100;
+/// How long the node may take to write the file `members` for the first time, in ticks.
+const MEMBERS_TICKS: u64 = 500;
+
+/// All times are in ticks since the start.
+#[derive(Debug)]
+pub(super) struct Checks {
+    interval_ticks: u64,
+    /// The number of the last check that has begun.
+    number: u64,
+    running: Option<Cause>,
+    regular_at: u64,
+    /// When the last check ended.
+    ended_at: Option<u64>,
+    /// The number of damaged files that the node had found by then.
+    found_before: u64,
+    /// What the last check of an operator has read.
+    for_operator: Option<FileCheck>,
+    /// When the node first ordered the file `members`.
+    members_at: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Regular,
+    Operator,
+}
+
+impl Checks {
+    pub(super) fn new(interval: Duration) -> Self {
+        let interval_ticks = ticks_in(interval);
+        Self {
+            interval_ticks,
+            number: 0,
+            running: None,
+            regular_at: interval_ticks.min(FIRST_CHECK_TICKS),
+            ended_at: None,
+            found_before: 0,
+            for_operator: None,
+            members_at: None,
+        }
+    }
+
+    pub(super) fn note_members(&mut self, now: u64) {
+        self.members_at.get_or_insert(now);
+    }
+
+    fn is_operator_waiting(&self) -> bool {
+        (self.for_operator.as_ref()).is_some_and(|check| !check.has_read_all)
+    }
+
+    /// Begins the check that is due. `found` counts the damaged files since the start.
+    fn begin(&mut self, found: u64, now: u64) -> Option<Cause> {
+        let has_paused = |ticks| self.ended_at.is_none_or(|at| now >= at + ticks);
+        // A disk that has damaged one file has often damaged more.
+        let is_suspect = found > self.found_before && has_paused(DAMAGE_PAUSE_TICKS);
+
+        let cause = match self.running {
+            Some(Cause::Operator) => return None,
+            // It takes the place of a regular check, which is slow and may be far advanced.
+            _ if self.is_operator_waiting() && has_paused(OPERATOR_PAUSE_TICKS) => Cause::Operator,
+            None if now >= self.regular_at || is_suspect => Cause::Regular,
+            _ => return None,
+        };
+        self.number += 1;
+        self.running = Some(cause);
+        Some(cause)
+    }
+
+    fn end(&mut self, found: u64, now: u64) {
+        // The next check shows whether the new files are intact.
+        let pause = if found > self.found_before {
+            self.interval_ticks.min(DAMAGE_PAUSE_TICKS)
+        } else {
+            self.interval_ticks
+        };
+        self.regular_at = now.saturating_add(pause);
+        self.running = None;
+        self.ended_at = Some(now);
+        self.found_before = found;
+    }
+}
+
+impl NodeLoop {
+    pub(super) fn expected_files(&self) -> ExpectedFiles {
+        let replica = &self.parts.replica;
+        let members_at = self.checks.members_at;
+        ExpectedFiles {
+            archive: replica.history().archive().clone(),
+            has_members: members_at.is_some_and(|at| replica.ticks() >= at + MEMBERS_TICKS),
+        }
+    }
+
+    pub(super) fn poll_checks(&mut self) {
+        // The check would miss the history files until the node has listed them.
+        let replica = &self.parts.replica;
+        let has_history = replica.raft().is_some() && replica.machine().store().is_some();
+        if has_history && !replica.history().has_listed_files() {
+            return;
+        }
+
+        let mib_per_second = match self.checks.begin(self.damage.found(), replica.ticks()) {
+            Some(Cause::Regular) => REGULAR_MIB_PER_SECOND,
+            Some(Cause::Operator) => OPERATOR_MIB_PER_SECOND,
+            None => return,
+        };
+        // If the thread has ended, the node stops.
+        let _ = self.parts.checks.send(CheckJob {
+            number: self.checks.number,
+            mib_per_second,
+            expected: self.expected_files(),
+        });
+    }
+
+    pub(super) fn on_check_event(&mut self, event: &CheckEvent) {
+        let &CheckEvent::Progress {
+            number,
+            files,
+            bytes,
+            has_read_all,
+        } = event
+        else {
+            return self.damage.on_members_intact();
+        };
+        if number != self.checks.number {
+            return;
+        }
+
+        self.poll_damage();
+        if let (Some(Cause::Operator), Some(check)) =
+            (self.checks.running, &mut self.checks.for_operator)
+        {
+            check.files = files;
+            check.bytes = bytes;
+            check.has_read_all = has_read_all;
+            self.damage.is_listing = !has_read_all;
+        }
+
+        if has_read_all {
+            tracing::info!(files, bytes, "checked all files");
+            let now = self.parts.replica.ticks();
+            self.checks.end(self.damage.found(), now);
+        }
+    }
+
+    /// Reports on the last check of an operator. With `start`, orders one unless one is in
+    /// progress.
+    pub(super) fn check_for_operator(&mut self, start: bool) -> Option<FileCheck> {
+        if start && !self.checks.is_operator_waiting() {
+            self.checks.for_operator = Some(FileCheck::default());
+            self.damage.begin_list();
+        }
+
+        let read = self.checks.for_operator.clone()?;
+        Some(self.damage.add_list_to(read))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    #[test]
+    fn damage_causes_a_check_at_once_but_not_one_after_another() {
+        let mut checks = Checks::new(DAY);
+        assert_eq!(checks.begin(0, 500), None);
+        assert_eq!(checks.begin(1, 500), Some(Cause::Regular));
+        assert_eq!(checks.begin(2, 600), None);
+
+        checks.end(2, 700);
+        assert_eq!(checks.begin(3, 800), None);
+        assert!(checks.begin(3, 700 + DAMAGE_PAUSE_TICKS).is_some());
+    }
+
+    #[test]
+    fn a_check_of_an_operator_ends_a_regular_one_and_runs_alone() {
+        let mut checks = Checks::new(DAY);
+        let now = FIRST_CHECK_TICKS;
+        assert_eq!(checks.begin(0, now), Some(Cause::Regular));
+
+        checks.for_operator = Some(FileCheck::default());
+        assert_eq!(checks.begin(0, now), Some(Cause::Operator));
+        assert_eq!(checks.begin(1, now + 500), None);
+
+        checks.end(0, now + 500);
+        assert_eq!(checks.begin(0, now + 501), None);
+        let later = now + 500 + OPERATOR_PAUSE_TICKS;
+        assert_eq!(checks.begin(0, later), Some(Cause::Operator));
+    }
+}

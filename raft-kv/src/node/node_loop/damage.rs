@@ -1,0 +1,242 @@
+//! The list of the damaged files that are not repaired yet, and the count of repairs.
+//!
+//! The replica does the repairs. This list only observes them, for the status, the metrics and
+//! operators. A file counts as repaired when the next start would no longer need the damaged one.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use raft_core::Raft;
+use tracing::{info, warn};
+
+use super::{NodeLoop, Parts};
+use crate::api::{DamagedFile, FILE_DAMAGED, FileCheck, FileKind, counted};
+use crate::convert;
+use crate::node::NodeMachine;
+use crate::node::replica::events::{DiskEvent, FoundDamage, WorkerResult};
+
+/// The status names at most this number of files.
+const SHOWN_MAX: usize = 3;
+/// The report for an operator names at most this number of files.
+const REPORTED_MAX: usize = 100;
+
+#[derive(Debug, Default)]
+pub(super) struct DamagedFiles {
+    /// By name.
+    unrepaired: BTreeMap<String, Unrepaired>,
+    /// The number of damaged files since the start.
+    found: u64,
+    repairs: BTreeMap<FileKind, u64>,
+    /// The files that were damaged during the last check of an operator, by name.
+    listed: BTreeMap<String, DamagedFile>,
+    /// Whether that check is still reading.
+    pub(super) is_listing: bool,
+}
+
+#[derive(Debug)]
+struct Unrepaired {
+    found: FoundDamage,
+    /// Whether the start has replaced the file, and only its entries may still be missing.
+    is_set_aside: bool,
+}
+
+impl DamagedFiles {
+    pub(super) fn after_start(damage: Vec<FoundDamage>) -> Self {
+        let mut files = Self::default();
+        for found in damage {
+            files.add(found);
+        }
+        for file in files.unrepaired.values_mut() {
+            file.is_set_aside = file.found.kind != FileKind::Members;
+        }
+        files
+    }
+
+    /// Returns whether the damage is new.
+    fn add(&mut self, found: FoundDamage) -> bool {
+        if self.unrepaired.contains_key(&found.name) {
+            return false;
+        }
+
+        let what = &found.what;
+        warn!("a file is damaged, so this node replaces it. Check the disk. The damage: {what}");
+        self.found += 1;
+        if self.is_listing {
+            self.listed.insert(found.name.clone(), listed(&found));
+        }
+
+        let is_set_aside = false;
+        let name = found.name.clone();
+        self.unrepaired.insert(
+            name,
+            Unrepaired {
+                found,
+                is_set_aside,
+            },
+        );
+        true
+    }
+
+    fn add_all(&mut self, kind: FileKind, files: &[(PathBuf, String)]) {
+        for (path, what) in files {
+            self.add(FoundDamage::new(kind, path, what.clone()));
+        }
+    }
+
+    fn remove_repaired(&mut self, is_repaired: impl Fn(&Unrepaired) -> bool) {
+        for (name, file) in self.unrepaired.extract_if(.., |_, file| is_repaired(file)) {
+            info!(file = name, "repaired a damaged file");
+            *self.repairs.entry(file.found.kind).or_default() += 1;
+            if let Some(listed) = self.listed.get_mut(&name) {
+                listed.is_repaired = true;
+            }
+        }
+    }
+
+    pub(super) fn on_members_intact(&mut self) {
+        self.remove_repaired(|file| file.found.kind == FileKind::Members);
+    }
+
+    pub(super) fn found(&self) -> u64 {
+        self.found
+    }
+
+    pub(super) fn unrepaired(&self) -> usize {
+        self.unrepaired.len()
+    }
+
+    pub(super) fn has_unrepaired(&self, kind: FileKind) -> bool {
+        self.unrepaired.values().any(|file| file.found.kind == kind)
+    }
+
+    /// The number of repairs of each kind of file.
+    pub(super) fn repairs(&self) -> Vec<(FileKind, u64)> {
+        let count = |kind| (kind, self.repairs.get(&kind).copied().unwrap_or(0));
+        FileKind::ALL.map(count).to_vec()
+    }
+
+    /// The lines for the status.
+    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+        let line = |file: &Unrepaired| {
+            let advice = match file.found.kind {
+                FileKind::History => {
+                    "check the disk. If this lasts while all nodes run, no copy is left, and `raft-cli compact` with the current revision discards the file"
+                }
+                _ => "check the disk",
+            };
+            let what = &file.found.what;
+            format!("{FILE_DAMAGED}, and is not repaired yet: {what}; {advice}")
+        };
+
+        let more = self.unrepaired.len().saturating_sub(SHOWN_MAX);
+        let more = (more > 0).then(|| format!("also damaged: {}", counted(more, "more file")));
+        let shown = self.unrepaired.values().take(SHOWN_MAX);
+        shown.map(line).chain(more)
+    }
+
+    /// Begins the list for a check of an operator.
+    pub(super) fn begin_list(&mut self) {
+        let known = self.unrepaired.iter();
+        let known = known.map(|(name, file)| (name.clone(), listed(&file.found)));
+        self.listed = known.collect();
+        self.is_listing = true;
+    }
+
+    /// Completes the report of that check.
+    pub(super) fn add_list_to(&self, check: FileCheck) -> FileCheck {
+        let (repaired, unrepaired): (Vec<_>, Vec<_>) =
+            self.listed.values().partition(|file| file.is_repaired);
+        let all = unrepaired.iter().chain(&repaired);
+        FileCheck {
+            damaged: self.listed.len() as u64,
+            repaired: repaired.len() as u64,
+            damaged_files: all.take(REPORTED_MAX).map(|&file| file.clone()).collect(),
+            ..check
+        }
+    }
+}
+
+fn listed(found: &FoundDamage) -> DamagedFile {
+    DamagedFile {
+        kind: found.kind,
+        name: found.name.clone(),
+        what: found.what.clone(),
+        is_repaired: false,
+    }
+}
+
+impl NodeLoop {
+    /// Records the damage or the repair that an event reports. Returns whether the replica needs
+    /// the event.
+    pub(super) fn observe_damage(&mut self, event: &DiskEvent<NodeMachine>) -> bool {
+        match event {
+            // Each report would make the replica write this file.
+            DiskEvent::Damage(found) if found.kind == FileKind::Members => {
+                return self.damage.add(found.clone());
+            }
+            DiskEvent::Damage(found) | DiskEvent::DamagedEntry { found, .. } => {
+                self.add_damage_of_log(found.clone());
+            }
+            DiskEvent::Snapshot(WorkerResult::Verified {
+                file,
+                sound: Err(what),
+            }) => self.add_damage_of_log(FoundDamage::in_snapshot(*file, what.clone())),
+            DiskEvent::SegmentsRetired(_) => self.damage.remove_repaired(|file| {
+                file.found.kind == FileKind::Superblock && !file.is_set_aside
+            }),
+            // The new snapshot has the name of the damaged one.
+            DiskEvent::Snapshot(WorkerResult::Taken {
+                finished: Ok(finished),
+                ..
+            }) => {
+                let taken = Some(convert::snapshot_file(finished.id()));
+                self.damage.remove_repaired(|it| it.found.snapshot == taken);
+            }
+            // This may replace a file whose damage is less than a tick old.
+            DiskEvent::Snapshot(WorkerResult::History(_)) => self.poll_damage(),
+            _ => {}
+        }
+        true
+    }
+
+    fn add_damage_of_log(&mut self, found: FoundDamage) {
+        // A slow check may report a file that is repaired already.
+        if !is_replaced(&self.parts, &found) {
+            self.damage.add(found);
+        }
+    }
+
+    /// Finds the damage that readers of data files and history files have marked, and the repairs
+    /// that no event reports.
+    pub(super) fn poll_damage(&mut self) {
+        let replica = &self.parts.replica;
+        let history = replica.history().damaged_files();
+        let data = replica.catalog().damaged_files();
+        self.damage.add_all(FileKind::Data, &data);
+        self.damage
+            .add_all(FileKind::History, history.as_deref().unwrap_or_default());
+
+        let is_whole = replica.raft().and_then(Raft::claim).is_none();
+        self.damage
+            .remove_repaired(|file| match (file.found.kind, &history) {
+                _ if file.is_set_aside => is_whole,
+                (FileKind::History, Some(damaged)) => !damaged
+                    .iter()
+                    .any(|(path, _)| path.ends_with(&file.found.name)),
+                _ => is_replaced(&self.parts, &file.found),
+            });
+    }
+}
+
+/// Whether a file is no longer in use. Always false for files whose replacement has the same name.
+fn is_replaced(parts: &Parts, found: &FoundDamage) -> bool {
+    match found.kind {
+        FileKind::Segment => {
+            let in_use = parts.reader.segment_files();
+            !in_use.iter().any(|path| path.ends_with(&found.name))
+        }
+        FileKind::Snapshot => parts.reader.snapshot().map(convert::snapshot_file) != found.snapshot,
+        FileKind::Data => !parts.replica.catalog().has_file(&found.name),
+        FileKind::Superblock | FileKind::History | FileKind::Members => false,
+    }
+}

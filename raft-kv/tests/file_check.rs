@@ -1,0 +1,188 @@
+//! Checks of all files: `raft-kv log verify` for a stopped node, and the check of a running one.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use raft_kv::api::{FileCheck, FileKind};
+use raft_kv::client::Client;
+use raft_kv::node::{NodeConfig, Server};
+use serde_json::Value;
+use tokio::task::block_in_place;
+
+use crate::binary::{refused, run};
+use crate::http::get;
+use crate::nodes::{Nodes, found, until};
+
+/// With these limits, a little data makes files of all kinds.
+fn small(config: NodeConfig) -> NodeConfig {
+    NodeConfig {
+        value_memory: 0,
+        snapshot_every: 10,
+        history_max: 32 << 20,
+        ..config
+    }
+}
+
+/// The complete files whose names contain a text, in the order of their names.
+fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
+    let names = fs::read_dir(dir).unwrap();
+    let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let is_complete = |name: &String| !name.ends_with(".part") && !name.ends_with(".tmp");
+    let names: BTreeSet<_> = names.filter(is_complete).collect();
+    let named = names.iter().filter(|name| name.contains(part));
+    named.map(|name| dir.join(name)).collect()
+}
+
+fn flip(file: &Path, at: u64) {
+    let file = File::options().read(true).write(true).open(file).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+}
+
+/// Starts a cluster and fills it, until node 1 has files of all kinds and takes no more snapshots.
+async fn filled(count: u64) -> (Nodes, Client, PathBuf) {
+    let mut nodes = Nodes::new(count);
+    nodes.start_all(small).await;
+    let client = nodes.client();
+    for number in 0..35 {
+        let value = vec![number; 40_000];
+        client.put(format!("k{number}"), value).await.unwrap();
+    }
+
+    let dir = nodes.config(1).data_dir;
+    until(async || !files(&dir, "history-").is_empty() && files(&dir, "data-").len() > 1).await;
+    nodes.stop_all().await;
+    (nodes, client, dir)
+}
+
+fn unhurried(config: NodeConfig) -> NodeConfig {
+    NodeConfig {
+        snapshot_every: 100_000,
+        ..small(config)
+    }
+}
+
+/// Damages files of all kinds, and returns their names.
+fn damage_all(dir: &Path) -> BTreeSet<String> {
+    let mut damaged = BTreeSet::new();
+    for (part, count, at) in [
+        (".seg", 2, 520),
+        ("superblock", 1, 20),
+        (".snap", 1, 100),
+        ("data-", 2, 5000),
+        ("history-", 1, 100),
+        ("members", 1, 20),
+    ] {
+        for file in &files(dir, part)[..count] {
+            flip(file, at);
+            damaged.insert(file.file_name().unwrap().to_str().unwrap().to_owned());
+        }
+    }
+    damaged
+}
+
+/// Starts a check, and waits until all damage is repaired.
+async fn check(client: &Client, address: &str) -> FileCheck {
+    found(async || client.check_files(address, true).await.ok()).await;
+    found(async || {
+        let check = client.check_files(address, false).await.ok()??;
+        (check.has_read_all && check.repaired == check.damaged).then_some(check)
+    })
+    .await
+}
+
+fn repairs(address: &str, kind: FileKind) -> u64 {
+    let metrics = block_in_place(|| get(address, "/metrics")).body;
+    let name = format!("raft_kv_repairs_total{{kind=\"{}\"}} ", kind.name());
+    let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
+    value.unwrap().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn verify_names_all_damaged_files_and_its_advice_fits() {
+    let (nodes, _, dir) = filled(1).await;
+    let verify = ["log", "verify", dir.to_str().unwrap(), "-o", "json"];
+    assert!(run(&verify).status.success());
+
+    let data = files(&dir, "data-").remove(0);
+    let aside = nodes.home.path().join("aside");
+    fs::rename(&data, &aside).unwrap();
+    refused(&verify[..3], 3, &["put this node's own file back"]);
+    fs::rename(&aside, &data).unwrap();
+
+    let damaged = damage_all(&dir);
+    let verdict: Value = serde_json::from_slice(&run(&verify).stdout).unwrap();
+    let named = verdict["error"]["files"].as_array().unwrap().iter();
+    let named = named.map(|file| file["name"].as_str().unwrap().to_owned());
+    assert_eq!(named.collect::<BTreeSet<_>>(), damaged);
+    refused(&verify[..3], 3, &["No other voter", "`raft-kv recover`"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_node_repairs_and_counts_damage_in_all_its_files() {
+    let (mut nodes, client, dir) = filled(3).await;
+    nodes.start_all(unhurried).await;
+    client.put("started", "").await.unwrap();
+    let address = nodes.cluster[&1].clone();
+    assert_eq!(check(&client, &address).await.damaged, 0);
+
+    let damaged = damage_all(&dir);
+    let checked = check(&client, &address).await;
+    // The node may find and repair the file `members` before the check begins.
+    let named = checked.damaged_files.into_iter().map(|file| file.name);
+    let named: BTreeSet<_> = named.chain(["members".to_owned()]).collect();
+    assert_eq!(named, damaged);
+    for (kind, count) in FileKind::ALL.into_iter().zip([2, 1, 1, 2, 1, 1]) {
+        assert_eq!(repairs(&address, kind), count, "{kind:?}");
+    }
+
+    // Further damage does not have to wait.
+    flip(&files(&dir, ".snap")[0], 100);
+    assert_eq!(check(&client, &address).await.repaired, 1);
+
+    nodes.stop_all().await;
+    let verified = run(&["log", "verify", dir.to_str().unwrap()]);
+    assert!(verified.status.success(), "{verified:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_without_its_log_shows_its_damage_and_counts_the_repair_when_it_is_done() {
+    let (mut nodes, client, dir) = filled(3).await;
+    flip(&files(&dir, ".snap")[0], 100);
+    flip(&files(&dir, ".seg")[0], 520);
+
+    let address = nodes.run(unhurried(nodes.config(1))).await;
+    let status = found(async || client.status(&address).await.ok()).await;
+    assert_eq!((status.last, status.role.as_str()), (0, "follower"));
+    assert!(status.error.contains("not repaired yet"), "{status:?}");
+    assert_eq!(repairs(&address, FileKind::Snapshot), 0);
+
+    for id in [2, 3] {
+        nodes.run(unhurried(nodes.config(id))).await;
+    }
+    until(async || repairs(&address, FileKind::Snapshot) == 1).await;
+    assert_eq!(repairs(&address, FileKind::Segment), 1);
+    nodes.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_advice_for_a_segment_of_another_node_works() {
+    let (mut nodes, _) = Nodes::working(2).await;
+    nodes.stop_all().await;
+    let [own, other] = [1, 2].map(|id| files(&nodes.config(id).data_dir, ".seg").remove(0));
+    let bytes = fs::read(&own).unwrap();
+    fs::copy(other, &own).unwrap();
+
+    let advice = "put this node's own file back";
+    let dir = nodes.config(1).data_dir;
+    refused(&["log", "verify", dir.to_str().unwrap()], 3, &[advice]);
+    let error = Server::start(nodes.config(1)).await.err().unwrap();
+    assert!(error.to_string().contains(advice), "{error}");
+
+    fs::write(own, bytes).unwrap();
+    nodes.again(1).await;
+    nodes.stop_all().await;
+}

@@ -1,0 +1,78 @@
+//! Lists all damaged files of a log that is not open.
+
+use super::Inspection;
+use crate::check::{SegmentCheck, check_superblock};
+use crate::error::{Damage, OpenError};
+use crate::files::Files;
+use crate::open::Names;
+use crate::position::Position;
+use crate::salvage::Origin;
+use crate::segment::SegmentDir;
+use crate::snapshot::{SnapshotReader, parse_name};
+use crate::superblock::Superblock;
+
+/// Limit on the number of missing segments that are listed.
+const MISSING_MAX: usize = 1000;
+
+impl<F: Files> Inspection<F> {
+    /// Reads each file by itself, and returns an error for each damaged one. Use it after
+    /// [`verify`](Self::verify) has failed, which stops at the first. Only that one finds files
+    /// that do not fit together.
+    #[must_use]
+    pub fn damaged_files(&self) -> Vec<OpenError> {
+        let names = Names::of(&self.files.list(&self.dir).unwrap_or_default());
+        let mut damage = Vec::from_iter(check_superblock(&self.files, &self.dir).err());
+        damage.extend(self.damaged_segments(&names.numbers));
+
+        let finished = names.snapshots.iter().filter(|it| parse_name(it).is_some());
+        for name in finished {
+            let opened = SnapshotReader::open_file(&self.files, &self.dir.join(name));
+            let verified = opened.and_then(SnapshotReader::verify);
+            damage.extend(verified.err().map(OpenError::from));
+        }
+        damage
+    }
+
+    fn damaged_segments(&self, numbers: &[u64]) -> Vec<OpenError> {
+        let Ok(superblock) = Superblock::open(&self.files, &self.dir) else {
+            return self.damaged_segments_without_superblock(numbers);
+        };
+
+        let facts = superblock.facts;
+        let dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &facts.identity);
+        let mut check = SegmentCheck::with_watermark(facts.watermark);
+        // A forged superblock may list any number of segments.
+        let in_use = (facts.segment_first.max(1)..=facts.segment_last).rev();
+        let in_use = in_use.take(numbers.len() + MISSING_MAX);
+        in_use
+            .filter_map(|number| read(&dir, number, &mut check).err())
+            .collect()
+    }
+
+    fn damaged_segments_without_superblock(&self, numbers: &[u64]) -> Vec<OpenError> {
+        let Ok(Some(origin)) = Origin::in_segments(&self.files, &self.dir, numbers) else {
+            return Vec::new();
+        };
+        let dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &origin.identity);
+        let mut check = SegmentCheck::with_watermark(Position::default());
+
+        // The last files may only be prepared, so errors count after the first intact one.
+        let results = numbers.iter().rev().map(|&it| read(&dir, it, &mut check));
+        let is_unused = |result: &Result<bool, OpenError>| match result {
+            Err(OpenError::Corrupt { what, .. }) => !matches!(what, Damage::Record { .. }),
+            _ => false,
+        };
+        results
+            .skip_while(is_unused)
+            .filter_map(Result::err)
+            .collect()
+    }
+}
+
+fn read<F: Files>(
+    dir: &SegmentDir<F>,
+    number: u64,
+    check: &mut SegmentCheck,
+) -> Result<bool, OpenError> {
+    check.read(&dir.open(number)?, &mut |_| true)
+}
