@@ -11,7 +11,7 @@ use raft_kv::node::{NodeConfig, Server};
 use serde_json::Value;
 use tokio::task::block_in_place;
 
-use crate::binary::{refused, run};
+use crate::binary::run;
 use crate::http::get;
 use crate::nodes::{Nodes, found, until};
 
@@ -94,6 +94,15 @@ async fn check(client: &Client, address: &str) -> FileCheck {
     .await
 }
 
+/// Checks that `log verify` finds damage, and gives this advice.
+#[track_caller]
+fn advises(dir: &Path, advice: &str) {
+    let output = run(&["log", "verify", dir.to_str().unwrap()]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(3), "{said}");
+    assert!(said.contains(advice), "{said}");
+}
+
 fn repairs(address: &str, kind: FileKind) -> u64 {
     let metrics = block_in_place(|| get(address, "/metrics")).body;
     let name = format!("raft_kv_repairs_total{{kind=\"{}\"}} ", kind.name());
@@ -110,15 +119,22 @@ async fn verify_names_all_damaged_files_and_its_advice_fits() {
     let data = files(&dir, "data-").remove(0);
     let aside = nodes.home.path().join("aside");
     fs::rename(&data, &aside).unwrap();
-    refused(&verify[..3], 3, &["put this node's own file back"]);
+    advises(&dir, "put this node's own file back");
     fs::rename(&aside, &data).unwrap();
+
+    // A node starts with a damaged value, but not without the keys.
+    for (at, advice) in [(5000, "start the node"), (20, "`raft-kv recover`")] {
+        flip(&data, at);
+        advises(&dir, advice);
+        flip(&data, at);
+    }
 
     let damaged = damage_all(&dir);
     let verdict: Value = serde_json::from_slice(&run(&verify).stdout).unwrap();
     let named = verdict["error"]["files"].as_array().unwrap().iter();
     let named = named.map(|file| file["name"].as_str().unwrap().to_owned());
     assert_eq!(named.collect::<BTreeSet<_>>(), damaged);
-    refused(&verify[..3], 3, &["No other voter", "`raft-kv recover`"]);
+    advises(&dir, "`raft-kv recover`");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -152,7 +168,8 @@ async fn a_running_node_repairs_and_counts_damage_in_all_its_files() {
 async fn a_voter_without_its_log_shows_its_damage_and_counts_the_repair_when_it_is_done() {
     let (mut nodes, client, dir) = filled(3).await;
     flip(&files(&dir, ".snap")[0], 100);
-    flip(&files(&dir, ".seg")[0], 520);
+    let segment = File::options().write(true).open(&files(&dir, ".seg")[0]);
+    segment.unwrap().write_all_at(&[7; 4096], 512).unwrap();
 
     let address = nodes.run(unhurried(nodes.config(1))).await;
     let status = found(async || client.status(&address).await.ok()).await;
@@ -177,8 +194,7 @@ async fn the_advice_for_a_segment_of_another_node_works() {
     fs::copy(other, &own).unwrap();
 
     let advice = "put this node's own file back";
-    let dir = nodes.config(1).data_dir;
-    refused(&["log", "verify", dir.to_str().unwrap()], 3, &[advice]);
+    advises(&nodes.config(1).data_dir, advice);
     let error = Server::start(nodes.config(1)).await.err().unwrap();
     assert!(error.to_string().contains(advice), "{error}");
 

@@ -88,22 +88,25 @@ pub(crate) struct SegmentCheck {
     end: Position,
     /// Whether `end` is only a lower limit.
     may_end_later: bool,
+    /// The segments below this number cannot end with an incomplete write.
+    complete_below: u64,
 }
 
 impl SegmentCheck {
-    /// For an open log, whose later records may be incomplete.
+    /// For an open log, which ends here.
     fn ending_at(end: Position) -> Self {
         Self {
             end,
             may_end_later: false,
+            complete_below: end.segment,
         }
     }
 
     /// For a log that is not open.
-    pub(crate) fn with_watermark(end: Position) -> Self {
+    pub(crate) fn with_watermark(watermark: Position) -> Self {
         Self {
-            end,
             may_end_later: true,
+            ..Self::ending_at(watermark)
         }
     }
 
@@ -129,7 +132,9 @@ impl SegmentCheck {
         let mut window = segment.window();
         let checkpoint = read_checkpoint(&mut window).map_err(failed)?;
         let (first, _) = checkpoint.ok_or_else(|| corrupt(HEADER_BYTES, Damage::Checkpoint))?;
+        let is_complete = number < self.complete_below;
         *self = Self::ending_at(first.watermark);
+        self.complete_below = number;
 
         let mut offset = HEADER_BYTES + first.span() as u32;
         let mut chain = first.crc;
@@ -145,14 +150,17 @@ impl SegmentCheck {
             chain = record.crc;
         }
 
-        // Later records may show that the segment does not end here.
-        let mut next = offset;
-        while !is_end_known
-            && durable.offset <= offset
-            && let Some((at, record)) = next_record(&mut window, next).map_err(failed)?
-        {
-            durable = durable.max(record.watermark);
-            next = at + record.span() as u32;
+        // What follows may show that the segment does not end here.
+        if !is_end_known && durable.offset <= offset {
+            let header = window.header(offset).map_err(failed)?;
+            let mut next = offset;
+            if let Some(header) = header.filter(|header| is_complete && header.chain == chain) {
+                durable.offset = offset + header.span() as u32;
+            }
+            while let Some((at, record)) = next_record(&mut window, next).map_err(failed)? {
+                next = at + record.span() as u32;
+                durable = durable.max(record.watermark);
+            }
         }
 
         if offset < durable.offset {

@@ -10,9 +10,10 @@ use raft_log::{Batch, FinishedSnapshot, Log, Options, SnapshotId};
 use raft_log_sim::{Fault, Keep, SimDisk};
 
 use raft_kv::api::{
-    Command, Condition, Delete, Field, KeyRange, Operation, Put, Query, Relation, SortBy, Step,
-    Transaction,
+    Command, Condition, Delete, Field, FileKind, KeyRange, Operation, Put, Query, Relation, SortBy,
+    Step, Transaction,
 };
+use raft_kv::internals::inbox::{DiskEvent, FoundDamage};
 use raft_kv::internals::snapshot::{self, Task, Worker, WorkerResult, Written};
 use raft_kv::node::StateMachine;
 use raft_kv::node::data::{DataConfig, DataFiles, Garbage, MissingItems};
@@ -661,6 +662,27 @@ fn a_checkpoint_replaces_a_damaged_file_from_memory() {
     node.restart(Keep::Nothing)
         .unwrap()
         .assert_equals(&expected);
+}
+
+#[test]
+fn only_new_damage_costs_a_segment_and_it_does_so_at_once() {
+    let mut node = LoneReplica::start(1000, |_| {});
+    let reports = [("2.seg", 1), ("2.seg", 1), ("1.seg", 1), ("3.seg", 2)];
+
+    for (second, (name, retirements)) in (1..).zip(reports) {
+        let found = FoundDamage {
+            kind: FileKind::Segment,
+            name: name.into(),
+            what: String::new(),
+            snapshot: None,
+        };
+        DiskEvent::Damage(found).pass_to(&mut node.replica).unwrap();
+        node.write_during(second..=second);
+        assert_eq!(node.retirements, retirements);
+
+        let retired = DiskEvent::SegmentsRetired(Index(1));
+        retired.pass_to(&mut node.replica).unwrap();
+    }
 }
 
 /// The log refers to the checksum of the damaged file, and accepts no other one for that entry.

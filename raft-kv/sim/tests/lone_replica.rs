@@ -21,6 +21,8 @@ pub(crate) struct LoneReplica {
     pub(crate) history_tasks: Vec<HistoryTask>,
     /// How many snapshots it has begun. None of them ends.
     pub(crate) snapshots: usize,
+    /// How many new segments it has asked for.
+    pub(crate) retirements: usize,
 }
 
 impl LoneReplica {
@@ -47,6 +49,7 @@ impl LoneReplica {
             replica: Replica::start(config, start, empty_store(3)).unwrap(),
             history_tasks: Vec::new(),
             snapshots: 0,
+            retirements: 0,
         }
     }
 
@@ -70,6 +73,7 @@ impl LoneReplica {
                     Action::Snapshot(SnapshotAction::Do(WorkerJob::Take { .. })) => {
                         self.snapshots += 1;
                     }
+                    Action::RetireSegments => self.retirements += 1,
                     _ => {}
                 }
             }

@@ -132,12 +132,10 @@ pub(crate) async fn launch(
         reader: directory.reader,
         fetches,
         checks,
-        check_interval: config.check_interval,
         name_checks,
         files: files.clone(),
         workers,
         restored_state_in,
-        repaired: directory.repaired,
         damage_at_start: directory.damage,
         processor,
         port,
@@ -151,7 +149,7 @@ pub(crate) async fn launch(
         local_addr,
         clients,
         files,
-        exit: tokio::spawn(NodeLoop::new(parts).run()),
+        exit: tokio::spawn(NodeLoop::new(parts, config.check_interval).run()),
     })
 }
 

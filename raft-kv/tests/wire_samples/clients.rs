@@ -239,16 +239,6 @@ pub(super) fn admin() -> Vec<Sample> {
             Admin::PauseReplacements { pause_ms: 300 },
             "01010307ac02",
         ),
-        ask(
-            "admin check files",
-            Admin::CheckFiles { start: true },
-            "0101030801",
-        ),
-        (
-            "file check",
-            respond(Ok(Reply::Admin(AdminReply::FileCheck(Some(file_check()))))),
-            "01636c75737465722d6964656e746974790102030400030301010709010001040161016200",
-        ),
         (
             "members",
             respond(Ok(Reply::Admin(AdminReply::Members {
@@ -465,8 +455,8 @@ pub(super) fn announcements() -> Vec<Sample> {
     )]
 }
 
-fn file_check() -> FileCheck {
-    FileCheck {
+pub(super) fn file_check() -> Vec<Sample> {
+    let check = FileCheck {
         has_read_all: true,
         files: 7,
         bytes: 9,
@@ -478,5 +468,17 @@ fn file_check() -> FileCheck {
             what: "b".into(),
             is_repaired: false,
         }],
-    }
+    };
+    vec![
+        (
+            "admin check files",
+            Value::Request(Request::Admin(Admin::CheckFiles { start: true })),
+            "0101030801",
+        ),
+        (
+            "file check",
+            respond(Ok(Reply::Admin(AdminReply::FileCheck(Some(check))))),
+            "01636c75737465722d6964656e746974790102030400030301010709010001040161016200",
+        ),
+    ]
 }

@@ -174,6 +174,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         clients::commands(),
         clients::requests(),
         clients::admin(),
+        clients::file_check(),
         clients::command_replies(),
         clients::refusals(),
         clients::other_replies(),

@@ -148,8 +148,12 @@ pub struct Directory<F: Files = OsFiles> {
     pub restored: bool,
     pub disk: Option<FormedDisk>,
     /// Whether this start has repaired damage.
+    #[cfg_attr(
+        not(feature = "test-util"),
+        allow(dead_code, reason = "a node uses the list below")
+    )]
     pub repaired: bool,
-    /// The damaged files that this start has found, apart from data files.
+    /// The damaged files that this start has found, apart from the data files in the catalog.
     pub damage: Vec<FoundDamage>,
     /// The incomplete write that was removed from the end of the log, if there was one.
     #[cfg_attr(
@@ -216,8 +220,8 @@ pub fn load<F: Files, S: ReplicaState>(
         else {
             return loaded;
         };
-        if let Err(DirectoryError::Open { source, .. }) = &loaded {
-            damaged_files = verify::all_damage_of_log(files, dir, source);
+        if let Err(error) = &loaded {
+            damaged_files.extend(verify::damage_at_start(files, dir, error));
         }
         repair::repair(files.clone(), dir, NodeId(id), options.clone(), &damage)?;
         repairs += 1;

@@ -1,20 +1,25 @@
 //! Finds all damaged files in the directory of a stopped node, and says what to do about them.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use raft_core::Incarnation;
 use raft_log::inspect::Inspection;
-use raft_log::{Damage, Files, OpenError, OsFiles, SnapshotReadError, SnapshotReader};
+use raft_log::{Damage, Files, OpenError, OsFiles, Salvage, SnapshotReadError, SnapshotReader};
 
 use super::check::{check_members, damage_of_log};
-use super::restored_state;
+use super::repair::safe_metadata;
+use super::{DirectoryError, restored_state};
 use crate::api::FileKind;
 use crate::node::data::{DataFiles, MissingItems};
 use crate::node::history::Archive;
 use crate::node::members_file;
 use crate::node::replica::events::FoundDamage;
 use crate::wire::ItemIds;
+
+/// Stands for a data file whose name is unknown.
+const ALL_DATA_FILES: &str = "data-*";
 
 /// What an intact log says about the other files.
 #[derive(Debug)]
@@ -36,6 +41,8 @@ pub struct Findings {
     pub files: Vec<FoundDamage>,
     /// Whether a file that the node needs is missing, or is not its own.
     lacks_file: bool,
+    /// Whether a start may need entries or keys of other nodes.
+    needs_others: bool,
     is_restored_state_damaged: bool,
     has_one_voter: bool,
 }
@@ -58,6 +65,7 @@ impl Findings {
         match log {
             Ok(log) => findings.add_data_files(dir, log.incarnation, log.items.as_ref()),
             Err(_) => {
+                findings.needs_others = !loses_nothing(Salvage::open(dir));
                 for incarnation in incarnations_of_data_files(&names) {
                     findings.add_data_files(dir, incarnation, None);
                 }
@@ -85,7 +93,7 @@ impl Findings {
     }
 
     fn add_data_files(&mut self, dir: &Path, incarnation: Incarnation, items: Option<&ItemIds>) {
-        let all_files = dir.join("data-*");
+        let all_files = dir.join(ALL_DATA_FILES);
         let mut data = match DataFiles::open(OsFiles, dir, incarnation) {
             Ok(data) => data,
             Err(error) => {
@@ -98,13 +106,16 @@ impl Findings {
         data.config.value_memory = 0;
         data.verify(|_| true);
         let damaged = data.catalog.damaged_files();
-        if !damaged.is_empty() {
-            return self.add(FileKind::Data, damaged);
-        }
+        // Without the list of items, it is unknown whether the start needs the damaged ones.
+        self.needs_others |= items.is_none() && !damaged.is_empty();
+        self.add(FileKind::Data, damaged);
 
         if let Some(Err(error)) = items.map(|ids| data.load(ids, &|| false)) {
-            self.lacks_file |= MissingItems::in_error(&error).is_some();
-            self.add(FileKind::Data, vec![(all_files, error.to_string())]);
+            self.needs_others = !loses_nothing(Salvage::open_without_snapshot(OsFiles, dir));
+            if lacks_data_file(&error) {
+                self.lacks_file = true;
+                self.add(FileKind::Data, vec![(all_files, error.to_string())]);
+            }
         }
     }
 
@@ -122,34 +133,57 @@ impl Findings {
     /// What an operator should do.
     #[must_use]
     pub fn advice(&self) -> &'static str {
-        let has = |kind| self.files.iter().any(|found| found.kind == kind);
-        let may_lack_data = [FileKind::Segment, FileKind::Snapshot, FileKind::Data].map(has);
-
         if self.is_restored_state_damaged {
             "check the disk, remove the directory, and run `raft-kv restore` again"
         } else if self.lacks_file && self.has_one_voter {
             "put this node's own file back. If it is lost, restore a backup, or save what is left with `raft-kv recover`"
         } else if self.lacks_file {
             "put this node's own file back. If it is lost, replace the node, using an empty directory"
-        } else if self.has_one_voter && may_lack_data.contains(&true) {
+        } else if self.has_one_voter && self.needs_others {
             "check the disk. No other voter has a copy, so restore a backup, or save what is left with `raft-kv recover`"
-        } else if self.has_one_voter && has(FileKind::History) {
-            "check the disk, and start the node. No other voter has a copy of the history, so discard it with `raft-cli compact`"
+        } else if self.has_one_voter {
+            "check the disk, start the node, and run `raft-cli check --files`. No other voter has a copy of a damaged value or history file, so `raft-cli status` says how to give it up"
         } else {
             "check the disk, start the node, and run `raft-cli check --files`. The node repairs its files from the other nodes, or says why it cannot"
         }
     }
 }
 
-/// The damaged files of a log that has failed to open with this error.
-pub(super) fn all_damage_of_log<F: Files>(
+/// The damaged files of a directory that has failed to open with this error.
+pub(super) fn damage_at_start<F: Files>(
     files: &F,
     dir: &Path,
-    first: &OpenError,
+    error: &DirectoryError,
 ) -> Vec<FoundDamage> {
-    let inspection = Inspection::open_with(files.clone(), dir);
-    let others = inspection.map(|it| it.damaged_files()).unwrap_or_default();
-    one_for_each_file([first].into_iter().chain(&others))
+    match error {
+        DirectoryError::Open { source, .. } => {
+            let inspection = Inspection::open_with(files.clone(), dir);
+            let others = inspection.map(|it| it.damaged_files()).unwrap_or_default();
+            one_for_each_file([source].into_iter().chain(&others))
+        }
+        // The catalog will list the damaged data files, but not the missing ones.
+        DirectoryError::Snapshot { source, .. } if lacks_data_file(source) => {
+            let all_files = dir.join(ALL_DATA_FILES);
+            vec![FoundDamage::new(
+                FileKind::Data,
+                &all_files,
+                source.to_string(),
+            )]
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn lacks_data_file(error: &io::Error) -> bool {
+    MissingItems::in_error(error).is_some_and(|missing| missing.damage.is_none())
+}
+
+/// Whether a repair of the log would lose nothing, and so needs no other node.
+fn loses_nothing(salvage: Result<Salvage, OpenError>) -> bool {
+    let metadata = salvage
+        .ok()
+        .and_then(|it| safe_metadata(&it).ok().flatten());
+    metadata.is_some_and(|metadata| metadata.hard_state.claim.is_none())
 }
 
 fn one_for_each_file<'a>(errors: impl Iterator<Item = &'a OpenError>) -> Vec<FoundDamage> {

@@ -120,7 +120,7 @@ impl DamagedFiles {
         let line = |file: &Unrepaired| {
             let advice = match file.found.kind {
                 FileKind::History => {
-                    "check the disk. If this lasts while all nodes run, no copy is left, and `raft-cli compact` with the current revision discards the file"
+                    "check the disk. If this lasts while all nodes run, no copy is left: put any key, and run `raft-cli compact` with the revision of that put, which discards the history"
                 }
                 _ => "check the disk",
             };

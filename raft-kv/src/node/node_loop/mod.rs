@@ -86,13 +86,10 @@ pub(crate) struct Parts {
     pub(crate) restored_state_in: Option<PathBuf>,
     /// The thread that checks the files ends when this is dropped.
     pub(crate) checks: mpsc::Sender<CheckJob>,
-    pub(crate) check_interval: Duration,
     /// Starts a check that the files are still there.
     pub(crate) name_checks: mpsc::SyncSender<ExpectedFiles>,
     /// The damaged files that this start has found.
     pub(crate) damage_at_start: Vec<FoundDamage>,
-    /// Whether this start has repaired the data directory.
-    pub(crate) repaired: bool,
     /// Exists while this node knows that it was removed.
     pub(crate) removed: Arc<MarkerFile>,
     pub(crate) processor: ProcessorMonitor,
@@ -140,9 +137,9 @@ pub(crate) struct NodeLoop {
 }
 
 impl NodeLoop {
-    pub(crate) fn new(mut parts: Parts) -> Self {
+    pub(crate) fn new(mut parts: Parts, check_interval: Duration) -> Self {
         Self {
-            checks: Checks::new(parts.check_interval),
+            checks: Checks::new(check_interval),
             damage: DamagedFiles::after_start(std::mem::take(&mut parts.damage_at_start)),
             parts,
             round: Round {

@@ -246,7 +246,7 @@ impl NodeLoop {
             certificate_ends: self.parts.port.security.certificate_ends(),
             certificates_failed: self.parts.port.security.has_failed(),
             unusable: self.parts.port.security.unusable().is_some(),
-            repaired: self.parts.repaired || self.damage.found() > 0,
+            repaired: self.damage.found() > 0,
             repairs: self.damage.repairs(),
             damaged_files: self.damage.unrepaired(),
             hanging_seconds: self.watchdog.hanging_seconds(),

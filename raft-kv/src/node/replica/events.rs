@@ -218,7 +218,7 @@ impl<S: ReplicaState> DiskEvent<S> {
             Self::Panicked(why) => return Err(Exit::Panicked(why)),
             Self::Damage(found) => replica.on_damage(found),
             Self::DamagedEntry { id, index, found } => {
-                replica.on_damaged_entry(id, index, found)?
+                replica.on_damaged_entry(id, index, found)?;
             }
             Self::SegmentsRetired(last) => replica.on_segments_retired(last),
             Self::DirectoryLost(dir) => return Err(Exit::DirectoryLost(dir)),

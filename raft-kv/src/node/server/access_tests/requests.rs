@@ -43,14 +43,12 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
     let key = || KeyRange::Key("/s".into());
     let rest = || KeyRange::Range("/s".into(), None);
     let session = Request::Write(Command::register_session());
-    let admin = |name, admin| (name, Request::Admin(admin), Needs::Admin);
-    let address = || "127.0.0.1:1".to_owned();
     let compares = Transaction {
         conditions: vec![Condition::exists("/s")],
         ..Transaction::default()
     };
     let nested = otherwise(Step::Transaction(otherwise(Step::Get(Query::new(key())))));
-    vec![
+    let mut all = vec![
         ("read", read(key(), false), Needs::Read("r:/s")),
         ("stale read", read(key(), true), Needs::Read("r:/s")),
         ("read to the end", read(rest(), false), Needs::Read("r:*")),
@@ -77,6 +75,15 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
         ("access", Request::Access, Needs::Admin),
         ("backup", backup(0), Needs::Admin),
         ("next chunk", backup(7), Needs::Admin),
+    ];
+    all.extend(admin_requests());
+    all
+}
+
+fn admin_requests() -> Vec<(&'static str, Request, Needs)> {
+    let admin = |name, admin| (name, Request::Admin(admin), Needs::Admin);
+    let address = || "127.0.0.1:1".to_owned();
+    vec![
         admin(
             "member add",
             Admin::AddMember {
