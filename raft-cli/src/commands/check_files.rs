@@ -168,7 +168,7 @@ impl Checked {
     }
 }
 
-/// The failure, unless all files are known to be intact. `may_be_running` accepts unfinished checks.
+/// None if all files are known to be intact. `may_be_running` accepts unfinished checks.
 fn failure(nodes: &[Checked], may_be_running: bool) -> Option<Failure> {
     let ids = |is_named: &dyn Fn(&Checked) -> bool| {
         let named = nodes.iter().filter(|node| is_named(node));

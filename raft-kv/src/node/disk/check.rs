@@ -53,8 +53,12 @@ pub fn check<F: Files>(
         // Otherwise a newer snapshot has replaced it.
         && reader.snapshot() == Some(id)
     {
-        let file = convert::snapshot_file(id);
-        found.push(FoundDamage::in_snapshot(file, error.to_string()));
+        // The error's own advice is not for a node, which replaces the file by itself.
+        let what = match error.downcast::<SnapshotReadError>() {
+            Ok(error) => describe(&error.into()),
+            Err(error) => error.to_string(),
+        };
+        found.push(FoundDamage::in_snapshot(convert::snapshot_file(id), what));
     }
     found
 }
@@ -97,6 +101,14 @@ pub(crate) fn check_members<F: Files>(
     let file = dir.join(members_file::NAME);
     let what = format!("{}: {why}", file.display());
     Some(Err(FoundDamage::new(FileKind::Members, &file, what)))
+}
+
+/// The event for a result of [`check_members`].
+pub(super) fn members_event(checked: Result<(), FoundDamage>) -> LocalEvent {
+    match checked {
+        Ok(()) => LocalEvent::Check(CheckEvent::MembersIntact),
+        Err(found) => LocalEvent::Disk(DiskEvent::Damage(found)),
+    }
 }
 
 fn read_snapshot<F: Files>(
@@ -167,8 +179,8 @@ impl Run<'_> {
 
         let members = check_members(&node.files, dir, expected.has_members);
         self.add_files(members.is_some().into());
-        if let Some(Err(found)) = members {
-            self.send(LocalEvent::Disk(DiskEvent::Damage(found)));
+        if let Some(event) = members.map(members_event) {
+            self.send(event);
         }
 
         // The superblock, the segments and the snapshot.

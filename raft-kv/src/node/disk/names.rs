@@ -11,11 +11,11 @@ use raft_log::{Files, Reader, SnapshotReadError, Snapshots};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::OpenedDirectory;
-use super::check::{ExpectedFiles, check_members};
+use super::check::{ExpectedFiles, check_members, members_event};
 use crate::api::FileKind;
 use crate::convert;
 use crate::node::data::DataFiles;
-use crate::node::inbox::{CheckEvent, LocalEvent, spawn_thread};
+use crate::node::inbox::{LocalEvent, spawn_thread};
 use crate::node::replica::events::{DiskEvent, FoundDamage};
 use crate::node::watched_files::WatchedFiles;
 
@@ -49,10 +49,8 @@ pub(crate) fn spawn(
             }
 
             // This file is small enough to read it each time.
-            match check_members(&node.files, &dir.path, expected.has_members) {
-                Some(Ok(())) => drop(events.send(LocalEvent::Check(CheckEvent::MembersIntact))),
-                Some(Err(found)) => report(DiskEvent::Damage(found)),
-                None => {}
+            if let Some(checked) = check_members(&node.files, &dir.path, expected.has_members) {
+                let _ = events.send(members_event(checked));
             }
 
             // The replica finds their damage in its lists.

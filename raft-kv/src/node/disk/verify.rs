@@ -18,7 +18,7 @@ use crate::node::members_file;
 use crate::node::replica::events::FoundDamage;
 use crate::wire::ItemIds;
 
-/// Stands for a data file whose name is unknown.
+/// Shown for a data file whose name is unknown.
 const ALL_DATA_FILES: &str = "data-*";
 
 /// What an intact log says about the other files.

@@ -36,8 +36,8 @@ pub(super) struct Checks {
     found_before: u64,
     /// What the last check of an operator has read.
     for_operator: Option<FileCheck>,
-    /// When the node first ordered the file `members`.
-    members_at: Option<u64>,
+    /// From when on the file `members` must exist.
+    members_from: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,12 +57,13 @@ impl Checks {
             ended_at: None,
             found_before: 0,
             for_operator: None,
-            members_at: None,
+            members_from: None,
         }
     }
 
+    /// The node has begun to write the file `members`.
     pub(super) fn note_members(&mut self, now: u64) {
-        self.members_at.get_or_insert(now);
+        self.members_from.get_or_insert(now + MEMBERS_TICKS);
     }
 
     fn is_operator_waiting(&self) -> bool {
@@ -104,10 +105,10 @@ impl Checks {
 impl NodeLoop {
     pub(super) fn expected_files(&self) -> ExpectedFiles {
         let replica = &self.parts.replica;
-        let members_at = self.checks.members_at;
+        let members_from = self.checks.members_from;
         ExpectedFiles {
             archive: replica.history().archive().clone(),
-            has_members: members_at.is_some_and(|at| replica.ticks() >= at + MEMBERS_TICKS),
+            has_members: members_from.is_some_and(|from| replica.ticks() >= from),
         }
     }
 
@@ -140,6 +141,7 @@ impl NodeLoop {
             has_read_all,
         } = event
         else {
+            self.checks.members_from = Some(0);
             return self.damage.on_members_intact();
         };
         if number != self.checks.number {

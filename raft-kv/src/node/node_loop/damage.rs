@@ -170,9 +170,9 @@ impl NodeLoop {
     /// the event.
     pub(super) fn observe_damage(&mut self, event: &DiskEvent<NodeMachine>) -> bool {
         match event {
-            // Each report would make the replica write this file.
+            // Each report orders a write, and these must not pile up behind a call that hangs.
             DiskEvent::Damage(found) if found.kind == FileKind::Members => {
-                return self.damage.add(found.clone());
+                return self.damage.add(found.clone()) || self.watchdog.problem().is_none();
             }
             DiskEvent::Damage(found) | DiskEvent::DamagedEntry { found, .. } => {
                 self.add_damage_of_log(found.clone());
