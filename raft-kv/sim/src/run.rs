@@ -344,9 +344,9 @@ impl<A: App> World<A> {
         core.iter().find(leads).copied()
     }
 
-    /// The machines of all members, if these include them and there are several voters. Otherwise
-    /// none.
-    pub(crate) fn members_among(&self, hosts: &[usize]) -> Vec<usize> {
+    /// For each member, its machine, if that is one of these. Empty unless there are several
+    /// voters.
+    pub(crate) fn members_among(&self, hosts: &[usize]) -> Vec<Option<usize>> {
         let leader = self
             .leader(hosts)
             .and_then(|leader| self.hosts[leader].process.as_ref());
@@ -359,8 +359,7 @@ impl<A: App> World<A> {
                 .copied()
                 .find(|&it| self.hosts[it].is_intact(member))
         };
-        let found: Option<Vec<usize>> = members.map(|(member, _)| host_of(member)).collect();
-        found.unwrap_or_default()
+        members.map(|(member, _)| host_of(member)).collect()
     }
 
     /// Returns whether all members have applied the whole log.

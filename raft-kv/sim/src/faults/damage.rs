@@ -8,6 +8,7 @@ use raft_core::{Incarnation, Index};
 use raft_log::{SUPERBLOCK, WriteError};
 use raft_log_sim::SimDisk;
 
+use super::damage_aimed::critical_records;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::node::host::dir;
@@ -95,23 +96,31 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Damages the log, the snapshot or a data file of a running node, which checks them after
-    /// `time`.
+    /// Damages a file of a running node, which checks them after `time`.
     fn rot_while_running(&mut self, host: usize, time: Duration, rng: &mut Rng) {
         let (disk, epoch) = (self.hosts[host].disk.clone(), self.hosts[host].epoch);
-        let is_of_log = |file: &PathBuf| {
+        let is_checked = |file: &PathBuf| {
             file.ends_with(SUPERBLOCK)
+                || is_history(file)
                 || file.to_string_lossy().contains("/data-")
                 || file
                     .extension()
                     .is_some_and(|it| it == "seg" || it == "snap")
         };
-        let files: Vec<_> = disk.files().into_iter().filter(is_of_log).collect();
+        let files: Vec<_> = disk.files().into_iter().filter(is_checked).collect();
         let Some(file) = rng.choice(files) else {
             return;
         };
         let before = disk.content(&file).unwrap_or_default();
         damage(&disk, &file, rng.u8(0..4), rng);
+
+        // The node needs its history neither to start nor to vote, so its data stays whole.
+        if is_history(&file) {
+            self.record_fault(format!("node {}: {} is damaged", host + 1, file.display()));
+            self.hosts[host].damaged = true;
+            return;
+        }
+
         // Damage in other places would matter only much later, when it cannot be foreseen.
         if self.find_damage(host).is_empty() && !self.has_damaged_data_file(host) {
             return disk.rot(&file, |bytes| *bytes = before);
@@ -231,6 +240,10 @@ impl<A: App> World<A> {
     }
 }
 
+pub(super) fn is_history(file: &Path) -> bool {
+    file.to_string_lossy().contains("/history-")
+}
+
 /// Lets a node check its data files.
 fn damage_in(data: &DataFiles<SimDisk>) -> Option<String> {
     data.verify(|_| true);
@@ -253,7 +266,14 @@ fn damage(disk: &SimDisk, file: &Path, how: u8, rng: &mut Rng) -> &'static str {
     disk.rot(file, |bytes| {
         // Files end with preallocated zeros, so damage the part before them.
         let last = bytes.iter().rposition(|byte| *byte != 0);
-        let at = (place % last.map_or(1, |last| last as u64 + 1)) as usize;
+        let mut at = (place % last.map_or(1, |last| last as u64 + 1)) as usize;
+        if file.extension().is_some_and(|it| it == "seg")
+            && rng.bool()
+            && let Some(record) = rng.choice(critical_records(bytes))
+        {
+            at = rng.usize(record.bytes);
+        }
+
         let range = bytes.iter_mut().skip(at).take(length);
         match how {
             4 => bytes.truncate(at),

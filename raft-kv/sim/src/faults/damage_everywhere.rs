@@ -4,11 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use fastrand::Rng;
-use raft_log::{End, SUPERBLOCK, Salvage};
-use raft_log_sim::SimDisk;
+use raft_log::{End, SUPERBLOCK, Salvage, SnapshotId};
+use raft_log_sim::{SimDisk, records};
 
 use super::Fault;
-use super::damage::Data;
+use super::damage::{Data, is_history};
+use super::damage_aimed::OneCopy;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::hold;
@@ -27,6 +28,9 @@ enum Pattern {
     Sparing { log: usize, snapshot: usize },
     /// The nodes take turns in losing entries and blocks of their common snapshot.
     InTurns,
+    /// Entries next to truncations, changes of term and borders of segments keep only one copy.
+    /// Other records and history files are damaged too.
+    OneCopy,
 }
 
 impl<A: App> World<A> {
@@ -34,15 +38,31 @@ impl<A: App> World<A> {
     /// stay stopped, but each damaged node must say what it lacks.
     pub(crate) fn damage_everywhere(&mut self, hosts: &[usize]) -> Checked {
         let mut rng = Rng::with_seed(self.rngs.disk.u64(..));
-        let hosts = &self.members_among(hosts);
-        if !self.setup.faults.has(Fault::Rot) || hosts.len() < 3 {
+        if !self.setup.faults.has(Fault::Rot) {
             return Ok(());
         }
-        let pattern = match rng.u8(0..3) {
+
+        for _ in 0..3 {
+            let is_harmless = self.cause_truncation(hosts, &mut rng)?;
+            if !is_harmless && rng.u8(0..4) > 0 {
+                break;
+            }
+        }
+
+        let members = self.members_among(hosts);
+        if members.len() < 3 {
+            return Ok(());
+        }
+        let hosts: &[usize] = &members.iter().flatten().copied().collect::<Vec<_>>();
+        let pattern = match rng.u8(0..6) {
+            // Only this pattern needs no copy on a member that is gone.
+            _ if hosts.len() < members.len() => Pattern::OneCopy,
             0 => Pattern::Anywhere,
             1 if self.have_equal_snapshots(hosts) => Pattern::InTurns,
-            _ => self.sparing(hosts, &mut rng).unwrap_or(Pattern::Anywhere),
+            1 | 2 => self.sparing(hosts, &mut rng).unwrap_or(Pattern::Anywhere),
+            _ => Pattern::OneCopy,
         };
+
         // The nodes stop in the middle of their work, with different logs.
         if pattern == Pattern::Anywhere {
             self.app.set_resting(false);
@@ -70,19 +90,29 @@ impl<A: App> World<A> {
             }
             Err(violation) => return Err(violation),
         }
-        let acknowledged = self.app.acknowledged();
-        self.app.set_resting(false);
-        self.wait_for(timeout * 60, "L2 requests succeed", |world| {
-            world.app.acknowledged() >= acknowledged + 30
-        })?;
+        self.run_clients(30)?;
         self.stop_clients()
     }
 
+    /// Lets the clients work, and runs until this number of their operations have succeeded.
+    pub(super) fn run_clients(&mut self, operations: u64) -> Checked {
+        let goal = self.app.acknowledged() + operations;
+        self.app.set_resting(false);
+
+        let patience = self.setup.tuning.election_timeout * 60;
+        self.wait_for(patience, "L2 requests succeed", |world| {
+            world.app.acknowledged() >= goal
+        })
+    }
+
+    pub(super) fn snapshots_of(&self, hosts: &[usize]) -> Vec<Option<SnapshotId>> {
+        let snapshot = |host: &usize| self.hosts[*host].process.as_ref()?.reader.snapshot();
+        hosts.iter().map(snapshot).collect()
+    }
+
     fn have_equal_snapshots(&self, hosts: &[usize]) -> bool {
-        let snapshot = |host: usize| self.hosts[host].process.as_ref()?.reader.snapshot();
-        hosts
-            .iter()
-            .all(|&host| snapshot(host) == snapshot(hosts[0]))
+        let snapshots = self.snapshots_of(hosts);
+        snapshots.iter().all(|it| *it == snapshots[0])
     }
 
     fn sparing(&self, hosts: &[usize], rng: &mut Rng) -> Option<Pattern> {
@@ -105,22 +135,34 @@ impl<A: App> World<A> {
     /// Stops the nodes, damages their files, and starts them again.
     fn damage_all(&mut self, hosts: &[usize], pattern: Pattern, rng: &mut Rng) -> Checked {
         self.record_fault(format!("all nodes are damaged: {pattern:?}"));
-        let process = self.hosts[hosts[0]].process.as_ref();
-        let term = process.map_or(0, |process| process.replica.view().term.0);
-        for (turn, &host) in hosts.iter().enumerate() {
+        for &host in hosts {
             // Otherwise, damage to the last batch may look like an incomplete write.
             if let Some(process) = &mut self.hosts[host].process {
                 let _ = process.log.update_watermark();
             }
             self.kill_process(host, "killed");
-            let disk = self.hosts[host].disk.clone();
+        }
+
+        let disks: Vec<_> = hosts
+            .iter()
+            .map(|&it| self.hosts[it].disk.clone())
+            .collect();
+        let one_copy = (pattern == Pattern::OneCopy).then(|| OneCopy::draw(&disks, rng));
+        for (turn, (&host, disk)) in hosts.iter().zip(disks).enumerate() {
             for file in disk.files().iter().filter(|file| file.starts_with(dir())) {
                 let is_of_log = has_extension(file, "seg") || file.ends_with(SUPERBLOCK);
                 let before = disk.content(file).unwrap_or_default();
                 match pattern {
                     Pattern::Sparing { log, .. } if is_of_log && log == host => {}
                     Pattern::Sparing { snapshot, .. } if !is_of_log && snapshot == host => {}
-                    Pattern::InTurns => damage_in_turn(&disk, file, term, (turn, hosts.len())),
+                    Pattern::InTurns => damage_in_turn(&disk, file, (turn, hosts.len())),
+                    Pattern::OneCopy if !is_history(file) => {
+                        if let Some(one_copy) = &one_copy
+                            && has_extension(file, "seg")
+                        {
+                            one_copy.damage(turn, &disk, file, rng);
+                        }
+                    }
                     // A bad sector costs a whole page, and cannot be undone.
                     _ if !is_of_log && rng.u8(0..4) == 0 => {
                         disk.break_sector(file, rng.u64(0..=before.len() as u64));
@@ -170,9 +212,8 @@ fn damage_tenth(disk: &SimDisk, file: &Path, rng: &mut Rng) {
     });
 }
 
-/// Damages every `turns`th block or entry of a term, from the one with the number `turn` on. Damage
-/// to earlier terms could hide on all nodes which entry a new leader has continued.
-fn damage_in_turn(disk: &SimDisk, file: &Path, term: u64, (turn, turns): (usize, usize)) {
+/// Damages every `turns`th block or entry, from the one with the number `turn` on.
+fn damage_in_turn(disk: &SimDisk, file: &Path, (turn, turns): (usize, usize)) {
     disk.rot(file, |bytes| {
         if has_extension(file, "snap") {
             // The header, each block, and the footer.
@@ -181,14 +222,14 @@ fn damage_in_turn(disk: &SimDisk, file: &Path, term: u64, (turn, turns): (usize,
                 bytes[at] ^= 1;
             }
         }
-        let headers = (512..bytes.len().saturating_sub(48)).step_by(8);
-        for at in headers.filter(|_| has_extension(file, "seg")) {
-            let number =
-                |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap_or_default());
-            // The type, the term and the index in the header of a record.
-            let is_entry = bytes[at + 16] == 1 && number(at + 40) == term;
-            if is_entry && number(at + 32) as usize % turns == turn {
-                bytes[at] ^= 1;
+        if has_extension(file, "seg") {
+            for record in records(bytes) {
+                if record
+                    .entry
+                    .is_some_and(|id| id.index as usize % turns == turn)
+                {
+                    bytes[record.bytes.start] ^= 1;
+                }
             }
         }
     });

@@ -1,6 +1,7 @@
 //! The kinds of faults. Each seed draws its own selection.
 
 pub(crate) mod damage;
+mod damage_aimed;
 mod damage_everywhere;
 mod forgery;
 mod nemesis;

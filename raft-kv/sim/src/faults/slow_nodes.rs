@@ -142,7 +142,7 @@ impl<A: App> World<A> {
     }
 
     /// Returns the leader and the voters that run, if a majority is left without the leader.
-    fn running_voters(&self) -> Option<(usize, Vec<usize>)> {
+    pub(super) fn running_voters(&self) -> Option<(usize, Vec<usize>)> {
         let process = |host: usize| self.hosts[host].process.as_ref();
         let leader =
             (0..self.hosts.len()).find(|host| process(*host).is_some_and(Process::leads))?;
