@@ -222,10 +222,10 @@ impl<W: Workload> App for Custom<W> {
         if !self.resting {
             self.ask(client, sim);
         }
-        if !self.resting || !self.open.is_empty() {
-            let pause = until_next(sim.rng, self.pause);
-            sim.wake_in(client, pause);
-        }
+
+        // A resting client wakes too, because the rest may end.
+        let pause = until_next(sim.rng, self.pause);
+        sim.wake_in(client, pause);
     }
 
     fn call_failed(&mut self, call: LocalRequest<Self>) {
