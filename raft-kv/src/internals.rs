@@ -17,7 +17,7 @@ pub mod backup {
 }
 /// Fixed times of a node.
 pub mod config {
-    pub use crate::node::config::{TICK, tick_times, ticks_in};
+    pub use crate::node::ticks::{TICK, tick_times, ticks_in};
 }
 /// The data directory.
 pub mod disk {
@@ -45,7 +45,7 @@ pub mod network {
 }
 /// Snapshot files.
 pub mod snapshot {
-    pub use crate::node::replica::events::{RepairResult, WorkerResult, Written};
+    pub use crate::node::replica::events::{WorkerResult, Written};
     pub use crate::node::snapshot::restore;
     pub use crate::node::workers::{Lane, Task, Worker};
 }

@@ -5,7 +5,7 @@ use crate::wire_samples::{Value, join, samples};
 use raft_core::{Incarnation, MemberId, Membership, NodeId, Payload};
 use raft_kv::api::{Operation, Request};
 use raft_kv::release::Release;
-use raft_kv::wire::{self, DecodeError, Transfer};
+use raft_kv::wire::{self, DecodeError};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -61,10 +61,6 @@ fn unknown_versions_and_damage_have_different_errors() {
 /// checksum of the frame reveal a missing or additional byte.
 fn open_tail(value: &Value) -> Option<usize> {
     match value {
-        Value::Transfer(Transfer::Chunk { bytes, .. } | Transfer::Items { bytes, .. }) => {
-            Some(bytes.len())
-        }
-        Value::Transfer(Transfer::Want { ids, .. }) => Some(ids.encoded().len()),
         Value::Request(Request::Write(command)) => match &command.operation {
             Some(Operation::Custom(custom)) => Some(custom.command.len()),
             _ => None,

@@ -2,62 +2,24 @@
 //! limits that their senders keep. `wire_roundtrip.rs` has the other messages.
 
 use bytes::Bytes;
-use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
-use raft_core::{LogId, Term};
-use raft_kv::store::ItemId;
+use raft_core::{Incarnation, LogId, MemberId, NodeId, Term};
 use raft_kv::wire::{
-    self, EntryRun, HistoryMessage, Inventory, ItemIds, LIST_MAX, ListedSnapshot, MEMBERS_MAX,
-    PingMessage, RepairContent, RepairMessage, RepairRequest, SnapshotFile, Span, StoredPayload,
-    Transfer,
+    self, BlockId, EntryRun, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, Inventory,
+    LIST_MAX, ListedSnapshot, MEMBERS_MAX, PingMessage, SnapshotFile, SnapshotMessage,
+    SnapshotProgress,
 };
 
 /// No index, revision or size of a file gets this high.
 const NUMBER_END: u64 = 1 << 62;
 
-/// A part of a file.
-#[derive(Clone, Debug)]
-struct Chunk {
-    offset: u64,
-    bytes: Bytes,
-    file_bytes: u64,
-}
-
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0_u64..3, 0..NUMBER_END / 4]
-}
-
-fn chunk() -> impl Strategy<Value = Chunk> {
-    (number(), 1_usize..3000, number()).prop_map(|(offset, length, rest)| Chunk {
-        offset,
-        bytes: vec![7; length].into(),
-        file_bytes: offset + length as u64 + rest,
-    })
 }
 
 /// The length of a list: short, or the longest one.
 fn length(max: usize) -> impl Strategy<Value = usize> {
     prop_oneof![9 => 0_usize..4, 1 => Just(max)]
-}
-
-fn item_ids() -> impl Strategy<Value = ItemIds> {
-    let id = (1..NUMBER_END, any::<u32>()).prop_map(|(revision, step)| ItemId { revision, step });
-    btree_set(id, 0..8).prop_map(ItemIds::from_iter)
-}
-
-fn repair_request() -> impl Strategy<Value = RepairRequest> {
-    prop_oneof![
-        Just(RepairRequest::Inventory),
-        (number(), number()).prop_map(|(index, term)| RepairRequest::Entries { index, term }),
-        (number(), number(), number()).prop_map(|(index, term, offset)| {
-            RepairRequest::Snapshot {
-                index,
-                term,
-                offset,
-            }
-        }),
-        item_ids().prop_map(|ids| RepairRequest::Items(ids.encoded().clone())),
-    ]
 }
 
 fn inventory() -> impl Strategy<Value = Inventory> {
@@ -83,65 +45,46 @@ fn inventory() -> impl Strategy<Value = Inventory> {
     })
 }
 
-fn repair_content() -> impl Strategy<Value = RepairContent> {
-    let entries = (length(LIST_MAX), any::<u8>(), vec(any::<u8>(), 0..9));
-    prop_oneof![
-        inventory().prop_map(RepairContent::Inventory),
-        entries.prop_map(|(count, kind, payload)| {
-            RepairContent::Entries(vec![StoredPayload(kind, payload.into()); count])
-        }),
-        chunk().prop_map(|chunk| RepairContent::Bytes(chunk.bytes)),
-        Just(RepairContent::Bytes(Bytes::new())),
-        number().prop_map(|applied| RepairContent::NoItems { applied }),
-    ]
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn transfers(chunk in chunk(), number in number(), ids in item_ids(), checksum: u32) {
-        let Chunk { offset, bytes, file_bytes } = chunk;
-        let file = SnapshotFile { last: LogId::new(number, 1), bytes: file_bytes, checksum };
+    fn fetches(number: u64, minor: u32, count in length(LIST_MAX), bytes in 0_usize..3000) {
+        let id = FetchRequestId { boot: number, number };
+        let bytes = Bytes::from(vec![7; bytes]);
+        let blocks = vec![BlockId { major: number, minor }; count];
+        let request = FetchRequest { id, object: bytes.clone(), blocks, bytes_max: minor };
+        let response = FetchResponse { id, applied: number, blocks: bytes };
 
-        for message in [
-            Transfer::Offer { file, term: Term(number), sent: offset },
-            Transfer::Ready { file, from: offset, sent: file_bytes },
-            Transfer::Chunk { file, offset, bytes: bytes.clone() },
-            Transfer::Have { file, received: file_bytes },
-            Transfer::Want { file, missing: number, ids },
-            Transfer::Items { file, missing: number, bytes },
-            Transfer::Refused { file },
-        ] {
-            let body = wire::encode_transfer(&message).concat().into();
-            prop_assert_eq!(wire::decode_transfer(body), Ok(message));
+        for message in [FetchMessage::Request(request), FetchMessage::Response(response)] {
+            let body = wire::encode_fetch(&message).concat().into();
+            prop_assert_eq!(wire::decode_fetch(body), Ok(message));
         }
     }
 
     #[test]
-    fn history(chunk in chunk(), revision in number(), more in number()) {
-        let Chunk { offset, bytes, file_bytes } = chunk;
-        let span = Span { first: revision, last: revision + more };
+    fn snapshots(number in number(), checksum: u32, count in length(MEMBERS_MAX)) {
+        let file = SnapshotFile { last: LogId::new(number, 1), bytes: number, checksum };
+        let source = MemberId { node: NodeId(number), incarnation: Incarnation(u64::MAX) };
+        let progress = |progress| SnapshotMessage::Progress { file, progress };
 
         for message in [
-            HistoryMessage::Request { revision, offset },
-            HistoryMessage::Chunk { span, file_bytes, offset, bytes },
-            HistoryMessage::Missing { revision },
+            SnapshotMessage::Announce { file, term: Term(number), sources: vec![source; count] },
+            progress(SnapshotProgress::Fetching { blocks: number }),
+            progress(SnapshotProgress::Complete),
+            progress(SnapshotProgress::NotFound),
+            progress(SnapshotProgress::DiskFull),
+            progress(SnapshotProgress::NotStored),
         ] {
-            let body = wire::encode_history(&message).concat().into();
-            prop_assert_eq!(wire::decode_history(body), Ok(message));
+            let body = wire::encode_snapshot_message(&message);
+            prop_assert_eq!(wire::decode_snapshot_message(body), Ok(message));
         }
     }
 
     #[test]
-    fn repairs(request in repair_request(), content in repair_content()) {
-        for message in [
-            RepairMessage::Request(request.clone()),
-            RepairMessage::Response(request, content),
-        ] {
-            let body = wire::encode_repair(&message).concat().into();
-            prop_assert_eq!(wire::decode_repair(body), Ok(message));
-        }
+    fn inventories(inventory in inventory()) {
+        let bytes = wire::encode_inventory(&inventory);
+        prop_assert_eq!(wire::decode_inventory(&bytes), Ok(inventory));
     }
 
     #[test]

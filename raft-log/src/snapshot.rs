@@ -15,6 +15,7 @@ mod temporary;
 mod verify;
 mod write;
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
@@ -47,6 +48,18 @@ pub struct SnapshotId {
 }
 
 impl SnapshotId {
+    /// The places of the header, the blocks and the footer in the file. A
+    /// [receiver](SnapshotReceiver::valid_bytes) verifies each of them by itself, so each may come
+    /// from another copy. There are none if no snapshot can have this length.
+    pub fn parts(self) -> impl Iterator<Item = Range<u64>> {
+        let layout = Layout::of_file(self.bytes);
+        let part_at = move |start: u64| {
+            let length = layout?.unit_bytes(start) as u64;
+            (length > 0).then_some(start..start + length)
+        };
+        std::iter::successors(part_at(0), move |part| part_at(part.end))
+    }
+
     /// The last record that the snapshot covers.
     pub(crate) fn last(&self) -> RecordId {
         RecordId {

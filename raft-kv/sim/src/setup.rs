@@ -103,9 +103,10 @@ pub struct Tuning {
     /// The number of entries between snapshots, and the number of entries that remain in the log
     /// before a snapshot.
     pub snapshot: (u64, u64),
-    /// The size of the chunks in which a snapshot is sent, and the maximum number of them in
-    /// flight.
-    pub chunks: (usize, u64),
+    /// The size of the responses to a fetch, in bytes.
+    pub response_bytes: u32,
+    /// The most of them that are under way.
+    pub window: usize,
     /// The limits of the history files.
     pub history: HistoryConfig,
     /// The limits of the data files.
@@ -258,10 +259,8 @@ impl Tuning {
                 };
                 (every, rng.u64(0..20))
             },
-            chunks: {
-                let mut rng = stream(seed, Purpose::Setup, 4);
-                (rng.usize(100..4000), rng.u64(1..6))
-            },
+            response_bytes: stream(seed, Purpose::Setup, 4).u32(100..4000),
+            window: stream(seed, Purpose::Setup, 8).usize(1..6),
             history: draw_history(seed),
             data: data.unwrap_or(DataConfig::new(u64::MAX)),
             has_large_values: data.is_some(),
@@ -282,7 +281,6 @@ fn draw_history(seed: u64) -> HistoryConfig {
     HistoryConfig {
         bytes_max,
         file_bytes,
-        chunk_bytes: rng.u64(500..5_000),
         unsaved_bytes_max,
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
+use raft_core::{Boot, Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
 use raft_log::{Batch, FinishedSnapshot, Log, Options, SnapshotId};
 use raft_log_sim::{Fault, Keep, SimDisk};
 
@@ -17,16 +17,23 @@ use raft_kv::internals::inbox::{DiskEvent, FoundDamage};
 use raft_kv::internals::snapshot::{self, Task, Worker, WorkerResult, Written};
 use raft_kv::node::StateMachine;
 use raft_kv::node::data::{DataConfig, DataFiles, Garbage, MissingItems};
-use raft_kv::node::replica::{Chunk, WorkerJob};
+use raft_kv::node::fetch::{Block, Download, FetchConfig, Requester};
+use raft_kv::node::objects::{Object, item_block, snapshot_blocks};
+use raft_kv::node::replica::{ObjectToRead, Received, WorkerJob};
 use raft_kv::store::large_value::{LARGE_VALUE_BYTES, without_evicted};
 use raft_kv::store::{Item, Settings, Store};
-use raft_kv::wire::{self, SnapshotFile, SnapshotHead};
+use raft_kv::wire::{self, FetchResponse, SnapshotFile, SnapshotHead};
 
 use crate::lone_replica::LoneReplica;
 
 const CONFIG: DataConfig = DataConfig {
     file_bytes: 8_000,
     value_memory: 600,
+};
+
+const MEMBER: MemberId = MemberId {
+    node: NodeId(1),
+    incarnation: Incarnation(1),
 };
 
 fn dir() -> &'static Path {
@@ -41,11 +48,7 @@ fn empty() -> Store {
 }
 
 fn head(index: u64) -> SnapshotHead {
-    let member = MemberId {
-        node: NodeId(1),
-        incarnation: Incarnation(1),
-    };
-    let membership = Membership::of_voters([(member, "a:1".into())]).unwrap();
+    let membership = Membership::of_voters([(MEMBER, "a:1".into())]).unwrap();
     SnapshotHead {
         cluster: wire::cluster_id(&membership),
         initial_membership: membership.clone(),
@@ -222,81 +225,112 @@ impl Node {
         Some(snapshot_file(finished.id()))
     }
 
-    /// Receives a checkpoint, with at most this number of answers with items. `meanwhile` runs
+    /// Responds to the next request of a download, and returns its blocks.
+    fn respond(&mut self, download: &mut Download, object: ObjectToRead) -> Vec<Block> {
+        let response_bytes = match object {
+            ObjectToRead::Snapshot { .. } => u32::MAX,
+            _ => 2000,
+        };
+        let config = FetchConfig {
+            response_bytes,
+            window: 1,
+            ..FetchConfig::new(1)
+        };
+        let mut requester = Requester::new(config, Boot(1));
+        let (to, request) = requester.next_request(download).unwrap();
+
+        let job = WorkerJob::Read {
+            to,
+            request,
+            object,
+        };
+        let Some(WorkerResult::Read { id, blocks, .. }) = self.run(job) else {
+            panic!("no response");
+        };
+        let response = FetchResponse {
+            id,
+            applied: 0,
+            blocks,
+        };
+        requester.receive(download, MEMBER, &response);
+
+        let blocks: Vec<Block> = download.arrived().collect();
+        download.accept(blocks.len());
+        blocks
+    }
+
+    fn write(&mut self, file: SnapshotFile, received: Received) -> Written {
+        match self.run(WorkerJob::Write {
+            file,
+            run: 1,
+            received,
+        }) {
+            Some(WorkerResult::Written { written, .. }) => written,
+            _ => panic!("nothing was written"),
+        }
+    }
+
+    fn install(&mut self, finished: &FinishedSnapshot) {
+        let file = self.record(finished).unwrap();
+        self.store = empty();
+        self.applied = file.last.index.0;
+        snapshot::restore(
+            &self.log.snapshots(),
+            &self.data,
+            file,
+            &mut self.store,
+            &|| false,
+        )
+        .unwrap();
+    }
+
+    /// Fetches a checkpoint, with at most this number of responses with items. `meanwhile` runs
     /// before each. Returns the bytes of the items, and whether the checkpoint is installed.
     fn fetch(
         &mut self,
         from: &mut Node,
         file: SnapshotFile,
-        answers: usize,
+        responses: usize,
         mut meanwhile: impl FnMut(&mut Node, &mut Node),
     ) -> (usize, bool) {
-        let (to, run, offset, bytes_max) = (NodeId(2), 1, 0, usize::MAX);
-        let Some(WorkerResult::Read { bytes, .. }) = from.run(WorkerJob::Read {
-            to,
-            file,
-            offset,
-            bytes_max,
-        }) else {
-            panic!("no chunk");
+        from.run(WorkerJob::Hold { file });
+        let parts = snapshot_blocks(file);
+        let mut download = Download::new(Object::snapshot(file).name(), parts, &[MEMBER]);
+        let log_end = None;
+        let received = Received::File {
+            cluster: head(1).cluster,
+            blocks: from.respond(&mut download, ObjectToRead::Snapshot { file, log_end }),
+            store: Some(Box::new(self.store.clone())),
         };
-        let (cluster, bytes) = (head(1).cluster, bytes.unwrap());
-        let (mut job, mut received) = (
-            WorkerJob::Write {
-                run,
-                chunk: Chunk {
-                    cluster,
-                    file,
-                    offset,
-                    bytes,
-                    may_be_damaged: false,
-                    store: Some(Box::new(self.store.clone())),
-                },
-            },
-            0,
-        );
-        for answered in 0.. {
-            let Some(WorkerResult::Written { written, .. }) = self.run(job) else {
-                panic!("nothing was written");
+        let mut written = self.write(file, received);
+
+        let mut item_bytes = 0;
+        if let Written::Lacks(ids) = written.clone() {
+            let object = Object::Items {
+                in_memory_too: false,
             };
-            let (missing, ids) = match written {
-                Written::Whole(_, finished) => {
-                    self.record(&finished).unwrap();
-                    (self.store, self.applied) = (empty(), file.last.index.0);
-                    snapshot::restore(
-                        &self.log.snapshots(),
-                        &self.data,
-                        file,
-                        &mut self.store,
-                        &|| false,
-                    )
-                    .unwrap();
-                    from.run(WorkerJob::Close { file });
-                    return (received, true);
-                }
-                Written::Lacks { .. } if answered == answers => break,
-                Written::Failed { is_full: true, .. } => break,
-                Written::Lacks { missing, ids } => (missing, ids),
-                other => panic!("{other:?}"),
-            };
-            meanwhile(self, from);
-            let read = WorkerJob::ReadItems {
-                to,
-                file,
-                missing,
-                ids,
-                bytes_max: 2000,
-            };
-            let Some(WorkerResult::ItemsRead { bytes, .. }) = from.run(read) else {
-                panic!("no items");
-            };
-            let bytes = bytes.unwrap();
-            received += bytes.len();
-            job = WorkerJob::WriteItems { file, run, bytes };
+            download = Download::new(object.name(), ids.into_iter().map(item_block), &[MEMBER]);
         }
-        self.run(WorkerJob::Discard { file });
-        from.run(WorkerJob::Close { file });
-        (received, false)
+        for _ in 0..responses {
+            match written {
+                Written::Lacks(_) | Written::Blocks(1..) => {}
+                Written::Whole(..) | Written::Failed { is_full: true, .. } => break,
+                other => panic!("{other:?}"),
+            }
+
+            meanwhile(self, from);
+            let blocks = from.respond(&mut download, ObjectToRead::Items { store: None });
+            item_bytes += blocks.iter().map(|it| it.content.len()).sum::<usize>();
+            written = self.write(file, Received::Items(blocks));
+        }
+
+        from.run(WorkerJob::Release { file });
+        let Written::Whole(_, finished) = written else {
+            self.run(WorkerJob::Discard);
+            return (item_bytes, false);
+        };
+        self.install(&finished);
+        (item_bytes, true)
     }
 
     fn data_files(&self) -> Vec<PathBuf> {
@@ -595,6 +629,78 @@ fn another_node_continues_a_transfer_with_a_newer_checkpoint() {
         }
     }
     panic!("the transfer makes no progress");
+}
+
+/// Clients overwrite most keys between two attempts, but each attempt leaves some items that stay.
+#[test]
+fn broken_transfers_leave_no_garbage() {
+    let mut rng = Rng::with_seed(1);
+    let mut leader = Node::new();
+    let mut follower = Node::new();
+    leader.apply((0..100).map(|key| put(key, 1000)));
+
+    for round in 0..30 {
+        let keys: Vec<usize> = (0..100).filter(|_| rng.u8(0..10) > 0).collect();
+        leader.apply(keys.into_iter().map(|key| put(key, 1000)));
+        let file = leader.checkpoint().unwrap();
+
+        assert!(!follower.fetch(&mut leader, file, 30, |_, _| {}).1);
+        let (_, bytes) = follower.data.catalog.size();
+        assert!((30_000..90_000).contains(&bytes), "round {round}: {bytes}");
+        if rng.bool() {
+            follower = follower.restart(Keep::Nothing).unwrap();
+        }
+    }
+
+    // Space for the state, a quarter more, and the snapshot.
+    let length = |file: &PathBuf| follower.disk.content(file).unwrap().len() as u64;
+    let used: u64 = follower.disk.files().iter().map(length).sum();
+    let others = used - follower.data.catalog.size().1;
+    follower.disk.set_capacity(Some(others + 140_000));
+
+    let file = leader.checkpoint().unwrap();
+    assert!(follower.fetch(&mut leader, file, usize::MAX, |_, _| {}).1);
+    assert_eq!(follower.data.catalog.staged_revision(), None);
+    let follower = follower.restart(Keep::Nothing).unwrap();
+    follower.assert_equals(&leader.store);
+}
+
+#[test]
+fn no_checkpoint_relies_on_the_items_of_an_incomplete_transfer() {
+    let mut leader = Node::new();
+    let mut follower = Node::new();
+    leader.apply((0..40).map(|key| put(key, 1000)));
+    let file = leader.checkpoint().unwrap();
+    assert!(!follower.fetch(&mut leader, file, 10, |_, _| {}).1);
+
+    // The follower catches up by the log instead.
+    let mut follower = follower.restart(Keep::Nothing).unwrap();
+    assert!(follower.data.catalog.staged_revision().is_some());
+    follower.apply((0..40).map(|key| put(key, 1000)));
+    follower.checkpoint().unwrap();
+    follower.run(WorkerJob::RemoveStaged);
+
+    let follower = follower.restart(Keep::All).unwrap();
+    assert_eq!(follower.data_files().len(), leader.data_files().len());
+    follower.assert_equals(&leader.store);
+}
+
+/// A new leader may have an older checkpoint than the last one.
+#[test]
+fn a_transfer_of_an_older_checkpoint_keeps_newer_items() {
+    let [mut old, mut new, mut follower] = [Node::new(), Node::new(), Node::new()];
+    old.apply((0..30).map(|key| put(key, 1000)));
+    new.apply((0..60).map(|key| put(key % 30, 1000)));
+    let old_file = old.checkpoint().unwrap();
+    let new_file = new.checkpoint().unwrap();
+
+    let (before, _) = follower.fetch(&mut new, new_file, 12, |_, _| {});
+    follower.fetch(&mut old, old_file, 1, |_, _| {});
+    let (after, is_installed) = follower.fetch(&mut new, new_file, usize::MAX, |_, _| {});
+    assert!(
+        is_installed && before > 12_000 && before + after < 35_000,
+        "{before}, {after}"
+    );
 }
 
 #[test]

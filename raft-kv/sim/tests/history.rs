@@ -16,7 +16,6 @@ use raft_kv::internals::inbox::DiskEvent;
 use raft_kv::internals::snapshot::WorkerResult;
 use raft_kv::internals::watchers::Watchers;
 use raft_kv::node::history::HistoryConfig;
-use raft_kv::wire::{self, HistoryMessage};
 use raft_log_sim::{Fault, SimDisk};
 
 use crate::history_harness::{
@@ -195,15 +194,115 @@ fn damage_to_any_byte_is_an_error_until_another_member_has_repaired_it() {
         disk.rot(&file, |bytes| bytes[byte] ^= 1 << (byte % 8));
         cluster.nodes[0] = Node::start(disk, SMALL, &cluster.nodes[0].store);
         cluster.settle();
-        // One of the two reads each block. The watcher waits.
+        // The watcher waits.
         let read = cluster.nodes[0].query(&query);
         let changes = joined(cluster.nodes[0].watch(all(), 1).unwrap());
         assert!(read == Err(RequestError::ReadFailed) || read == cluster.expected(&query));
         assert!(expected.starts_with(&changes));
-        assert!(read.is_err() || changes != expected, "byte {byte}");
+        // Readers skip the length blocks.
+        if read.is_ok() && changes == expected {
+            assert_eq!(cluster.nodes[0].check(), 1, "byte {byte}");
+        }
         cluster.wait(1);
         assert_eq!(cluster.nodes[0].disk.content(&file), sound.content(&file));
         assert_eq!(cluster.nodes[0].oldest(), 1);
+    }
+}
+
+/// Flips a bit in each file of a node, at this share of its length, and lets the node find that.
+fn damage_all_files(node: &Node, percent: usize) {
+    for file in node.disk.files() {
+        node.disk.rot(&file, |bytes| {
+            let at = bytes.len() * percent / 100;
+            bytes[at] ^= 1;
+        });
+    }
+    assert_eq!(node.check(), node.disk.files().len());
+}
+
+/// Nodes whose files end at different revisions, some of which have many changes.
+fn with_different_files(nodes: usize) -> Cluster {
+    let mut cluster = Cluster::new(0, SMALL);
+    for file_bytes in [8000, 11_000].into_iter().take(nodes) {
+        let config = HistoryConfig {
+            file_bytes,
+            ..SMALL
+        };
+        (cluster.nodes).push(Node::start(SimDisk::new(), config, &empty_store(3)));
+    }
+
+    for round in 0..60 {
+        let put = |nth| Step::Put(Put::new(format!("k{nth}"), format!("{round} {nth}")));
+        cluster.apply(&Operation::Transaction(Transaction {
+            then: (0..=round % 9).map(put).collect(),
+            ..Transaction::default()
+        }));
+        cluster.settle();
+    }
+    cluster
+}
+
+#[test]
+fn files_that_are_damaged_on_all_nodes_complete_each_other() {
+    let mut cluster = Cluster::with_puts(3, SMALL, 60);
+    let sound = cluster.nodes[0].disk.fork();
+    // The first block of records, a later one, and the table.
+    for (node, percent) in cluster.nodes.iter().zip([5, 40, 90]) {
+        damage_all_files(node, percent);
+    }
+
+    cluster.wait(1);
+    for nth in 0..3 {
+        cluster.assert_history(nth, 1);
+        assert_eq!(cluster.nodes[nth].check(), 0);
+        assert_eq!(cluster.nodes[nth].disk.files(), sound.files());
+    }
+}
+
+#[test]
+fn files_with_different_revisions_complete_each_other() {
+    let mut cluster = with_different_files(2);
+    assert_ne!(cluster.nodes[0].disk.files(), cluster.nodes[1].disk.files());
+    damage_all_files(&cluster.nodes[0], 20);
+    // Only the tables.
+    damage_all_files(&cluster.nodes[1], 97);
+
+    cluster.wait(1);
+    cluster.assert_history(0, 1);
+    cluster.assert_history(1, 1);
+}
+
+#[test]
+fn a_damaged_table_needs_no_other_member() {
+    let mut cluster = with_different_files(1);
+    damage_all_files(&cluster.nodes[0], 97);
+
+    cluster.wait(1);
+    cluster.assert_history(0, 1);
+}
+
+#[test]
+fn a_damaged_file_stays_until_its_replacement_is_complete() {
+    let mut cluster = Cluster::with_puts(2, SMALL, 60);
+    let mut files = cluster.nodes[0].disk.files();
+    // The node writes the newest one again from its memory.
+    files.pop();
+    damage_all_files(&cluster.nodes[0], 5);
+    let away = cluster.nodes.pop().unwrap();
+
+    cluster.wait(60);
+    let oldest = cluster.nodes[0].oldest();
+    assert!(oldest > 50, "{oldest}");
+    cluster.assert_history(0, oldest);
+    let left = cluster.nodes[0].disk.files();
+    assert!(files.iter().all(|file| left.contains(file)));
+
+    // Now each node has the only copy of some changes.
+    damage_all_files(&away, 40);
+    cluster.nodes.push(away);
+    cluster.wait(120);
+    for nth in 0..2 {
+        cluster.assert_history(nth, 1);
     }
 }
 
@@ -427,7 +526,8 @@ fn a_node_that_was_away_receives_only_what_it_lacks() {
 fn a_member_with_a_damaged_file_is_asked_less_and_less_often() {
     let mut cluster = Cluster::with_puts(1, SMALL, 7);
     let disk = &cluster.nodes[0].disk;
-    disk.rot(&disk.files()[0], |bytes| bytes[0] ^= 1);
+    // All its records.
+    disk.rot(&disk.files()[0], |bytes| bytes[..120].fill(0));
     let new = cluster.join();
     cluster.settle();
     cluster.assert_history(new, 5);
@@ -678,7 +778,7 @@ fn reads_and_quiet_watches_do_not_walk_all_changes() {
 }
 
 #[test]
-fn the_formats_do_not_change() {
+fn a_history_file_has_these_bytes() {
     let hex = |bytes: &[u8]| -> String { bytes.iter().map(|byte| format!("{byte:02x}")).collect() };
     let mut cluster = Cluster::new(1, SMALL);
     cluster.apply(&put("k", "aaaaaaaaaaaaaaaa"));
@@ -687,30 +787,18 @@ fn the_formats_do_not_change() {
     cluster.settle();
     let name = "history-07070707-00000000000000000001-00000000000000000004";
     let file = cluster.nodes[0].disk.content(&dir().join(name));
-    // Two compressed blocks of records and a plain one, the index, the table, and its offset.
+    // Two compressed blocks of records and a plain one, each after its length. Then the index, the
+    // table, and its offset.
     let blocks = [
-        "d50200016b0001020201000010610100606161616161611c00000017000000df7558c3",
-        "cb0300016b0102020100001061010080010203020000016223000000180000003d252d2c",
-        "0400016b0102030200000162000d000000000000004ee4a6dd",
-        "016b020001016b030100016b0402ffb4dfa01c",
-        "0103002302002324030047190400016013016b016b004cf6fcab",
-        "73000000000000003b319f36",
+        "2200000000000000504509ed",
+        "f50002000151016b0001020201000010610100606161616161611e0000001a00000076fbe040",
+        "22000000000000009c519736",
+        "eb03000153016b01020201000010610100800102030200000162250000001a0000008f39e4dc",
+        "17000000000000005e898ebe",
+        "04000142016b0102030200000162000f00000000000000cb5ef3bf",
+        "016b020001016b030100016b0402ff76df0492",
+        "01030c2602003e260300701b0400018b0113016b016b00a0d19f42",
+        "9e000000000000004e27eac3",
     ];
     assert_eq!(hex(&file.unwrap()), blocks.concat());
-    let chunk = HistoryMessage::Chunk {
-        span: wire::Span { first: 1, last: 4 },
-        file_bytes: 9,
-        offset: 8,
-        bytes: "x".into(),
-    };
-    let (revision, offset) = (3, 8);
-    for (message, bytes) in [
-        (HistoryMessage::Request { revision, offset }, "01000308"),
-        (chunk, "0101010409080178"),
-        (HistoryMessage::Missing { revision }, "010203"),
-    ] {
-        assert_eq!(hex(&wire::encode_history(&message).concat()), bytes);
-    }
-    let beyond_its_file = Bytes::from_static(&[1, 1, 1, 4, 9, 9, 1, b'x']);
-    assert!(wire::decode_history(beyond_its_file).is_err());
 }

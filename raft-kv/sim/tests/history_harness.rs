@@ -4,16 +4,19 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Index, NodeId};
+use raft_core::{Boot, ClusterId, Incarnation, Index, MemberId, NodeId};
 use raft_kv::access::Caller;
 use raft_kv::api::{
     Change, Delete, Event, KeyRange, Operation, Put, Query, QueryReply, RequestError, Revision,
     RevisionError, Watch, WatchReply,
 };
 use raft_kv::internals::watchers::{Bounds, Watchers};
-use raft_kv::node::history::{HistoryAction, HistoryConfig, HistoryTask, HistoryWorker, Keeper};
+use raft_kv::node::blocks::Progress;
+use raft_kv::node::fetch::{self, FetchConfig, Requester};
+use raft_kv::node::history::{ChangeReader, HistoryConfig, HistoryTask, HistoryWorker, Keeper};
+use raft_kv::node::objects::Object;
 use raft_kv::store::{Settings, Store};
-use raft_kv::wire;
+use raft_kv::wire::{FetchRequest, FetchResponse};
 use raft_log::Files;
 use raft_log_sim::{Keep, SimDisk};
 
@@ -21,9 +24,22 @@ pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub(crate) const SMALL: HistoryConfig = HistoryConfig {
     bytes_max: u64::MAX,
     file_bytes: 8000,
-    chunk_bytes: 300,
     unsaved_bytes_max: u64::MAX,
 };
+
+const FETCH: FetchConfig = FetchConfig {
+    response_bytes: 300,
+    window: 2,
+    bytes_per_tick: u64::MAX,
+    timeout_ticks: 20,
+};
+
+fn member(node: usize) -> MemberId {
+    MemberId {
+        node: NodeId(node as u64),
+        incarnation: Incarnation(1),
+    }
+}
 
 pub(crate) fn dir() -> &'static Path {
     Path::new("/data")
@@ -58,12 +74,23 @@ pub(crate) fn empty_store(history_revisions_max: u64) -> Store {
     })
 }
 
+struct Unhurried;
+
+impl Progress for Unhurried {
+    fn add_bytes(&mut self, _: u64) -> bool {
+        true
+    }
+
+    fn add_files(&mut self, _: u64) {}
+}
+
 pub(crate) struct Node {
     pub(crate) disk: SimDisk,
     pub(crate) config: HistoryConfig,
     pub(crate) cluster: ClusterId,
     pub(crate) store: Store,
     pub(crate) keeper: Keeper,
+    requester: Requester,
     pub(crate) worker: HistoryWorker<SimDisk>,
     pub(crate) tasks: VecDeque<HistoryTask>,
     /// Whether the tasks wait.
@@ -73,11 +100,14 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn start(disk: SimDisk, config: HistoryConfig, snapshot: &Store) -> Self {
         disk.create_dir(dir()).unwrap();
+        let mut requester = Requester::new(FETCH, Boot(1));
+        requester.tick(1);
         let mut node = Self {
             config,
             cluster: CLUSTER,
             store: empty_store(1),
             keeper: Keeper::new(config),
+            requester,
             worker: HistoryWorker::new(disk.clone(), dir()),
             tasks: VecDeque::new(),
             hangs: false,
@@ -97,6 +127,29 @@ impl Node {
     pub(crate) fn restart(&mut self) {
         self.disk.restart(Keep::Nothing);
         *self = Self::start(self.disk.clone(), self.config, &self.store);
+    }
+
+    /// None while its disk hangs, or it has not listed its files.
+    fn respond(&self, request: &FetchRequest) -> Option<FetchResponse> {
+        let Some(Object::History { compacted }) = Object::with_name(&request.object) else {
+            panic!("{request:?}");
+        };
+        let archive = self.keeper.listed_files().filter(|_| !self.hangs)?;
+
+        let mut changes = ChangeReader::new(archive, compacted);
+        Some(FetchResponse {
+            id: request.id,
+            applied: 0,
+            blocks: fetch::pack(request, |block, out| changes.read(block, out)),
+        })
+    }
+
+    /// Reads all files, and returns the number of those that are damaged.
+    pub(crate) fn check(&self) -> usize {
+        self.keeper
+            .archive()
+            .check_files(&self.disk, &mut Unhurried);
+        self.keeper.damaged_files().unwrap().len()
     }
 
     pub(crate) fn oldest(&self) -> Revision {
@@ -231,25 +284,18 @@ impl Cluster {
 
     /// Polls each keeper, and runs one task of each node. Returns whether anything has happened.
     pub(crate) fn step(&mut self) -> bool {
-        let (count, mut is_busy) = (self.nodes.len() as u64, false);
-        for me in 0..count {
-            let node = &mut self.nodes[me as usize];
-            let others = (0..count).filter(|other| *other != me).map(NodeId);
-            let (store, cluster) = (&mut node.store, node.cluster);
-            for action in node.keeper.poll(store, cluster, Some(others), self.now_ms) {
-                is_busy = true;
-                match action {
-                    HistoryAction::Do(task) => self.nodes[me as usize].tasks.push_back(task),
-                    HistoryAction::Send { to, message } => {
-                        let body = wire::encode_history(&message).concat();
-                        self.sent_bytes += body.len();
-                        let message = wire::decode_history(body.into()).unwrap();
-                        let to = &mut self.nodes[to.0 as usize];
-                        to.keeper.on_message(NodeId(me), message);
-                    }
-                }
-            }
-            let node = &mut self.nodes[me as usize];
+        let mut is_busy = false;
+        for me in 0..self.nodes.len() {
+            let others = (0..self.nodes.len()).filter(|other| *other != me);
+            let sources = [me].into_iter().chain(others).map(member).collect();
+            let node = &mut self.nodes[me];
+            let tasks =
+                (node.keeper).poll(&mut node.store, node.cluster, || Some(sources), self.now_ms);
+            is_busy |= !tasks.is_empty();
+            node.tasks.extend(tasks);
+            is_busy |= self.fetch(me);
+
+            let node = &mut self.nodes[me];
             if let Some(task) = node.tasks.pop_front_if(|_| !node.hangs) {
                 is_busy = true;
                 if let Some(result) = node.worker.run(task, &|| false) {
@@ -260,6 +306,31 @@ impl Cluster {
         is_busy
     }
 
+    /// Sends the requests of a node, and passes the responses. Returns whether there were any.
+    fn fetch(&mut self, me: usize) -> bool {
+        let node = &mut self.nodes[me];
+        let mut requests = Vec::new();
+        for download in node.keeper.downloads() {
+            requests.extend(std::iter::from_fn(|| node.requester.next_request(download)));
+        }
+
+        for (to, request) in &requests {
+            let source = self.nodes.get(to.node.0 as usize);
+            let Some(response) = source.and_then(|source| source.respond(request)) else {
+                continue;
+            };
+            if *to != member(me) {
+                self.sent_bytes += response.blocks.len();
+            }
+
+            let node = &mut self.nodes[me];
+            for download in node.keeper.downloads() {
+                node.requester.receive(download, *to, &response);
+            }
+        }
+        !requests.is_empty()
+    }
+
     pub(crate) fn settle(&mut self) {
         while self.step() {}
     }
@@ -267,6 +338,9 @@ impl Cluster {
     pub(crate) fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now_ms += 1000;
+            self.nodes
+                .iter_mut()
+                .for_each(|node| node.requester.tick(100));
             self.settle();
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::{Boot, Config, Incarnation, MemberId, NodeId, SnapshotPolicy};
 use raft_kv::api::Command;
-use raft_kv::node::history::{HistoryAction, HistoryTask};
+use raft_kv::node::history::HistoryTask;
 use raft_kv::node::replica::{
     Action, Origin, Replica, ReplicaConfig, SnapshotAction, Start, WorkerJob,
 };
@@ -69,7 +69,7 @@ impl LoneReplica {
             {
                 match action {
                     Action::Persist(job) => replica.persisted(job.id),
-                    Action::History(HistoryAction::Do(task)) => self.history_tasks.push(task),
+                    Action::History(task) => self.history_tasks.push(task),
                     Action::Snapshot(SnapshotAction::Do(WorkerJob::Take { .. })) => {
                         self.snapshots += 1;
                     }

@@ -22,7 +22,9 @@ use raft_kv::node::replica::{
 };
 use raft_kv::store::large_value::{LARGE_VALUE_BYTES, ValueAddress, ValueFile};
 use raft_kv::store::{self, Item, Settings, Store};
-use raft_kv::wire::{self, SnapshotFile, SnapshotHead, Transfer};
+use raft_kv::wire::{self, SnapshotFile, SnapshotHead, SnapshotMessage};
+use raft_log::{FinishedSnapshot, Log, Options};
+use raft_log_sim::SimDisk;
 
 use crate::replica_harness::ELECTION_TICKS;
 
@@ -97,6 +99,19 @@ fn snapshot(last: LogId, membership: &Membership) -> (SnapshotFile, Snapshot) {
         membership_at: LogId::new(1, 1),
     };
     (file, snapshot)
+}
+
+/// Any file with the last entry [`RECEIVED`].
+fn finished_snapshot() -> FinishedSnapshot {
+    let options = Options {
+        segment_bytes: 4096,
+        record_bytes_max: 1024,
+        background: false,
+        ..Options::default()
+    };
+    let (log, _) = Log::open_with(SimDisk::new(), "data".as_ref(), options).unwrap();
+    let draft = log.snapshots().create(RECEIVED.index.0, RECEIVED.term.0);
+    draft.unwrap().finish().unwrap()
 }
 
 /// A directory with a snapshot at [`OWN`], and no later entries.
@@ -219,15 +234,21 @@ impl Node {
     /// Receives the leader's snapshot. The log has not recorded it yet.
     fn receive_snapshot(&mut self) {
         let (file, snapshot) = snapshot(RECEIVED, &self.membership);
-        let (term, sent) = (Term(1), 0);
-        let offer = Transfer::Offer { file, term, sent };
-        self.replica.receive_transfer(member(2), offer);
+        let announcement = SnapshotMessage::Announce {
+            file,
+            term: Term(1),
+            sources: Vec::new(),
+        };
+        self.replica
+            .receive_snapshot_message(member(2), announcement);
+
         let head = SnapshotHead {
             cluster: self.replica.identity().cluster,
             initial_membership: self.membership.clone(),
             snapshot: snapshot.clone(),
         };
-        self.replica.snapshot_received(1, Some(head));
+        let written = Written::Whole(Box::new(head), finished_snapshot());
+        self.replica.snapshot_written(1, written);
         self.receive(|id| Message::SnapshotRequest { id, snapshot });
     }
 

@@ -7,8 +7,12 @@ use raft_core::*;
 use raft_kv::internals::config::tick_times;
 use raft_kv::internals::inbox::PeerEvent;
 use raft_kv::node::bootstrap::{BootstrapMessage, Formed, Hello};
+use raft_kv::node::objects::Object;
 use raft_kv::node::replica::{Action, FormedDisk, Origin, ReplicaConfig, Start};
-use raft_kv::wire::{RepairMessage, RepairRequest, SnapshotFile, Transfer};
+use raft_kv::wire::{
+    BlockId, FetchMessage, FetchRequest, FetchRequestId, SnapshotFile, SnapshotMessage,
+    SnapshotProgress,
+};
 
 const LONG: u32 = 20 * ELECTION_TICKS;
 
@@ -154,24 +158,30 @@ fn forge(replica: &mut TestReplica, from: MemberId) {
         bytes: 10,
         checksum: 0,
     };
-    let (term, sent) = (last.term, 0);
-    for message in [
-        Transfer::Offer { file, term, sent },
-        Transfer::Ready {
-            file,
-            from: 0,
-            sent,
-        },
-        Transfer::Chunk {
-            file,
-            offset: 0,
-            bytes: Bytes::from_static(b"x"),
-        },
-        Transfer::Have { file, received: 10 },
-        Transfer::Refused { file },
-    ] {
-        replica.receive_transfer(from, message);
+    let announce = SnapshotMessage::Announce {
+        file,
+        term: last.term,
+        sources: Vec::new(),
+    };
+    let progress = SnapshotProgress::Complete;
+    for message in [announce, SnapshotMessage::Progress { file, progress }] {
+        replica.receive_snapshot_message(from, message);
     }
+
+    let message = request_for_item();
+    PeerEvent::Fetch { from, message }.pass_to(replica);
+}
+
+fn request_for_item() -> FetchMessage {
+    FetchMessage::Request(FetchRequest {
+        id: FetchRequestId { boot: 1, number: 1 },
+        object: Object::Items {
+            in_memory_too: true,
+        }
+        .name(),
+        blocks: vec![BlockId { major: 2, minor: 0 }],
+        bytes_max: 1000,
+    })
 }
 
 /// Announces a membership, as a leader does, and asks to form a cluster.
@@ -435,8 +445,8 @@ fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
     for replica in [world.replica_mut(1), &mut damaged] {
         while replica.next_action().is_some() {}
         for from in [stranger(4), stranger(9), wiped, member] {
-            let message = RepairMessage::Request(RepairRequest::Items(vec![4].into()));
-            PeerEvent::Repair { from, message }.pass_to(replica);
+            let message = request_for_item();
+            PeerEvent::Fetch { from, message }.pass_to(replica);
             let action = replica.next_action();
             assert_eq!(matches!(action, Some(Action::Snapshot(_))), from == member);
         }

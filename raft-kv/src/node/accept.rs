@@ -244,7 +244,7 @@ pub fn disconnected_event(
             | CloseReason::Remote(Refusal::Finished)
             | CloseReason::Io(ErrorKind::ConnectionReset)
     );
-    // The extra connection for a snapshot also ends when the transfer is complete.
+    // The extra connection for bulk data also ends when it is not needed any more.
     (role == Role::Peer && ended).then(|| PeerEvent::Disconnected {
         from: convert::member_from_net(named),
     })
@@ -277,17 +277,13 @@ pub fn decode_frame(
             from: convert::member_from_net(named),
             message: wire::decode_bootstrap(frame.body)?,
         }),
-        kind::TRANSFER => Ok(PeerEvent::Transfer {
+        kind::FETCH => Ok(PeerEvent::Fetch {
             from: convert::member_from_net(named),
-            message: wire::decode_transfer(frame.body)?,
+            message: wire::decode_fetch(frame.body)?,
         }),
-        kind::HISTORY => Ok(PeerEvent::History {
+        kind::SNAPSHOT => Ok(PeerEvent::Snapshot {
             from: convert::member_from_net(named),
-            message: wire::decode_history(frame.body)?,
-        }),
-        kind::REPAIR => Ok(PeerEvent::Repair {
-            from: convert::member_from_net(named),
-            message: wire::decode_repair(frame.body)?,
+            message: wire::decode_snapshot_message(frame.body)?,
         }),
         kind::PING => Ok(PeerEvent::Ping {
             from: convert::member_from_net(named),

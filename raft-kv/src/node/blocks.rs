@@ -65,6 +65,12 @@ impl Block {
         Self { offset, bytes }
     }
 
+    /// The length block before it.
+    pub(super) fn length_block(self) -> Self {
+        let offset = self.offset.saturating_sub(LENGTH_BLOCK_BYTES as u64);
+        Self::with_content(offset, size_of::<u64>())
+    }
+
     /// The offset of the next block.
     pub(super) fn end(self) -> u64 {
         self.offset.saturating_add(self.bytes)
@@ -112,6 +118,17 @@ impl<'a> BlockWriter<'a> {
         }
     }
 
+    /// Continues a file for which [`pause`](Self::pause) has returned this length.
+    pub(super) fn after(self, written: u64) -> Self {
+        Self { written, ..self }
+    }
+
+    /// Writes all ended blocks, and returns the length of the file so far.
+    pub(super) fn pause(mut self) -> io::Result<u64> {
+        self.flush()?;
+        Ok(self.written)
+    }
+
     /// Adds something to the unfinished block.
     pub(super) fn add(&mut self, value: &impl Serialize) -> io::Result<()> {
         let added = postcard::to_io(value, &mut self.buffer);
@@ -129,27 +146,28 @@ impl<'a> BlockWriter<'a> {
         self.end_block()
     }
 
-    /// Ends the unfinished block, and compresses it if that pays.
+    /// Ends the unfinished block, and compresses it if that pays. A length block comes before it.
     pub(super) fn end_compressed_block(&mut self) -> io::Result<Block> {
-        let original = self.buffer.get(self.block_start..).unwrap_or_default();
-        let length = original.len();
-        let compressed = (self.plain_blocks == 0).then(|| lz4_flex::block::compress(original));
+        let mut content = self.buffer.split_off(self.block_start);
+        let length = content.len();
+
         let mut compressed_length = 0;
-        match compressed {
+        match (self.plain_blocks == 0).then(|| lz4_flex::block::compress(&content)) {
             Some(compressed) if compressed.len() <= length - length / SAVING_MIN => {
                 compressed_length = compressed.len();
-                self.buffer.truncate(self.block_start);
-                self.buffer.extend(compressed);
-                let end = self.block_start + length.div_ceil(COMPRESSION_MAX);
-                self.buffer.resize(self.buffer.len().max(end), 0);
+                content = compressed;
+                content.resize(compressed_length.max(length.div_ceil(COMPRESSION_MAX)), 0);
             }
             // The values are probably encrypted or compressed, and so are those of the next blocks.
             Some(_) => self.plain_blocks = PLAIN_BLOCKS,
             None => self.plain_blocks -= 1,
         }
-        self.buffer.extend((length as u32).to_le_bytes());
-        self.buffer.extend((compressed_length as u32).to_le_bytes());
-        self.end_block()
+
+        let lengths = [length, compressed_length].map(|it| (it as u32).to_le_bytes());
+        let lengths = lengths.as_flattened();
+        self.block(&((content.len() + lengths.len()) as u64).to_le_bytes())?;
+        self.buffer.extend(content);
+        self.block(lengths)
     }
 
     pub(super) fn end_block(&mut self) -> io::Result<Block> {
@@ -170,8 +188,7 @@ impl<'a> BlockWriter<'a> {
         self.add(&(VERSION, table))?;
         let table = self.end_block()?;
         self.block(&table.offset.to_le_bytes())?;
-        self.flush()?;
-        Ok(self.written)
+        self.pause()
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -186,7 +203,7 @@ impl<'a> BlockWriter<'a> {
 }
 
 /// Writes at the end of a file, and syncs a large file from time to time.
-pub(super) fn append(file: &dyn FileHandle, offset: u64, bytes: &[u8]) -> io::Result<()> {
+fn append(file: &dyn FileHandle, offset: u64, bytes: &[u8]) -> io::Result<()> {
     file.write_all_at(bytes, offset)?;
     if offset / SYNC_BYTES != (offset + bytes.len() as u64) / SYNC_BYTES {
         file.sync_data()?;
@@ -384,7 +401,7 @@ impl BlockFile {
 }
 
 /// Counts what a check reads, and sets its pace.
-pub(crate) trait Progress {
+pub trait Progress {
     /// May sleep. Returns whether to go on.
     fn add_bytes(&mut self, bytes: u64) -> bool;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use raft_core::{Config, ConfigError, NodeId, SnapshotPolicy};
 
 use super::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
+use super::ticks::TICK;
 
 /// Limit on the size of a command, in bytes. Log records may be slightly larger.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
@@ -21,31 +22,11 @@ const _: () = assert!(BATCH_BYTES_MAX <= 4 << 20);
 /// in flight to one follower. For followers further behind, entries are read from the disk.
 const LOG_CACHE_BYTES_MAX: usize = 8 << 20;
 
-/// The length of one tick of the core.
-pub const TICK: Duration = Duration::from_millis(10);
-
 /// How long a voter has to be silent by default, before a standby replaces it.
 pub(crate) const REPLACE_AFTER: Duration = Duration::from_secs(15 * 60);
 
 /// How often an idle watcher receives its progress by default, in milliseconds.
 pub(crate) const PROGRESS_EVERY_MS: u64 = 5_000;
-
-/// The duration of a number of ticks.
-pub fn tick_times(ticks: u64) -> Duration {
-    Duration::from_millis(millis(ticks))
-}
-
-/// The number of whole ticks in a time.
-pub const fn ticks_in(time: Duration) -> u64 {
-    // 2⁶⁴ ticks are billions of years.
-    (time.as_millis() / TICK.as_millis()) as u64
-}
-
-/// The same in milliseconds.
-pub(crate) fn millis(ticks: u64) -> u64 {
-    let tick_ms = u64::try_from(TICK.as_millis()).unwrap_or(u64::MAX);
-    ticks.saturating_mul(tick_ms)
-}
 
 /// The settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -171,7 +171,7 @@ fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig
         data: DataConfig::new(config.value_memory),
         replace_after_ticks: config
             .replace_after
-            .div_duration_f64(super::config::TICK)
+            .div_duration_f64(super::ticks::TICK)
             .round() as u64,
         ..ReplicaConfig::new(core)
     }

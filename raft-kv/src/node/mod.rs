@@ -3,9 +3,9 @@
 //! Its modules are layers. Each uses only those before it, and CI finds any circle.
 //!
 //! 1. The files of the store: `history` (old revisions) and `data` (the keys of a large store),
-//!    which consist of `blocks`. The `members_file`. Settings: `config`, `network`.
+//!    which consist of `blocks`. The `members_file`. Settings: `ticks`, `config`, `network`.
 //!    `replica_state` gives access to the store, and `watched_files` to the disk. A `marker_file`
-//!    keeps one fact for the next start.
+//!    keeps one fact for the next start. `fetch` moves the blocks of `objects` between nodes.
 //! 2. Decisions, without a clock, a file or a socket: `unstarted` (members before their nodes run),
 //!    [`bootstrap`] (the first membership) and [`replica`] (the core, the state machine, and the
 //!    clients that wait).
@@ -13,8 +13,8 @@
 //!    (outgoing connections).
 //! 4. Clients: `status`, `server` (their requests) and `monitoring`.
 //! 5. `inbox`: the queues of the node loop.
-//! 6. What fills these queues: `snapshot` and `disk` (files), `workers` (their threads), `accept`
-//!    (incoming connections) and `http`.
+//! 6. What fills these queues: `snapshot`, `object_reader` and `disk` (files), `workers` (their
+//!    threads), `accept` (incoming connections) and `http`.
 //! 7. `node_loop` passes events to the replica, and carries out its actions.
 //! 8. `launch` starts all this, and `handle` is what a program holds.
 
@@ -30,6 +30,8 @@ pub(crate) mod config;
 pub mod data;
 pub(crate) mod disk;
 mod disk_use;
+#[doc(hidden)]
+pub mod fetch;
 mod handle;
 pub(crate) mod handshake;
 mod handshake_thread;
@@ -45,6 +47,9 @@ mod members_file;
 mod monitoring;
 pub(crate) mod network;
 mod node_loop;
+mod object_reader;
+#[doc(hidden)]
+pub mod objects;
 mod peers;
 mod processor_wait;
 pub mod replica;
@@ -53,6 +58,7 @@ mod security;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod ticks;
 mod unstarted;
 mod watched_files;
 pub(crate) mod workers;

@@ -16,7 +16,7 @@ use super::bootstrap::{BootstrapMessage, NodeAddresses};
 use super::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 use crate::convert;
 use crate::release::Release;
-use crate::wire::{self, HistoryMessage, MEMBERS_MAX, PingMessage, RepairMessage, Transfer, kind};
+use crate::wire::{self, FetchMessage, MEMBERS_MAX, PingMessage, SnapshotMessage, kind};
 
 /// How a node connects to others.
 #[derive(Clone)]
@@ -81,7 +81,7 @@ pub(crate) struct Peers {
     listed: NodeAddresses,
     /// On the leader: the members that are not bound to a data directory yet.
     unstarted: BTreeSet<NodeId>,
-    /// Extra connections for snapshot files, so that a file does not delay heartbeats.
+    /// Extra connections for the blocks that members fetch, so that these delay no heartbeats.
     bulk: BTreeMap<NodeId, Peer>,
     /// Totals of the connections that this node has closed.
     closed: BTreeMap<NodeId, Sent>,
@@ -225,7 +225,7 @@ impl Peers {
             .dial(role)
             .expect_node(node.0)
             .policy(SharedHandshakePolicy(self.dialer.handshake.clone()));
-        // Newer Raft messages replace older ones, but a file has to arrive from its start.
+        // Newer Raft messages replace older ones, but a member needs its first blocks first.
         let overflow = match role {
             Role::PeerBulk => Overflow::Reject,
             _ => Overflow::DropOldest,
@@ -233,8 +233,8 @@ impl Peers {
         Peer::spawn(address, dial, overflow, self.seed ^ node.0)
     }
 
-    /// Sends a message about a snapshot transfer. A lost message is sent again later.
-    pub(crate) fn send_transfer(&mut self, to: NodeId, message: &Transfer) {
+    /// Sends a request for blocks, or a response. The member asks again if either is lost.
+    pub(crate) fn send_fetch(&mut self, to: NodeId, message: &FetchMessage) {
         let bulk = message.is_bulk();
         if bulk && !self.bulk.contains_key(&to) {
             if self.address(to).is_none() {
@@ -252,14 +252,14 @@ impl Peers {
         }
         let peers = if bulk { &self.bulk } else { &self.peers };
         let Some(peer) = peers.get(&to) else { return };
-        let body = wire::encode_transfer(message);
-        if let Err(error) = peer.try_send(kind::TRANSFER, 0, body) {
-            trace!(%to, %error, "a transfer message was not sent");
+        let body = wire::encode_fetch(message);
+        if let Err(error) = peer.try_send(kind::FETCH, 0, body) {
+            trace!(%to, %error, "a fetch message was not sent");
         }
     }
 
-    /// Closes the extra connection to a node after a snapshot transfer.
-    pub(crate) fn end_transfer(&mut self, to: NodeId) {
+    /// Closes the extra connection to a node.
+    pub(crate) fn close_bulk(&mut self, to: NodeId) {
         if let Some(peer) = self.bulk.remove(&to) {
             self.closed.entry(to).or_default().add(&peer);
         }
@@ -321,23 +321,14 @@ impl Peers {
         }
     }
 
-    /// Sends a message about a history file. A lost request is sent again.
-    pub(crate) fn send_history(&self, to: NodeId, message: &HistoryMessage) {
+    /// Sends a message about a snapshot. A lost message is sent again.
+    pub(crate) fn send_snapshot_message(&self, to: NodeId, message: &SnapshotMessage) {
         let Some(peer) = self.peers.get(&to) else {
             return;
         };
-        if let Err(error) = peer.try_send(kind::HISTORY, 0, wire::encode_history(message)) {
-            trace!(%to, %error, "a history message was not sent");
-        }
-    }
-
-    /// Sends a message about a repair. A lost request is sent again.
-    pub(crate) fn send_repair(&self, to: NodeId, message: &RepairMessage) {
-        let Some(peer) = self.peers.get(&to) else {
-            return;
-        };
-        if let Err(error) = peer.try_send(kind::REPAIR, 0, wire::encode_repair(message)) {
-            trace!(%to, %error, "a repair message was not sent");
+        let body = wire::encode_snapshot_message(message);
+        if let Err(error) = peer.try_send(kind::SNAPSHOT, 0, body) {
+            trace!(%to, %error, "a snapshot message was not sent");
         }
     }
 

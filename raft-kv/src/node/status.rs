@@ -3,8 +3,8 @@
 use raft_core::{PeerStatus, RoleName, Status};
 use raft_log::Counters;
 
-use super::config::millis;
 use super::replica::{Replica, View, standbys};
+use super::ticks::millis;
 use super::{ReplicaState, Sessions, StateMachine};
 use crate::access::Rules;
 use crate::api::{Activity, Header, LeaderHint, MemberStatus, NodeStatus};

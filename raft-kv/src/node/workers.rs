@@ -2,7 +2,7 @@
 //! The node has five threads for them, and the simulator calls [`Worker::run`] directly.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -10,10 +10,10 @@ use std::time::Instant;
 
 use raft_log::{Files, SnapshotReader, Snapshots};
 use tokio::sync::mpsc::UnboundedSender;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
-use super::snapshot::repair::RepairWorker;
-use super::snapshot::{Receiver, Sender};
+use super::object_reader::{ObjectReader, ReadBlocks};
+use super::snapshot::Receiver;
 use crate::convert;
 use crate::node::data::{DataFiles, Garbage, LostValues, MissingItems};
 use crate::node::disk::names::NodeFiles;
@@ -21,9 +21,8 @@ use crate::node::history::{HistoryTask, HistoryWorker};
 use crate::node::inbox::{LocalEvent, spawn_thread};
 use crate::node::replica::WorkerJob;
 use crate::node::replica::events::{DiskEvent, WorkerResult, Written};
-use crate::node::replica::repair::RepairJob;
 use crate::node::watched_files::WatchedFiles;
-use crate::node::{NodeMachine, ReplicaState, StateSnapshot, snapshot};
+use crate::node::{NodeMachine, ReplicaState, StateSnapshot, members_file, snapshot};
 use crate::store::Item;
 use crate::wire::{SnapshotFile, SnapshotHead};
 
@@ -56,22 +55,18 @@ impl<S> Task<S> {
                 WorkerJob::Take { .. } | WorkerJob::Verify { .. } | WorkerJob::RemoveRetired { .. },
             ) => Lane::Take,
             Self::Job(
-                WorkerJob::Read { .. }
-                | WorkerJob::ReadItems { .. }
-                | WorkerJob::Close { .. }
-                | WorkerJob::Repair(RepairJob::Respond { .. }),
+                WorkerJob::Read { .. } | WorkerJob::Hold { .. } | WorkerJob::Release { .. },
             ) => Lane::Send,
             Self::Job(WorkerJob::LoadValues { .. } | WorkerJob::GiveUpValues { .. }) => Lane::Load,
             Self::Job(
                 WorkerJob::Write { .. }
-                | WorkerJob::WriteItems { .. }
-                | WorkerJob::Discard { .. }
-                | WorkerJob::Repair(_),
+                | WorkerJob::Discard
+                | WorkerJob::RemoveStaged
+                | WorkerJob::RecordMembers { .. },
             )
             | Self::Restore { .. }
             | Self::Forget(_)
             | Self::History(HistoryTask::Free(_)) => Lane::Receive,
-            Self::History(HistoryTask::Send { .. }) => Lane::Send,
             Self::History(_) => Lane::History,
         }
     }
@@ -81,22 +76,24 @@ impl<S> Task<S> {
 pub struct Worker<F: Files> {
     files: Snapshots<F>,
     data: DataFiles<F>,
-    sender: Sender<F>,
+    reader: ObjectReader<F>,
     receiver: Receiver<F>,
     history: HistoryWorker<F>,
-    repair: RepairWorker<F>,
+    disk: F,
+    dir: PathBuf,
 }
 
 impl<F: Files> Worker<F> {
     /// `dir` is the data directory on `disk`.
     pub fn new(files: Snapshots<F>, data: DataFiles<F>, disk: F, dir: &Path) -> Self {
         Self {
-            repair: RepairWorker::new(files.clone(), data.clone(), disk.clone(), dir),
-            history: HistoryWorker::new(disk, dir),
-            sender: Sender::new(files.clone(), data.catalog.clone()),
+            reader: ObjectReader::new(disk.clone(), dir, files.clone(), data.catalog.clone()),
+            history: HistoryWorker::new(disk.clone(), dir),
             receiver: Receiver::new(files.clone(), data.clone()),
             files,
             data,
+            disk,
+            dir: dir.to_path_buf(),
         }
     }
 
@@ -169,7 +166,6 @@ impl<F: Files> Worker<F> {
         job: WorkerJob,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Option<WorkerResult<S>> {
-        let text = |error: io::Error| error.to_string();
         Some(match job {
             WorkerJob::Take {
                 head,
@@ -191,32 +187,24 @@ impl<F: Files> Worker<F> {
             WorkerJob::GiveUpValues { why } => WorkerResult::ItemsLost(why),
             WorkerJob::Read {
                 to,
-                file,
-                offset,
-                bytes_max,
+                request,
+                object,
             } => {
-                let bytes = self.sender.read(file, offset, bytes_max).map_err(text);
+                let ReadBlocks { blocks, error } = self.reader.read(&request, object);
                 WorkerResult::Read {
                     to,
-                    file,
-                    offset,
-                    bytes,
+                    id: request.id,
+                    blocks,
+                    error,
                 }
             }
-            WorkerJob::ReadItems {
-                to,
-                file,
-                missing,
-                ids,
-                bytes_max,
-            } => {
-                let bytes = self.sender.read_items(file, &ids, bytes_max).map_err(text);
-                WorkerResult::ItemsRead {
-                    to,
-                    file,
-                    missing,
-                    bytes,
-                }
+            WorkerJob::Hold { file } => {
+                self.reader.hold(file);
+                return None;
+            }
+            WorkerJob::Release { file } => {
+                self.reader.release(file);
+                return None;
             }
             WorkerJob::Verify { file } => {
                 let reader = self.files.open(&convert::snapshot_id(file));
@@ -224,23 +212,31 @@ impl<F: Files> Worker<F> {
                 let sound = sound.map_err(|error| error.to_string());
                 WorkerResult::Verified { file, sound }
             }
-            WorkerJob::Close { file } => {
-                self.sender.close(file);
-                return None;
-            }
-            WorkerJob::Write { run, chunk } => {
-                let (file, written) = (chunk.file, self.receiver.write(&chunk, is_cancelled));
-                // `run` lets the replica ignore the result of a transfer that it has given up.
+            WorkerJob::Write {
+                file,
+                run,
+                received,
+            } => {
+                let written = self.receiver.write(file, received, is_cancelled);
                 WorkerResult::Written { file, run, written }
             }
-            WorkerJob::Repair(job) => WorkerResult::Repair(self.repair.run(job, is_cancelled)?),
-            WorkerJob::WriteItems { file, run, bytes } => {
-                let written = self.receiver.write_items(&bytes, is_cancelled);
-                WorkerResult::Written { file, run, written }
-            }
-            WorkerJob::Discard { file } => {
-                self.receiver.discard(file, is_cancelled);
+            WorkerJob::Discard => {
+                self.receiver.discard(is_cancelled);
                 return None;
+            }
+            WorkerJob::RemoveStaged => {
+                self.data.remove_staged();
+                return None;
+            }
+            WorkerJob::RecordMembers { at, membership } => {
+                // Only a failure needs a result, which makes the replica try again.
+                let error = members_file::write(&self.disk, &self.dir, at, &membership).err()?;
+                debug!(%error, "cannot write the file `members`; trying again later");
+                WorkerResult::MembersNotRecorded {
+                    at,
+                    membership,
+                    why: error.to_string(),
+                }
             }
         })
     }
@@ -251,7 +247,7 @@ impl<F: Files> Worker<F> {
 const NICENESS: i32 = 10;
 
 /// The threads, as the node loop sees them. Their queues need no limit: the node
-/// writes one file of each kind at a time, and a transfer has a limited number of chunks in flight.
+/// writes one file of each kind at a time, and each member has a limited number of requests.
 pub(crate) struct Workers {
     lanes: [mpsc::Sender<Task<NodeMachine>>; 5],
     stopping: Arc<AtomicBool>,
@@ -284,7 +280,7 @@ impl Workers {
         // In the order of `Lane`.
         let lanes = [
             lane("snapshot-take", true)?,
-            lane("snapshot-send", false)?,
+            lane("block-read", false)?,
             lane("snapshot-receive", false)?,
             lane("history", false)?,
             lane("value-load", false)?,
@@ -379,22 +375,16 @@ fn log_result(answer: &WorkerResult<NodeMachine>, begun: Instant) {
         WorkerResult::LacksValues { last, lost } => {
             warn!(%last, values = lost.items.len(), "a snapshot needs damaged values; asking the other nodes for them: {lost}");
         }
-        // Each chunk would be a line, so only failures are logged.
         WorkerResult::Read {
             to,
-            bytes: Err(error),
+            error: Some(error),
             ..
-        }
-        | WorkerResult::ItemsRead {
-            to,
-            bytes: Err(error),
-            ..
-        } => warn!(%to, %error, "cannot read a snapshot to send it to a follower"),
+        } => warn!(%to, %error, "cannot read a snapshot for another member"),
         WorkerResult::Verified {
             sound: Err(error), ..
         } => warn!(%error, "a snapshot is damaged; taking a new one"),
         WorkerResult::Written { file, written, .. } => match written {
-            Written::Part(_) | Written::Lacks { .. } => {}
+            Written::Blocks(_) | Written::Lacks(_) => {}
             Written::Whole(..) => {
                 info!(last = %file.last, bytes = file.bytes, "snapshot received");
             }

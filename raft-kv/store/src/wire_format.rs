@@ -360,71 +360,48 @@
 //! | 24 | 28 | the backup's file: last entry (index 8, term 8), length 8, checksum 4 |
 //! | 52 | | packed: list of initial members (node `u64`, address) |
 //!
-//! # Transfer message
+//! # Fetch message
 //!
-//! Transfer messages carry a snapshot file from a leader to a follower. Offers, chunks and items
-//! use a separate connection (role "peer for bulk data"), so that a file does not delay heartbeats.
-//! Answers use the follower's ordinary connection to the leader.
+//! A member fetches blocks of an object from another member, in frames of kind 3. Responses use a
+//! separate connection (role "peer for bulk data"), so that they delay no heartbeat. A message is
+//! the version, 1, and one of these in packed form:
+//!
+//! | variant | | fields |
+//! |---|---|---|
+//! | 0 | request | its id: the sender's boot number, a counter; bytes: the name of the object; list of at most 4,096 blocks: `u64`, `u32`; `u32`: the size at which the response ends |
+//! | 1 | response | the id of the request; the sender's applied index; bytes: the first of the blocks |
+//!
+//! `raft-kv/src/node/fetch/response.rs` specifies the blocks of a response, and
+//! `raft-kv/src/node/objects.rs` the objects. A node responds only to members.
+//!
+//! An inventory is a list of runs and a list of snapshots, in packed form. A run has a term, its
+//! first and its last index, and optionally the term before it. A snapshot has an index, a term, a
+//! length and a checksum.
+//!
+//! # Snapshot message
+//!
+//! A leader makes a follower fetch a snapshot, in frames of kind 4:
 //!
 //! | offset | bytes | what |
 //! |---|---|---|
 //! | 0 | 1 | version: 1 |
-//! | 1 | 1 | message, below |
-//! | 2 | 2 | reserved |
-//! | 4 | 8 + 8 | the last entry that the snapshot covers: index, term |
-//! | 20 | 8 | the length of the file |
-//! | 28 | 4 | the checksum of the file (`raft-log/src/snapshot_format.rs`, footer) |
-//! | 32 | 8 | a number, below |
-//! | 40 | 8 | in an offer, the end of the chunks sent before it; in its answer, the same value; else 0 |
-//! | 48 | | a chunk: its bytes; want: a [list of ids](#snapshot-payload); items: records that contain their values (`raft-kv/src/node/data/file.rs`) |
-//!
-//! | message | | the number |
-//! |---|---|---|
-//! | 1 | offer of a file | the leader's term |
-//! | 2 | ready, in answer to an offer: the follower has everything before this offset | where to continue |
-//! | 3 | chunk | its offset in the file; it has at least one byte, and ends within the file |
-//! | 4 | have: the follower has written this much; if it is the whole file, the file and its name are durable | number of bytes |
-//! | 5 | refused | 0 |
-//! | 6 | want: the file is a checkpoint, and the follower lacks these items, and perhaps later ones | how many it lacks |
-//! | 7 | items: one or more of the wanted ones, from the first on | that of the request |
-//!
-//! The code in `raft-kv/src/node/replica/snapshot_transfer/` has the rules. A follower always
-//! answers an offer of the leader. A transfer of the same file (the fields at offsets 4 to 31)
-//! continues where it stopped, even under a new leader. When the follower has the whole file and
-//! all of its items, the snapshot request of `raft-core` follows as an envelope.
-//!
-//! # History message
-//!
-//! A member that lacks old changes fetches history files from the others, one chunk at a time, in
-//! frames of kind 4. A message is the version, 1, and one of these in packed form:
+//! | 1 | 8 + 8 | the last entry that the snapshot covers: index, term |
+//! | 17 | 8 | the length of the file |
+//! | 25 | 4 | the checksum of the file (`raft-log/src/snapshot_format.rs`, footer) |
+//! | 29 | | packed: a variant, below |
 //!
 //! | variant | | fields |
 //! |---|---|---|
-//! | 0 | request for a chunk of the file with a revision | revision, offset |
-//! | 1 | chunk | first and last revision of the file, its length, offset, at least one byte within the file |
-//! | 2 | the sender has no file with the revision | revision |
+//! | 0 | announcement | the leader's term; list of at most 64 other members to ask first: node, incarnation |
+//! | 1 | progress | 0 and the number of stored blocks; 1: complete and durable; or given up, because 2: a block was not found, 3: the disk is full, 4: it could not be stored |
 //!
-//! `raft-kv/src/node/history/file.rs` specifies the files.
-//!
-//! # Repair message
-//!
-//! A damaged member fetches what it has lost from the others, in frames of kind 5. A message is the
-//! version, 1, and in packed form either 0 and a request, or 1, that request and its content:
-//!
-//! | request | | fields | content |
-//! |---|---|---|---|
-//! | 0 | inventory | | 0, a list of runs, a list of snapshots |
-//! | 1 | entries | index, term | 1, a list of consecutive entries: kind and payload |
-//! | 2 | chunk of a snapshot file | index, term, offset | 2, bytes |
-//! | 3 | items | bytes: their ids | 2, bytes: the first items, as in a transfer; or 3 and the applied index, if it lacks the first |
-//!
-//! A run has a term, its first and its last index, and optionally the term before it. A snapshot
-//! has an index, a term, a length and a checksum. Empty content means that the sender has no copy.
+//! The leader repeats its announcement, and the follower answers each one. When the snapshot is
+//! complete, the snapshot request of `raft-core` follows as an envelope.
 //!
 //! # Ping message
 //!
 //! While a cluster has a standby, each voter pings the other voters and the standbys, in frames of
-//! kind 6. A message is the version, 1, and one of these in packed form. All numbers are `u64`:
+//! kind 5. A message is the version, 1, and one of these in packed form. All numbers are `u64`:
 //!
 //! | variant | | fields |
 //! |---|---|---|

@@ -85,8 +85,23 @@ async fn a_leader_steps_down_if_it_cannot_read_its_log_for_a_follower() {
 async fn a_leader_steps_down_if_it_cannot_read_a_snapshot_for_a_follower() {
     let (mut cluster, follower) = with_follower_far_behind().await;
     let old = hang_leader(&cluster, "read", "data-").await;
+    let other = 6 - old - follower;
+    cluster.inject(other, "read", "data-", IO_ERROR);
+
     cluster.start(follower);
+    cluster.nodes[&old].says(STEPS_DOWN);
+    cluster.heal(other);
     is_replaced(&cluster, old, "waits to read").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_fetches_the_items_of_a_snapshot_from_another_follower() {
+    let (mut cluster, follower) = with_follower_far_behind().await;
+    let leader = cluster.leader().await;
+    cluster.inject(leader, "read", "data-", IO_ERROR);
+
+    cluster.start(follower);
+    cluster.nodes[&follower].says("snapshot installed");
 }
 
 /// A cluster with a follower that is down, and will need a snapshot.
@@ -222,7 +237,10 @@ async fn a_follower_without_space_for_a_snapshot_says_so() {
     cluster.shows(follower, words, &failing("receive")).await;
     let leader = cluster.leader().await;
     let problems = cluster.status(leader).await.error;
-    assert!(problems.contains("could not store it"), "{problems}");
+    assert!(
+        problems.contains("the disk of the follower is full"),
+        "{problems}"
+    );
 
     #[cfg(feature = "etcd")]
     cluster.shows_etcd_that_it_is_behind(follower).await;

@@ -14,8 +14,9 @@ use raft_core::{
 };
 use raft_kv::api::*;
 use raft_kv::wire::{
-    self, BootstrapMessage, DecodeError, DirectoryIdentity, Formed, Hello, Metadata, RestoredState,
-    RestoredStateHead, SnapshotFile, SnapshotHead, Transfer,
+    self, BlockId, BootstrapMessage, DecodeError, DirectoryIdentity, FetchMessage, FetchRequest,
+    FetchRequestId, FetchResponse, Formed, Hello, Metadata, RestoredState, RestoredStateHead,
+    SnapshotFile, SnapshotHead, SnapshotMessage, SnapshotProgress,
 };
 
 /// A value that can be encoded.
@@ -29,7 +30,8 @@ pub(crate) enum Value {
     Bootstrap(BootstrapMessage),
     Metadata(Metadata),
     Identity(DirectoryIdentity),
-    Transfer(Transfer),
+    Fetch(FetchMessage),
+    Snapshot(SnapshotMessage),
     Ping(wire::PingMessage),
     SnapshotHead(SnapshotHead),
     RestoredStateHead(RestoredStateHead),
@@ -46,7 +48,8 @@ impl Value {
             Self::Bootstrap(message) => vec![wire::encode_bootstrap(message)],
             Self::Metadata(metadata) => vec![wire::encode_metadata(metadata)],
             Self::Identity(identity) => vec![wire::encode_identity(identity)],
-            Self::Transfer(transfer) => wire::encode_transfer(transfer),
+            Self::Fetch(message) => wire::encode_fetch(message),
+            Self::Snapshot(message) => vec![wire::encode_snapshot_message(message)],
             Self::Ping(message) => vec![wire::encode_ping(message)],
             Self::SnapshotHead(head) => vec![wire::encode_snapshot_head(head)],
             Self::RestoredStateHead(head) => vec![wire::encode_restored_state_head(head)],
@@ -64,7 +67,8 @@ impl Value {
             Self::Bootstrap(_) => Self::Bootstrap(wire::decode_bootstrap(bytes)?),
             Self::Metadata(_) => Self::Metadata(wire::decode_metadata(bytes)?),
             Self::Identity(_) => Self::Identity(wire::decode_identity(bytes)?),
-            Self::Transfer(_) => Self::Transfer(wire::decode_transfer(bytes)?),
+            Self::Fetch(_) => Self::Fetch(wire::decode_fetch(bytes)?),
+            Self::Snapshot(_) => Self::Snapshot(wire::decode_snapshot_message(bytes)?),
             Self::Ping(_) => Self::Ping(wire::decode_ping(bytes)?),
             Self::SnapshotHead(_) => {
                 Self::SnapshotHead(read_head(&bytes, &|from| wire::read_snapshot_head(from))?)
@@ -183,7 +187,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         stored::stored(),
         stored::backups(),
         stored::transfers(),
-        stored::item_transfers(),
+        stored::fetches(),
         coordination::commands(),
         coordination::replies(),
         coordination::read_transactions(),

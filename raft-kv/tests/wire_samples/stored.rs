@@ -31,52 +31,31 @@ const FILE: SnapshotFile = SnapshotFile {
 
 pub(super) fn transfers() -> Vec<Sample> {
     let file = FILE;
-    let sample = |name, transfer, golden| (name, Value::Transfer(transfer), golden);
+    let progress = |progress| Value::Snapshot(SnapshotMessage::Progress { file, progress });
     vec![
-        sample(
-            "transfer offer",
-            Transfer::Offer {
+        (
+            "snapshot announcement",
+            Value::Snapshot(SnapshotMessage::Announce {
                 file,
                 term: Term(7),
-                sent: 300,
-            },
-            "01 01 0000 0900000000000000 0400000000000000 e803000000000000 \
-                04030201 0700000000000000 2c01000000000000",
+                sources: vec![member(2, 0x22)],
+            }),
+            "01 0900000000000000 0400000000000000 e803000000000000 04030201 00 07 01 0222",
         ),
-        sample(
-            "transfer ready",
-            Transfer::Ready {
-                file,
-                from: 200,
-                sent: 300,
-            },
-            "01 02 0000 0900000000000000 0400000000000000 e803000000000000 \
-                04030201 c800000000000000 2c01000000000000",
+        (
+            "snapshot progress",
+            progress(SnapshotProgress::Fetching { blocks: 300 }),
+            "01 0900000000000000 0400000000000000 e803000000000000 04030201 01 00 ac02",
         ),
-        sample(
-            "transfer chunk",
-            Transfer::Chunk {
-                file,
-                offset: 300,
-                bytes: "value".into(),
-            },
-            "01 03 0000 0900000000000000 0400000000000000 e803000000000000 \
-                04030201 2c01000000000000 0000000000000000 76616c7565",
+        (
+            "snapshot complete",
+            progress(SnapshotProgress::Complete),
+            "01 0900000000000000 0400000000000000 e803000000000000 04030201 01 01",
         ),
-        sample(
-            "transfer have",
-            Transfer::Have {
-                file,
-                received: 1000,
-            },
-            "01 04 0000 0900000000000000 0400000000000000 e803000000000000 \
-                04030201 e803000000000000 0000000000000000",
-        ),
-        sample(
-            "transfer refused",
-            Transfer::Refused { file },
-            "01 05 0000 0900000000000000 0400000000000000 e803000000000000 \
-                04030201 0000000000000000 0000000000000000",
+        (
+            "snapshot not stored",
+            progress(SnapshotProgress::NotStored),
+            "01 0900000000000000 0400000000000000 e803000000000000 04030201 01 04",
         ),
         (
             "snapshot head",
@@ -99,33 +78,30 @@ pub(super) fn transfers() -> Vec<Sample> {
     ]
 }
 
-/// The messages that only the transfer of a checkpoint has.
-pub(super) fn item_transfers() -> Vec<Sample> {
-    let file = FILE;
-    let sample = |name, transfer, golden| (name, Value::Transfer(transfer), golden);
+pub(super) fn fetches() -> Vec<Sample> {
+    let id = FetchRequestId { boot: 2, number: 9 };
     vec![
-        sample(
-            "transfer want",
-            Transfer::Want {
-                file,
-                missing: 300,
-                ids: [(2, 0), (3, 1)]
-                    .map(|(revision, step)| raft_kv::store::ItemId { revision, step })
-                    .into_iter()
-                    .collect(),
-            },
-            "01 06 0000 0900000000000000 0400000000000000 e803000000000000 \
-                04030201 2c01000000000000 0000000000000000 04 0301",
+        (
+            "fetch request",
+            Value::Fetch(FetchMessage::Request(FetchRequest {
+                id,
+                object: "x".into(),
+                blocks: vec![BlockId {
+                    major: 300,
+                    minor: 1,
+                }],
+                bytes_max: 1000,
+            })),
+            "01 00 0209 0178 01 ac0201 e807",
         ),
-        sample(
-            "transfer items",
-            Transfer::Items {
-                file,
-                missing: 300,
-                bytes: "value".into(),
-            },
-            "01 07 0000 0900000000000000 0400000000000000 e803000000000000 \
-                04030201 2c01000000000000 0000000000000000 76616c7565",
+        (
+            "fetch response",
+            Value::Fetch(FetchMessage::Response(FetchResponse {
+                id,
+                applied: 7,
+                blocks: "value".into(),
+            })),
+            "01 01 0209 07 0576616c7565",
         ),
     ]
 }

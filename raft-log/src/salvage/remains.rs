@@ -17,7 +17,7 @@ use crate::inspect::ReadOnly;
 use crate::open::Names;
 use crate::position::RecordId;
 use crate::segment::{Segment, SegmentDir};
-use crate::snapshot::format::{FOOTER_BYTES, Footer, decode_mark};
+use crate::snapshot::format::{FOOTER_BYTES, Footer, decode_mark, split_block};
 use crate::snapshot::{self, SnapshotId};
 use crate::superblock::read_full;
 
@@ -230,6 +230,33 @@ impl<F: Files> Remains<F> {
 
         let copies = self.snapshot_files().filter(|(id, _)| *id == last);
         copies.map(|(_, path)| read(&path)).collect()
+    }
+
+    /// Reads one of the [parts](SnapshotId::parts) of the snapshot that ends at `last`. If there
+    /// are several files, it prefers a block that fits the checksum before it in one of them. The
+    /// caller still has to verify the part.
+    #[must_use]
+    pub fn read_snapshot_part(
+        &self,
+        last: RecordId,
+        offset: u64,
+        length: usize,
+    ) -> Option<Vec<u8>> {
+        let mut copies = self.read_snapshot(last, offset, length);
+        copies.retain(|copy| copy.len() == length);
+        if copies.len() < 2 {
+            return copies.pop();
+        }
+
+        let checksums = self.read_snapshot(last, offset.saturating_sub(4), 4);
+        let fits = |copy: &Vec<u8>| {
+            let mut checksums = checksums.iter().filter_map(|it| split_block(it));
+            split_block(copy).is_some_and(|(payload, crc)| {
+                checksums.any(|(_, before)| crc32c::crc32c_append(before, payload) == crc)
+            })
+        };
+        let best = copies.iter().position(fits).unwrap_or(0);
+        Some(copies.swap_remove(best))
     }
 
     /// The finished snapshot files, each with its last entry.

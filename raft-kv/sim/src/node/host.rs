@@ -29,6 +29,7 @@ use raft_kv::internals::snapshot as work;
 use raft_kv::node::DirectoryError;
 use raft_kv::node::bootstrap::NodeAddresses;
 use raft_kv::node::data::{DataFiles, MissingItems};
+use raft_kv::node::fetch::FetchConfig;
 use raft_kv::node::replica::{Origin, Replica, ReplicaConfig, Start};
 use raft_kv::store::StoreSnapshotError;
 use raft_kv::wire::SnapshotFile;
@@ -293,8 +294,11 @@ impl<A: App> World<A> {
         ReplicaConfig {
             writes_max: tuning.writes_max,
             backlog_bytes_max: tuning.backlog_bytes_max,
-            snapshot_chunk_bytes: tuning.chunks.0,
-            snapshot_window_bytes: tuning.chunks.0 as u64 * tuning.chunks.1,
+            fetch: FetchConfig {
+                response_bytes: tuning.response_bytes,
+                window: tuning.window,
+                ..FetchConfig::new(ticks_in(tuning.heartbeat) as u32)
+            },
             replace_after_ticks: ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS),
             history: tuning.history,
             data: tuning.data,

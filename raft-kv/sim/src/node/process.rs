@@ -26,9 +26,10 @@ use crate::world::{Checked, Event, World};
 use raft_kv::api::Activity;
 use raft_kv::internals::handshake::SharedHandshakePolicy;
 use raft_kv::internals::inbox::{Context, DiskEvent, Inspection, PeerEvent};
+use raft_kv::internals::snapshot::Task;
 use raft_kv::node::data::DataFiles;
 use raft_kv::node::replica::{Action, NotDone, ReadRequest, Replica, WriteFailure};
-use raft_kv::wire::{self, PingMessage, Transfer};
+use raft_kv::wire::{self, PingMessage};
 
 /// The replica of an application's state machine.
 type AppReplica<A> = Replica<Machine<A>, <A as App>::Write, <A as App>::Read>;
@@ -227,7 +228,7 @@ impl<A: App> World<A> {
     }
 
     fn on_disk_event(&mut self, host: usize, event: DiskEvent<Machine<A>>) -> Checked {
-        let restored = self.note_disk_event(&event);
+        let restored = self.note_disk_event(host, &event);
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
@@ -253,13 +254,6 @@ impl<A: App> World<A> {
                     self.marks.hit(Mark::OldTerm);
                 }
                 Some(TraceEvent::Received(envelope.clone()))
-            }
-            PeerEvent::Transfer {
-                message: Transfer::Ready { from, sent, .. },
-                ..
-            } if *from > 0 && *sent == 0 => {
-                self.marks.hit(Mark::TransferResumed);
-                None
             }
             PeerEvent::Ping {
                 from,
@@ -457,6 +451,8 @@ impl<A: App> World<A> {
                 let frame = (wire::kind::PING, vec![wire::encode_ping(&message)]);
                 self.send_body(host, Channel::messages(to), frame);
             }
+            Action::SendFetch { to, message } => self.send_fetch(host, to, &message),
+            Action::CloseBulk { to } => self.close_bulk(host, to),
             Action::Persist(job) => return self.persist(host, job),
             Action::Fetch(job) => {
                 self.hit(Mark::LogFetched);
@@ -467,7 +463,7 @@ impl<A: App> World<A> {
                     .schedule_in(delay, Event::ReadDone { host, epoch, job });
             }
             Action::Snapshot(action) => self.on_snapshot_action(host, action),
-            Action::History(action) => self.on_history_action(host, action),
+            Action::History(task) => self.add_task(host, Task::History(task)),
             Action::CompactLog { up_to } => return self.compact_log(host, up_to),
             Action::RetireSegments => return self.retire_segments(host),
             Action::Peers(nodes) => self.update_peers(host, nodes),

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use raft_core::LogId;
+use raft_core::{LogId, NodeId};
 use raft_log::Log;
 use raft_log_sim::SimDisk;
 
@@ -16,19 +16,20 @@ use crate::node::host::dir;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 use raft_kv::internals::inbox::DiskEvent;
-use raft_kv::internals::snapshot::{Lane, Task, Worker, WorkerResult};
-use raft_kv::internals::snapshot::{RepairResult, Written};
+use raft_kv::internals::snapshot::{Lane, Task, Worker, WorkerResult, Written};
 use raft_kv::node::data::{DataFiles, LostValues};
-use raft_kv::node::history::{HistoryAction, HistoryResult};
-use raft_kv::node::replica::{SnapshotAction, WorkerJob};
+use raft_kv::node::history::HistoryResult;
+use raft_kv::node::replica::{Received, SnapshotAction, WorkerJob};
 use raft_kv::node::{Exit, StateMachine};
-use raft_kv::wire;
+use raft_kv::wire::{self, FetchMessage, SnapshotMessage, SnapshotProgress};
 
 /// The snapshot threads of a process.
 pub(crate) struct Snapshots<S> {
     worker: Worker<SimDisk>,
     pub(crate) data: DataFiles<SimDisk>,
     lanes: [VecDeque<Task<S>>; 5],
+    /// The leader that was last told about the progress of a transfer.
+    reported_to: Option<NodeId>,
 }
 
 impl<S> Snapshots<S> {
@@ -37,6 +38,7 @@ impl<S> Snapshots<S> {
             worker: Worker::new(log.snapshots(), data.clone(), disk, dir()),
             data,
             lanes: Default::default(),
+            reported_to: None,
         }
     }
 }
@@ -46,7 +48,10 @@ impl<A: App> World<A> {
         match action {
             SnapshotAction::Do(job) => {
                 match job {
-                    WorkerJob::WriteItems { .. } => self.hit(Mark::ItemsFetched),
+                    WorkerJob::Write {
+                        received: Received::Items(_),
+                        ..
+                    } => self.hit(Mark::ItemsFetched),
                     WorkerJob::LoadValues { .. } => self.hit(Mark::ValuesLoaded),
                     WorkerJob::RemoveRetired { .. } => self.hit(Mark::DataFilesRemoved),
                     _ => {}
@@ -60,32 +65,35 @@ impl<A: App> World<A> {
                 }
             }
             SnapshotAction::Send { to, message } => {
-                // Files use a connection of their own, so that they do not delay heartbeats.
-                let channel = if message.is_bulk() {
-                    self.open_bulk(host, to);
-                    Channel::snapshots(to)
-                } else {
-                    Channel::messages(to)
-                };
-                let body = wire::encode_transfer(&message);
-                self.send_body(host, channel, (wire::kind::TRANSFER, body));
+                self.note_progress(host, to, &message);
+                let body = vec![wire::encode_snapshot_message(&message)];
+                self.send_body(host, Channel::messages(to), (wire::kind::SNAPSHOT, body));
             }
-            SnapshotAction::SendRepair { to, message } => {
-                let body = wire::encode_repair(&message);
-                self.send_body(host, Channel::messages(to), (wire::kind::REPAIR, body));
-            }
-            SnapshotAction::TransferEnded { to } => self.close_bulk(host, to),
         }
     }
 
-    pub(crate) fn on_history_action(&mut self, host: usize, action: HistoryAction) {
-        match action {
-            HistoryAction::Do(task) => self.add_task(host, Task::History(task)),
-            HistoryAction::Send { to, message } => {
-                let body = wire::encode_history(&message);
-                self.send_body(host, Channel::messages(to), (wire::kind::HISTORY, body));
-            }
+    fn note_progress(&mut self, host: usize, leader: NodeId, message: &SnapshotMessage) {
+        if let SnapshotMessage::Progress {
+            progress: SnapshotProgress::Fetching { blocks },
+            ..
+        } = message
+            && let Some(process) = &mut self.hosts[host].process
+            && process.snapshots.reported_to.replace(leader) != Some(leader)
+            && *blocks > 0
+        {
+            self.hit(Mark::TransferResumed);
         }
+    }
+
+    pub(crate) fn send_fetch(&mut self, host: usize, to: NodeId, message: &FetchMessage) {
+        let channel = if message.is_bulk() {
+            self.open_bulk(host, to);
+            Channel::snapshots(to)
+        } else {
+            Channel::messages(to)
+        };
+        let body = wire::encode_fetch(message);
+        self.send_body(host, channel, (wire::kind::FETCH, body));
     }
 
     /// Checks that a node has given up only compacted revisions, unless it has a reason (I24).
@@ -129,7 +137,7 @@ impl<A: App> World<A> {
     }
 
     /// Adds a task to the queue of its thread.
-    fn add_task(&mut self, host: usize, task: Task<Machine<A>>) {
+    pub(crate) fn add_task(&mut self, host: usize, task: Task<Machine<A>>) {
         let lane = task.lane();
         let Some(process) = &mut self.hosts[host].process else {
             return;
@@ -184,6 +192,7 @@ impl<A: App> World<A> {
     /// read from a snapshot.
     pub(crate) fn note_disk_event(
         &mut self,
+        host: usize,
         event: &DiskEvent<Machine<A>>,
     ) -> Option<(LogId, u64)> {
         match event {
@@ -194,17 +203,21 @@ impl<A: App> World<A> {
             DiskEvent::Snapshot(WorkerResult::History(HistoryResult::Received(Ok(Some(_))))) => {
                 self.hit(Mark::HistoryFetched);
             }
-            DiskEvent::Snapshot(WorkerResult::Repair(RepairResult::Written(Written::Whole(
-                ..,
-            )))) => {
-                self.hit(Mark::SnapshotRepaired);
-            }
+            DiskEvent::Snapshot(WorkerResult::Written {
+                written: Written::Whole(..),
+                ..
+            }) if !self.hears_leader(host) => self.hit(Mark::SnapshotRepaired),
             DiskEvent::Snapshot(WorkerResult::Restored { last, machine }) => {
                 return Some((*last, machine.state_hash()));
             }
             _ => {}
         }
         None
+    }
+
+    fn hears_leader(&self, host: usize) -> bool {
+        let process = self.hosts[host].process.as_ref();
+        process.is_some_and(|process| process.replica.view().hears_leader)
     }
 
     /// A received snapshot has replaced the state of a node.
@@ -226,10 +239,7 @@ fn failure<S>(answer: &WorkerResult<S>) -> Option<String> {
             finished: Err(why), ..
         }
         | WorkerResult::Read {
-            bytes: Err(why), ..
-        }
-        | WorkerResult::ItemsRead {
-            bytes: Err(why), ..
+            error: Some(why), ..
         }
         | WorkerResult::LacksValues {
             lost: LostValues { why, .. },
@@ -237,7 +247,6 @@ fn failure<S>(answer: &WorkerResult<S>) -> Option<String> {
         }
         | WorkerResult::ValuesLoaded(Err(LostValues { why, .. }))
         | WorkerResult::ItemsLost(why)
-        | WorkerResult::Repair(RepairResult::Written(Written::Failed { why, .. }))
         | WorkerResult::Written {
             written: Written::Failed { why, .. },
             ..

@@ -556,9 +556,11 @@ impl World {
                 Action::Peers(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
                 // A damaged node finds no copies here, so only a leader can repair it.
                 Action::Members(_)
-                | Action::Snapshot(
-                    SnapshotAction::Do(WorkerJob::Repair(_)) | SnapshotAction::SendRepair { .. },
-                ) => {}
+                | Action::SendFetch { .. }
+                | Action::CloseBulk { .. }
+                | Action::Snapshot(SnapshotAction::Do(
+                    WorkerJob::Read { .. } | WorkerJob::RecordMembers { .. },
+                )) => {}
                 Action::Notice(notice) => self.notices.push((node, notice)),
                 Action::Written { waiter, at, .. } => self.answer(waiter, Answer::Written(at)),
                 Action::WriteFailed { waiter, why } => {

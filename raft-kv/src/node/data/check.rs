@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use raft_log::{FileHandle, Files};
 
 use super::file::DataFile;
-use super::{Catalog, DataFiles};
+use super::{Catalog, DataFiles, Destination};
 use crate::node::blocks::Progress;
 
 impl Catalog {
@@ -55,6 +55,6 @@ impl<F: Files> DataFiles<F> {
         let path = &file.blocks.path;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let handle = self.files.open_read(path)?;
-        Ok(self.file(&name, handle.len()?, handle))
+        Ok(self.file(&name, Destination::InUse, handle.len()?, handle))
     }
 }

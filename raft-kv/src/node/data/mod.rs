@@ -15,8 +15,9 @@
 mod check;
 mod checkpoint;
 mod file;
+mod item_blocks;
 mod load;
-mod transfer;
+mod staging;
 
 use std::fmt;
 use std::io;
@@ -32,14 +33,17 @@ use crate::store::{Item, ItemId};
 pub use checkpoint::Garbage;
 pub(crate) use checkpoint::SnapshotForm;
 use file::DataFile;
+pub(crate) use item_blocks::{HeldFiles, ItemReader, decode_item};
 pub(crate) use load::salvage;
 pub use load::{LostValues, MissingItems};
-pub(crate) use transfer::{ItemReceiver, ItemSender, WANTED_MAX, read_from_store, take_item};
+pub(crate) use staging::ItemReceiver;
 
 /// The default memory for large values.
 pub(crate) const VALUE_MEMORY_BYTES: u64 = 256 << 20;
 /// Ends the name of a file that is being written.
 const UNFINISHED: &str = ".part";
+/// Ends the name of a file with items of a checkpoint that has not arrived completely.
+const STAGED: &str = ".received";
 /// Ends the name of an empty file which says that a data file is damaged, and that the node has
 /// given up the search for its values.
 const DAMAGED: &str = ".damaged";
@@ -64,6 +68,13 @@ impl DataConfig {
     }
 }
 
+/// The list that a file belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Destination {
+    InUse,
+    Staged,
+}
+
 /// The list of a node's data files, which its threads share. No method waits for the disk.
 #[derive(Clone, Default)]
 pub struct Catalog(Arc<Mutex<Lists>>);
@@ -74,6 +85,8 @@ struct Lists {
     in_use: Vec<Arc<DataFile>>,
     /// Files that only checkpoints before this entry need.
     retired: Vec<(Index, Arc<DataFile>)>,
+    /// See [`staging`].
+    staged: Vec<Arc<DataFile>>,
     /// The files that were marked as damaged before the start.
     marked: Vec<PathBuf>,
     /// The highest number in a name.
@@ -82,6 +95,15 @@ struct Lists {
     has_evicted: bool,
     /// The last entry and the form of the newest snapshot that was taken or restored.
     newest_snapshot: Option<(Index, SnapshotForm)>,
+}
+
+impl Lists {
+    fn of(&mut self, destination: Destination) -> &mut Vec<Arc<DataFile>> {
+        match destination {
+            Destination::InUse => &mut self.in_use,
+            Destination::Staged => &mut self.staged,
+        }
+    }
 }
 
 impl fmt::Debug for Catalog {
@@ -112,7 +134,7 @@ impl Catalog {
 
     /// The number and the size of all files.
     pub fn size(&self) -> (usize, u64) {
-        let all = self.for_reading();
+        let all = [self.for_reading(), self.staged()].concat();
         (all.len(), all.iter().map(|file| file.blocks.bytes).sum())
     }
 
@@ -162,11 +184,16 @@ impl<F: Files> DataFiles<F> {
         };
         let mut names = data.files.list(dir)?;
         names.sort();
-        for name in &names {
+        for found in &names {
+            let (name, destination) = match found.strip_suffix(STAGED) {
+                Some(name) => (name, Destination::Staged),
+                None => (found.as_str(), Destination::InUse),
+            };
             let number = name.strip_prefix(&data.prefix).map(str::parse);
             let Some(Ok(number)) = number else { continue };
-            let handle = data.files.open_read(&dir.join(name))?;
-            let file = data.file(name, handle.len()?, handle);
+
+            let handle = data.files.open_read(&dir.join(found))?;
+            let file = data.file(name, destination, handle.len()?, handle);
             let mut lists = data.catalog.lists();
             if names.binary_search(&format!("{name}{DAMAGED}")).is_ok() {
                 lists.marked.push(file.blocks.path.clone());
@@ -175,7 +202,7 @@ impl<F: Files> DataFiles<F> {
                     .damage
                     .set("it was found to be damaged before this start".into());
             }
-            lists.in_use.push(file);
+            lists.of(destination).push(file);
             lists.last_number = lists.last_number.max(number);
         }
         Ok(data)
@@ -202,12 +229,26 @@ impl<F: Files> DataFiles<F> {
         }
     }
 
-    fn file(&self, name: &str, bytes: u64, handle: F::Handle) -> Arc<DataFile> {
+    /// The place of the file that has this name when it is in use.
+    fn path(&self, name: &str, destination: Destination) -> PathBuf {
+        match destination {
+            Destination::InUse => self.dir.join(name),
+            Destination::Staged => self.dir.join(format!("{name}{STAGED}")),
+        }
+    }
+
+    fn file(
+        &self,
+        name: &str,
+        destination: Destination,
+        bytes: u64,
+        handle: F::Handle,
+    ) -> Arc<DataFile> {
         // It stays open, because values may still be read when the file is removed.
         let handle: Arc<dyn FileHandle> = Arc::new(handle);
         let open = Arc::new(move |_: &Path| Ok(handle.clone()));
         Arc::new(DataFile::open(BlockFile::new(
-            self.dir.join(name),
+            self.path(name, destination),
             name,
             bytes,
             open,
@@ -215,7 +256,16 @@ impl<F: Files> DataFiles<F> {
     }
 
     /// Writes items, whose ids must ascend, to new files. They are durable when this returns.
-    fn write(&self, mut items: &[Item], is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
+    fn write(&self, items: &[Item], is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
+        self.write_to(Destination::InUse, items, is_cancelled)
+    }
+
+    fn write_to(
+        &self,
+        destination: Destination,
+        mut items: &[Item],
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
         while !items.is_empty() {
             let mut left = self.config.file_bytes;
             // The last item may exceed the limit, so that there is at least one.
@@ -228,11 +278,11 @@ impl<F: Files> DataFiles<F> {
                 lists.last_number += 1;
                 format!("{}{:010}", self.prefix, lists.last_number)
             };
-            self.write_file(&name, first, is_cancelled)
+            self.write_file(&name, destination, first, is_cancelled)
                 .inspect_err(|_| {
                     // After a failed sync, the file is never used.
                     self.remove(&self.dir.join(format!("{name}{UNFINISHED}")));
-                    self.remove(&self.dir.join(&name));
+                    self.remove(&self.path(&name, destination));
                 })?;
             items = rest;
         }
@@ -242,6 +292,7 @@ impl<F: Files> DataFiles<F> {
     fn write_file(
         &self,
         name: &str,
+        destination: Destination,
         items: &[Item],
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<()> {
@@ -252,20 +303,25 @@ impl<F: Files> DataFiles<F> {
         let out = BlockWriter::new(&handle, name, is_cancelled);
         let (bytes, offsets) = file::write(out, items, block_bytes)?;
         handle.sync_all()?;
-        self.files.rename(&unfinished, &self.dir.join(name))?;
+        self.files
+            .rename(&unfinished, &self.path(name, destination))?;
         // Before the checkpoint gets its name, because a start may use every one that has a name.
         self.files.sync_dir(&self.dir)?;
-        let file = self.file(name, bytes, handle);
+        let file = self.file(name, destination, bytes, handle);
         if let Some(why) = file.blocks.damage.get() {
             return Err(io::Error::other(format!(
                 "{name} cannot be read back: {why}"
             )));
         }
-        for (item, offset) in offsets {
-            let file = file.clone();
-            item.set_value_address(ValueAddress { file, offset });
+
+        // The store must not rely on a staged file.
+        if destination == Destination::InUse {
+            for (item, offset) in offsets {
+                let file = file.clone();
+                item.set_value_address(ValueAddress { file, offset });
+            }
         }
-        self.catalog.lists().in_use.push(file);
+        self.catalog.lists().of(destination).push(file);
         Ok(())
     }
 

@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use raft_log::Files;
 
-use super::file::HistoryFile;
+use super::file::{HistoryFile, Span};
 use crate::api::{RequestError, Revision, RevisionError};
 use crate::store::history::History;
-use crate::wire::Span;
 
 /// The history files of a node at one moment. Clones are cheap. The default has no files, and
 /// expects none.
@@ -15,6 +14,8 @@ use crate::wire::Span;
 pub struct Archive {
     /// In ascending order. Files of different nodes overlap, but none contains another.
     files: Arc<Vec<Arc<HistoryFile>>>,
+    /// Damaged files, until other ones have all their revisions. Only fetches read them.
+    damaged: Arc<Vec<Arc<HistoryFile>>>,
     /// The revisions of all files, with gaps between the spans.
     spans: Arc<Vec<Span>>,
     bytes: u64,
@@ -101,6 +102,56 @@ impl Archive {
         let before = self.spans.partition_point(|span| span.last < revision);
         let span = self.spans.get(before).copied();
         span.filter(|span| span.contains(revision))
+    }
+
+    /// The newest revisions that belong in files, but are in none.
+    pub(super) fn gap(&self, memory: &History) -> Option<Span> {
+        let last = self.oldest(memory) - 1;
+        let older = self.spans.iter().rfind(|span| span.last < last);
+        let first = older.map_or(0, |span| span.last + 1);
+        let first = first.max(self.oldest_wanted(memory));
+        (first <= last).then_some(Span { first, last })
+    }
+
+    /// The files that may have changes of a revision, damaged ones too.
+    pub(super) fn copies_of(&self, revision: Revision) -> impl Iterator<Item = &Arc<HistoryFile>> {
+        let before = self.files.partition_point(|file| file.span.last < revision);
+        let sound = self.files.iter().skip(before);
+        let sound = sound.take_while(move |file| file.span.contains(revision));
+        let damaged = self.damaged.iter();
+        sound.chain(damaged.filter(move |file| file.span.contains(revision)))
+    }
+
+    /// The damaged files that are not replaced yet.
+    pub(super) fn damaged(&self) -> &[Arc<HistoryFile>] {
+        &self.damaged
+    }
+
+    /// Stops using the files in which damage was found. Their revisions become a gap, which the
+    /// node fetches. The files stay until then, because they may have the only copy of some
+    /// changes.
+    pub(super) fn set_damaged_aside(&mut self) {
+        let is_damaged = |file: &Arc<HistoryFile>| file.damage.get().is_some();
+        if self.files.iter().any(is_damaged) {
+            let damaged = self.remove(is_damaged);
+            Arc::make_mut(&mut self.damaged).extend(damaged);
+        }
+    }
+
+    /// Takes the damaged files out of the list whose revisions are in other files, or are not
+    /// wanted any more.
+    pub(super) fn take_replaced(&mut self, memory: &History) -> Vec<Arc<HistoryFile>> {
+        let is_replaced = |file: &Arc<HistoryFile>| {
+            let first = file.span.first.max(self.oldest_wanted(memory));
+            let has_rest = |span: Span| span.last >= file.span.last;
+            first > file.span.last || self.span_with(first).is_some_and(has_rest)
+        };
+        let (replaced, kept): (Vec<_>, _) = self.damaged.iter().cloned().partition(is_replaced);
+
+        if !replaced.is_empty() {
+            self.damaged = Arc::new(kept);
+        }
+        replaced
     }
 
     /// The oldest file that holds a revision.

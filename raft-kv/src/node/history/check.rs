@@ -7,29 +7,23 @@ use std::sync::Arc;
 use raft_core::ClusterId;
 use raft_log::{FileHandle, Files};
 
-use super::file::{self, HistoryFile, PREFIX, Table};
+use super::file::{self, HistoryFile, PREFIX, Span, Table};
 use super::{Archive, Keeper, Pending};
 use crate::node::blocks::{BlockFile, Open, Progress};
-use crate::wire::Span;
 
 impl Keeper {
-    /// Whether the archive has the files that the start has found.
-    pub(crate) fn has_listed_files(&self) -> bool {
-        self.is_open
-    }
-
     /// The path and the damage of each file that is known to be damaged. None during a compaction,
     /// because the file that it replaces looks damaged.
-    pub(crate) fn damaged_files(&self) -> Option<Vec<(PathBuf, String)>> {
+    pub fn damaged_files(&self) -> Option<Vec<(PathBuf, String)>> {
         let is_compacting = matches!(self.pending, Some(Pending::Compact));
-        let files = self.archive.files().iter();
+        let files = self.archive.files().iter().chain(self.archive.damaged());
         (!is_compacting).then(|| files.filter_map(|file| file.known_damage()).collect())
     }
 }
 
 impl Archive {
     /// Reads all files. Each then knows whether it is damaged.
-    pub(crate) fn check_files(&self, disk: &impl Files, progress: &mut dyn Progress) {
+    pub fn check_files(&self, disk: &impl Files, progress: &mut dyn Progress) {
         for file in self.files() {
             file.check_name(disk);
             // Other errors than damage say nothing about the file.

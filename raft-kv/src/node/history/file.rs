@@ -7,14 +7,14 @@
 //!
 //! | blocks | content |
 //! |---|---|
-//! | any number, compressed | [`Record`]s: the changes in their order |
+//! | any number, compressed, each after a length block | [`Record`]s: the changes in their order |
 //! | any number | [`IndexEntry`]s: one for each change, sorted by key, then by revision |
 //! | two | the [`Table`] and its offset |
 //!
 //! A record has the key-values before and after its change. So no file depends on another one, and
-//! each can be removed, or sent to another node, by itself. The two values are often almost equal,
-//! so that the second one takes little space. If the writer knew of a compaction at the revision of
-//! a record, the key-value before the change is [compacted](Item::compacted).
+//! each can be removed, or fetched by another node, by itself. The two values are often almost
+//! equal, so that the second one takes little space. If the writer knew of a compaction at the
+//! revision of a record, the key-value before the change is [compacted](Item::compacted).
 
 use std::ops::Deref;
 use std::sync::OnceLock;
@@ -26,13 +26,29 @@ use raft_log::FileHandle;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{KeyRange, Revision};
-use crate::node::blocks::{Block, BlockFile, BlockWriter, as_bytes};
+use crate::node::blocks::{Block, BlockFile, BlockWriter, as_bytes, is_damage};
 use crate::store::history::KeyChange;
 use crate::store::{Item, Metadata};
-use crate::wire::Span;
 
 /// The names of all files of the history begin with this, also those of incomplete ones.
 pub(super) const PREFIX: &str = "history-";
+
+/// About the bytes of a change without its key and its values.
+const CHANGE_OVERHEAD_BYTES: usize = 64;
+
+/// Consecutive revisions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Span {
+    pub(super) first: Revision,
+    /// It is included.
+    pub(super) last: Revision,
+}
+
+impl Span {
+    pub(super) fn contains(self, revision: Revision) -> bool {
+        self.first <= revision && revision <= self.last
+    }
+}
 
 /// The name of a file.
 pub(super) fn name(cluster: ClusterId, Span { first, last }: Span) -> String {
@@ -58,10 +74,31 @@ pub struct Position {
     pub nth: usize,
 }
 
+/// The size of a revision. A node that fetches the revision learns from it what to ask for.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Extent {
+    pub(super) changes: u32,
+    /// About the bytes of all its changes.
+    pub(super) bytes: u64,
+}
+
+impl Extent {
+    fn of(changes: &[KeyChange]) -> Self {
+        let items = changes.iter().flat_map(KeyChange::items);
+        let bytes: usize = items.map(|item| item.key().len() + item.value_len()).sum();
+        Self {
+            changes: changes.len() as u32,
+            bytes: (bytes + changes.len() * CHANGE_OVERHEAD_BYTES) as u64,
+        }
+    }
+}
+
 /// A change of a key.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record<'a> {
     pub(super) position: Position,
+    /// Only in the first change of a revision. The others have zeros.
+    pub(super) extent: Extent,
     #[serde(serialize_with = "as_bytes")]
     pub(super) key: &'a [u8],
     pub(super) before: Option<Value<'a>>,
@@ -69,6 +106,25 @@ pub(super) struct Record<'a> {
 }
 
 impl Record<'_> {
+    /// Whether a compaction has discarded the previous key-value.
+    pub(super) fn lacks_previous(&self) -> bool {
+        self.before
+            .is_some_and(|before| before.numbers == Value::COMPACTED.numbers)
+    }
+
+    /// The record after a compaction at its revision. It is equal whether or not the writer knew of
+    /// the compaction.
+    pub(super) fn without_previous(self) -> Self {
+        Self {
+            extent: Extent {
+                bytes: 0,
+                ..self.extent
+            },
+            before: self.before.map(|_| Value::COMPACTED),
+            ..self
+        }
+    }
+
     /// The change, after a compaction at its revision.
     pub(super) fn compacted(&self) -> KeyChange {
         KeyChange {
@@ -90,6 +146,13 @@ pub(super) struct Value<'a> {
 }
 
 impl<'a> Value<'a> {
+    /// That of a [compacted](Item::compacted) item.
+    const COMPACTED: Self = Self {
+        numbers: [0; 4],
+        owner: &[],
+        value: &[],
+    };
+
     fn of((item, value): (&'a Item, &'a [u8])) -> Self {
         Self {
             numbers: item.metadata().all(),
@@ -162,56 +225,113 @@ pub(super) fn write<'a>(
     file_bytes: u64,
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<u64> {
-    // With files of 8 MiB, these are 16 KiB of records, and 128 index entries.
-    let (block_bytes, block_entries) = (file_bytes / 512, (file_bytes >> 16).max(4));
-    let (mut out, mut table) = (BlockWriter::new(file, name, is_cancelled), Table::default());
-    let (mut keys, mut places, mut first) = (Vec::new(), Vec::new(), None);
-    let changes = revisions.flat_map(|(revision, changes)| {
-        let position = move |nth| Position { revision, nth };
-        (0..).map(position).zip(changes)
+    let mut out = BlockWriter::new(file, name, is_cancelled);
+    let mut writer = RecordWriter::new(file_bytes);
+
+    let changes = revisions.flat_map(|(revision, all)| {
+        let numbered = all.iter().enumerate();
+        numbered.map(move |(nth, change)| (Position { revision, nth }, change, all))
     });
-    for (position, change) in Item::prefetching(changes, |(_, change)| change.items()) {
-        add_record(&mut out, position, change)?;
-        // Copies next to each other are sorted much faster than the keys in their items.
-        let key = change.key().unwrap_or_default();
-        keys.extend_from_slice(key);
-        let added = i8::from(change.after.is_some()) - i8::from(change.before.is_some());
-        places.push((key.len(), position.revision, table.records.len(), added));
-        let start = *first.get_or_insert(position);
-        if out.block_bytes() >= block_bytes {
-            table.records.push((out.end_compressed_block()?, start));
-            first = None;
-        }
+    for (position, change, all) in Item::prefetching(changes, |(_, change, _)| change.items()) {
+        let (before, after) = (change.before.as_ref(), change.after.as_ref());
+        let old = before.map(Item::read_value).transpose()?;
+        let new = after.map(Item::read_value).transpose()?;
+
+        let record = Record {
+            position,
+            extent: Extent::of(if position.nth == 0 { all } else { &[] }),
+            key: change.key().unwrap_or_default(),
+            before: before.zip(old.as_deref()).map(Value::of),
+            after: after.zip(new.as_deref()).map(Value::of),
+        };
+        writer.add(&mut out, &record)?;
     }
-    if let Some(start) = first {
-        table.records.push((out.end_compressed_block()?, start));
-    }
-    let mut keys = &keys[..];
-    let entry = |(length, revision, block, added)| IndexEntry {
-        key: keys.split_off(..length).unwrap_or_default(),
-        revision,
-        block,
-        added,
-    };
-    let mut index: Vec<_> = places.into_iter().map(entry).collect();
-    // The sort is stable, so the changes of a key stay in their order.
-    index.sort_by_key(|entry| entry.key);
-    for entries in index.chunks(block_entries as usize) {
-        table.index.push(index_block(&mut out, entries)?);
-    }
-    out.finish(&table)
+
+    writer.finish(out)
 }
 
-fn add_record(out: &mut BlockWriter<'_>, position: Position, change: &KeyChange) -> io::Result<()> {
-    let (before, after) = (change.before.as_ref(), change.after.as_ref());
-    let old = before.map(Item::read_value).transpose()?;
-    let new = after.map(Item::read_value).transpose()?;
-    out.add(&Record {
-        position,
-        key: change.key().unwrap_or_default(),
-        before: before.zip(old.as_deref()).map(Value::of),
-        after: after.zip(new.as_deref()).map(Value::of),
-    })
+/// Writes records in their order, and then the index and the table.
+pub(super) struct RecordWriter {
+    file_bytes: u64,
+    table: Table,
+    /// The first change in the unfinished block.
+    first: Option<Position>,
+    /// The keys of all records. Copies next to each other are sorted much faster than the keys in
+    /// their items.
+    keys: Vec<u8>,
+    indexed: Vec<Indexed>,
+}
+
+/// An [`IndexEntry`] whose key is elsewhere.
+struct Indexed {
+    key_length: usize,
+    revision: Revision,
+    block: usize,
+    added: i8,
+}
+
+impl RecordWriter {
+    /// The blocks are sized for files of about `file_bytes`.
+    pub(super) fn new(file_bytes: u64) -> Self {
+        Self {
+            file_bytes,
+            table: Table::default(),
+            first: None,
+            keys: Vec::new(),
+            indexed: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, out: &mut BlockWriter<'_>, record: &Record<'_>) -> io::Result<()> {
+        out.add(record)?;
+        self.first.get_or_insert(record.position);
+
+        self.keys.extend_from_slice(record.key);
+        self.indexed.push(Indexed {
+            key_length: record.key.len(),
+            revision: record.position.revision,
+            block: self.table.records.len(),
+            added: i8::from(record.after.is_some()) - i8::from(record.before.is_some()),
+        });
+
+        // With files of 8 MiB, a block has 16 KiB of records.
+        if out.block_bytes() >= self.file_bytes / 512 {
+            self.end_block(out)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the unfinished block of records, if there is one.
+    pub(super) fn end_block(&mut self, out: &mut BlockWriter<'_>) -> io::Result<()> {
+        if let Some(first) = self.first.take() {
+            self.table
+                .records
+                .push((out.end_compressed_block()?, first));
+        }
+        Ok(())
+    }
+
+    /// Ends the file, and returns its length.
+    pub(super) fn finish(mut self, mut out: BlockWriter<'_>) -> io::Result<u64> {
+        self.end_block(&mut out)?;
+
+        let mut keys = &self.keys[..];
+        let entries = self.indexed.iter().map(|it| IndexEntry {
+            key: keys.split_off(..it.key_length).unwrap_or_default(),
+            revision: it.revision,
+            block: it.block,
+            added: it.added,
+        });
+        let mut index: Vec<_> = entries.collect();
+        // The sort is stable, so the changes of a key stay in their order.
+        index.sort_by_key(|entry| entry.key);
+
+        // With files of 8 MiB, a block has 128 index entries.
+        for entries in index.chunks((self.file_bytes >> 16).max(4) as usize) {
+            self.table.index.push(index_block(&mut out, entries)?);
+        }
+        out.finish(&self.table)
+    }
 }
 
 fn index_block(out: &mut BlockWriter<'_>, entries: &[IndexEntry<'_>]) -> io::Result<IndexBlock> {
@@ -232,6 +352,8 @@ pub struct HistoryFile {
     pub(super) is_compacted: bool,
     blocks: BlockFile,
     table: OnceLock<Table>,
+    /// If the table is damaged: the intact blocks of records, each with its first change.
+    found_records: OnceLock<Vec<(Block, Position)>>,
 }
 
 impl Deref for HistoryFile {
@@ -250,12 +372,12 @@ impl fmt::Debug for HistoryFile {
 
 impl HistoryFile {
     pub(super) fn new(span: Span, blocks: BlockFile) -> Self {
-        let table = OnceLock::new();
         Self {
             span,
             is_compacted: false,
             blocks,
-            table,
+            table: OnceLock::new(),
+            found_records: OnceLock::new(),
         }
     }
 
@@ -263,6 +385,52 @@ impl HistoryFile {
     pub(super) fn read_records(&self, number: usize) -> io::Result<Vec<u8>> {
         let found = self.table()?.records.get(number);
         self.read_compressed(found.ok_or_else(|| self.damaged("a block is missing"))?.0)
+    }
+
+    /// The blocks of records, each with its first change. If the table is damaged, only the intact
+    /// ones.
+    pub(super) fn record_blocks(&self) -> &[(Block, Position)] {
+        if let Some(found) = self.found_records.get() {
+            return found;
+        }
+
+        match self.table() {
+            Ok(table) => &table.records,
+            Err(error) if is_damage(&error) => {
+                self.found_records.get_or_init(|| self.find_records())
+            }
+            Err(_) => &[],
+        }
+    }
+
+    fn find_records(&self) -> Vec<(Block, Position)> {
+        let mut found = Vec::new();
+        let mut offset = 0;
+        while let Some(block) = self.find_after_length(offset) {
+            let content = self.read_compressed(block).unwrap_or_default();
+            if let Ok((first, _)) = postcard::take_from_bytes::<Record<'_>>(&content) {
+                found.push((block, first.position));
+            }
+            offset = block.end();
+        }
+        found
+    }
+
+    /// Reads the block of records in which a change would be.
+    pub(super) fn read_records_at(&self, position: Position) -> Option<Vec<u8>> {
+        let blocks = self.record_blocks();
+        let begun = blocks.partition_point(|(_, first)| *first <= position);
+        let (block, _) = blocks.get(begun.checked_sub(1)?)?;
+        self.read_compressed(*block).ok()
+    }
+
+    /// Whether one of its revisions is known to have no changes. Only the first revision of a store
+    /// has none.
+    pub(super) fn is_empty_at(&self, revision: Revision) -> bool {
+        match self.record_blocks().first() {
+            Some((block, first)) => block.length_block().offset == 0 && revision < first.revision,
+            None => self.table().is_ok(),
+        }
     }
 
     /// Reads what a compaction at its last revision leaves of it.
@@ -295,6 +463,7 @@ impl HistoryFile {
     pub(super) fn verify(&self) -> io::Result<()> {
         let table = self.table()?;
         for (block, _) in &table.records {
+            self.read(block.length_block())?;
             self.decode::<Record<'_>>(&self.read_compressed(*block)?)?;
         }
         for index in &table.index {

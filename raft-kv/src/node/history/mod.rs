@@ -10,6 +10,7 @@
 //! its tasks. Readers use the [`Archive`], the list of the files, for a `query` or a `watch`.
 
 mod archive;
+mod change_blocks;
 mod check;
 mod fetch;
 mod file;
@@ -17,21 +18,21 @@ mod query;
 mod watch;
 mod worker;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use raft_core::{ClusterId, NodeId};
+use raft_core::{ClusterId, MemberId};
 use tracing::warn;
 
 use crate::api::Revision;
 use crate::node::blocks::{is_damage, is_full};
+use crate::node::fetch::Download;
 use crate::store::Store;
 use crate::store::history::History;
-use crate::wire::{HistoryMessage, Span};
 pub use archive::Archive;
 pub(crate) use archive::Unavailable;
-use fetch::Fetch;
+pub use change_blocks::{ChangeReader, FetchedChanges};
+use fetch::{Fetch, Gap, TooLarge};
 pub use file::{HistoryFile, Position};
 pub use query::read_with_evicted;
 pub(crate) use watch::EVENT_BYTES;
@@ -55,8 +56,6 @@ pub struct HistoryConfig {
     pub bytes_max: u64,
     /// About the size of a file. A larger revision has a file of its own.
     pub file_bytes: u64,
-    /// The size of the chunks in which a file is sent.
-    pub chunk_bytes: u64,
     /// The most memory for changes that wait for the disk. From an eighth of it on, a leader takes
     /// no requests. Beyond it, they are dropped, and fetched from other members later.
     pub unsaved_bytes_max: u64,
@@ -73,24 +72,9 @@ impl HistoryConfig {
             } else {
                 8 << 20
             },
-            chunk_bytes: 256 << 10,
             unsaved_bytes_max: 256 << 20,
         }
     }
-}
-
-/// What the keeper asks the node loop to do.
-#[derive(Debug)]
-pub enum HistoryAction {
-    /// Run this on another thread, and pass the result to the replica.
-    Do(HistoryTask),
-    /// Send this message. It may be lost.
-    Send {
-        /// The receiver.
-        to: NodeId,
-        /// The message.
-        message: HistoryMessage,
-    },
 }
 
 /// What the keeper waits for.
@@ -126,13 +110,9 @@ pub struct Keeper {
     behind_since_ms: Option<u64>,
     /// A change before this revision has an evicted value that cannot be read.
     unreadable_before: Revision,
-    /// The last damage that was found in a file, in words.
-    damage: Option<String>,
     fetch: Fetch,
-    /// The members for which a chunk is being read.
-    sending: BTreeSet<NodeId>,
     now_ms: u64,
-    actions: Vec<HistoryAction>,
+    tasks: Vec<HistoryTask>,
 }
 
 impl Keeper {
@@ -155,17 +135,25 @@ impl Keeper {
             warned_percent: 0,
             behind_since_ms: None,
             unreadable_before: 0,
-            damage: None,
             fetch: Fetch::default(),
-            sending: BTreeSet::new(),
             now_ms: 0,
-            actions: Vec::new(),
+            tasks: Vec::new(),
         }
     }
 
     /// The files, for readers.
     pub fn archive(&self) -> &Archive {
         &self.archive
+    }
+
+    /// The files, for members that fetch from them. None until the directory is listed.
+    pub fn listed_files(&self) -> Option<&Archive> {
+        self.is_open.then_some(&self.archive)
+    }
+
+    /// The downloads of the history that this node lacks.
+    pub fn downloads(&mut self) -> impl Iterator<Item = &mut Download> {
+        self.fetch.downloads()
     }
 
     /// The limit in force on the size of all files.
@@ -183,11 +171,6 @@ impl Keeper {
     /// Whether many changes wait for the disk, however long they have done so.
     pub(crate) fn has_backlog(&self) -> bool {
         self.behind_since_ms.is_some()
-    }
-
-    /// Takes the description of the last damaged file, if one was found since the last call.
-    pub(crate) fn take_damage(&mut self) -> Option<String> {
-        self.damage.take()
     }
 
     /// Whether a snapshot may replace the log before this revision: the files have all older
@@ -209,8 +192,13 @@ impl Keeper {
         };
         let oldest = self.archive.files().first();
         let has_older = oldest.is_some_and(|file| file.span.last < compacted);
+        let has_damaged = (self.archive.damaged().iter()).any(|file| file.span.last < compacted);
 
-        !is_busy && !has_older && self.removals == 0 && self.file_to_compact(memory).is_none()
+        !is_busy
+            && !has_older
+            && !has_damaged
+            && self.removals == 0
+            && self.file_to_compact(memory).is_none()
     }
 
     /// Whether the log has no space. Then the history gives way.
@@ -224,17 +212,18 @@ impl Keeper {
         self.file_was_full |= was_full;
     }
 
-    /// Returns what to do now. Call it after each round of the node loop. `members` are the other
-    /// members, or none while this node hears no leader, because then their silence means nothing.
+    /// Returns the tasks to run on another thread. Call it after each round of the node loop.
+    /// `sources` returns the members to fetch from, or none while this node hears no leader,
+    /// because then their silence means nothing.
     pub fn poll(
         &mut self,
         store: &mut Store,
         cluster: ClusterId,
-        members: Option<impl Iterator<Item = NodeId>>,
+        sources: impl FnOnce() -> Option<Vec<MemberId>>,
         now_ms: u64,
-    ) -> Vec<HistoryAction> {
+    ) -> Vec<HistoryTask> {
         self.now_ms = now_ms;
-        // Not in every round: `remove_damaged` visits all files, and `adapt_limit` halves the
+        // Not in every round: `set_damaged_aside` visits all files, and `adapt_limit` halves the
         // history with each call while the disk is full.
         let is_check_due = now_ms >= self.check_at_ms;
         // A file that is being compacted may be replaced already. Then it looks damaged, and a
@@ -242,11 +231,12 @@ impl Keeper {
         if !matches!(self.pending, Some(Pending::Compact)) {
             if is_check_due {
                 self.check_at_ms = now_ms + RETRY_MS;
-                self.remove_damaged();
+                self.archive.set_damaged_aside();
                 self.adapt_limit();
             }
             self.remove_old(store.history());
         }
+        self.remove_replaced(store.history());
         self.compact(store.history());
         // One task at a time, because the result of a write decides where the next file starts.
         if self.pending.is_none() && self.retry_at_ms.is_none_or(|at| now_ms >= at) {
@@ -256,24 +246,45 @@ impl Keeper {
             }
         }
         self.release(store);
-        let memory = store.history();
-        let oldest = self.archive.oldest(memory);
+        self.poll_fetch(store.history(), sources);
+        std::mem::take(&mut self.tasks)
+    }
+
+    fn poll_fetch(&mut self, memory: &History, sources: impl FnOnce() -> Option<Vec<MemberId>>) {
+        // A compaction and a fetch may write a file with the same name.
+        if matches!(self.pending, Some(Pending::Compact)) {
+            return;
+        }
+
         // Until the files are listed, the node cannot tell what it lacks.
-        let lacks = self.is_open && oldest > self.archive.oldest_wanted(memory);
-        // The newest missing revision comes first, so that each file extends the readable history.
-        let revision = if lacks { oldest - 1 } else { 0 };
-        self.fetch.seek(revision, &mut self.actions);
+        let gap = self.archive.gap(memory).filter(|_| self.is_open);
+        let gap = gap.map(|span| Gap {
+            span,
+            compacted: memory.compacted(),
+        });
         // A fetched file would take space that the log needs.
-        if let Some(members) = members.filter(|_| !self.log_is_full) {
-            self.fetch.ask(members, now_ms, &mut self.actions);
+        let sources = gap.filter(|_| !self.log_is_full).and_then(|_| sources());
+        let config = HistoryConfig {
+            bytes_max: self.bytes_max(),
+            ..self.config
+        };
+
+        let fetched = (self.fetch).poll(
+            gap,
+            sources.as_deref(),
+            config,
+            self.now_ms,
+            &mut self.tasks,
+        );
+        if let (Err(TooLarge), Some(gap)) = (fetched, gap) {
+            self.discard_before(gap.span.last + 1);
         }
         self.archive.missing_before = self.fetch.missing().map_or(0, |revision| revision + 1);
-        std::mem::take(&mut self.actions)
     }
 
     fn start(&mut self, pending: Pending, task: HistoryTask) {
         self.pending = Some(pending);
-        self.actions.push(HistoryAction::Do(task));
+        self.tasks.push(task);
     }
 
     /// The file that ends with the compacted revision, unless it is compacted already. After a
@@ -285,6 +296,7 @@ impl Keeper {
 
     fn compact(&mut self, memory: &History) {
         if self.pending.is_none()
+            && !self.fetch.is_writing()
             && self.now_ms >= self.compact_at_ms
             && let Some(file) = self.file_to_compact(memory)
         {
@@ -335,7 +347,7 @@ impl Keeper {
         }
         let task = HistoryTask::Write {
             history: memory.clone(),
-            span: Span { first, last },
+            revisions: first..=last,
             file_bytes,
         };
         self.start(Pending::Write { last }, task);
@@ -374,8 +386,8 @@ impl Keeper {
         if unreadable_before.max(memory.compacted()) > memory.first()
             || memory.size(memory.first(), before) > self.config.file_bytes / 8
         {
-            let released = HistoryTask::Free(store.release_history(before));
-            self.actions.push(HistoryAction::Do(released));
+            let released = store.release_history(before);
+            self.tasks.push(HistoryTask::Free(released));
         }
     }
 
@@ -429,17 +441,18 @@ impl Keeper {
         }
     }
 
-    fn remove_damaged(&mut self) {
-        let is_damaged = |file: &Arc<HistoryFile>| file.damage.get().is_some();
-        if self.archive.files().iter().any(is_damaged) {
-            let damaged = self.archive.remove(is_damaged);
-            for file in &damaged {
-                let (error, file) = (file.damage.get(), file.path.display());
-                warn!(%file, error, "a history file is damaged; fetching it from another member");
-                self.damage = error.map(|error| format!("{file}: {error}"));
-            }
-            self.remove(damaged);
+    /// Removes the damaged files that are no longer needed.
+    fn remove_replaced(&mut self, memory: &History) {
+        // A file that is being written may get the name of one of them.
+        if self.archive.damaged().is_empty() || self.pending.is_some() || self.fetch.is_writing() {
+            return;
         }
+
+        let mut replaced = self.archive.take_replaced(memory);
+        // The same revisions have the same name, so a new file has overwritten that one.
+        let files = self.archive.files();
+        replaced.retain(|old| files.iter().all(|new| new.span != old.span));
+        self.remove(replaced);
     }
 
     /// Halves the history while the disk is full, because the log needs the space more. The limit
@@ -461,8 +474,7 @@ impl Keeper {
     fn remove(&mut self, files: Vec<Arc<HistoryFile>>) {
         if !files.is_empty() {
             self.removals += 1;
-            let task = HistoryTask::Remove(files);
-            self.actions.push(HistoryAction::Do(task));
+            self.tasks.push(HistoryTask::Remove(files));
         }
     }
 
@@ -481,18 +493,17 @@ impl Keeper {
             HistoryResult::Written(file) => self.on_files(file.map(|file| vec![file])),
             HistoryResult::Compacted(file) => self.on_compacted(file),
             HistoryResult::Removed => self.removals -= 1,
-            HistoryResult::Received(file) => {
-                let is_whole = file.as_ref().map(Option::is_some);
-                self.note_full(is_whole.is_err_and(is_full));
-                self.fetch
-                    .on_written(is_whole, self.now_ms, &mut self.actions);
-                if let Ok(Some(file)) = file {
-                    self.add(vec![file]);
-                }
-            }
-            HistoryResult::Reply(to, message) => {
-                self.sending.remove(&to);
-                self.actions.push(HistoryAction::Send { to, message });
+            HistoryResult::Received(file) => self.on_received(file),
+        }
+    }
+
+    fn on_received(&mut self, file: io::Result<Option<HistoryFile>>) {
+        self.fetch.on_written(file.is_ok(), self.now_ms);
+        match file {
+            Ok(file) => self.add(file.into_iter().collect()),
+            Err(error) => {
+                self.note_full(is_full(&error));
+                warn!(%error, "cannot store the history that this node has fetched");
             }
         }
     }
@@ -516,38 +527,5 @@ impl Keeper {
                 }
             }
         }
-    }
-
-    /// Passes the message of another member.
-    pub fn on_message(&mut self, from: NodeId, message: HistoryMessage) {
-        match message {
-            HistoryMessage::Request { revision, offset } => self.send(from, revision, offset),
-            _ if !self.fetch.expects(from, &message) => {}
-            // The limit would discard the file at once.
-            HistoryMessage::Chunk { file_bytes, .. } if file_bytes > self.bytes_max() => {
-                self.discard_before(self.fetch.revision + 1);
-            }
-            reply => self.fetch.on_reply(reply, &mut self.actions),
-        }
-    }
-
-    fn send(&mut self, to: NodeId, revision: Revision, offset: u64) {
-        // The member asks again. Its requests must not pile up behind a slow disk.
-        if !self.is_open || self.sending.contains(&to) {
-            return;
-        }
-        let file = self.archive.file_with(revision);
-        let Some(file) = file.filter(|file| offset < file.bytes).cloned() else {
-            let message = HistoryMessage::Missing { revision };
-            return self.actions.push(HistoryAction::Send { to, message });
-        };
-        self.sending.insert(to);
-        self.actions.push(HistoryAction::Do(HistoryTask::Send {
-            to,
-            revision,
-            file,
-            offset,
-            bytes_max: self.config.chunk_bytes,
-        }));
     }
 }

@@ -12,11 +12,10 @@ use std::iter::Peekable;
 use bytes::Bytes;
 
 use super::Archive;
-use super::file::{HistoryFile, IndexBlock, IndexEntry, Record};
+use super::file::{HistoryFile, IndexBlock, IndexEntry, Record, Span};
 use crate::api::{KeyRange, Query, QueryReply, RequestError, Revision};
 use crate::store::large_value::{Fetch, with_evicted};
 use crate::store::{Item, SORTED_MAX, Store};
-use crate::wire::Span;
 
 /// The most changed keys that a read has in memory at a time.
 const CHANGED_MAX: usize = 4096;

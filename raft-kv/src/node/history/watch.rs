@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::Archive;
-use super::file::{HistoryFile, IndexEntry, Position, Record, Value};
+use super::file::{HistoryFile, IndexEntry, Position, Record, Span, Value};
 use crate::api::{Change, KeyRange, Revision};
 use crate::store::history::KeyChange;
 use crate::store::large_value::without_evicted;
-use crate::wire::Span;
 
 /// If more blocks of a file's index have watched keys, it is faster to read all of its records.
 const INDEX_BLOCKS_MAX: usize = 4;

@@ -1,18 +1,18 @@
 //! The work on history files that waits for the disk. Threads of the node run these tasks.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use raft_core::{ClusterId, NodeId};
+use raft_core::ClusterId;
 use raft_log::{FileHandle, Files};
 
-use super::file::{self, HistoryFile, PREFIX};
+use super::change_blocks::{FetchedChanges, record_of};
+use super::file::{self, HistoryFile, PREFIX, RecordWriter, Span};
 use crate::api::Revision;
-use crate::node::blocks::{self, BlockFile, Open};
+use crate::node::blocks::{self, BlockFile, BlockWriter, Open};
 use crate::store::history::{History, KeyChange, Released};
-use crate::wire::{HistoryMessage, Span};
 
 /// The names of the files that are being written and received.
 const WRITTEN: &str = "history-written.part";
@@ -26,7 +26,7 @@ pub enum HistoryTask {
     /// Write a file with these revisions. Files usually have about `file_bytes`.
     Write {
         history: History,
-        span: Span,
+        revisions: RangeInclusive<Revision>,
         file_bytes: u64,
     },
     /// Write a file with what a compaction at the last revision of `file` leaves of it.
@@ -35,23 +35,10 @@ pub enum HistoryTask {
         file_bytes: u64,
     },
     Remove(Vec<Arc<HistoryFile>>),
-    /// Write a chunk of a file that another member sends.
-    Receive {
-        span: Span,
-        file_bytes: u64,
-        offset: u64,
-        bytes: Bytes,
-    },
+    /// Write the next changes of a file that this node fetches.
+    Receive(FetchedChanges),
     /// Remove the file that was being received.
     Abandon,
-    /// Read a chunk of the file with this revision, for another member.
-    Send {
-        to: NodeId,
-        revision: Revision,
-        file: Arc<HistoryFile>,
-        offset: u64,
-        bytes_max: u64,
-    },
     /// Free memory.
     Free(Released),
 }
@@ -66,10 +53,8 @@ pub enum HistoryResult {
     Compacted(io::Result<HistoryFile>),
     /// The files of a [`HistoryTask::Remove`] are gone.
     Removed,
-    /// A chunk is written. After the last one, the file is verified and durable.
+    /// Fetched changes are written. After the last ones, the file is durable.
     Received(io::Result<Option<HistoryFile>>),
-    /// The reply to the request of a member.
-    Reply(NodeId, HistoryMessage),
 }
 
 /// Runs tasks.
@@ -79,7 +64,14 @@ pub struct HistoryWorker<F: Files> {
     open: Arc<Open>,
     /// Known after [`HistoryTask::Open`].
     cluster: ClusterId,
-    received: Option<F::Handle>,
+    received: Option<Unfinished<F>>,
+}
+
+/// The file that is being fetched.
+struct Unfinished<F: Files> {
+    handle: F::Handle,
+    bytes: u64,
+    records: RecordWriter,
 }
 
 impl<F: Files> HistoryWorker<F> {
@@ -106,9 +98,11 @@ impl<F: Files> HistoryWorker<F> {
             HistoryTask::Open(cluster) => return Some(HistoryResult::Opened(self.list(cluster))),
             HistoryTask::Write {
                 history,
-                span,
+                revisions,
                 file_bytes,
             } => {
+                let (first, last) = revisions.into_inner();
+                let span = Span { first, last };
                 let revisions = history.iter_from(span.first);
                 let revisions = revisions.take_while(|(revision, _)| *revision <= span.last);
                 let written = self.write(revisions, span, file_bytes, is_cancelled);
@@ -122,37 +116,12 @@ impl<F: Files> HistoryWorker<F> {
                 files.iter().for_each(|file| self.remove(&file.path));
                 return Some(HistoryResult::Removed);
             }
-            HistoryTask::Receive {
-                span,
-                file_bytes,
-                offset,
-                bytes,
-            } => {
-                let received = self.receive(span, file_bytes, offset, &bytes);
+            HistoryTask::Receive(changes) => {
+                let received = self.receive(&changes, is_cancelled);
+                let received = received.inspect_err(|_| self.abandon());
                 return Some(HistoryResult::Received(received));
             }
-            HistoryTask::Abandon => {
-                self.received = None;
-                self.remove(&self.dir.join(RECEIVED));
-            }
-            HistoryTask::Send {
-                to,
-                revision,
-                file,
-                offset,
-                bytes_max,
-            } => {
-                // The receiver checks the whole file.
-                let chunk = file.read_at(offset..file.bytes.min(offset + bytes_max), |_| true);
-                let chunk = chunk.map(|bytes| HistoryMessage::Chunk {
-                    span: file.span,
-                    file_bytes: file.bytes,
-                    offset,
-                    bytes: bytes.into(),
-                });
-                let reply = chunk.unwrap_or(HistoryMessage::Missing { revision });
-                return Some(HistoryResult::Reply(to, reply));
-            }
+            HistoryTask::Abandon => self.abandon(),
             HistoryTask::Free(released) => drop(released),
         }
         None
@@ -167,7 +136,7 @@ impl<F: Files> HistoryWorker<F> {
                 Some(span) => {
                     let length = || self.files.open_read(&path)?.len();
                     match length().or_else(|_| length()) {
-                        Ok(bytes) => found.push(self.file(&name, span, bytes)),
+                        Ok(bytes) => found.push(self.file(span, bytes)),
                         // The node fetches its revisions from another member.
                         Err(error) => {
                             tracing::warn!(file = %path.display(), %error, "cannot open a history file");
@@ -186,13 +155,11 @@ impl<F: Files> HistoryWorker<F> {
         Ok(found)
     }
 
-    /// The file with these revisions, which has this name at present.
-    fn file(&self, now: &str, span: Span, bytes: u64) -> HistoryFile {
+    /// The file with these revisions.
+    fn file(&self, span: Span, bytes: u64) -> HistoryFile {
         let name = file::name(self.cluster, span);
-        HistoryFile::new(
-            span,
-            BlockFile::new(self.dir.join(now), &name, bytes, self.open.clone()),
-        )
+        let blocks = BlockFile::new(self.dir.join(&name), &name, bytes, self.open.clone());
+        HistoryFile::new(span, blocks)
     }
 
     fn write<'a>(
@@ -228,23 +195,39 @@ impl<F: Files> HistoryWorker<F> {
 
     fn receive(
         &mut self,
-        span: Span,
-        file_bytes: u64,
-        offset: u64,
-        bytes: &[u8],
+        changes: &FetchedChanges,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<Option<HistoryFile>> {
-        let out = match self.received.take() {
-            Some(out) if offset > 0 => out,
-            _ => self.files.create(&self.dir.join(RECEIVED))?,
+        let mut file = match self.received.take() {
+            Some(file) if !changes.is_first => file,
+            _ => Unfinished {
+                handle: self.files.create(&self.dir.join(RECEIVED))?,
+                bytes: 0,
+                records: RecordWriter::new(changes.file_bytes),
+            },
         };
-        blocks::append(&out, offset, bytes)?;
-        if offset + (bytes.len() as u64) < file_bytes {
-            self.received = Some(out);
-            return Ok(None);
+
+        let name = file::name(self.cluster, changes.span);
+        let mut out = BlockWriter::new(&file.handle, &name, is_cancelled).after(file.bytes);
+        // The block of a revision without changes has no record.
+        for record in changes.blocks.iter().filter_map(record_of) {
+            file.records.add(&mut out, &record)?;
         }
-        // The sender does not check what it reads, so check the file before it gets its final name.
-        self.file(RECEIVED, span, file_bytes).verify()?;
-        self.finish(&out, RECEIVED, span, file_bytes).map(Some)
+
+        if changes.is_last {
+            let bytes = file.records.finish(out)?;
+            return (self.finish(&file.handle, RECEIVED, changes.span, bytes)).map(Some);
+        }
+
+        file.records.end_block(&mut out)?;
+        file.bytes = out.pause()?;
+        self.received = Some(file);
+        Ok(None)
+    }
+
+    fn abandon(&mut self) {
+        self.received = None;
+        self.remove(&self.dir.join(RECEIVED));
     }
 
     /// Makes a file durable under its final name. After a failed sync, the file is never used: the
@@ -256,7 +239,7 @@ impl<F: Files> HistoryWorker<F> {
         span: Span,
         bytes: u64,
     ) -> io::Result<HistoryFile> {
-        let file = self.file(&file::name(self.cluster, span), span, bytes);
+        let file = self.file(span, bytes);
         // The content is synced first, so that a crash never leaves an incomplete file under the
         // final name.
         out.sync_all()?;

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 
 use super::{NodeLoop, Parts, failures, log};
 use crate::node::disk::restored_state;
-use crate::node::history::HistoryAction;
 use crate::node::replica::{Action, Freshness, Notice, ReadRequest, SnapshotAction};
 use crate::node::server::requests::Context;
 use crate::node::server::{ClientRead, ClientWrite};
@@ -26,18 +25,15 @@ impl NodeLoop {
             }
             Action::SendBootstrap { to, message } => self.parts.peers.send_bootstrap(to, &message),
             Action::SendPing { to, message } => self.parts.peers.send_ping(to, &message),
+            Action::SendFetch { to, message } => self.parts.peers.send_fetch(to, &message),
+            Action::CloseBulk { to } => self.parts.peers.close_bulk(to),
             Action::Persist(job) => self.persist(job)?,
             Action::Fetch(job) => {
                 let gone = |_| Exit::Log("the thread that reads the log has stopped".into());
                 self.parts.fetches.send(job).map_err(gone)?;
             }
             Action::Snapshot(action) => self.on_snapshot_action(action),
-            Action::History(HistoryAction::Do(task)) => {
-                self.parts.workers.submit(Task::History(task));
-            }
-            Action::History(HistoryAction::Send { to, message }) => {
-                self.parts.peers.send_history(to, &message);
-            }
+            Action::History(task) => self.parts.workers.submit(Task::History(task)),
             // If the writer has stopped, the next start compacts the log.
             Action::CompactLog { up_to } => drop(self.parts.writer.compact(up_to.0)),
             Action::RetireSegments => self.parts.writer.retire_segments(),
@@ -112,11 +108,9 @@ impl NodeLoop {
                 let task = Task::Restore { file, machine };
                 self.parts.workers.submit(task);
             }
-            SnapshotAction::Send { to, message } => self.parts.peers.send_transfer(to, &message),
-            SnapshotAction::SendRepair { to, message } => {
-                self.parts.peers.send_repair(to, &message);
+            SnapshotAction::Send { to, message } => {
+                self.parts.peers.send_snapshot_message(to, &message);
             }
-            SnapshotAction::TransferEnded { to } => self.parts.peers.end_transfer(to),
         }
     }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::NodeLoop;
 use crate::api::FileCheck;
-use crate::node::config::ticks_in;
 use crate::node::disk::check::{CheckJob, ExpectedFiles};
 use crate::node::inbox::CheckEvent;
+use crate::node::ticks::ticks_in;
 
 const REGULAR_MIB_PER_SECOND: u32 = 8;
 const OPERATOR_MIB_PER_SECOND: u32 = 64;
@@ -116,7 +116,7 @@ impl NodeLoop {
         // The check would miss the history files until the node has listed them.
         let replica = &self.parts.replica;
         let has_history = replica.raft().is_some() && replica.machine().store().is_some();
-        if has_history && !replica.history().has_listed_files() {
+        if has_history && replica.history().listed_files().is_none() {
             return;
         }
 

@@ -105,10 +105,6 @@ impl DamagedFiles {
         self.unrepaired.len()
     }
 
-    pub(super) fn has_unrepaired(&self, kind: FileKind) -> bool {
-        self.unrepaired.values().any(|file| file.found.kind == kind)
-    }
-
     /// The number of repairs of each kind of file.
     pub(super) fn repairs(&self) -> Vec<(FileKind, u64)> {
         let count = |kind| (kind, self.repairs.get(&kind).copied().unwrap_or(0));

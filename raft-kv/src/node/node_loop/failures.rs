@@ -2,7 +2,6 @@
 //! health checks and the metrics can show that they fail.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 
 use raft_core::{Index, Raft};
 
@@ -10,7 +9,7 @@ use super::damage::DamagedFiles;
 use crate::api::TASK_FAILED;
 use crate::node::history::HistoryResult;
 use crate::node::monitoring::TaskMetrics;
-use crate::node::replica::events::{DiskEvent, RepairResult, WorkerResult, Written};
+use crate::node::replica::events::{DiskEvent, WorkerResult, Written};
 
 /// How long a failure is shown if its task may never run again, in ticks.
 const SHOWN_TICKS: u64 = 1_500;
@@ -97,21 +96,16 @@ impl Failures {
                     self.add_until(Task::Snapshot, why, End::SnapshotAfter(last.index));
                 }
             },
-            WorkerResult::Read { bytes, .. } | WorkerResult::ItemsRead { bytes, .. } => match bytes
-            {
-                Ok(_) => self.succeed(Task::Send),
-                Err(error) => {
-                    let why = format!("cannot read a snapshot for a follower: {error}");
-                    self.add(Task::Send, why, now);
-                }
-            },
+            WorkerResult::Read {
+                error: Some(error), ..
+            } => {
+                let why = format!("cannot read a snapshot for a follower: {error}");
+                self.add(Task::Send, why, now);
+            }
             WorkerResult::Written { file, written, .. } => {
                 self.observe_received(written, file.last.index);
             }
-            WorkerResult::Repair(RepairResult::Written(written)) => {
-                self.observe_received(written, Index::ZERO);
-            }
-            WorkerResult::Repair(RepairResult::MembersNotRecorded { why, .. }) => {
+            WorkerResult::MembersNotRecorded { why, .. } => {
                 let why = format!("cannot write the file `members`: {why}");
                 self.add(Task::Files, why, now);
             }
@@ -122,7 +116,7 @@ impl Failures {
 
     fn observe_received(&mut self, written: &Written, last: Index) {
         match written {
-            Written::Part(_) | Written::Lacks { .. } => {}
+            Written::Blocks(_) | Written::Lacks(_) => {}
             Written::Whole(..) => self.succeed(Task::Receive),
             Written::Failed { why, .. } => {
                 let why = format!("cannot store a snapshot, so this node stays behind: {why}");
@@ -137,8 +131,6 @@ impl Failures {
             | HistoryResult::Written(Ok(_))
             | HistoryResult::Compacted(Ok(_))
             | HistoryResult::Received(Ok(Some(_))) => self.succeed(Task::History),
-            // The file of the other member is damaged.
-            HistoryResult::Received(Err(error)) if error.kind() == ErrorKind::InvalidData => {}
             HistoryResult::Opened(Err(error))
             | HistoryResult::Written(Err(error))
             | HistoryResult::Compacted(Err(error))
@@ -146,9 +138,7 @@ impl Failures {
                 let why = format!("cannot save the history: {error}");
                 self.add(Task::History, why, now);
             }
-            HistoryResult::Received(Ok(None))
-            | HistoryResult::Removed
-            | HistoryResult::Reply(..) => {}
+            HistoryResult::Received(Ok(None)) | HistoryResult::Removed => {}
         }
     }
 

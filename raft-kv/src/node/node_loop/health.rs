@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use raft_core::{Envelope, Index, Message, NodeId, Term};
 
-use crate::node::config::tick_times;
 use crate::node::monitoring::SeenLeader;
+use crate::node::ticks::tick_times;
 
 /// How many of the last leaders are remembered.
 const LEADERS_MAX: usize = 4;

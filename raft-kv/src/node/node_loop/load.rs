@@ -6,9 +6,9 @@ use std::time::Duration;
 use raft_log::Counters;
 
 use crate::api::Activity;
-use crate::node::config::tick_times;
 use crate::node::histogram::Histogram;
 use crate::node::server::metrics::{Kind, KindMetrics, StoreMetrics};
+use crate::node::ticks::tick_times;
 
 /// Time between two samples, in ticks: one second.
 const SAMPLE_TICKS: u64 = 100;

@@ -4,8 +4,8 @@ use raft_core::{Event, MemberId, NodeId, RoleName};
 use tracing::{debug, info, warn};
 
 use super::problems::slow_member;
-use crate::node::config::tick_times;
 use crate::node::replica::Notice;
+use crate::node::ticks::tick_times;
 use crate::node::unstarted::UNSTARTED;
 use crate::store::AUDIT;
 

@@ -35,7 +35,6 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use super::accept::Port;
-use super::config::tick_times;
 use super::disk::check::{CheckJob, ExpectedFiles};
 use super::handshake::HandshakePolicy;
 use super::inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
@@ -48,6 +47,7 @@ use super::replica::{Action, Replica};
 use super::server::requests::{ChangeOutcome, Context, LoopRequest};
 use super::server::{ClientRead, ClientWrite, LongWrites, Service, authorize_admin};
 use super::status::ClusterView;
+use super::ticks::tick_times;
 use super::watched_files::WatchedFiles;
 use super::workers::{Task, Workers};
 use super::{EntryReply, Exit, NodeMachine};

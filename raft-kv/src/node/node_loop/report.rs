@@ -5,15 +5,15 @@ use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use super::NodeLoop;
 use super::failures::Task;
 use super::problems::slow_member;
-use crate::api::{FileKind, LeaderHint, NodeStatus, Readability, days_until};
+use crate::api::{LeaderHint, NodeStatus, Readability, days_until};
 use crate::convert;
-use crate::node::config::tick_times;
 use crate::node::monitoring::{
     HistoryMetrics, MonitorRequest, NodeMetrics, NodeState, PeerMetrics,
 };
 use crate::node::replica::{Defragmentation, ReadRequest, standbys};
 use crate::node::server::{ClientRead, ClientWrite};
 use crate::node::status::Inspection;
+use crate::node::ticks::tick_times;
 use crate::node::unstarted::{UNSTARTED, started_members};
 use crate::node::{NodeMachine, StateMachine, status};
 
@@ -67,13 +67,6 @@ impl NodeLoop {
         let now = self.parts.replica.ticks();
         if let Some(why) = self.parts.files.take_failure() {
             self.failures.add(Task::Files, why, now);
-        }
-        // The list of damaged files has only those that are still in use.
-        if let Some(what) = self.parts.replica.take_history_damage()
-            && !self.damage.has_unrepaired(FileKind::History)
-        {
-            let why = format!("a history file was damaged: {what}");
-            self.failures.add(Task::Check, why, now);
         }
         self.failures.expire(self.parts.replica.raft(), now);
     }

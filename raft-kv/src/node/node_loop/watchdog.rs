@@ -7,7 +7,7 @@ use tracing::{info, warn};
 
 use super::NodeLoop;
 use crate::api::DISK_HANGS;
-use crate::node::config::tick_times;
+use crate::node::ticks::tick_times;
 use crate::node::watched_files::Call;
 
 /// How often a node checks that its files are still there, in ticks.

@@ -2,20 +2,22 @@
 
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use raft_core::{
-    ClusterId, CompletionError, Envelope, Event, FetchJob, Index, LogId, MemberId, NodeId, Outcome,
-    PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
+    ClusterId, CompletionError, Envelope, Event, FetchJob, Index, LogId, MemberId, Membership,
+    NodeId, Outcome, PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
 };
 
-use super::repair::RepairJob;
+use super::fetch::ObjectToRead;
 use crate::api::MemberAddresses;
 use crate::node::bootstrap::{BootstrapError, BootstrapMessage, NodeAddresses};
 use crate::node::data::Garbage;
-use crate::node::history::HistoryAction;
+use crate::node::fetch::Block;
+use crate::node::history::HistoryTask;
 use crate::node::{ApplyError, StateSnapshot};
 use crate::store::{Item, Store};
-use crate::wire::{ItemIds, PingMessage, RepairMessage, SnapshotFile, SnapshotHead, Transfer};
+use crate::wire::{
+    FetchMessage, FetchRequest, PingMessage, SnapshotFile, SnapshotHead, SnapshotMessage,
+};
 
 /// An action for the node loop. `O` is the output of the state machine; `W` and `R` are the waiters
 /// of writes and reads.
@@ -38,6 +40,19 @@ pub enum Action<O, W, R> {
         /// The message.
         message: PingMessage,
     },
+    /// Send a request for blocks, or a response. It may be lost. Responses need a connection of
+    /// their own, so that they delay nothing else.
+    SendFetch {
+        /// The receiver.
+        to: NodeId,
+        /// The message.
+        message: FetchMessage,
+    },
+    /// Close the connection for the responses to a node, because it asks for nothing.
+    CloseBulk {
+        /// The node.
+        to: NodeId,
+    },
     /// Write this to the log, atomically. Then call
     /// [`Replica::persisted`](super::Replica::persisted).
     Persist(PersistJob),
@@ -45,8 +60,8 @@ pub enum Action<O, W, R> {
     Fetch(FetchJob),
     /// Work with snapshots.
     Snapshot(SnapshotAction),
-    /// Work with the history files of the key-value store.
-    History(HistoryAction),
+    /// Work with the history files of the key-value store, on another thread.
+    History(HistoryTask),
     /// Compact the log: a snapshot covers these entries.
     CompactLog {
         /// The last entry to remove.
@@ -112,29 +127,16 @@ pub enum SnapshotAction {
         /// The file to read.
         file: SnapshotFile,
     },
-    /// Send this message. It may be lost. Chunks of files need a connection of their own, so that
-    /// they delay nothing else.
+    /// Send this message. It may be lost.
     Send {
         /// The receiver.
         to: NodeId,
         /// The message.
-        message: Transfer,
-    },
-    /// Send this message about a repair. It may be lost.
-    SendRepair {
-        /// The receiver.
-        to: NodeId,
-        /// The message.
-        message: RepairMessage,
-    },
-    /// The transfer to a node has ended. Its connection can be closed.
-    TransferEnded {
-        /// The receiver.
-        to: NodeId,
+        message: SnapshotMessage,
     },
 }
 
-/// Work on snapshot files, which may wait for the disk.
+/// Work on files, which may wait for the disk.
 #[derive(Debug)]
 #[must_use = "every job must be done"]
 pub enum WorkerJob {
@@ -149,42 +151,25 @@ pub enum WorkerJob {
         /// What to do with garbage in the data files.
         garbage: Garbage,
     },
-    /// Read a chunk of a file for a follower. Then call
-    /// [`Replica::snapshot_read`](super::Replica::snapshot_read). Keep the file open until
-    /// [`WorkerJob::Close`], because a newer snapshot may replace it meanwhile.
+    /// Read the blocks that a member asks for. That may be this node.
     Read {
-        /// The follower.
-        to: NodeId,
-        /// The file.
-        file: SnapshotFile,
-        /// The start of the chunk.
-        offset: u64,
-        /// Its length. The last chunk may be shorter.
-        bytes_max: usize,
+        /// The member.
+        to: MemberId,
+        /// Its request.
+        request: FetchRequest,
+        /// The object that the request names.
+        object: ObjectToRead,
     },
-    /// Read items of a checkpoint for a follower. Then call
-    /// [`Replica::snapshot_items_read`](super::Replica::snapshot_items_read).
-    ReadItems {
-        /// The follower.
-        to: NodeId,
-        /// The checkpoint.
+    /// Keep a snapshot and its data files readable until [`WorkerJob::Release`], also if a newer
+    /// one replaces them.
+    Hold {
+        /// The snapshot.
         file: SnapshotFile,
-        /// The number of the request, to pass back with the answer.
-        missing: u64,
-        /// The items. Read at least the first one.
-        ids: ItemIds,
-        /// About the most bytes to read.
-        bytes_max: usize,
     },
-    /// Write the next items of the checkpoint that is being received. Then go on as after
-    /// [`WorkerJob::Write`].
-    WriteItems {
-        /// The checkpoint.
+    /// Close the files of a snapshot that is not announced any more.
+    Release {
+        /// The snapshot.
         file: SnapshotFile,
-        /// The number of this transfer, to pass back with the answer.
-        run: u64,
-        /// The items.
-        bytes: Bytes,
     },
     /// Remove the data files that only earlier snapshots need.
     RemoveRetired {
@@ -207,44 +192,43 @@ pub enum WorkerJob {
         /// The file.
         file: SnapshotFile,
     },
-    /// Close a file that is not sent any more.
-    Close {
-        /// The file.
-        file: SnapshotFile,
-    },
-    /// Write the next chunk of a received file. A chunk at offset 0 replaces any other received
-    /// file. Then call [`Replica::snapshot_written`](super::Replica::snapshot_written); after the
-    /// last chunk or a failure, [`Replica::snapshot_received`](super::Replica::snapshot_received).
+    /// Write the next blocks of a snapshot that this node fetches. Then call
+    /// [`Replica::snapshot_written`](super::Replica::snapshot_written).
     Write {
-        /// The number of this transfer, to pass back with the answer.
-        run: u64,
-        /// The chunk.
-        chunk: Chunk,
-    },
-    /// Work for the repair of this node or of another one.
-    Repair(RepairJob),
-    /// Remove what was received of a file.
-    Discard {
-        /// The file.
+        /// The snapshot.
         file: SnapshotFile,
+        /// The number of this transfer, to pass back with the result.
+        run: u64,
+        /// The blocks.
+        received: Received,
+    },
+    /// Remove the incomplete file of the snapshot that this node was fetching.
+    Discard,
+    /// Remove the items that incomplete transfers have left.
+    RemoveStaged,
+    /// Write the file `members`.
+    RecordMembers {
+        /// The log index of the membership.
+        at: Index,
+        /// The membership.
+        membership: Membership,
     },
 }
 
-/// A received chunk of a snapshot file.
+/// Blocks of a snapshot that have arrived.
 #[derive(Debug)]
-pub struct Chunk {
-    /// The cluster that the snapshot must belong to.
-    pub cluster: ClusterId,
-    /// The file.
-    pub file: SnapshotFile,
-    /// The start of the chunk.
-    pub offset: u64,
-    /// The content.
-    pub bytes: Bytes,
-    /// Whether to write only the part before the first damage. Otherwise, damage is an error.
-    pub may_be_damaged: bool,
-    /// With the last chunk: a copy of this node's store, whose items need not be fetched.
-    pub store: Option<Box<Store>>,
+pub enum Received {
+    /// The next parts of its file.
+    File {
+        /// The cluster that the snapshot must belong to.
+        cluster: ClusterId,
+        /// The parts.
+        blocks: Vec<Block>,
+        /// With the last part: a copy of this node's store, whose items need not be fetched.
+        store: Option<Box<Store>>,
+    },
+    /// The next of the items that this node lacks.
+    Items(Vec<Block>),
 }
 
 /// Why a request was certainly not carried out.

@@ -14,8 +14,7 @@
 
 use raft_core::{Index, LogId, MemberId, Membership, NodeId, PeerStatus, Raft, RoleName, Status};
 
-use super::repair::RepairJob;
-use super::{Action, Fatal, Member, Phase, Replica};
+use super::{Action, Fatal, Member, Phase, Replica, WorkerJob};
 use crate::api::MemberAddresses;
 use crate::node::ReplicaState;
 use crate::node::bootstrap::{BootstrapMessage, Formed, NodeAddresses};
@@ -262,7 +261,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         };
         self.actions.push_back(Action::Members(members));
         let membership = membership.clone();
-        self.do_repair_job(RepairJob::RecordMembers { at, membership });
+        self.start_job(WorkerJob::RecordMembers { at, membership });
     }
 
     /// Updates the addresses of the other nodes.

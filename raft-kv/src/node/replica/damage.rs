@@ -77,7 +77,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     fn retire_segments(&mut self) {
         // A request in progress covers all segments that exist.
         if self.damage.retire_again_at.is_none() {
-            self.damage.retire_again_at = Some(self.after_timeouts(RETIRE_AGAIN_TIMEOUTS));
+            self.damage.retire_again_at = Some(self.ticks + self.timeouts(RETIRE_AGAIN_TIMEOUTS));
             self.actions.push_back(Action::RetireSegments);
         }
     }
@@ -126,16 +126,12 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     pub(super) fn note_tried_data_files(&mut self) {
         let damaged = self.catalog().damaged_files();
         self.damage.tried_data_files = damaged.into_iter().map(|(path, _)| path).collect();
-        self.damage.checkpoint_again_at = self.after_timeouts(CHECKPOINT_AGAIN_TIMEOUTS);
+        self.damage.checkpoint_again_at = self.ticks + self.timeouts(CHECKPOINT_AGAIN_TIMEOUTS);
     }
 
     /// Whether this node is a voter by a membership that damage has removed from its log.
     pub(crate) fn is_voter_by_lost_membership(&self) -> bool {
         let lost = self.lost_membership();
         lost.is_some_and(|membership| membership.is_voter(self.identity.member))
-    }
-
-    fn after_timeouts(&self, timeouts: u64) -> u64 {
-        self.ticks + timeouts * u64::from(self.config.core.election_timeout_ticks)
     }
 }

@@ -243,21 +243,42 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         store.lost_value_for(command, &self.data.lost_keys)
     }
 
-    /// Requests a checkpoint if many keys were deleted. Deletions take little space in the log, so
-    /// the next regular one may be far away.
+    /// Requests a checkpoint if the files have much garbage. The next regular one may be far away:
+    /// deletions take little space in the log, and received snapshots take none.
     fn collect_garbage(&mut self) {
-        // Received items are no garbage, although the store does not have them yet.
-        let is_busy = self.snapshots.receiving.is_some() || self.data.unsaved_bytes.is_some();
-        if is_busy || self.ticks < self.data.collect_at {
+        if self.data.unsaved_bytes.is_some() || self.ticks < self.data.collect_at {
             return;
         }
         let (catalog, config) = (&self.data.catalog, self.config.data);
         let store = self.machine.store_mut();
-        if store.is_some_and(|store| catalog.has_excess_garbage(store, config))
-            && let Some(core) = self.raft_mut()
-        {
+        if !store.is_some_and(|store| catalog.has_excess_garbage(store, config)) {
+            return;
+        }
+
+        self.data.collect_at = self.ticks + COLLECT_TICKS;
+        let applied = self.applied;
+        let Some(core) = self.raft_mut() else { return };
+        let newest = core.status().snapshot;
+        if newest.index == applied && applied > Index::ZERO {
+            // A follower may need the next snapshot of the leader before it can apply any entry. So
+            // it takes the same one again.
+            core.snapshot_damaged(newest);
+        } else {
             core.request_snapshot();
-            self.data.collect_at = self.ticks + COLLECT_TICKS;
+        }
+    }
+
+    /// Removes the items of incomplete transfers when the node has caught up without them.
+    fn remove_staged(&mut self) {
+        let Some(staged) = self.data.catalog.staged_revision() else {
+            return;
+        };
+        let is_needed =
+            self.snapshots.receiving.is_some() || self.raft().and_then(Raft::claim).is_some();
+
+        let store = self.machine.store_mut();
+        if !is_needed && store.is_some_and(|store| store.revision() >= staged) {
+            self.start_job(WorkerJob::RemoveStaged);
         }
     }
 
@@ -268,6 +289,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
         self.data.poll_at = self.ticks + POLL_TICKS;
         self.collect_garbage();
+        self.remove_staged();
         self.poll_defragmentation();
         self.poll_retirement();
         let catalog = &self.data.catalog;

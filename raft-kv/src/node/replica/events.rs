@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use raft_core::{
-    Boot, Entry, Envelope, FetchId, Index, JobId, LogId, MemberId, Membership, Message, NodeId,
+    Boot, Entry, Envelope, FetchId, Index, JobId, LogId, MemberId, Membership, Message,
 };
 use raft_log::FinishedSnapshot;
 use raft_log::writer::SnapshotMark;
@@ -18,9 +18,9 @@ use crate::node::bootstrap::BootstrapMessage;
 use crate::node::data::LostValues;
 use crate::node::history::HistoryResult;
 use crate::release::Release;
+use crate::store::ItemId;
 use crate::wire::{
-    HistoryMessage, ItemIds, PingMessage, RepairContent, RepairMessage, RepairRequest,
-    SnapshotFile, SnapshotHead, Transfer,
+    FetchMessage, FetchRequestId, PingMessage, SnapshotFile, SnapshotHead, SnapshotMessage,
 };
 
 /// A message of another node.
@@ -30,17 +30,13 @@ pub enum PeerEvent {
         from: MemberId,
         message: BootstrapMessage,
     },
-    Transfer {
+    Fetch {
         from: MemberId,
-        message: Transfer,
+        message: FetchMessage,
     },
-    History {
+    Snapshot {
         from: MemberId,
-        message: HistoryMessage,
-    },
-    Repair {
-        from: MemberId,
-        message: RepairMessage,
+        message: SnapshotMessage,
     },
     /// The release and the address of a node that has connected.
     NodeInfo {
@@ -132,17 +128,13 @@ pub enum WorkerResult<S> {
         last: LogId,
         finished: Result<FinishedSnapshot, String>,
     },
+    /// The blocks for the response to a request.
     Read {
-        to: NodeId,
-        file: SnapshotFile,
-        offset: u64,
-        bytes: Result<Bytes, String>,
-    },
-    ItemsRead {
-        to: NodeId,
-        file: SnapshotFile,
-        missing: u64,
-        bytes: Result<Bytes, String>,
+        to: MemberId,
+        id: FetchRequestId,
+        blocks: Bytes,
+        /// Why a block of a snapshot file is missing.
+        error: Option<String>,
     },
     /// The snapshot was not taken, because evicted values cannot be read.
     LacksValues {
@@ -169,17 +161,6 @@ pub enum WorkerResult<S> {
     /// The snapshot that the log refers to cannot be restored.
     NotRestored(String),
     History(HistoryResult),
-    Repair(RepairResult),
-}
-
-/// The result of a [`RepairJob`](crate::node::replica::repair::RepairJob).
-pub enum RepairResult {
-    Response {
-        to: NodeId,
-        request: RepairRequest,
-        content: RepairContent,
-    },
-    Written(Written),
     /// The file `members` could not be written, for example because the disk is full.
     MembersNotRecorded {
         at: Index,
@@ -188,16 +169,16 @@ pub enum RepairResult {
     },
 }
 
-/// The result of writing a received chunk.
+/// The result of writing received blocks.
 #[derive(Clone, Debug)]
 pub enum Written {
-    /// The file is incomplete. Contains the number of bytes received so far.
-    Part(u64),
-    /// The file is a checkpoint, and this number of its items is missing. Contains the first ones.
-    Lacks { missing: u64, ids: ItemIds },
+    /// This number of blocks is written. If there was another one, it is not intact.
+    Blocks(usize),
+    /// The file is a complete checkpoint, but this node lacks these of its items.
+    Lacks(Vec<ItemId>),
     /// The file is complete and durable.
     Whole(Box<SnapshotHead>, FinishedSnapshot),
-    /// The chunk could not be written, or the file is not the announced one. The file was removed.
+    /// The blocks could not be written, or the file is not the announced one. The file was removed.
     Failed { why: String, is_full: bool },
 }
 
@@ -248,18 +229,7 @@ impl<S: ReplicaState> WorkerResult<S> {
                 }
                 replica.snapshot_taken(last, file);
             }
-            Self::Read {
-                to,
-                file,
-                offset,
-                bytes,
-            } => replica.snapshot_read(to, file, offset, bytes.ok()),
-            Self::ItemsRead {
-                to,
-                file,
-                missing,
-                bytes,
-            } => replica.snapshot_items_read(to, file, missing, bytes.ok()),
+            Self::Read { to, id, blocks, .. } => replica.on_blocks_read(to, id, blocks),
             Self::LacksValues { last, lost } => {
                 replica.snapshot_taken(last, None);
                 replica.fetch_values(lost.items);
@@ -267,24 +237,14 @@ impl<S: ReplicaState> WorkerResult<S> {
             Self::ItemsLost(why) => return Err(Exit::ValueLost(why)),
             Self::ValuesLoaded(loaded) => replica.on_values_loaded(loaded),
             Self::Verified { file, sound } => replica.snapshot_verified(file, sound.is_ok()),
-            Self::Written { file, run, written } => match written {
-                Written::Part(received) => replica.snapshot_written(run, received),
-                Written::Lacks { missing, ids } => replica.snapshot_lacks(run, missing, ids),
-                Written::Whole(head, finished) => {
-                    let mark = SnapshotMark::Installed(finished);
-                    replica.snapshots.unrecorded.insert(file.last, mark);
-                    replica.snapshot_received(run, Some(*head));
-                }
-                Written::Failed { is_full, .. } => {
-                    replica.history.note_full(is_full);
-                    replica.snapshot_received(run, None);
-                }
-            },
+            Self::Written { run, written, .. } => replica.snapshot_written(run, written),
             Self::Restored { last, machine } => {
                 return Ok(Some(replica.snapshot_restored(last, machine)));
             }
             Self::History(result) => replica.history.on_result(result),
-            Self::Repair(result) => replica.on_repair_result(result),
+            Self::MembersNotRecorded { at, membership, .. } => {
+                replica.on_members_not_recorded(at, membership);
+            }
             Self::NotRestored(why) => return Err(Exit::Snapshot(why)),
         }
         Ok(None)
@@ -297,9 +257,8 @@ impl PeerEvent {
         match self {
             Self::Envelope(envelope) => replica.receive(envelope),
             Self::Bootstrap { from, message } => replica.receive_bootstrap(from, message),
-            Self::Transfer { from, message } => replica.receive_transfer(from, message),
-            Self::History { from, message } => replica.receive_history(from, message),
-            Self::Repair { from, message } => replica.receive_repair(from, message),
+            Self::Fetch { from, message } => replica.receive_fetch(from, message),
+            Self::Snapshot { from, message } => replica.receive_snapshot_message(from, message),
             Self::NodeInfo {
                 from,
                 boot,

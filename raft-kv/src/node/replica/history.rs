@@ -1,13 +1,10 @@
 //! Connects the [`Keeper`] of the history files to the replica. Only the key-value store has them.
 
-use raft_core::{MemberId, Raft};
-
+use super::fetch::sources;
 use super::{Action, Phase, Replica};
 use crate::node::ReplicaState;
-use crate::node::config::tick_times;
 use crate::node::history::{Archive, Keeper};
-use crate::node::unstarted::started_members;
-use crate::wire::HistoryMessage;
+use crate::node::ticks::tick_times;
 
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The keeper of the history files.
@@ -29,11 +26,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.history.has_backlog() || store.is_some_and(|it| archive.is_fetching(it.history()))
     }
 
-    /// See [`Keeper::take_damage`].
-    pub(crate) fn take_history_damage(&mut self) -> Option<String> {
-        self.history.take_damage()
-    }
-
     /// Lets a new state machine keep its changes until they are in files.
     pub(super) fn keep_history(&mut self) {
         if let Some(store) = self.machine.store_mut() {
@@ -50,20 +42,21 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let Some(store) = self.machine.store_mut() else {
             return false;
         };
-        let me = self.identity.member.node;
-        let members = started_members(member.core.membership()).map(|id| id.node);
+
         // Without a leader, this node may be partitioned. It must not conclude from unanswered
         // requests that no member has a revision.
-        let others = member
-            .core
-            .leader()
-            .map(|_| members.filter(|node| *node != me));
+        let core = &member.core;
+        let sources = || {
+            Some(sources(
+                self.identity.member,
+                core.membership(),
+                Some(core.leader()?),
+            ))
+        };
         let now_ms = u64::try_from(tick_times(self.ticks).as_millis()).unwrap_or(u64::MAX);
-        let actions = self
-            .history
-            .poll(store, self.identity.cluster, others, now_ms);
-        self.actions
-            .extend(actions.into_iter().map(Action::History));
+        let tasks = (self.history).poll(store, self.identity.cluster, sources, now_ms);
+        self.actions.extend(tasks.into_iter().map(Action::History));
+
         // A snapshot lets the log be compacted. It waits for the files, or a crash could lose
         // changes that are only in memory. But only a snapshot evicts new values, so it cannot wait
         // while they fill the memory.
@@ -76,15 +69,5 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             self.start_job(job);
         }
         !self.actions.is_empty()
-    }
-
-    /// Passes a message about a history file. `from` is the node that the handshake of the
-    /// connection named.
-    pub(super) fn receive_history(&mut self, from: MemberId, message: HistoryMessage) {
-        // A removed node must not read the data, or supply any.
-        let is_member = |raft: &Raft| raft.membership().contains(from);
-        if self.raft().is_some_and(is_member) && self.listens_to(from.node) {
-            self.history.on_message(from.node, message);
-        }
     }
 }

@@ -20,6 +20,7 @@ mod data;
 mod defragment;
 mod delays;
 pub(crate) mod events;
+mod fetch;
 mod history;
 mod membership;
 pub(crate) mod persist;
@@ -47,12 +48,14 @@ use raft_core::{
 };
 
 pub use action::{
-    Action, Chunk, Fatal, NotDone, Notice, SnapshotAction, View, WorkerJob, WriteFailure,
+    Action, Fatal, NotDone, Notice, Received, SnapshotAction, View, WorkerJob, WriteFailure,
 };
 pub(crate) use address_discovery::addresses;
 pub(crate) use apply::panic_message;
 pub use defragment::Defragmentation;
 use delays::RecentTimes;
+use fetch::Fetching;
+pub use fetch::{LogEnd, ObjectToRead};
 pub use reads::{Freshness, ReadRequest};
 pub use standby::{pause_replacements, standbys};
 pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};
@@ -128,6 +131,7 @@ where
     repair: Repair,
     /// Whether the log has been given a hard state since the start, and the newest has no claim.
     has_stored_no_claim: bool,
+    fetching: Fetching,
     upgrade: Upgrade,
     pings: Pings,
     observations: Observations,
@@ -376,8 +380,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
         self.update_progress();
         self.poll_data();
-        if self.poll_history() {
-            return self.next_action();
+        let has_actions = self.poll_history();
+        if (self.poll_downloads() || has_actions)
+            && let Some(action) = self.next_action()
+        {
+            return Some(action);
         }
         self.unapplied.end_round();
         self.note_stall();

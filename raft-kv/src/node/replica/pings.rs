@@ -11,7 +11,7 @@ use raft_core::{Index, MemberId, Membership};
 
 use super::{Action, Replica};
 use crate::node::ReplicaState;
-use crate::node::config::millis;
+use crate::node::ticks::millis;
 use crate::wire::PingMessage;
 
 /// What this node knows from pings.

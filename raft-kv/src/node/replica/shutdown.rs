@@ -7,7 +7,7 @@ use raft_core::RoleName;
 
 use super::Replica;
 use crate::node::ReplicaState;
-use crate::node::config::tick_times;
+use crate::node::ticks::tick_times;
 
 /// How long open requests may still be answered.
 const GRACE: Duration = Duration::from_millis(300);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft_core::{Index, LogId, Membership, NodeId, Snapshot};
 use raft_log::writer::SnapshotMark;
 
-use super::snapshot_transfer::{Receiving, Sending};
+use super::snapshot_transfer::{Announcement, Receiving};
 use super::{Action, Fatal, Phase, Replica, SnapshotAction, WorkerJob};
 use crate::api::Revision;
 use crate::node::ReplicaState;
@@ -36,11 +36,11 @@ pub(super) struct Snapshots {
     pub(super) waiting: Option<(Revision, WorkerJob)>,
     /// The last file that was received completely.
     pub(super) received: Option<(SnapshotFile, SnapshotHead)>,
-    /// Transfers to followers.
-    pub(super) sending: BTreeMap<NodeId, Sending>,
+    /// The snapshots that this leader announces to its followers.
+    pub(super) announced: BTreeMap<NodeId, Announcement>,
     /// The pause before the next transfer to a follower that could not store the last one, in
     /// ticks.
-    pub(super) pauses: BTreeMap<NodeId, u32>,
+    pub(super) pauses: BTreeMap<NodeId, u64>,
     pub(super) receiving: Option<Receiving>,
     /// The last file that was checked because its transfer had failed, and how often it has failed
     /// since.
@@ -85,6 +85,10 @@ impl Snapshots {
                 true
             }
         }
+    }
+
+    pub(super) fn is_announced(&self, file: SnapshotFile) -> bool {
+        self.announced.values().any(|it| it.file == file)
     }
 
     /// Whether this node has exactly this file.
@@ -145,9 +149,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if let Some(file) = file {
             self.set_snapshot_interval_factor(file);
             if self.snapshots.has(file) {
-                // It replaces a damaged file, which may still be open.
                 self.snapshots.verified = None;
-                self.start_job(WorkerJob::Close { file });
+            }
+            // It replaces a damaged file, which is still open.
+            if self.snapshots.is_announced(file) {
+                self.start_job(WorkerJob::Hold { file });
             }
             self.snapshots.remember(file);
         } else {

@@ -29,7 +29,7 @@ use super::upgrade::is_settled;
 use super::{Action, Notice, Replica};
 use crate::convert;
 use crate::node::ReplicaState;
-use crate::node::config::millis;
+use crate::node::ticks::millis;
 use crate::node::unstarted::is_unstarted;
 use crate::wire::{Countdown, MemberContext};
 

@@ -9,15 +9,17 @@ use raft_core::{
 
 use super::damage::Damage;
 use super::{
-    Action, Backlog, Data, Defragmentation, LearnedAddresses, Member, Observations, Phase, Pings,
-    Progress, Reads, RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade, Writes,
-    address_discovery,
+    Action, Backlog, Data, Defragmentation, Fetching, LearnedAddresses, Member, Observations,
+    Phase, Pings, Progress, Reads, RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade,
+    Writes, address_discovery,
 };
 use crate::node::ReplicaState;
 use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
-use crate::node::config::{REPLACE_AFTER, TICK, ticks_in};
+use crate::node::config::REPLACE_AFTER;
 use crate::node::data::{DataConfig, VALUE_MEMORY_BYTES};
+use crate::node::fetch::FetchConfig;
 use crate::node::history::{HISTORY_BYTES_MAX, HistoryConfig, Keeper};
+use crate::node::ticks::ticks_in;
 use crate::wire::{RestoredState, SnapshotFile};
 
 /// The settings of a replica.
@@ -37,13 +39,8 @@ pub struct ReplicaConfig {
     /// How long a voter has to be silent before a standby replaces it, in ticks. Less than six
     /// election timeouts count as six.
     pub replace_after_ticks: u64,
-    /// The size of the chunks in which a snapshot is sent, in bytes.
-    pub snapshot_chunk_bytes: usize,
-    /// How many bytes of a snapshot may be sent without an acknowledgement.
-    pub snapshot_window_bytes: u64,
-    /// The average rate at which a snapshot is sent to a follower, in bytes per tick. It leaves
-    /// disks and network to the clients.
-    pub snapshot_bytes_per_tick: u64,
+    /// The limits of fetching data from other members.
+    pub fetch: FetchConfig,
     /// The limits of the history that the key-value store keeps in files.
     pub history: HistoryConfig,
     /// The limits of the data files of the key-value store.
@@ -52,11 +49,11 @@ pub struct ReplicaConfig {
 
 impl ReplicaConfig {
     /// The defaults: 65,536 writes and as many reads, 16 MiB that wait for the disk, and reads that
-    /// wait for two election timeouts. Snapshots are sent in chunks of 256 KiB, of which eight are
-    /// under way, at 32 MiB a second.
+    /// wait for two election timeouts.
     #[must_use]
     pub const fn new(core: Config) -> Self {
         let read_wait_ticks = core.election_timeout_ticks.saturating_mul(2);
+        let heartbeat_ticks = core.heartbeat_ticks;
         Self {
             core: Config {
                 // A node always starts from its last snapshot, and applies the log from there.
@@ -68,9 +65,7 @@ impl ReplicaConfig {
             backlog_bytes_max: 16 << 20,
             read_wait_ticks,
             replace_after_ticks: ticks_in(REPLACE_AFTER),
-            snapshot_chunk_bytes: 256 << 10,
-            snapshot_window_bytes: 2 << 20,
-            snapshot_bytes_per_tick: (32 << 20) * TICK.as_millis() as u64 / 1000,
+            fetch: FetchConfig::new(heartbeat_ticks),
             history: HistoryConfig::new(HISTORY_BYTES_MAX),
             data: DataConfig::new(VALUE_MEMORY_BYTES),
         }
@@ -257,6 +252,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             defragmentation: Defragmentation::default(),
             repair: Repair::default(),
             has_stored_no_claim: false,
+            fetching: Fetching::new(config.fetch, identity.boot),
             config,
             identity,
             phase,

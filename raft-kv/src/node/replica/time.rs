@@ -6,7 +6,7 @@ use raft_core::{Raft, RoleName};
 
 use super::{Action, NotDone, Phase, Replica};
 use crate::node::ReplicaState;
-use crate::node::config::{TICK, tick_times, ticks_in};
+use crate::node::ticks::{TICK, tick_times, ticks_in};
 
 /// Limit on the time between two rounds, in ticks: 0.1 seconds. `/livez` relies on regular rounds.
 /// A pause counts as at most twice this time for leases, which is much less than the shortest one.
@@ -32,6 +32,11 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// The time of the last [`Replica::advance`], in ticks.
     pub fn ticks(&self) -> u64 {
         self.ticks
+    }
+
+    /// The ticks in this number of election timeouts.
+    pub(super) fn timeouts(&self, count: u64) -> u64 {
+        count * u64::from(self.config.core.election_timeout_ticks)
     }
 
     /// When to run the next round if nothing arrives before. Ask after all actions are carried out.
@@ -67,7 +72,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.forget_former_members();
         self.upgrade.tick(elapsed_ticks);
         self.tick_standbys(elapsed_ticks);
-        self.tick_transfers(elapsed_ticks);
+        self.tick_announcements();
+        self.tick_fetching(elapsed_ticks);
         self.tick_repair();
         self.tick_state_machine(elapsed_ticks);
         // These reads have waited too long for an index that this node has not applied.
@@ -129,6 +135,6 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             .min(self.reads.ticks_until_deadline())
             .min(self.ticks_until_announcement())
             .min(self.ticks_until_upgrade())
-            .min(self.ticks_until_transfer())
+            .min(self.ticks_until_request())
     }
 }

@@ -42,13 +42,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-use super::config::{TICK, ticks_in};
 use super::disk_use::DiskUse;
 use super::network::client_connections_max;
 use super::peers::Dialer;
 use super::replica::Freshness;
 use super::security::was_closed;
 use super::status::{Inspection, access_state};
+use super::ticks::{TICK, ticks_in};
 use super::{NodeConfig, NodeMachine, StateMachine, status};
 use crate::access::{Caller, Rules, may_monitor};
 use crate::api::{Header, MemberAddresses, Readability, Reply, Request, RequestError};

@@ -9,43 +9,44 @@
 //! input, or ignores bytes at the end. Decoded byte strings share the memory of the message. Copy
 //! those that are kept for long, because each of them keeps the whole frame in memory.
 
+mod announcement;
 mod bootstrap;
 mod buffer;
 mod envelope;
-mod history;
+mod fetch;
+mod inventory;
 mod item_ids;
 mod membership;
 mod metadata;
 pub(crate) mod packed;
-mod repair;
 mod requests;
 mod snapshot_heads;
 mod standby;
-mod transfer;
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use raft_core::{
     ClusterId, HardState, Incarnation, LogId, MemberId, Membership, MembershipError, NodeId,
-    Snapshot, Term,
+    Snapshot,
 };
 use raft_net_tcp::Versions;
 
 pub use crate::release::{PROTOCOL_MAX, PROTOCOL_MIN};
+pub use announcement::{
+    SnapshotMessage, SnapshotProgress, decode_snapshot_message, encode_snapshot_message,
+};
 pub use bootstrap::{decode_bootstrap, encode_bootstrap};
 pub use buffer::Encoded;
 pub use envelope::{decode_envelope, encode_envelope};
-pub use history::{HistoryMessage, Span, decode_history, encode_history};
+pub use fetch::{
+    BlockId, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, decode_fetch, encode_fetch,
+};
+pub use inventory::{EntryRun, Inventory, ListedSnapshot, decode_inventory, encode_inventory};
 pub use item_ids::ItemIds;
 pub use membership::{cluster_id, decode_payload, encode_payload};
 pub use metadata::{
     decode_fallback, decode_identity, decode_metadata, decode_node_info, encode_fallback,
     encode_identity, encode_metadata, encode_node_info,
-};
-pub use repair::{
-    EntryRun, Inventory, ListedSnapshot, RepairContent, RepairMessage, RepairRequest,
-    StoredPayload, decode_repair, encode_repair,
 };
 pub use requests::{
     CommandHeader, Sender, command_header, command_in, decode_command, decode_custom,
@@ -58,7 +59,6 @@ pub use snapshot_heads::{
     read_restored_state_head, read_snapshot_head,
 };
 pub use standby::{Countdown, MemberContext, PingMessage, decode_ping, encode_ping};
-pub use transfer::{decode_transfer, encode_transfer};
 
 /// The first byte of every encoding.
 const VERSION: u8 = 1;
@@ -77,14 +77,12 @@ pub mod kind {
     pub const ENVELOPE: u8 = 1;
     /// A bootstrap message between the first members of a cluster.
     pub const BOOTSTRAP: u8 = 2;
-    /// A [`Transfer`](super::Transfer) message between members, which sends a snapshot.
-    pub const TRANSFER: u8 = 3;
-    /// A [`HistoryMessage`](super::HistoryMessage) between members.
-    pub const HISTORY: u8 = 4;
-    /// A [`RepairMessage`](super::RepairMessage) between members.
-    pub const REPAIR: u8 = 5;
+    /// A [`FetchMessage`](super::FetchMessage) between members.
+    pub const FETCH: u8 = 3;
+    /// A [`SnapshotMessage`](super::SnapshotMessage) between a leader and a follower.
+    pub const SNAPSHOT: u8 = 4;
     /// A [`PingMessage`](super::PingMessage) between members.
-    pub const PING: u8 = 6;
+    pub const PING: u8 = 5;
     /// A client's [`Request`](crate::api::Request).
     pub const REQUEST: u8 = 16;
     /// The [`Response`](crate::api::Response) to it.
@@ -224,79 +222,6 @@ pub struct SnapshotHead {
     pub initial_membership: Membership,
     /// The last entry and the membership, for the core.
     pub snapshot: Snapshot,
-}
-
-/// A message of a snapshot transfer from a leader to a follower.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Transfer {
-    /// From the leader: announces a file.
-    Offer {
-        /// The file.
-        file: SnapshotFile,
-        /// The leader's term.
-        term: Term,
-        /// How many bytes of the file the leader has already sent before this offer.
-        sent: u64,
-    },
-    /// To the leader: answers an offer.
-    Ready {
-        /// The file.
-        file: SnapshotFile,
-        /// The offset to continue from. The follower has everything before it.
-        from: u64,
-        /// The value of `sent` in the offer.
-        sent: u64,
-    },
-    /// From the leader: a chunk of the file.
-    Chunk {
-        /// The file.
-        file: SnapshotFile,
-        /// The offset of the chunk in the file.
-        offset: u64,
-        /// The content, at least one byte.
-        bytes: Bytes,
-    },
-    /// To the leader: reports progress. If the whole file is received, it is durable.
-    Have {
-        /// The file.
-        file: SnapshotFile,
-        /// The number of bytes that are written.
-        received: u64,
-    },
-    /// To the leader: the file is a checkpoint, and the follower lacks some of its items.
-    Want {
-        /// The file.
-        file: SnapshotFile,
-        /// How many items the follower lacks. It tells this request from earlier ones.
-        missing: u64,
-        /// The first ones of them.
-        ids: ItemIds,
-    },
-    /// From the leader: some of the wanted items, from the first one on.
-    Items {
-        /// The file.
-        file: SnapshotFile,
-        /// The value of `missing` in the request.
-        missing: u64,
-        /// The items with their values, as in a data file.
-        bytes: Bytes,
-    },
-    /// To the leader: the follower cannot receive the file now.
-    Refused {
-        /// The file.
-        file: SnapshotFile,
-    },
-}
-
-impl Transfer {
-    /// Whether the message belongs on the connection for bulk data. A file must not delay
-    /// heartbeats.
-    pub fn is_bulk(&self) -> bool {
-        matches!(
-            self,
-            Self::Offer { .. } | Self::Chunk { .. } | Self::Items { .. }
-        )
-    }
 }
 
 /// Why bytes cannot be decoded.

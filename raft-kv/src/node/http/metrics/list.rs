@@ -344,7 +344,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_connections"],
-        "Connections that others have opened to this node, by role (client, peer, and bulk for snapshots)",
+        "Connections that others have opened to this node, by role (client, peer, and bulk for snapshots and repairs)",
         |all| {
             let count =
                 |&(role, count): &(&str, u64)| Sample::number(format!("role=\"{role}\""), count);

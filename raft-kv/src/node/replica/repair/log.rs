@@ -1,25 +1,25 @@
 //! Fetches the snapshot and the entries that a node with a claim has lost, while it has no leader.
 //!
-//! An attempt asks all nodes for their inventories, and then follows the best
-//! [route](super::route). If that does not reach the claim, the node still takes what
-//! there is, so that `raft-kv recover` finds it.
+//! An attempt fetches the inventories of all nodes, and then follows the best
+//! [route](super::route). If that does not reach the claim, the node still takes what there is.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 
-use raft_core::{Entry, LogId, NodeId};
-use raft_log::FinishedSnapshot;
-use raft_log::writer::SnapshotMark;
+use bytes::Buf;
+use raft_core::{Entry, LogId, MemberId, NodeId, Raft};
 
 use super::route::{Inventories, OwnLog, Route};
-use super::{NotFound, PATIENCE_TIMEOUTS, RepairJob, Search};
+use super::{NotFound, PATIENCE_TIMEOUTS};
 use crate::node::ReplicaState;
-use crate::node::replica::events::Written;
-use crate::node::replica::{Chunk, Replica};
-use crate::wire::{self, Inventory, RepairContent, RepairRequest, SnapshotHead, StoredPayload};
+use crate::node::fetch::{Block, Download};
+use crate::node::objects::Object;
+use crate::node::replica::Replica;
+use crate::node::replica::snapshot_transfer::NotReceived;
+use crate::wire::{self, BlockId, Inventory};
 
 /// How long a node waits for a leader before its first attempt, and between two attempts, in
 /// election timeouts.
-const PAUSE_TIMEOUTS: u32 = 2;
+const PAUSE_TIMEOUTS: u64 = 2;
 /// How long it waits before it repeats an attempt with the same inventories. That may read all
 /// data.
 const REPEAT_TIMEOUTS: u64 = 15;
@@ -38,23 +38,42 @@ pub(super) struct LogRepair {
 enum Stage {
     #[default]
     Idle,
-    /// Waits for the inventories, until this time.
-    Listing(BTreeMap<NodeId, Inventory>, u64),
-    /// Waits for the response of a node.
-    Asking(Attempt, Route, Search),
-    /// Waits for the thread that writes the snapshot.
-    Writing(Attempt, Route, Search),
-    /// Waits for the log, which has too much to write.
-    Appending(Attempt, Route, Search),
+    /// Waits for the inventory of each member.
+    Listing(Vec<(MemberId, Download)>),
+    /// Waits for the snapshot of the route.
+    Snapshot(Attempt, Route),
+    /// Waits for the entries of the route's next term.
+    Entries(Attempt, Route, Download),
 }
 
 #[derive(Debug)]
 struct Attempt {
     inventories: Inventories,
-    /// The nodes that answer, including this one.
-    nodes: BTreeSet<NodeId>,
+    /// The members that respond, including this one.
+    sources: Vec<MemberId>,
     /// The first reason why the attempt could not follow a route.
     obstacle: Option<String>,
+}
+
+impl LogRepair {
+    pub(super) fn downloads(&mut self) -> impl Iterator<Item = &mut Download> {
+        let (inventories, entries) = match &mut self.stage {
+            Stage::Listing(inventories) => (&mut inventories[..], None),
+            Stage::Entries(_, _, download) => (&mut [][..], Some(download)),
+            Stage::Idle | Stage::Snapshot(..) => (&mut [][..], None),
+        };
+        let inventories = inventories.iter_mut().map(|(_, download)| download);
+        inventories.chain(entries)
+    }
+
+    /// Leaves silent members out of an attempt.
+    fn drop_sources(&mut self, attempt: &mut Attempt, silent: &[NodeId]) {
+        if !silent.is_empty() {
+            attempt.sources.retain(|it| !silent.contains(&it.node));
+            // With them, the same attempt may succeed next time.
+            self.last_attempt = None;
+        }
+    }
 }
 
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
@@ -65,324 +84,218 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     fn needs_repair(&self) -> bool {
-        let pause = PAUSE_TIMEOUTS * self.config.core.election_timeout_ticks;
-        let is_lacking = |raft: &raft_core::Raft| raft.claim().is_some() && raft.leader().is_none();
-        self.leaderless_ticks >= pause && self.raft().is_some_and(is_lacking)
+        let has_claim = self.raft().and_then(Raft::claim).is_some();
+        has_claim && self.is_leaderless_for(PAUSE_TIMEOUTS as u32)
     }
 
     pub(super) fn tick_log_repair(&mut self) {
-        let is_needed = self.needs_repair();
-        match std::mem::take(&mut self.repair.log.stage) {
-            // The result of the job must not be taken for that of a later one.
-            stage @ Stage::Writing(..) => self.repair.log.stage = stage,
-            stage if !is_needed => {
-                if let Stage::Asking(
-                    _,
-                    Route {
-                        snapshot: Some(file),
-                        ..
-                    },
-                    _,
-                ) = stage
-                {
-                    self.do_repair_job(RepairJob::Discard(file));
-                }
+        if !self.needs_repair() {
+            self.repair.log = LogRepair::default();
+            if self.is_receiving_for_repair() {
+                self.end_receiving();
+            }
+            return;
+        }
+
+        match self.repair.log.stage {
+            Stage::Idle if self.repair.log.not_before <= self.ticks => self.fetch_inventories(),
+            // The announcement of a leader has replaced the transfer.
+            Stage::Snapshot(..) if !self.is_receiving_for_repair() => {
                 self.repair.log = LogRepair::default();
             }
-            Stage::Idle if self.repair.log.not_before <= self.ticks => {
-                let until = self.in_timeouts(PATIENCE_TIMEOUTS);
-                self.repair.log.stage = Stage::Listing(BTreeMap::new(), until);
-                for node in self
-                    .repair_peers()
-                    .into_iter()
-                    .chain([self.identity.member.node])
-                {
-                    self.send_request(node, RepairRequest::Inventory);
-                }
+            _ => {}
+        }
+    }
+
+    fn fetch_inventories(&mut self) {
+        let fetch = |member: MemberId| {
+            let object = Object::Inventory {
+                node: member.node.0,
+            };
+            let blocks = std::iter::once(BlockId { major: 0, minor: 0 });
+            (member, Download::new(object.name(), blocks, &[member]))
+        };
+        self.repair.log.stage = Stage::Listing(self.sources().into_iter().map(fetch).collect());
+    }
+
+    pub(super) fn poll_log_repair(&mut self) {
+        let patience = self.timeouts(PATIENCE_TIMEOUTS);
+        let has_ended = |download: &Download| {
+            download.arrived().next().is_some() || download.not_found(patience).is_some()
+        };
+
+        match std::mem::take(&mut self.repair.log.stage) {
+            Stage::Listing(downloads) if downloads.iter().all(|(_, it)| has_ended(it)) => {
+                self.begin_attempt(&downloads);
             }
-            Stage::Listing(inventories, until) if until <= self.ticks => self.begin(inventories),
-            Stage::Asking(mut attempt, route, mut search) if search.until <= self.ticks => {
-                let silent = search.drop_node();
-                attempt.nodes.retain(|node| Some(*node) != silent);
-                // Perhaps only a message was lost, so the same attempt may succeed next time.
-                self.repair.log.last_attempt = None;
-                self.ask_for_log(attempt, route, search);
-            }
-            Stage::Appending(attempt, route, search) => {
-                // The log was busy. `fetch_entries` checks again, and returns to this stage if it
-                // still is.
-                self.fetch_entries(attempt, route, search.nodes);
+            // Entries could arrive faster than the disk writes them, and would pile up in memory.
+            Stage::Entries(attempt, route, download) if !self.is_log_busy() => {
+                self.append_arrived(attempt, route, download);
             }
             stage => self.repair.log.stage = stage,
         }
     }
 
-    fn begin(&mut self, inventories: BTreeMap<NodeId, Inventory>) {
-        let last_attempt = self.repair.log.last_attempt.as_ref();
+    fn begin_attempt(&mut self, downloads: &[(MemberId, Download)]) {
+        let mut inventories = BTreeMap::new();
+        let mut sources = Vec::new();
+        for (member, download) in downloads {
+            let block = download.arrived().next();
+            if let Some(Ok(inventory)) = block.map(|it| wire::decode_inventory(&it.content)) {
+                inventories.insert(member.node, inventory);
+                sources.push(*member);
+            }
+        }
+
         // The same inventories would probably fail again, possibly after reading all data.
-        if last_attempt.is_some_and(|(last_attempt, until)| {
-            *last_attempt == inventories && self.ticks < *until
-        }) {
-            self.repair.log.not_before = self.in_timeouts(PAUSE_TIMEOUTS.into());
+        if let Some((last, until)) = &self.repair.log.last_attempt
+            && *last == inventories
+            && self.ticks < *until
+        {
+            self.repair.log.not_before = self.ticks + self.timeouts(PAUSE_TIMEOUTS);
             return;
         }
+
         let attempt = Attempt {
             inventories: Inventories::of(&inventories),
-            nodes: inventories.keys().copied().collect(),
+            sources,
             obstacle: None,
         };
-        self.repair.log.last_attempt = Some((inventories, self.in_timeouts(REPEAT_TIMEOUTS)));
+        let repeat_at = self.ticks + self.timeouts(REPEAT_TIMEOUTS);
+        self.repair.log.last_attempt = Some((inventories, repeat_at));
         self.follow_best_route(attempt);
     }
 
     fn follow_best_route(&mut self, attempt: Attempt) {
-        let Some(route) = self
-            .raft()
-            .and_then(|raft| attempt.inventories.best_route(&OwnLog::of(raft)))
-        else {
+        let best_route = |raft| attempt.inventories.best_route(&OwnLog::of(raft));
+        let Some(route) = self.raft().and_then(best_route) else {
             return self.end_attempt(attempt);
         };
-        let Some(file) = route.snapshot else {
-            let nodes = self.own_node_first(&attempt);
-            return self.fetch_entries(attempt, route, nodes);
+
+        match route.snapshot {
+            Some(file) => {
+                self.receive_for_repair(file, &attempt.sources);
+                self.repair.log.stage = Stage::Snapshot(attempt, route);
+            }
+            None => self.fetch_entries(attempt, route),
+        }
+    }
+
+    /// The snapshot of the route has arrived, or was given up.
+    pub(in super::super) fn on_repair_snapshot(&mut self, received: Result<(), NotReceived>) {
+        let Stage::Snapshot(mut attempt, mut route) = std::mem::take(&mut self.repair.log.stage)
+        else {
+            return;
         };
-        let mut nodes = self.own_node_first(&attempt);
-        nodes.retain(|node| !attempt.inventories.has_other_file(*node, file));
-        self.ask_for_log(
-            attempt,
-            route,
-            Search::new(chunk_request(file.last, 0), nodes),
-        );
-    }
-
-    /// The nodes to ask. This node's own files need no network.
-    fn own_node_first(&self, attempt: &Attempt) -> VecDeque<NodeId> {
-        let mut nodes: Vec<NodeId> = attempt.nodes.iter().copied().collect();
-        nodes.sort_by_key(|node| *node != self.identity.member.node);
-        nodes.into()
-    }
-
-    /// Records what is missing, unless the claim has ended.
-    fn end_attempt(&mut self, attempt: Attempt) {
-        self.repair.log.not_before = self.in_timeouts(PAUSE_TIMEOUTS.into());
-        let raft = self.raft().filter(|raft| raft.claim().is_some());
-        self.repair.log.not_found = raft.map(|raft| NotFound {
-            what: attempt.obstacle.unwrap_or_else(|| {
-                let next = raft.last().index.next();
-                match self.repair_peers().is_empty() {
-                    true => "it knows no other member that it could ask".into(),
-                    false => format!("no node has sent a readable copy of entry {next}"),
-                }
-            }),
-            silent: (&self.repair_peers() - &attempt.nodes)
-                .into_iter()
-                .collect(),
-        });
-    }
-
-    fn ask_for_log(&mut self, attempt: Attempt, route: Route, search: Search) {
-        let request = search.request.clone();
-        let lacks = match (self.ask(search), request) {
-            (Some(search), _) => {
-                self.repair.log.stage = Stage::Asking(attempt, route, search);
-                return;
-            }
-            (None, RepairRequest::Snapshot { offset, .. }) => {
-                format!("no node has sent a readable copy of its block at byte {offset}")
-            }
-            (None, RepairRequest::Items(ids)) => {
-                let first = wire::ItemIds::decode(ids)
-                    .ok()
-                    .and_then(|ids| ids.iter().next());
-                let revision = first.unwrap_or_default().revision;
-                format!("no node has sent a readable copy of its key of revision {revision}")
-            }
-            (None, _) => return self.end_attempt(attempt),
+        let Some(file) = route.snapshot.take() else {
+            return;
         };
-        self.give_up_snapshot(attempt, &route, &lacks);
+
+        match received {
+            Ok(()) if self.install_repaired() => self.fetch_entries(attempt, route),
+            Ok(()) => self.end_attempt(attempt),
+            // An older snapshot, or a shorter log, may do.
+            Err(NotReceived { why, silent, .. }) => {
+                self.repair.log.drop_sources(&mut attempt, &silent);
+                attempt.inventories.exclude(file);
+
+                // The first obstacle concerns the best route, so it is the one to report.
+                let lacks = format!("the snapshot at {} cannot be completed: {why}", file.last);
+                attempt.obstacle.get_or_insert(lacks);
+                self.follow_best_route(attempt);
+            }
+        }
     }
 
-    /// Tries an older snapshot, or a shorter log.
-    fn give_up_snapshot(&mut self, mut attempt: Attempt, route: &Route, why: &str) {
-        let Some(file) = route.snapshot else { return };
-        self.do_repair_job(RepairJob::Discard(file));
-        attempt.inventories.exclude(file);
-        let lacks = format!("the snapshot at {} cannot be completed: {why}", file.last);
-        // The first obstacle concerns the best route, so it is the one to report.
-        attempt.obstacle.get_or_insert(lacks);
-        self.follow_best_route(attempt);
+    /// Passes the received snapshot to the core. Returns whether it has replaced the log.
+    fn install_repaired(&mut self) -> bool {
+        let Some((file, head)) = self.snapshots.received.clone() else {
+            return false;
+        };
+
+        let is_installed =
+            (self.raft_mut()).is_some_and(|core| core.repair_snapshot(head.snapshot));
+        if is_installed {
+            self.adopt_snapshot(file, head.initial_membership);
+        }
+        is_installed
     }
 
-    fn fetch_entries(&mut self, attempt: Attempt, mut route: Route, nodes: VecDeque<NodeId>) {
-        // All entries of this term have arrived, so continue with the next term.
+    /// Begins to fetch the entries of the route's next term.
+    fn fetch_entries(&mut self, attempt: Attempt, mut route: Route) {
         route.ends.pop_if(|end| *end == route.prev);
         let Some(end) = route.ends.last().filter(|_| self.needs_repair()) else {
             return self.end_attempt(attempt);
         };
-        let (index, term) = (route.prev.index.next().0, end.term.0);
-        let search = Search::new(RepairRequest::Entries { index, term }, nodes);
-        // Entries could arrive faster than the disk writes them, and would pile up in memory.
-        match self.is_log_busy() {
-            true => self.repair.log.stage = Stage::Appending(attempt, route, search),
-            false => self.ask_for_log(attempt, route, search),
-        }
+
+        let object = Object::Entries { term: end.term.0 };
+        let indexes = route.prev.index.next().0..=end.index.0;
+        let blocks = indexes.map(|major| BlockId { major, minor: 0 });
+        let download = Download::new(object.name(), blocks, &attempt.sources);
+        self.repair.log.stage = Stage::Entries(attempt, route, download);
     }
 
-    pub(super) fn on_log_response(
-        &mut self,
-        from: NodeId,
-        request: &RepairRequest,
-        content: RepairContent,
-    ) {
-        match (std::mem::take(&mut self.repair.log.stage), content) {
-            (Stage::Listing(mut inventories, until), RepairContent::Inventory(inventory)) => {
-                inventories.insert(from, inventory);
-                // This node lists its own files too, so there is one more inventory than there are
-                // peers.
-                match inventories.len() > self.repair_peers().len() {
-                    true => self.begin(inventories),
-                    false => self.repair.log.stage = Stage::Listing(inventories, until),
-                }
-            }
-            (Stage::Asking(attempt, route, search), content) if search.awaits(from, request) => {
-                self.on_content(attempt, route, search, content);
-            }
-            // The response is late or a duplicate.
-            (stage, _) => self.repair.log.stage = stage,
-        }
-    }
-
-    fn on_content(
-        &mut self,
-        attempt: Attempt,
-        route: Route,
-        search: Search,
-        content: RepairContent,
-    ) {
-        let job = match (&search.request, content, route.snapshot) {
-            (_, RepairContent::Entries(payloads), None) if !payloads.is_empty() => {
-                return self.append_repaired(attempt, route, search, payloads);
-            }
-            (_, RepairContent::Bytes(bytes), _) if bytes.is_empty() => None,
-            (&RepairRequest::Snapshot { offset, .. }, RepairContent::Bytes(bytes), Some(file)) => {
-                Some(RepairJob::Write(Chunk {
-                    // Unlike a leader's snapshot, this file may be damaged. The receiver keeps the
-                    // valid blocks, and the next node supplies the rest.
-                    may_be_damaged: true,
-                    ..self.chunk(file, offset, bytes)
-                }))
-            }
-            (RepairRequest::Items(_), RepairContent::Bytes(bytes), _) => {
-                Some(RepairJob::WriteItems(bytes))
-            }
-            _ => None,
-        };
-        let Some(job) = job else {
-            return self.ask_for_log(attempt, route, search.next_node());
-        };
-        self.do_repair_job(job);
-        self.repair.log.stage = Stage::Writing(attempt, route, search);
-    }
-
-    fn append_repaired(
-        &mut self,
-        attempt: Attempt,
-        mut route: Route,
-        search: Search,
-        payloads: Vec<StoredPayload>,
-    ) {
-        let end = route.ends.last().copied().unwrap_or_default();
-        // The sender may have more entries of this term, which the next leader did not keep.
-        let ids = (route.prev.index.next().0..=end.index.0).map(|it| LogId::new(it, end.term.0));
-        let entries = ids
-            .zip(payloads)
-            .map_while(|(id, StoredPayload(kind, bytes))| {
-                let payload = wire::decode_payload(kind, bytes).ok()?;
-                Some(Entry { id, payload })
-            });
+    fn append_arrived(&mut self, mut attempt: Attempt, mut route: Route, mut download: Download) {
+        let term = route.ends.last().map_or(0, |end| end.term.0);
+        let arrived = download.arrived().count();
+        let entries = download.arrived().map_while(|block| entry(term, block));
         let entries: Vec<Entry> = entries.collect();
-        let Some(last) = entries.last().map(|entry| entry.id) else {
-            return self.ask_for_log(attempt, route, search.next_node());
-        };
-        let prev = std::mem::replace(&mut route.prev, last);
-        match self
-            .raft_mut()
-            .is_some_and(|core| core.repair_entries(prev, entries.into()))
-        {
-            true => self.fetch_entries(attempt, route, search.nodes),
-            // The core also refuses the entries if a leader has appeared. In that case, no reason
-            // is shown.
-            false => {
-                let obstacle = Some(
-                    "it cannot append the copies of the other nodes; its disk may be full".into(),
-                );
-                self.end_attempt(Attempt {
-                    obstacle,
-                    ..attempt
-                });
+
+        download.accept(entries.len());
+        if entries.len() < arrived {
+            download.reject();
+        }
+
+        if let Some(last) = entries.last().map(|entry| entry.id) {
+            let prev = std::mem::replace(&mut route.prev, last);
+            // The core also refuses the entries if a leader has appeared. Then no reason is shown.
+            if !(self.raft_mut()).is_some_and(|core| core.repair_entries(prev, entries.into())) {
+                let why = "it cannot append the copies of the other nodes; its disk may be full";
+                attempt.obstacle = Some(why.into());
+                return self.end_attempt(attempt);
             }
+        }
+
+        if download.is_complete() {
+            self.fetch_entries(attempt, route);
+        } else if let Some(not_found) = download.not_found(self.timeouts(PATIENCE_TIMEOUTS)) {
+            self.repair
+                .log
+                .drop_sources(&mut attempt, &not_found.silent);
+            self.end_attempt(attempt);
+        } else {
+            self.repair.log.stage = Stage::Entries(attempt, route, download);
         }
     }
 
-    pub(super) fn on_repair_written(&mut self, written: Written) {
-        let Stage::Writing(attempt, mut route, mut search) =
-            std::mem::take(&mut self.repair.log.stage)
-        else {
+    /// Records what is missing, unless the claim has ended.
+    fn end_attempt(&mut self, attempt: Attempt) {
+        self.repair.log.not_before = self.ticks + self.timeouts(PAUSE_TIMEOUTS);
+        let Some(raft) = self.raft().filter(|raft| raft.claim().is_some()) else {
+            self.repair.log.not_found = None;
             return;
         };
-        let request = match written {
-            Written::Part(offset) => chunk_request(route.prev, offset),
-            // Nodes with another snapshot file have the same items.
-            Written::Lacks { ids, .. } => {
-                if let RepairRequest::Snapshot { .. } = search.request {
-                    search.nodes = self.own_node_first(&attempt);
-                }
-                RepairRequest::Items(ids.encoded().clone())
-            }
-            Written::Whole(head, finished) => {
-                route.snapshot = None;
-                return match self.install_repaired(*head, finished) {
-                    true => {
-                        let nodes = self.own_node_first(&attempt);
-                        self.fetch_entries(attempt, route, nodes);
-                    }
-                    false => self.end_attempt(attempt),
-                };
-            }
-            Written::Failed { why, is_full } => {
-                self.history.note_full(is_full);
-                return self.give_up_snapshot(attempt, &route, &why);
-            }
-        };
-        // If the request stays the same, the node's copy of the next block is damaged.
-        let search = match request == search.request {
-            true => search.next_node(),
-            false => search.next_request(request),
-        };
-        self.ask_for_log(attempt, route, search);
-    }
 
-    /// Passes a complete snapshot to the core. Returns whether it has replaced the log.
-    fn install_repaired(&mut self, head: SnapshotHead, finished: FinishedSnapshot) -> bool {
-        let snapshot = head.snapshot.clone();
-        if !self
-            .raft_mut()
-            .is_some_and(|core| core.repair_snapshot(snapshot))
-        {
-            return false;
-        }
-        let file = crate::convert::snapshot_file(finished.id());
-        let mark = SnapshotMark::Installed(finished);
-        self.snapshots.unrecorded.insert(file.last, mark);
-        self.adopt_snapshot(file, head.initial_membership);
-        true
+        let what = attempt.obstacle.unwrap_or_else(|| {
+            if self.other_members().next().is_none() {
+                return "it knows no other member that it could ask".into();
+            }
+            let next = raft.last().index.next();
+            format!("no node has sent a readable copy of entry {next}")
+        });
+        let silent = self
+            .other_members()
+            .filter(|it| !attempt.sources.contains(it));
+        let silent = silent.map(|member| member.node).collect();
+        self.repair.log.not_found = Some(NotFound { what, silent });
     }
 }
 
-fn chunk_request(last: LogId, offset: u64) -> RepairRequest {
-    RepairRequest::Snapshot {
-        index: last.index.0,
-        term: last.term.0,
-        offset,
-    }
+/// Decodes a block of [`Object::Entries`].
+fn entry(term: u64, Block { id, mut content }: Block) -> Option<Entry> {
+    let kind = content.try_get_u8().ok()?;
+    Some(Entry {
+        id: LogId::new(id.major, term),
+        payload: wire::decode_payload(kind, content).ok()?,
+    })
 }

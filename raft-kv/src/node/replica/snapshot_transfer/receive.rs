@@ -1,241 +1,298 @@
-//! The follower's side of a transfer.
+//! Fetches a snapshot: first its file, and then, if it is a checkpoint, the items that this node
+//! lacks. A leader has announced it, or a repair needs it.
 
-use bytes::Bytes;
-use raft_core::{NodeId, Term};
+use raft_core::{Index, MemberId, NodeId, Raft, Term};
+use raft_log::FinishedSnapshot;
+use raft_log::writer::SnapshotMark;
 
+use super::PATIENCE_TIMEOUTS;
 use crate::node::ReplicaState;
-use crate::node::replica::{Chunk, Replica, SnapshotAction, WorkerJob};
-use crate::wire::{ItemIds, SnapshotFile, SnapshotHead, Transfer};
+use crate::node::fetch::{Block, Download, NotFound};
+use crate::node::objects::{Object, item_block, snapshot_blocks};
+use crate::node::replica::events::Written;
+use crate::node::replica::{Received, Replica, SnapshotAction, WorkerJob};
+use crate::wire::{SnapshotFile, SnapshotHead, SnapshotMessage, SnapshotProgress};
 
-/// A file that is being received.
-#[derive(Clone, Debug)]
+/// The snapshot that is being fetched.
+#[derive(Debug)]
 pub(in super::super) struct Receiving {
-    pub(super) file: SnapshotFile,
-    /// The number of this transfer. It tells the results of its writes from those of earlier
-    /// transfers of the same file.
-    pub(super) run: u64,
-    /// The sender, as far as this node knows.
-    pub(super) from: NodeId,
-    /// The term of the leader that offered the file last.
-    term: Term,
-    /// The number of bytes that are written.
+    pub(in super::super) file: SnapshotFile,
+    /// The number of this transfer. It tells the results of its writes from those of earlier ones.
+    run: u64,
+    /// The leader that has announced the snapshot last. None if only a repair needs it.
+    leader: Option<Announcer>,
+    /// The preferred one first.
+    sources: Vec<MemberId>,
+    stage: Stage,
+    pub(in super::super) download: Download,
+    /// The number of blocks that a thread is writing.
+    writing: Option<usize>,
+    /// The number of blocks that are written.
     written: u64,
-    /// The number of bytes that were accepted. Some of them may not be written yet.
-    taken: u64,
-    /// The request for items that has no answer yet. The last chunk of a checkpoint does not count
-    /// as written until all items are.
-    wanted: Option<(u64, ItemIds)>,
-    idle_ticks: u32,
+    /// When the snapshot was last announced, or blocks were written, in ticks since the start.
+    active_at: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Announcer {
+    node: NodeId,
+    term: Term,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    File,
+    Items,
+}
+
+/// Why a snapshot was given up.
+#[derive(Clone, Debug)]
+pub(in super::super) struct NotReceived {
+    pub(in super::super) why: String,
+    /// The members that do not respond.
+    pub(in super::super) silent: Vec<NodeId>,
+    /// What the leader is told.
+    progress: SnapshotProgress,
 }
 
 impl Receiving {
-    pub(super) fn new(file: SnapshotFile, run: u64, from: NodeId, term: Term) -> Self {
-        Self {
-            file,
-            run,
-            from,
-            term,
-            written: 0,
-            taken: 0,
-            wanted: None,
-            idle_ticks: 0,
+    fn not_received(&self, NotFound { block, silent }: NotFound) -> NotReceived {
+        let part = match self.stage {
+            Stage::File => format!("its block at byte {}", block.major),
+            Stage::Items => format!("its key of revision {}", block.major),
+        };
+        NotReceived {
+            why: format!("no node has sent a readable copy of {part}"),
+            silent,
+            progress: SnapshotProgress::NotFound,
         }
-    }
-
-    /// Whether the offer of another file in this term may replace this transfer.
-    pub(super) fn yields_to(&self, term: Term) -> bool {
-        term >= self.term
-    }
-
-    /// The file is offered, perhaps again or by another leader. Returns the answer.
-    pub(super) fn on_offer(&mut self, from: NodeId, term: Term, sent: u64) -> Transfer {
-        (self.from, self.term) = (from, term);
-        self.idle_ticks = 0;
-        let file = self.file;
-        if let Some((missing, ids)) = self.wanted.clone() {
-            return Transfer::Want { file, missing, ids };
-        }
-        if self.written < self.taken {
-            // The offset to continue from is known after the write. This shows that the node is
-            // alive.
-            let received = self.written;
-            return Transfer::Have { file, received };
-        }
-        let from = self.written;
-        Transfer::Ready { file, from, sent }
-    }
-
-    /// A chunk has arrived. Returns whether to write it. If not, it is dropped: it came twice, or
-    /// one before it was lost with a connection. Then the next offer repeats from there.
-    pub(super) fn on_chunk(
-        &mut self,
-        from: NodeId,
-        offset: u64,
-        bytes: usize,
-        window_bytes: u64,
-    ) -> bool {
-        let end = offset + bytes as u64;
-        // A correct sender has no more than a window in progress.
-        let is_next = from == self.from
-            && offset == self.taken
-            && end.saturating_sub(self.written) <= window_bytes;
-        if is_next {
-            self.taken = end;
-            self.idle_ticks = 0;
-        }
-        is_next
-    }
-
-    /// A chunk was written. `written` is the length of the file so far.
-    pub(super) fn on_written(&mut self, written: u64) {
-        self.written = written.min(self.taken);
-        self.idle_ticks = 0;
-    }
-
-    /// Passes the time. Returns how long nothing has arrived.
-    pub(super) fn tick(&mut self, elapsed_ticks: u32) -> u32 {
-        self.idle_ticks = self.idle_ticks.saturating_add(elapsed_ticks);
-        self.idle_ticks
     }
 }
 
 impl<S: ReplicaState, W, R> Replica<S, W, R> {
-    /// A file is offered that this node needs. Returns the answer.
-    pub(super) fn offered(
+    pub(super) fn on_announced(
         &mut self,
-        from: NodeId,
+        from: MemberId,
         file: SnapshotFile,
         term: Term,
-        sent: u64,
-    ) -> Option<Transfer> {
-        if let Some(receiving) = &mut self.snapshots.receiving {
-            if receiving.file == file {
-                return Some(receiving.on_offer(from, term, sent));
-            }
-            // It comes from an earlier leader than the present transfer.
-            if !receiving.yields_to(term) {
-                return None;
-            }
-        }
-        self.end_receiving();
-        self.snapshots.transfers_received += 1;
-        let mut receiving = Receiving::new(file, self.snapshots.transfers_received, from, term);
-        let answer = receiving.on_offer(from, term, sent);
-        self.snapshots.receiving = Some(receiving);
-        Some(answer)
-    }
-
-    pub(super) fn on_chunk(&mut self, from: NodeId, file: SnapshotFile, offset: u64, bytes: Bytes) {
-        let window = self.config.snapshot_window_bytes;
-        let Some(receiving) = &mut self.snapshots.receiving else {
-            return;
-        };
-        if receiving.file != file {
-            return;
-        }
-        let run = receiving.run;
-        if receiving.on_chunk(from, offset, bytes.len(), window) {
-            let chunk = self.chunk(file, offset, bytes);
-            self.start_job(WorkerJob::Write { run, chunk });
-        }
-    }
-
-    /// Prepares received bytes for the thread that writes them.
-    pub(in super::super) fn chunk(
-        &mut self,
-        file: SnapshotFile,
-        offset: u64,
-        bytes: Bytes,
-    ) -> Chunk {
-        let is_last = offset + bytes.len() as u64 >= file.bytes;
-        let store = self.machine.store_mut().filter(|_| is_last);
-        Chunk {
-            cluster: self.identity.cluster,
-            file,
-            offset,
-            bytes,
-            may_be_damaged: false,
-            store: store.map(|store| Box::new(store.clone())),
-        }
-    }
-
-    /// A chunk was written. `received` is the length of the file so far.
-    pub fn snapshot_written(&mut self, run: u64, received: u64) {
-        let Some(receiving) = &mut self.snapshots.receiving else {
-            return;
-        };
-        // The write belongs to an earlier transfer.
-        if receiving.run != run {
-            return;
-        }
-        let file = receiving.file;
-        receiving.on_written(received);
-        self.pings.note_progress();
-        let to = receiving.from;
-        let message = Transfer::Have { file, received };
-        self.order(SnapshotAction::Send { to, message });
-    }
-
-    /// The file is a checkpoint, and this number of its items is missing. `ids` are the first ones.
-    pub fn snapshot_lacks(&mut self, run: u64, missing: u64, ids: ItemIds) {
-        let Some(receiving) = self.snapshots.receiving.as_mut().filter(|it| it.run == run) else {
-            return;
-        };
-        (receiving.wanted, receiving.idle_ticks) = (Some((missing, ids.clone())), 0);
-        self.pings.note_progress();
-        let (to, file) = (receiving.from, receiving.file);
-        let message = Transfer::Want { file, missing, ids };
-        self.order(SnapshotAction::Send { to, message });
-    }
-
-    pub(super) fn on_items(
-        &mut self,
-        from: NodeId,
-        file: SnapshotFile,
-        missing: u64,
-        bytes: Bytes,
+        mut sources: Vec<MemberId>,
     ) {
-        let receiving = self.snapshots.receiving.as_mut();
-        let Some(receiving) = receiving.filter(|it| it.file == file && it.from == from) else {
+        let Some(commit) = self.raft().map(Raft::commit) else {
             return;
         };
-        // Otherwise, this answers an earlier request a second time.
-        if receiving
-            .wanted
-            .take_if(|(wanted, _)| *wanted == missing)
-            .is_some()
-        {
-            let run = receiving.run;
-            self.start_job(WorkerJob::WriteItems { file, run, bytes });
+        let earlier = self.snapshots.receiving.as_ref().and_then(|it| it.leader);
+        let is_deposed = term < self.term() || earlier.is_some_and(|leader| term < leader.term);
+        if is_deposed {
+            return;
         }
+
+        if file.last.index <= commit || self.snapshots.has(file) {
+            return self.report_progress(from.node, file, SnapshotProgress::Complete);
+        }
+
+        // The leader comes last, because the clients need it.
+        sources.push(from);
+        let receiving = self.begin_receiving(file, &sources);
+        receiving.leader = Some(Announcer {
+            node: from.node,
+            term,
+        });
+        let blocks = receiving.written;
+        self.report_progress(from.node, file, SnapshotProgress::Fetching { blocks });
     }
 
-    /// The whole file is durable and belongs to this cluster. None if it could not be written, or
-    /// is not the announced file; then it was removed.
-    pub fn snapshot_received(&mut self, run: u64, head: Option<SnapshotHead>) {
-        let Some(receiving) = self
-            .snapshots
-            .receiving
-            .take_if(|receiving| receiving.run == run)
-        else {
-            return;
-        };
-        let (to, file) = (receiving.from, receiving.file);
-        let message = match head {
-            Some(head) => {
-                self.snapshots.received = Some((file, head));
-                let received = file.bytes;
-                Transfer::Have { file, received }
-            }
-            None => Transfer::Refused { file },
-        };
+    fn report_progress(&mut self, to: NodeId, file: SnapshotFile, progress: SnapshotProgress) {
+        let message = SnapshotMessage::Progress { file, progress };
         self.order(SnapshotAction::Send { to, message });
     }
 
-    pub(super) fn end_receiving(&mut self) {
-        if let Some(receiving) = self.snapshots.receiving.take() {
-            let file = receiving.file;
-            self.start_job(WorkerJob::Discard { file });
+    /// Begins to fetch a snapshot for a repair, or continues to.
+    pub(in super::super) fn receive_for_repair(
+        &mut self,
+        file: SnapshotFile,
+        sources: &[MemberId],
+    ) {
+        self.begin_receiving(file, sources).leader = None;
+    }
+
+    /// Begins to fetch a snapshot instead of any other one, or continues with more sources.
+    fn begin_receiving(&mut self, file: SnapshotFile, sources: &[MemberId]) -> &mut Receiving {
+        if (self.snapshots.receiving.as_ref()).is_some_and(|receiving| receiving.file != file) {
+            self.end_receiving();
+        }
+
+        let snapshots = &mut self.snapshots;
+        let receiving = snapshots.receiving.get_or_insert_with(|| {
+            snapshots.transfers_received += 1;
+            let blocks = snapshot_blocks(file);
+            Receiving {
+                file,
+                run: snapshots.transfers_received,
+                leader: None,
+                sources: Vec::new(),
+                stage: Stage::File,
+                download: Download::new(Object::snapshot(file).name(), blocks, &[]),
+                writing: None,
+                written: 0,
+                active_at: 0,
+            }
+        });
+
+        for &source in sources {
+            receiving.download.add_source(source);
+        }
+        receiving.sources = sources.to_vec();
+        receiving.active_at = self.ticks;
+        receiving
+    }
+
+    /// Writes the blocks that have arrived, or gives up.
+    pub(in super::super) fn poll_receiving(&mut self) {
+        let patience = self.timeouts(PATIENCE_TIMEOUTS);
+        let commit = self.raft().map_or(Index::ZERO, Raft::commit);
+        let Some(receiving) = &self.snapshots.receiving else {
+            return;
+        };
+        if receiving.writing.is_some() {
+            return;
+        }
+
+        // A repair ends its transfer itself.
+        let is_idle = self.ticks >= receiving.active_at + 2 * patience;
+        let is_abandoned = is_idle && receiving.leader.is_some();
+        if is_abandoned || receiving.file.last.index <= commit {
+            return self.end_receiving();
+        }
+
+        let blocks: Vec<Block> = receiving.download.arrived().collect();
+        if !blocks.is_empty() {
+            return self.write_received(blocks);
+        }
+
+        // A leader that goes on announcing the snapshot may just have a slow connection.
+        let waits_for_leader = |it: &NotFound| {
+            (receiving.leader).is_some_and(|leader| it.silent.contains(&leader.node))
+        };
+        if let Some(not_found) = receiving.download.not_found(patience)
+            && !waits_for_leader(&not_found)
+        {
+            let not_received = receiving.not_received(not_found);
+            self.give_up_receiving(not_received);
+        }
+    }
+
+    fn write_received(&mut self, blocks: Vec<Block>) {
+        let Some(receiving) = &mut self.snapshots.receiving else {
+            return;
+        };
+        receiving.writing = Some(blocks.len());
+
+        let file = receiving.file;
+        let received = match receiving.stage {
+            Stage::File => {
+                let ends_file =
+                    |block: &Block| block.id.major + u64::from(block.id.minor) == file.bytes;
+                let is_last = blocks.last().is_some_and(ends_file);
+                let store = self.machine.store_mut().filter(|_| is_last);
+                Received::File {
+                    cluster: self.identity.cluster,
+                    blocks,
+                    store: store.map(|store| Box::new(store.clone())),
+                }
+            }
+            Stage::Items => Received::Items(blocks),
+        };
+
+        let run = receiving.run;
+        self.start_job(WorkerJob::Write {
+            file,
+            run,
+            received,
+        });
+    }
+
+    /// Passes the result of a [`WorkerJob::Write`].
+    pub fn snapshot_written(&mut self, run: u64, written: Written) {
+        if let Written::Failed { is_full, .. } = written {
+            self.history.note_full(is_full);
+        }
+
+        let receiving = self.snapshots.receiving.as_mut();
+        let Some(receiving) = receiving.filter(|it| it.run == run && !self.stopped) else {
+            return;
+        };
+        let count = receiving.writing.take().unwrap_or(0);
+        receiving.active_at = self.ticks;
+        self.pings.note_progress();
+
+        match written {
+            Written::Blocks(intact) => {
+                receiving.written += intact as u64;
+                receiving.download.accept(intact);
+                if intact < count {
+                    receiving.download.reject();
+                }
+            }
+            Written::Lacks(ids) => {
+                let object = Object::Items {
+                    in_memory_too: receiving.leader.is_none(),
+                };
+                let blocks = ids.into_iter().map(item_block);
+                receiving.download = Download::new(object.name(), blocks, &receiving.sources);
+                receiving.stage = Stage::Items;
+                receiving.written += count as u64;
+            }
+            Written::Whole(head, finished) => self.on_snapshot_complete(*head, finished),
+            Written::Failed { why, is_full } => {
+                let progress = if is_full {
+                    SnapshotProgress::DiskFull
+                } else {
+                    SnapshotProgress::NotStored
+                };
+                self.give_up_receiving(NotReceived {
+                    why,
+                    silent: Vec::new(),
+                    progress,
+                });
+            }
+        }
+    }
+
+    /// The snapshot is durable, and belongs to this cluster.
+    fn on_snapshot_complete(&mut self, head: SnapshotHead, finished: FinishedSnapshot) {
+        let Some(Receiving { file, leader, .. }) = self.snapshots.receiving.take() else {
+            return;
+        };
+        let mark = SnapshotMark::Installed(finished);
+        self.snapshots.unrecorded.insert(file.last, mark);
+        self.snapshots.received = Some((file, head));
+
+        match leader {
+            Some(leader) => self.report_progress(leader.node, file, SnapshotProgress::Complete),
+            None => self.on_repair_snapshot(Ok(())),
+        }
+    }
+
+    fn give_up_receiving(&mut self, not_received: NotReceived) {
+        let Some(Receiving { file, leader, .. }) = self.snapshots.receiving else {
+            return;
+        };
+        self.end_receiving();
+
+        match leader {
+            Some(leader) => self.report_progress(leader.node, file, not_received.progress),
+            None => self.on_repair_snapshot(Err(not_received)),
+        }
+    }
+
+    /// Whether a snapshot is being fetched that no leader has announced.
+    pub(in super::super) fn is_receiving_for_repair(&self) -> bool {
+        (self.snapshots.receiving.as_ref()).is_some_and(|receiving| receiving.leader.is_none())
+    }
+
+    pub(in super::super) fn end_receiving(&mut self) {
+        if self.snapshots.receiving.take().is_some() {
+            self.start_job(WorkerJob::Discard);
         }
     }
 }

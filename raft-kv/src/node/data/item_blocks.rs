@@ -1,0 +1,115 @@
+//! Items as the blocks of an [object](crate::node::objects::Object::Items).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::Catalog;
+use super::file::{DataFile, Record, Value};
+use crate::node::fetch::Block;
+use crate::node::objects::block_item;
+use crate::store::{Item, ItemId, Store};
+
+/// Data files that stay readable when checkpoints remove them.
+pub(crate) struct HeldFiles(Vec<Arc<DataFile>>);
+
+impl Catalog {
+    pub(crate) fn hold(&self) -> HeldFiles {
+        HeldFiles(self.for_reading())
+    }
+}
+
+/// Reads the items of one request.
+pub(crate) struct ItemReader<'a> {
+    files: Vec<Arc<DataFile>>,
+    /// In ascending order.
+    wanted: Vec<ItemId>,
+    /// Wanted items from the blocks of records that were read.
+    ahead: BTreeMap<ItemId, Item>,
+    /// The store, until it is searched.
+    store: Option<&'a Store>,
+    /// The wanted items that the store has.
+    in_store: Vec<Item>,
+}
+
+impl<'a> ItemReader<'a> {
+    /// Items that no file has are taken from the `store`.
+    pub(crate) fn new(
+        catalog: &Catalog,
+        held: impl Iterator<Item = &'a HeldFiles>,
+        store: Option<&'a Store>,
+        wanted: impl Iterator<Item = ItemId>,
+    ) -> Self {
+        let mut files = catalog.for_reading();
+        files.extend(catalog.staged());
+        files.extend(held.flat_map(|held| held.0.iter().cloned()));
+
+        let mut wanted: Vec<ItemId> = wanted.collect();
+        wanted.sort_unstable();
+        Self {
+            files,
+            wanted,
+            ahead: BTreeMap::new(),
+            store,
+            in_store: Vec::new(),
+        }
+    }
+
+    /// Appends the block of an item. Returns whether there is an intact copy.
+    pub(crate) fn read(&mut self, id: ItemId, out: &mut Vec<u8>) -> bool {
+        let mut take = |ahead: &mut BTreeMap<ItemId, Item>| {
+            ahead.remove(&id).is_some_and(|item| encode(&item, out))
+        };
+        if take(&mut self.ahead) {
+            return true;
+        }
+
+        for file in &self.files {
+            let Some(block) = file.block_with(id) else {
+                continue;
+            };
+            // The block probably has the next items too. If it is damaged, another file may help.
+            let _ = file.read_records(block, |record| {
+                if self.wanted.binary_search(&record.id()).is_ok() {
+                    self.ahead.insert(record.id(), record.item(file));
+                }
+            });
+            if take(&mut self.ahead) {
+                return true;
+            }
+        }
+
+        if let Some(store) = self.store.take() {
+            self.in_store = items_in(store, &self.wanted);
+        }
+        let nth = self.in_store.binary_search_by_key(&id, Item::id);
+        let item = nth.ok().and_then(|nth| self.in_store.get(nth));
+        item.is_some_and(|item| encode(item, out))
+    }
+}
+
+/// The items of a store that have these ids. Both ascend. Visits all keys.
+pub(super) fn items_in(store: &Store, ids: &[ItemId]) -> Vec<Item> {
+    let is_wanted = |item: &&Item| ids.binary_search(&item.id()).is_ok();
+    let mut items: Vec<Item> = store
+        .checkpoint_items()
+        .filter(is_wanted)
+        .cloned()
+        .collect();
+    items.sort_unstable_by_key(Item::id);
+    items
+}
+
+/// Returns false, and appends nothing, if the value cannot be read.
+fn encode(item: &Item, out: &mut Vec<u8>) -> bool {
+    let Ok(value) = item.read_value() else {
+        return false;
+    };
+    postcard::to_io(&Record::of(item, Value::Here(&value)), out).is_ok()
+}
+
+/// The item in a block. None if the block has another content.
+pub(crate) fn decode_item(block: &Block) -> Option<Item> {
+    let (record, rest) = postcard::take_from_bytes::<Record<'_>>(&block.content).ok()?;
+    let is_right = rest.is_empty() && record.id() == block_item(block.id);
+    record.whole_item().filter(|_| is_right)
+}

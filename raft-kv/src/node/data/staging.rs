@@ -1,0 +1,261 @@
+//! Stores the items of a checkpoint that this node fetches.
+//!
+//! They go to *staged* files, whose names end with `.received`. No checkpoint relies on such a
+//! file, and only the thread that receives snapshots changes the list of them. When all items have
+//! arrived, the files lose that ending, and are data files like all others.
+//!
+//! After an interruption, the staged files stay, so that the next transfer needs only the rest. If
+//! that is for a newer checkpoint, it first removes the items that were overwritten meanwhile. So
+//! broken transfers never take much more space than a complete one.
+
+use std::io;
+use std::sync::Arc;
+
+use raft_log::Files;
+
+use super::file::{DataFile, item_bytes};
+use super::item_blocks::{decode_item, items_in};
+use super::{Catalog, DataFiles, Destination, STAGED, find_all};
+use crate::api::Revision;
+use crate::node::fetch::Block;
+use crate::store::{Item, ItemId, Store};
+use crate::wire::ItemIds;
+
+/// A staged file is rewritten if more than this part of it is garbage.
+const GARBAGE_MAX: u64 = 8;
+
+impl Catalog {
+    pub(super) fn staged(&self) -> Vec<Arc<DataFile>> {
+        self.lists().staged.clone()
+    }
+
+    /// The revision of the newest staged item. None if there are no staged files.
+    pub fn staged_revision(&self) -> Option<Revision> {
+        let newest = |file: &Arc<DataFile>| file.ids.last().map_or(0, |id| id.revision);
+        self.lists().staged.iter().map(newest).max()
+    }
+}
+
+impl<F: Files> DataFiles<F> {
+    /// Removes all staged files.
+    pub(crate) fn remove_staged(&self) {
+        for file in self.catalog.staged() {
+            self.unstage(&file);
+            self.remove(&file.blocks.path);
+        }
+    }
+
+    fn unstage(&self, file: &Arc<DataFile>) {
+        (self.catalog.lists().staged).retain(|staged| !Arc::ptr_eq(staged, file));
+    }
+
+    /// Makes the staged files data files, durably.
+    fn promote_staged(&self) -> io::Result<()> {
+        let staged = self.catalog.staged();
+        let mut promoted = Vec::new();
+        for file in &staged {
+            let name = file.blocks.path.file_name().and_then(|name| name.to_str());
+            let name = name.and_then(|name| name.strip_suffix(STAGED));
+            let name = name.expect("a staged file has such a name");
+            let handle = self.files.open_read(&file.blocks.path)?;
+
+            self.files.rename(&file.blocks.path, &self.dir.join(name))?;
+            self.unstage(file);
+            promoted.push(self.file(name, Destination::InUse, file.blocks.bytes, handle));
+        }
+
+        if !promoted.is_empty() {
+            // A checkpoint may rely on a file only when its name is durable.
+            self.files.sync_dir(&self.dir)?;
+            self.catalog.lists().in_use.append(&mut promoted);
+        }
+        Ok(())
+    }
+}
+
+/// Receives the items of a checkpoint that no data file has.
+pub(crate) struct ItemReceiver {
+    /// The number of items that have not arrived.
+    missing: usize,
+    /// The items for the next file, and their size.
+    unsaved: Vec<Item>,
+    unsaved_bytes: u64,
+}
+
+impl ItemReceiver {
+    /// Begins with the items that this node has: in data files, in staged files, or in its store.
+    /// Returns the ids of the others, in ascending order.
+    pub(crate) fn begin<F: Files>(
+        ids: &ItemIds,
+        data: &DataFiles<F>,
+        store: Option<&Store>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<(Self, Vec<ItemId>)> {
+        let mut missing: Vec<ItemId> = ids.iter().collect();
+        let newest = missing.last().copied().unwrap_or_default();
+        let mut receiver = Self {
+            missing: 0,
+            unsaved: Vec::new(),
+            unsaved_bytes: 0,
+        };
+
+        // A checkpoint may retire one of these files meanwhile. It then copies the items that are
+        // still needed.
+        remove_stored(&mut missing, &data.catalog.in_use());
+
+        // Files without needed items go first, because the others may need their space.
+        let mut staged = data.catalog.staged();
+        let is_needed = |id: &ItemId| *id > newest || missing.binary_search(id).is_ok();
+        staged.sort_by_cached_key(|file| file.ids.iter().any(is_needed));
+        for file in staged {
+            receiver.collect_garbage(file, is_needed, data, is_cancelled)?;
+        }
+        remove_stored(&mut missing, &data.catalog.staged());
+        remove_items(&mut missing, &receiver.unsaved);
+
+        // The node has applied them since its last checkpoint.
+        let mut applied = store.map_or_else(Vec::new, |store| items_in(store, &missing));
+        applied.retain(|item| item.value_location().is_none_or(|it| it.is_in_memory));
+        remove_items(&mut missing, &applied);
+        for item in applied {
+            receiver.keep(item, data, is_cancelled)?;
+        }
+
+        receiver.missing = missing.len();
+        Ok((receiver, missing))
+    }
+
+    /// Replaces a staged file by its needed items if it has much garbage, or is small or damaged.
+    fn collect_garbage<F: Files>(
+        &mut self,
+        file: Arc<DataFile>,
+        is_needed: impl Fn(&ItemId) -> bool,
+        data: &DataFiles<F>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
+        let is_small = file.blocks.bytes < data.config.file_bytes / 4;
+        if !is_small && !file.is_damaged() && file.ids.iter().all(&is_needed) {
+            return Ok(());
+        }
+
+        let mut needed = Vec::new();
+        let mut garbage_bytes = 0;
+        for &(block, _) in &file.record_blocks {
+            // The items of a damaged block are fetched again.
+            let _ = file.read_records(block, |record| {
+                let item = record.item(&file);
+                if is_needed(&record.id()) {
+                    needed.push(item);
+                } else {
+                    garbage_bytes += item_bytes(&item);
+                }
+            });
+        }
+        if !is_small && !file.is_damaged() && garbage_bytes <= file.blocks.bytes / GARBAGE_MAX {
+            return Ok(());
+        }
+
+        // The file is gone before its copy is written, so a full disk does not stop this. A crash
+        // only makes the node fetch the items again.
+        let needed: Vec<Item> = needed.iter().filter_map(in_memory).collect();
+        data.unstage(&file);
+        data.remove(&file.blocks.path);
+        drop(file);
+
+        for item in needed {
+            self.keep(item, data, is_cancelled)?;
+        }
+        Ok(())
+    }
+
+    /// Adds missing items, up to the first block with another content. Returns their number.
+    pub(crate) fn add<F: Files>(
+        &mut self,
+        blocks: &[Block],
+        data: &DataFiles<F>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<usize> {
+        let mut count = 0;
+        for item in blocks.iter().map_while(decode_item) {
+            self.keep(item, data, is_cancelled)?;
+            count += 1;
+        }
+
+        self.missing -= count;
+        Ok(count)
+    }
+
+    fn keep<F: Files>(
+        &mut self,
+        item: Item,
+        data: &DataFiles<F>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
+        self.unsaved_bytes += item_bytes(&item);
+        self.unsaved.push(item);
+
+        if self.unsaved_bytes >= data.config.file_bytes {
+            self.save(data, is_cancelled)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the items that are only in memory to a staged file.
+    pub(crate) fn save<F: Files>(
+        &mut self,
+        data: &DataFiles<F>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
+        let mut items = std::mem::take(&mut self.unsaved);
+        self.unsaved_bytes = 0;
+
+        items.sort_by_key(Item::id);
+        items.dedup_by_key(|item| item.id());
+        data.write_to(Destination::Staged, &items, is_cancelled)
+    }
+
+    /// Whether all items have arrived.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.missing == 0
+    }
+
+    /// Makes all items durable, in data files.
+    pub(crate) fn finish<F: Files>(
+        mut self,
+        data: &DataFiles<F>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
+        self.save(data, is_cancelled)?;
+        data.promote_staged()
+    }
+}
+
+/// A copy of an item that does not keep its file open. None if its value cannot be read.
+fn in_memory(item: &Item) -> Option<Item> {
+    let value = item.read_value().ok()?;
+    Some(Item::new(item.key(), &value, item.owner(), item.metadata()))
+}
+
+/// Removes the ids of the items that can be read from these files.
+fn remove_stored(ids: &mut Vec<ItemId>, files: &[Arc<DataFile>]) {
+    let mut marked: Vec<(ItemId, bool)> = ids.iter().map(|&id| (id, false)).collect();
+    for file in files {
+        let readable = file.is_damaged().then(|| file.readable_ids());
+        let stored = readable.as_ref().unwrap_or(&file.ids);
+        find_all(
+            stored,
+            &mut marked,
+            |(id, _)| *id,
+            |(_, is_stored)| *is_stored = true,
+        );
+    }
+
+    let missing = marked.into_iter().filter(|(_, is_stored)| !is_stored);
+    *ids = missing.map(|(id, _)| id).collect();
+}
+
+fn remove_items(ids: &mut Vec<ItemId>, items: &[Item]) {
+    let mut removed: Vec<ItemId> = items.iter().map(Item::id).collect();
+    removed.sort_unstable();
+    ids.retain(|id| removed.binary_search(id).is_err());
+}

@@ -1,0 +1,126 @@
+//! The one protocol that moves data between nodes: a member asks any other member for blocks of an
+//! object.
+//!
+//! An *object* has a name under which its *blocks* are equal on every member that has them. So each
+//! block may come from another member. This module knows nothing else about objects:
+//! [`objects`](super::objects) lists them.
+//!
+//! ```text
+//! member that lacks blocks                          any other member
+//! Request(object, blocks 1 to 4) ────────────────►  reads them
+//! Request(object, blocks 5 to 8) ────────────────►  (a window of requests)
+//!                  ◄──────────────────────────────  Response(1, 2, no copy of 3, 4)
+//! asks the next member for block 3
+//! ```
+//!
+//! The side that responds has no state, so any message may be lost, repeated or late. On the other
+//! side, a [`Download`] knows which blocks of one object are still missing, and the [`Requester`]
+//! limits the rate of all downloads of a node. Neither has a clock or does I/O.
+
+mod download;
+mod response;
+mod source;
+#[cfg(test)]
+mod tests;
+
+use raft_core::{Boot, MemberId};
+
+use super::ticks::TICK;
+use crate::wire::{FetchRequest, FetchRequestId, FetchResponse};
+pub use download::{Block, Download, NotFound};
+pub use response::pack;
+
+/// What a block costs in addition to its content, in bytes. So windows and rates also limit the
+/// memory and the work for tiny blocks.
+const BLOCK_OVERHEAD_BYTES: u64 = 64;
+
+/// After a pause, the rate may be exceeded by the bytes of this many ticks.
+const BURST_TICKS: i64 = 2;
+
+/// The limits of fetching.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FetchConfig {
+    /// About the size of a response, in bytes. It has at least one block.
+    pub response_bytes: u32,
+    /// How many responses of a download may be under way, or wait for their user.
+    pub window: usize,
+    /// The average rate of all downloads of a node. It leaves disks and network to the clients.
+    pub bytes_per_tick: u64,
+    /// The shortest wait for a response, in ticks. It grows with a slow member.
+    pub timeout_ticks: u64,
+}
+
+impl FetchConfig {
+    /// The defaults: eight responses of 256 KiB, at 128 MiB a second.
+    #[must_use]
+    pub const fn new(heartbeat_ticks: u32) -> Self {
+        Self {
+            response_bytes: 256 << 10,
+            window: 8,
+            bytes_per_tick: (128 << 20) * TICK.as_millis() as u64 / 1000,
+            timeout_ticks: 2 * heartbeat_ticks as u64,
+        }
+    }
+}
+
+/// Makes the requests for all downloads of a node.
+#[derive(Debug)]
+pub struct Requester {
+    config: FetchConfig,
+    next_id: FetchRequestId,
+    /// The time since the start, in ticks.
+    now: u64,
+    /// How many bytes the rate still permits. Responses that were under way make it negative.
+    budget: i64,
+}
+
+impl Requester {
+    /// `boot` is the number of this start of the node.
+    #[must_use]
+    pub fn new(config: FetchConfig, boot: Boot) -> Self {
+        Self {
+            config,
+            next_id: FetchRequestId {
+                boot: boot.0,
+                number: 0,
+            },
+            now: 0,
+            budget: 1,
+        }
+    }
+
+    /// Passes the time.
+    pub fn tick(&mut self, elapsed_ticks: u32) {
+        self.now += u64::from(elapsed_ticks);
+
+        let per_tick = i64::try_from(self.config.bytes_per_tick).unwrap_or(i64::MAX);
+        let earned = per_tick.saturating_mul(elapsed_ticks.into());
+        let budget_max = per_tick.saturating_mul(BURST_TICKS);
+        self.budget = self.budget.saturating_add(earned).min(budget_max);
+    }
+
+    /// Whether requests wait for a later tick, because of the rate.
+    #[must_use]
+    pub fn is_throttled(&self) -> bool {
+        self.budget <= 0
+    }
+
+    /// The next request for a download, with its receiver. Call it until it returns none, after
+    /// each tick and after each change of the download.
+    pub fn next_request(&mut self, download: &mut Download) -> Option<(MemberId, FetchRequest)> {
+        download.expire_requests(&self.config, self.now);
+        if self.is_throttled() {
+            return None;
+        }
+
+        let request = download.next_request(self.next_id, &self.config, self.now)?;
+        self.next_id.number += 1;
+        Some(request)
+    }
+
+    /// Passes a response to a download, which ignores it unless it has asked for it.
+    pub fn receive(&mut self, download: &mut Download, from: MemberId, response: &FetchResponse) {
+        let bytes = download.receive(from, response, &self.config, self.now);
+        self.budget = self.budget.saturating_sub_unsigned(bytes);
+    }
+}

@@ -1,0 +1,124 @@
+//! A member that a download asks: its open requests, and how long to wait for them.
+
+use raft_core::MemberId;
+
+use super::FetchConfig;
+use crate::wire::{BlockId, FetchRequestId};
+
+/// A member may take this many times as long as it took for its last response.
+const SLOWDOWN_MAX: u64 = 4;
+/// How often the wait for a member doubles while it does not respond.
+const DOUBLINGS_MAX: u32 = 3;
+/// For how many overdue requests a late response still counts.
+const OVERDUE_MAX: usize = 32;
+
+/// A request without a response.
+#[derive(Debug)]
+pub(super) struct OpenRequest {
+    pub(super) id: FetchRequestId,
+    pub(super) blocks: Vec<RequestedBlock>,
+    /// When it was sent, in ticks.
+    pub(super) sent_at: u64,
+    /// Whether the wait has ended, so that its blocks are requested again.
+    pub(super) is_overdue: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequestedBlock {
+    pub(super) id: BlockId,
+    /// The number of blocks before it in the download.
+    pub(super) position: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Source {
+    pub(super) member: MemberId,
+    /// Represents it in a set of sources.
+    pub(super) bit: u64,
+    /// The oldest first.
+    requests: Vec<OpenRequest>,
+    /// How long its last response took, in ticks. None before the first one.
+    response_ticks: Option<u64>,
+    /// When it last responded, in ticks.
+    responded_at: u64,
+    /// How often it was overdue since then.
+    pub(super) timeouts: u32,
+    /// While it is overdue: when the wait for its response began, in ticks.
+    silent_since: Option<u64>,
+}
+
+impl Source {
+    pub(super) fn new(member: MemberId, bit: u64) -> Self {
+        Self {
+            member,
+            bit,
+            requests: Vec::new(),
+            response_ticks: None,
+            responded_at: 0,
+            timeouts: 0,
+            silent_since: None,
+        }
+    }
+
+    /// The requests that are not overdue.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = &OpenRequest> {
+        self.requests.iter().filter(|request| !request.is_overdue)
+    }
+
+    /// Whether it may get another request. It gets only one at a time until it responds, because it
+    /// may be down, or its connection may be slow.
+    pub(super) fn has_capacity(&self) -> bool {
+        let responds = self.response_ticks.is_some() && self.timeouts == 0;
+        responds || self.awaited().next().is_none()
+    }
+
+    /// Whether it has owed a response for this long, in ticks.
+    pub(super) fn is_silent_for(&self, ticks: u64, now: u64) -> bool {
+        self.silent_since.is_some_and(|since| now - since >= ticks)
+    }
+
+    pub(super) fn add_request(&mut self, request: OpenRequest) {
+        let overdue = self.requests.len() - self.awaited().count();
+        if overdue > OVERDUE_MAX {
+            self.requests.remove(0);
+        }
+        self.requests.push(request);
+    }
+
+    /// Takes the request for which a response has arrived.
+    pub(super) fn take_request(&mut self, id: FetchRequestId, now: u64) -> Option<OpenRequest> {
+        let nth = self.requests.iter().position(|request| request.id == id)?;
+        let request = self.requests.remove(nth);
+
+        self.response_ticks = Some(now - self.waits_since(&request));
+        self.responded_at = now;
+        self.timeouts = 0;
+        self.silent_since = None;
+        Some(request)
+    }
+
+    /// Ends the wait for all its requests if a response is overdue. Returns their blocks.
+    pub(super) fn expire(&mut self, config: &FetchConfig, now: u64) -> Option<Vec<RequestedBlock>> {
+        let since = self.waits_since(self.awaited().next()?);
+        let usual = SLOWDOWN_MAX * self.response_ticks.unwrap_or(0);
+        let timeout = usual.max(config.timeout_ticks) << self.timeouts.min(DOUBLINGS_MAX);
+        if now - since < timeout {
+            return None;
+        }
+
+        self.timeouts += 1;
+        self.silent_since.get_or_insert(since);
+
+        let blocks = self.awaited().flat_map(|request| &request.blocks);
+        let blocks = blocks.copied().collect();
+        for request in &mut self.requests {
+            request.is_overdue = true;
+        }
+        Some(blocks)
+    }
+
+    /// A member responds in order, so a request first waits for the responses before it.
+    fn waits_since(&self, request: &OpenRequest) -> u64 {
+        request.sent_at.max(self.responded_at)
+    }
+}

@@ -1,0 +1,351 @@
+//! Downloads from members that lack blocks, send wrong ones, are slow or are down.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use fastrand::Rng;
+use raft_core::{Boot, Incarnation, Index, MemberId, NodeId};
+
+use super::response::unpack;
+use super::*;
+use crate::wire::BlockId;
+
+const CONFIG: FetchConfig = FetchConfig {
+    response_bytes: 4000,
+    window: 4,
+    bytes_per_tick: u64::MAX,
+    timeout_ticks: 20,
+};
+const PATIENCE_TICKS: u64 = 300;
+
+fn id(major: u64) -> BlockId {
+    BlockId { major, minor: 0 }
+}
+
+fn member(node: usize) -> MemberId {
+    MemberId {
+        node: NodeId(node as u64),
+        incarnation: Incarnation(1),
+    }
+}
+
+/// A member, and the network to it.
+#[derive(Clone, Default)]
+struct Server {
+    lacks: BTreeSet<u64>,
+    /// The blocks that it sends with a wrong content and a right checksum.
+    falsifies: BTreeSet<u64>,
+    is_down: bool,
+    /// The time for each response. It sends one after the other.
+    response_ticks: u64,
+    busy_until: u64,
+    sent_blocks: usize,
+}
+
+struct World {
+    /// The content of each block.
+    blocks: Vec<Bytes>,
+    servers: Vec<Server>,
+    requester: Requester,
+    download: Download,
+    /// The responses that are under way, with the times of their arrival.
+    responses: Vec<(u64, MemberId, FetchResponse)>,
+    accepted: Vec<Bytes>,
+    /// The share of the responses that is lost, repeated, and delayed.
+    fault_percent: u8,
+    rng: Rng,
+    now: u64,
+}
+
+impl World {
+    fn new(sizes: impl IntoIterator<Item = usize>, servers: Vec<Server>) -> Self {
+        let mut rng = Rng::with_seed(0);
+        let random = |size| (0..size).map(|_| rng.u8(..)).collect();
+        let blocks: Vec<Bytes> = sizes.into_iter().map(random).collect();
+        let sources: Vec<MemberId> = (0..servers.len()).map(member).collect();
+
+        Self {
+            download: Download::new("x".into(), (0..blocks.len() as u64).map(id), &sources),
+            blocks,
+            servers,
+            requester: Requester::new(CONFIG, Boot(1)),
+            responses: Vec::new(),
+            accepted: Vec::new(),
+            fault_percent: 0,
+            rng,
+            now: 0,
+        }
+    }
+
+    fn respond(&mut self, from: MemberId, request: &FetchRequest) {
+        let server = &mut self.servers[from.node.0 as usize];
+        if server.is_down {
+            return;
+        }
+
+        let blocks = pack(request, |block, out| {
+            out.extend(&self.blocks[block.major as usize]);
+            if server.falsifies.contains(&block.major) {
+                out.push(0);
+            }
+            let has_copy = !server.lacks.contains(&block.major);
+            server.sent_blocks += usize::from(has_copy);
+            has_copy
+        });
+        let response = FetchResponse {
+            id: request.id,
+            applied: from.node.0,
+            blocks,
+        };
+        server.busy_until = server.busy_until.max(self.now) + server.response_ticks;
+
+        let mut has_fault = || self.rng.u8(0..100) < self.fault_percent;
+        let copies = usize::from(!has_fault()) + usize::from(has_fault());
+        let delay = if has_fault() { 70 } else { 0 };
+        let arrival = (server.busy_until + delay, from, response);
+        self.responses.extend(std::iter::repeat_n(arrival, copies));
+    }
+
+    /// Lets a tick pass without using the blocks.
+    fn exchange(&mut self) {
+        self.now += 1;
+        self.requester.tick(1);
+
+        for (_, from, response) in self.responses.extract_if(.., |(at, ..)| *at <= self.now) {
+            self.requester.receive(&mut self.download, from, &response);
+        }
+        while let Some((to, request)) = self.requester.next_request(&mut self.download) {
+            self.respond(to, &request);
+        }
+    }
+
+    fn accept_right_blocks(&mut self) {
+        let arrived: Vec<Block> = self.download.arrived().collect();
+        for block in arrived {
+            if block.content != self.blocks[block.id.major as usize] {
+                return self.download.reject();
+            }
+            self.download.accept(1);
+            self.accepted.push(block.content);
+        }
+    }
+
+    /// Runs until the download is complete, or a block is not found.
+    fn run(&mut self, patience_ticks: u64) -> Option<NotFound> {
+        while !self.download.is_complete() {
+            assert!(self.now < 200_000, "the download makes no progress");
+            self.exchange();
+            self.accept_right_blocks();
+            if let Some(not_found) = self.download.not_found(patience_ticks) {
+                return Some(not_found);
+            }
+        }
+
+        assert!(self.accepted == self.blocks);
+        None
+    }
+
+    fn sent_blocks(&self) -> Vec<usize> {
+        self.servers.iter().map(|it| it.sent_blocks).collect()
+    }
+}
+
+fn healthy(count: usize) -> Vec<Server> {
+    vec![Server::default(); count]
+}
+
+#[test]
+fn one_intact_copy_of_each_block_is_enough_on_any_network() {
+    for seed in 0..100 {
+        println!("seed {seed}");
+        let mut rng = Rng::with_seed(seed);
+        let size = |_| [rng.usize(0..20), rng.usize(0..500), 9000][rng.usize(0..21) / 10];
+        let sizes: Vec<usize> = (0..200).map(size).collect();
+
+        let mut servers = healthy(rng.usize(1..5));
+        for block in 0..200 {
+            let intact = rng.usize(..servers.len());
+            for (_, server) in servers.iter_mut().enumerate().filter(|it| it.0 != intact) {
+                match rng.u8(0..3) {
+                    0 => server.lacks.insert(block),
+                    1 => server.falsifies.insert(block),
+                    _ => false,
+                };
+                server.response_ticks = rng.u64(0..30);
+            }
+        }
+        let down = Server {
+            is_down: true,
+            ..Server::default()
+        };
+        servers.insert(rng.usize(..=servers.len()), down);
+
+        let mut world = World::new(sizes, servers);
+        world.fault_percent = rng.u8(0..20);
+        world.rng = rng;
+        assert_eq!(world.run(u64::MAX), None);
+    }
+}
+
+#[test]
+fn later_sources_send_only_what_the_first_one_lacks() {
+    let mut servers = healthy(3);
+    servers[0].lacks = [7, 500].into();
+
+    let mut world = World::new([100; 1000], servers);
+    assert_eq!(world.run(PATIENCE_TICKS), None);
+    assert_eq!(world.sent_blocks(), [998, 2, 0]);
+}
+
+#[test]
+fn a_source_that_is_down_costs_one_timeout() {
+    let time = |is_down| {
+        let mut servers = healthy(2);
+        servers[0].is_down = is_down;
+        let mut world = World::new([100; 1000], servers);
+        assert_eq!(world.run(PATIENCE_TICKS), None);
+        world.now
+    };
+    assert!(time(true) <= time(false) + CONFIG.timeout_ticks + 1);
+}
+
+#[test]
+fn a_slow_connection_carries_few_blocks_twice() {
+    let mut servers = healthy(1);
+    servers[0].response_ticks = 10 * CONFIG.timeout_ticks;
+
+    let mut world = World::new([1000; 300], servers);
+    assert_eq!(world.run(u64::MAX), None);
+    assert!(world.sent_blocks()[0] < 330, "{:?}", world.sent_blocks());
+}
+
+#[test]
+fn a_block_without_a_copy_is_not_found_and_the_others_are() {
+    let mut servers = healthy(3);
+    servers[0].lacks = [5].into();
+    servers[1].lacks = [5].into();
+    servers[2].is_down = true;
+    let mut world = World::new([100; 50], servers);
+
+    let not_found = NotFound {
+        block: id(5),
+        silent: vec![NodeId(2)],
+    };
+    assert_eq!(world.run(PATIENCE_TICKS), Some(not_found));
+    assert!(world.now >= PATIENCE_TICKS);
+    assert_eq!(world.download.applied_max(), Index(1));
+
+    world.download.accept(1);
+    world.accepted.push(world.blocks[5].clone());
+    assert_eq!(world.run(PATIENCE_TICKS), None);
+}
+
+#[test]
+fn a_silent_source_is_asked_until_it_responds() {
+    let mut servers = healthy(1);
+    servers[0].is_down = true;
+    let mut world = World::new([100; 50], servers);
+    assert!(world.run(PATIENCE_TICKS).is_some());
+
+    world.servers[0].is_down = false;
+    assert_eq!(world.run(u64::MAX), None);
+}
+
+/// Large blocks follow tiny ones here, so the number of blocks says nothing about their size.
+#[test]
+fn the_window_limits_the_blocks_that_wait() {
+    for lacks_first in [false, true] {
+        let mut servers = healthy(1);
+        servers[0].lacks.extend(lacks_first.then_some(0));
+        let sizes = (0..2000).map(|nth| if nth < 70 { 1 } else { 4000 });
+
+        let mut world = World::new(sizes, servers);
+        (0..1000).for_each(|_| world.exchange());
+        assert!(world.sent_blocks()[0] <= 70 + 2 * CONFIG.window);
+    }
+}
+
+#[test]
+fn the_rate_is_limited() {
+    let mut world = World::new([1000; 1000], healthy(1));
+    let config = FetchConfig {
+        bytes_per_tick: 2000,
+        ..CONFIG
+    };
+    world.requester = Requester::new(config, Boot(1));
+
+    assert_eq!(world.run(PATIENCE_TICKS), None);
+    assert!((500..600).contains(&world.now), "{}", world.now);
+}
+
+#[test]
+fn responses_of_other_members_and_to_other_requests_are_ignored() {
+    let mut world = World::new([100], healthy(1));
+    world.exchange();
+    let (_, from, response) = world.responses.remove(0);
+
+    let wiped = MemberId {
+        incarnation: Incarnation(2),
+        ..from
+    };
+    let mut of_earlier_boot = response.clone();
+    of_earlier_boot.id.boot -= 1;
+    for (from, response) in [(wiped, &response), (from, &of_earlier_boot)] {
+        world.requester.receive(&mut world.download, from, response);
+        assert_eq!(world.download.arrived().count(), 0);
+    }
+
+    world
+        .requester
+        .receive(&mut world.download, from, &response);
+    assert_eq!(world.download.arrived().count(), 1);
+}
+
+/// The response to a request for three blocks, of which the second one has no copy.
+fn response_with(content: &[u8]) -> Bytes {
+    let request = FetchRequest {
+        id: FetchRequestId { boot: 1, number: 1 },
+        object: "x".into(),
+        blocks: (1..=3).map(id).collect(),
+        bytes_max: 1000,
+    };
+    pack(&request, |block, out| {
+        out.extend(content);
+        block.major != 2
+    })
+}
+
+#[test]
+fn a_response_has_these_bytes() {
+    let hex: String = (response_with(b"ab")
+        .iter()
+        .map(|byte| format!("{byte:02x}")))
+    .collect();
+    let blocks = "02000000 6162 da68f51c ffffffff 02000000 6162 56c2fbb4 00000000";
+    assert_eq!(hex, blocks.replace(' ', ""));
+}
+
+#[test]
+fn no_damaged_response_yields_a_wrong_block() {
+    for content in [&b"ab"[..], &[7; 300]] {
+        let response = response_with(content);
+        let copy = Some(Bytes::copy_from_slice(content));
+        let expected = [copy.clone(), None, copy];
+        assert_eq!(unpack(b"x", (1..=3).map(id), &response).unwrap(), expected);
+        assert!(response.len() < 100, "the long one is compressed");
+
+        let of_other_object = unpack(b"y", (1..=3).map(id), &response);
+        assert_eq!(of_other_object, Some(vec![None; 3]));
+        let of_other_blocks = unpack(b"x", (2..=4).map(id), &response);
+        assert_eq!(of_other_blocks, Some(vec![None; 3]));
+
+        for bit in 0..8 * response.len() {
+            let mut damaged = response.to_vec();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            let contents = unpack(b"x", (1..=3).map(id), &damaged.into());
+            for (found, expected) in contents.iter().flatten().zip(&expected) {
+                assert!(found.is_none() || found == expected, "bit {bit}");
+            }
+        }
+    }
+}

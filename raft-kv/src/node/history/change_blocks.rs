@@ -1,0 +1,116 @@
+//! Changes as the blocks of an [object](crate::node::objects::Object::History).
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::Archive;
+use super::file::{Extent, HistoryFile, Position, Record, Span};
+use crate::api::Revision;
+use crate::node::fetch::Block;
+use crate::wire::BlockId;
+
+/// The next changes of a file that a node fetches.
+#[derive(Debug)]
+pub struct FetchedChanges {
+    /// The revisions of the whole file.
+    pub(super) span: Span,
+    /// About the usual size of a file.
+    pub(super) file_bytes: u64,
+    /// In ascending order.
+    pub(super) blocks: Vec<Block>,
+    /// Whether they begin the file, and whether they end it.
+    pub(super) is_first: bool,
+    pub(super) is_last: bool,
+}
+
+fn position(block: BlockId) -> Position {
+    Position {
+        revision: block.major,
+        nth: block.minor as usize,
+    }
+}
+
+/// The change in a block. None if the block is empty, or has another content.
+pub(super) fn record_of(block: &Block) -> Option<Record<'_>> {
+    let (record, rest) = postcard::take_from_bytes::<Record<'_>>(&block.content).ok()?;
+    let is_change = record.before.is_some() || record.after.is_some();
+    (is_change && rest.is_empty() && record.position == position(block.id)).then_some(record)
+}
+
+/// What a block says about its revision. None if the block has a wrong content.
+pub(super) fn extent_of(block: &Block) -> Option<Extent> {
+    if block.id.minor == 0 && block.content.is_empty() {
+        return Some(Extent::default());
+    }
+    Some(record_of(block)?.extent)
+}
+
+/// Reads the changes of one request, also from damaged files.
+pub struct ChangeReader<'a> {
+    archive: &'a Archive,
+    compacted: Revision,
+    /// The block of records that was read last. It probably has the next change too.
+    content: Vec<u8>,
+    /// The place of each record in it, in ascending order.
+    records: Vec<(Position, Range<usize>)>,
+}
+
+impl<'a> ChangeReader<'a> {
+    /// The changes of the revision `compacted` are read without their previous key-values.
+    pub fn new(archive: &'a Archive, compacted: Revision) -> Self {
+        Self {
+            archive,
+            compacted,
+            content: Vec::new(),
+            records: Vec::new(),
+        }
+    }
+
+    /// Appends the block of a change. Returns whether there is an intact copy.
+    pub fn read(&mut self, block: BlockId, out: &mut Vec<u8>) -> bool {
+        let position = position(block);
+        if self.copy_record(position, out) {
+            return true;
+        }
+
+        self.archive.copies_of(position.revision).any(|file| {
+            self.load(file, position);
+            self.copy_record(position, out)
+                || position.nth == 0 && file.is_empty_at(position.revision)
+        })
+    }
+
+    /// Reads the block of records in which a change would be.
+    fn load(&mut self, file: &Arc<HistoryFile>, position: Position) {
+        self.records.clear();
+        self.content = file.read_records_at(position).unwrap_or_default();
+
+        let mut rest = &self.content[..];
+        while let Ok((record, after)) = postcard::take_from_bytes::<Record<'_>>(rest) {
+            let place = self.content.len() - rest.len()..self.content.len() - after.len();
+            self.records.push((record.position, place));
+            rest = after;
+        }
+    }
+
+    fn copy_record(&self, position: Position, out: &mut Vec<u8>) -> bool {
+        let nth = self.records.binary_search_by_key(&position, |(at, _)| *at);
+        let place = nth.ok().and_then(|nth| self.records.get(nth));
+        let Some(bytes) = place.and_then(|(_, place)| self.content.get(place.clone())) else {
+            return false;
+        };
+        let Ok(record) = postcard::from_bytes::<Record<'_>>(bytes) else {
+            return false;
+        };
+
+        // A file has previous key-values unless its writer knew of a compaction at their revision.
+        if position.revision == self.compacted {
+            return postcard::to_io(&record.without_previous(), out).is_ok();
+        }
+        if record.lacks_previous() {
+            return false;
+        }
+        out.extend_from_slice(bytes);
+        true
+    }
+}

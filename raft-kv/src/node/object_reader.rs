@@ -1,0 +1,234 @@
+//! Reads blocks of [objects](super::objects) from the files of this node, for another member or for
+//! this one. It may wait for the disk, so one of the [`workers`](super::workers) runs it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use raft_log::{Files, OwnedRecord, RecordId, Remains, SnapshotId, SnapshotReader, Snapshots};
+
+use super::data::{Catalog, HeldFiles, ItemReader};
+use super::fetch::pack;
+use super::history::ChangeReader;
+use super::objects::block_item;
+use super::replica::{LogEnd, ObjectToRead};
+use crate::convert::snapshot_id;
+use crate::wire::{
+    self, EntryRun, FetchRequest, Inventory, LIST_MAX, ListedSnapshot, SnapshotFile,
+};
+
+/// The most runs, and the most snapshots, in an inventory.
+const LISTED_MAX: usize = LIST_MAX / 4;
+/// No part of a snapshot file is longer.
+const PART_BYTES_MAX: u32 = 4096;
+/// About how many bytes of entries are read at once.
+const ENTRY_BYTES: usize = 256 << 10;
+
+pub(crate) struct ObjectReader<F: Files> {
+    files: F,
+    dir: PathBuf,
+    snapshots: Snapshots<F>,
+    catalog: Catalog,
+    /// The announced snapshots. They stay readable when newer ones replace them.
+    held: BTreeMap<SnapshotFile, HeldSnapshot<F>>,
+    /// What the files had when the log ended there.
+    remains: Option<(LogEnd, Remains<F>)>,
+}
+
+struct HeldSnapshot<F: Files> {
+    reader: SnapshotReader<F>,
+    data_files: HeldFiles,
+}
+
+/// The blocks for a response.
+pub(crate) struct ReadBlocks {
+    pub(crate) blocks: Bytes,
+    /// Why a block of a snapshot file could not be read.
+    pub(crate) error: Option<String>,
+}
+
+impl<F: Files> ObjectReader<F> {
+    pub(crate) fn new(files: F, dir: &Path, snapshots: Snapshots<F>, catalog: Catalog) -> Self {
+        Self {
+            files,
+            dir: dir.to_path_buf(),
+            snapshots,
+            catalog,
+            held: BTreeMap::new(),
+            remains: None,
+        }
+    }
+
+    /// Keeps a snapshot and its data files open. If it cannot be opened, this node has no copy.
+    pub(crate) fn hold(&mut self, file: SnapshotFile) {
+        // The data files come first. A snapshot is removed before its data files, so if it can
+        // still be opened, this list has them.
+        let data_files = self.catalog.hold();
+        if let Ok(reader) = self.snapshots.open(&snapshot_id(file)) {
+            self.held.insert(file, HeldSnapshot { reader, data_files });
+        }
+    }
+
+    pub(crate) fn release(&mut self, file: SnapshotFile) {
+        self.held.remove(&file);
+    }
+
+    pub(crate) fn read(&mut self, request: &FetchRequest, object: ObjectToRead) -> ReadBlocks {
+        let mut error = None;
+        let blocks = match object {
+            ObjectToRead::Snapshot { file, log_end } => {
+                self.read_snapshot(request, file, log_end, &mut error)
+            }
+            ObjectToRead::Entries { term, log_end } => self.read_entries(request, term, log_end),
+            ObjectToRead::Inventory { log_end } => {
+                // Each repair starts with an inventory. Its later requests read from the same scan,
+                // because a scan reads the whole log.
+                self.remains
+                    .take_if(|(scanned_at, _)| *scanned_at != log_end);
+                let inventory = self.remains(log_end).map(inventory).unwrap_or_default();
+                pack(request, |_, out| {
+                    out.extend(wire::encode_inventory(&inventory));
+                    true
+                })
+            }
+            ObjectToRead::Items { store } => {
+                let held = self.held.values().map(|held| &held.data_files);
+                let ids = request.blocks.iter().copied().map(block_item);
+                let mut items = ItemReader::new(&self.catalog, held, store.as_deref(), ids);
+                pack(request, |block, out| items.read(block_item(block), out))
+            }
+            ObjectToRead::History { archive, compacted } => {
+                let mut changes = ChangeReader::new(&archive, compacted);
+                pack(request, |block, out| changes.read(block, out))
+            }
+            ObjectToRead::Unknown => pack(request, |_, _| false),
+        };
+        ReadBlocks { blocks, error }
+    }
+
+    /// Scans the files, unless that was done before.
+    fn remains(&mut self, log_end: LogEnd) -> Option<&Remains<F>> {
+        if self.remains.is_none() {
+            let scanned = Remains::scan(self.files.clone(), &self.dir);
+            self.remains = scanned.ok().map(|remains| (log_end, remains));
+        }
+        self.remains.as_ref().map(|(_, remains)| remains)
+    }
+
+    fn read_snapshot(
+        &mut self,
+        request: &FetchRequest,
+        file: SnapshotFile,
+        log_end: Option<LogEnd>,
+        error: &mut Option<String>,
+    ) -> Bytes {
+        let id = snapshot_id(file);
+        if let Some(log_end) = log_end {
+            return self.read_damaged_snapshot(request, id, log_end);
+        }
+
+        let opened;
+        let reader = match self.held.get(&file) {
+            Some(held) => Some(&held.reader),
+            None => {
+                opened = self.snapshots.open(&id).ok();
+                opened.as_ref()
+            }
+        };
+
+        pack(request, |block, out| {
+            let Some(reader) = reader.filter(|_| block.minor <= PART_BYTES_MAX) else {
+                return false;
+            };
+            out.resize(block.minor as usize, 0);
+            let read = reader.read_at(out, block.major);
+            let read = read.map_err(|why| *error = Some(why.to_string()));
+            read == Ok(out.len())
+        })
+    }
+
+    fn read_damaged_snapshot(
+        &mut self,
+        request: &FetchRequest,
+        id: SnapshotId,
+        log_end: LogEnd,
+    ) -> Bytes {
+        let last = RecordId {
+            index: id.index,
+            term: id.term,
+        };
+        // Nodes with different settings have different files for the same entry. The receiver would
+        // accept the first blocks of another file, and no later ones would fit them.
+        let has_no_other_file = |remains: &&Remains<F>| {
+            let mut known = remains.snapshots();
+            known.retain(|it| it.index == id.index && it.term == id.term);
+            known.is_empty() || known.contains(&id)
+        };
+        let remains = self.remains(log_end).filter(has_no_other_file);
+
+        pack(request, |block, out| {
+            let length = block.minor.min(PART_BYTES_MAX) as usize;
+            let part = remains.and_then(|it| it.read_snapshot_part(last, block.major, length));
+            part.map(|part| out.extend(part)).is_some()
+        })
+    }
+
+    fn read_entries(&mut self, request: &FetchRequest, term: u64, log_end: LogEnd) -> Bytes {
+        let Some(remains) = self.remains(log_end) else {
+            return pack(request, |_, _| false);
+        };
+        let runs = remains.runs();
+        let is_listed = |index| {
+            let mut runs = runs.iter().filter(|run| run.term == term);
+            runs.any(|run| (run.first..=run.last).contains(&index))
+        };
+
+        let mut ahead: Vec<OwnedRecord> = Vec::new();
+        let mut has_changed = false;
+        let blocks = pack(request, |block, out| {
+            let index = block.major;
+            let find = |ahead: &[OwnedRecord]| ahead.binary_search_by_key(&index, |it| it.index);
+            if find(&ahead).is_err() && is_listed(index) {
+                ahead = remains.read(RecordId { index, term }, ENTRY_BYTES);
+                has_changed |= ahead.is_empty();
+            }
+
+            let Some(record) = find(&ahead).ok().and_then(|nth| ahead.get(nth)) else {
+                return false;
+            };
+            out.push(record.kind);
+            out.extend_from_slice(&record.payload);
+            true
+        });
+
+        // The files have changed since the scan, so the next request needs another one.
+        if has_changed {
+            self.remains = None;
+        }
+        blocks
+    }
+}
+
+fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
+    // The newest entries matter most.
+    let runs = remains.runs().into_iter().rev().take(LISTED_MAX);
+    let runs = runs.map(|run| EntryRun {
+        term: run.term,
+        first: run.first,
+        last: run.last,
+        term_before: run.term_before,
+    });
+
+    let snapshots = remains.snapshots().into_iter().take(LISTED_MAX);
+    let snapshots = snapshots.map(|id| ListedSnapshot {
+        index: id.index,
+        term: id.term,
+        bytes: id.bytes,
+        checksum: id.checksum,
+    });
+
+    Inventory {
+        runs: runs.collect(),
+        snapshots: snapshots.collect(),
+    }
+}

@@ -1,0 +1,155 @@
+//! The objects that members [fetch](super::fetch) from each other.
+//!
+//! # Format
+//!
+//! The name of an object is an [`Object`], encoded with postcard. Its variants say what the blocks
+//! are.
+//!
+//! Segments, data files and history files differ between members, and so are no objects. A node
+//! never fetches its term, its vote or its incarnation.
+
+use bytes::Bytes;
+use raft_core::LogId;
+use serde::{Deserialize, Serialize};
+
+use crate::api::Revision;
+use crate::convert::snapshot_id;
+use crate::store::ItemId;
+use crate::wire::{BlockId, SnapshotFile};
+
+/// Something whose blocks are equal on every member that has them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Object {
+    /// A snapshot file. The id of a block is the offset and the length of a part with a checksum:
+    /// the header, a block of the file, or the footer. Only the receiver can verify these, because
+    /// each checksum continues the one before.
+    Snapshot {
+        index: u64,
+        term: u64,
+        bytes: u64,
+        checksum: u32,
+    },
+    /// The log entries of a term, also truncated ones. The id of a block is an index and 0. Its
+    /// content is the kind of the entry (one byte) and its payload.
+    Entries { term: u64 },
+    /// The [inventory](crate::wire::Inventory) of a node, which no other node has. The id of its
+    /// only block is 0 and 0.
+    Inventory { node: u64 },
+    /// The items of the store. The id of a block is the revision and the step of an item. Its
+    /// content is a record of a data file that contains the value.
+    Items {
+        /// Whether to look for items that are in no data file. That visits all keys.
+        in_memory_too: bool,
+    },
+    /// The changes of the store. The id of a block is a revision, and the number of earlier changes
+    /// in it. Its content is a record of a history file. A revision without changes has one empty
+    /// block.
+    History {
+        /// The revision whose changes lack the previous key-values.
+        compacted: Revision,
+    },
+}
+
+impl Object {
+    #[must_use]
+    pub fn snapshot(file: SnapshotFile) -> Self {
+        Self::Snapshot {
+            index: file.last.index.0,
+            term: file.last.term.0,
+            bytes: file.bytes,
+            checksum: file.checksum,
+        }
+    }
+
+    /// The file, if this is a snapshot.
+    #[must_use]
+    pub fn snapshot_file(self) -> Option<SnapshotFile> {
+        let Self::Snapshot {
+            index,
+            term,
+            bytes,
+            checksum,
+        } = self
+        else {
+            return None;
+        };
+        Some(SnapshotFile {
+            last: LogId::new(index, term),
+            bytes,
+            checksum,
+        })
+    }
+
+    /// The name in a request.
+    #[must_use]
+    pub fn name(self) -> Bytes {
+        let name = postcard::to_extend(&self, Vec::new());
+        name.expect("memory takes every name").into()
+    }
+
+    /// None if the name belongs to an object of a newer release.
+    #[must_use]
+    pub fn with_name(name: &[u8]) -> Option<Self> {
+        let (object, rest) = postcard::take_from_bytes(name).ok()?;
+        rest.is_empty().then_some(object)
+    }
+}
+
+/// All blocks of a snapshot file.
+pub fn snapshot_blocks(file: SnapshotFile) -> impl Iterator<Item = BlockId> {
+    snapshot_id(file).parts().map(|part| BlockId {
+        major: part.start,
+        minor: (part.end - part.start) as u32,
+    })
+}
+
+/// The block of an item.
+#[must_use]
+pub fn item_block(id: ItemId) -> BlockId {
+    BlockId {
+        major: id.revision,
+        minor: id.step,
+    }
+}
+
+/// The item in a block.
+#[must_use]
+pub fn block_item(block: BlockId) -> ItemId {
+    ItemId {
+        revision: block.major,
+        step: block.minor,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_have_these_names() {
+        let file = SnapshotFile {
+            last: LogId::new(9, 4),
+            bytes: 1000,
+            checksum: 7,
+        };
+        let names: [(Object, &[u8]); 5] = [
+            (Object::snapshot(file), &[0, 9, 4, 0xe8, 7, 7]),
+            (Object::Entries { term: 4 }, &[1, 4]),
+            (Object::Inventory { node: 3 }, &[2, 3]),
+            (
+                Object::Items {
+                    in_memory_too: true,
+                },
+                &[3, 1],
+            ),
+            (Object::History { compacted: 6 }, &[4, 6]),
+        ];
+
+        for (object, name) in names {
+            assert_eq!(object.name(), name);
+            assert_eq!(Object::with_name(name), Some(object));
+        }
+        assert_eq!(Object::with_name(&[5]), None);
+        assert_eq!(Object::with_name(&[1, 4, 0]), None);
+    }
+}

@@ -1,0 +1,23 @@
+//! Ticks, the unit of time of the core and of the replica.
+
+use std::time::Duration;
+
+/// The length of one tick of the core.
+pub const TICK: Duration = Duration::from_millis(10);
+
+/// The duration of a number of ticks.
+pub fn tick_times(ticks: u64) -> Duration {
+    Duration::from_millis(millis(ticks))
+}
+
+/// The number of whole ticks in a time.
+pub const fn ticks_in(time: Duration) -> u64 {
+    // 2⁶⁴ ticks are billions of years.
+    (time.as_millis() / TICK.as_millis()) as u64
+}
+
+/// The same in milliseconds.
+pub(crate) fn millis(ticks: u64) -> u64 {
+    let tick_ms = u64::try_from(TICK.as_millis()).unwrap_or(u64::MAX);
+    ticks.saturating_mul(tick_ms)
+}

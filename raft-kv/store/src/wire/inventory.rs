@@ -1,0 +1,102 @@
+//! What a member can supply for the repair of another one.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{DecodeError, LIST_MAX, packed};
+
+/// The entries and snapshots in a node's files, including the damaged files.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Inventory {
+    /// The readable entries.
+    #[serde(deserialize_with = "packed::list")]
+    pub runs: Vec<EntryRun>,
+    /// The snapshots. Their files may be damaged.
+    #[serde(deserialize_with = "packed::list")]
+    pub snapshots: Vec<ListedSnapshot>,
+}
+
+/// A [`SnapshotFile`](super::SnapshotFile) in an inventory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ListedSnapshot {
+    /// The index of its last entry.
+    pub index: u64,
+    /// The term of that entry.
+    pub term: u64,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The CRC-32C of the whole file.
+    pub checksum: u32,
+}
+
+/// Consecutive entries of one term.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EntryRun {
+    /// The term of all entries.
+    pub term: u64,
+    /// The index of the first entry; at least 1.
+    pub first: u64,
+    /// The index of the last entry.
+    pub last: u64,
+    /// The term of the entry before the first, if that is another one.
+    pub term_before: Option<u64>,
+}
+
+/// Encodes an inventory.
+#[must_use]
+pub fn encode_inventory(inventory: &Inventory) -> Bytes {
+    packed::pack_whole(inventory)
+}
+
+/// Decodes an inventory.
+///
+/// # Errors
+/// What is wrong with the bytes.
+pub fn decode_inventory(bytes: &Bytes) -> Result<Inventory, DecodeError> {
+    let what = "inventory";
+    let inventory: Inventory = packed::unpack(what, bytes, LIST_MAX)?;
+
+    let is_possible = |run: &EntryRun| (1..=run.last).contains(&run.first) && run.last < 1 << 62;
+    if !inventory.runs.iter().all(is_possible) {
+        let detail = "a run of entries has impossible indexes";
+        return Err(DecodeError::Malformed { what, detail });
+    }
+    Ok(inventory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn inventory(first: u64) -> Inventory {
+        Inventory {
+            runs: vec![EntryRun {
+                term: 2,
+                first,
+                last: 9,
+                term_before: Some(1),
+            }],
+            snapshots: vec![ListedSnapshot {
+                index: 4,
+                term: 1,
+                bytes: 100,
+                checksum: 7,
+            }],
+        }
+    }
+
+    #[test]
+    fn an_inventory_has_these_bytes() {
+        let bytes = Bytes::from_static(&[1, 2, 5, 9, 1, 1, 1, 4, 1, 100, 7]);
+        assert_eq!(encode_inventory(&inventory(5)), bytes);
+        assert_eq!(decode_inventory(&bytes), Ok(inventory(5)));
+        assert!(decode_inventory(&bytes.slice(..bytes.len() - 1)).is_err());
+    }
+
+    #[test]
+    fn a_run_must_have_entries() {
+        for first in [0, 10] {
+            assert!(decode_inventory(&encode_inventory(&inventory(first))).is_err());
+        }
+    }
+}
