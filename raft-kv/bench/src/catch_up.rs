@@ -69,7 +69,8 @@ async fn rates(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<Keys>) -> Result
     ])
 }
 
-async fn rate(load: &Load, time: Duration) -> f64 {
+/// The operations per second during this time.
+pub(crate) async fn rate(load: &Load, time: Duration) -> f64 {
     let (begun, answered) = (Instant::now(), load.answered());
     sleep(time).await;
     (load.answered() - answered) as f64 / begun.elapsed().as_secs_f64()

@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -15,6 +16,7 @@ use crate::load::Connection;
 use crate::process::{self, Process};
 use crate::run::{self, Run};
 
+const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 const ASK_WITHIN: Duration = Duration::from_secs(2);
 const READY_WITHIN: Duration = Duration::from_secs(60);
 /// The time limit for a request of the load generator.
@@ -52,6 +54,10 @@ pub(crate) struct Cluster<'a> {
     side: Side,
     dir: PathBuf,
     nodes: Vec<Node>,
+    /// The number of nodes that have formed the cluster. Later ones join it.
+    initial_nodes: usize,
+    /// More options for our nodes.
+    options: Vec<String>,
     large_values: bool,
     /// Requests the status of our nodes. None for etcd.
     asker: Option<Client>,
@@ -67,6 +73,7 @@ impl Cluster<'_> {
     ) -> Result<Cluster<'_>> {
         let dir = run.data_dir().join(format!("{side:?}"));
         run::empty(&dir)?;
+        let initial_nodes = nodes;
         let ports = free_ports(nodes * 2)?;
         let nodes = ports.chunks_exact(2).map(|ports| Node {
             client_port: ports[0],
@@ -78,6 +85,8 @@ impl Cluster<'_> {
             side,
             dir,
             nodes: nodes.collect(),
+            initial_nodes,
+            options: Vec::new(),
             large_values: value_size > LARGE_VALUE_BYTES,
             asker: None,
         };
@@ -97,6 +106,34 @@ impl Cluster<'_> {
     /// Starts a node that is not running.
     pub(crate) fn start_node(&mut self, node: usize) -> Result<()> {
         self.start_under(node, "")
+    }
+
+    /// Kills all nodes, and starts them with these options in addition to the usual ones.
+    pub(crate) fn restart_with(&mut self, options: Vec<String>) -> Result<()> {
+        (0..self.len()).for_each(|node| self.kill(node));
+        self.options = options;
+        self.start_all()
+    }
+
+    /// Starts a new node of raft-kv, and adds it as a learner. Returns its number.
+    pub(crate) fn add_node(&mut self) -> Result<usize> {
+        let node = self.len();
+        let endpoints = self.endpoints().join(",");
+        let ports = free_ports(2)?;
+        self.nodes.push(Node {
+            client_port: ports[0],
+            peer_port: ports[1],
+            process: None,
+        });
+        self.start_node(node)?;
+
+        let mut add = Command::new(&self.run.raft_cli);
+        add.args(["--endpoints", &endpoints, "member", "add"]);
+        add.args([(node + 1).to_string(), self.endpoint(node)]);
+        let output = add.output().context("cannot run raft-cli")?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "cannot add a node: {error}");
+        Ok(node)
     }
 
     /// Restarts a node so that each of its syncs takes longer, and waits until it has caught up.
@@ -179,8 +216,13 @@ impl Cluster<'_> {
             format!("--id={}", node + 1),
             format!("--listen={}", self.endpoint(node)),
             format!("--data-dir={}", self.data_dir(node)),
-            format!("--cluster={}", members.join(",")),
         ];
+        arguments.push(if node < self.initial_nodes {
+            format!("--cluster={}", members[..self.initial_nodes].join(","))
+        } else {
+            "--join".to_owned()
+        });
+        arguments.extend(self.options.iter().cloned());
         if self.side == Side::Tls {
             let dir = self.run.certificate(&format!("node-{}", node + 1));
             arguments.push(format!("--tls-dir={}", dir.display()));
@@ -307,10 +349,34 @@ impl Cluster<'_> {
         for node in 0..self.nodes.len() {
             all += match self.side {
                 Side::RaftKv | Side::Tls => self.view(node).await?.syncs as f64,
-                Side::Etcd => etcd_syncs(&self.endpoint(node)).await?,
+                Side::Etcd => self.metric(node, ETCD_SYNCS).await?,
             };
         }
         Ok(all)
+    }
+
+    /// The sum of a node's metrics with this name. It needs a node without TLS.
+    pub(crate) async fn metric(&self, node: usize, name: &str) -> Result<f64> {
+        let endpoint = self.endpoint(node);
+        let ask = async {
+            let mut stream = TcpStream::connect(&endpoint).await?;
+            let request = format!("GET /metrics HTTP/1.0\r\nHost: {endpoint}\r\n\r\n");
+            stream.write_all(request.as_bytes()).await?;
+            let mut text = String::new();
+            stream.read_to_string(&mut text).await?;
+            Ok::<String, std::io::Error>(text)
+        };
+        let text = timeout(ASK_WITHIN * 5, ask).await;
+        let text = text.with_context(|| format!("{endpoint} does not send its metrics"))??;
+
+        let values = text.lines().filter_map(|line| {
+            let rest = line
+                .strip_prefix(name)
+                .filter(|it| it.starts_with([' ', '{']))?;
+            rest.rsplit(' ').next()?.parse::<f64>().ok()
+        });
+        let sum = values.reduce(|sum, value| sum + value);
+        sum.with_context(|| format!("{endpoint} has no metric {name}"))
     }
 
     async fn view(&self, node: usize) -> Result<View> {
@@ -387,26 +453,6 @@ impl Cluster<'_> {
     pub(crate) fn kill(&mut self, node: usize) {
         self.nodes[node].process = None;
     }
-}
-
-/// Reads the metrics of an etcd node.
-async fn etcd_syncs(endpoint: &str) -> Result<f64> {
-    let ask = async {
-        let mut stream = TcpStream::connect(endpoint).await?;
-        let request = format!("GET /metrics HTTP/1.0\r\nHost: {endpoint}\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await?;
-        Ok::<String, std::io::Error>(text)
-    };
-    let text = timeout(ASK_WITHIN * 5, ask)
-        .await
-        .context("etcd does not answer the request for its metrics")??;
-    let name = "etcd_disk_wal_fsync_duration_seconds_count ";
-    let value = text.lines().find_map(|line| line.strip_prefix(name));
-    Ok(value
-        .context("etcd's metrics do not count syncs")?
-        .parse()?)
 }
 
 /// Finds ports of 127.0.0.1 that are free now.

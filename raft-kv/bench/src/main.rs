@@ -19,6 +19,7 @@ mod restart;
 mod run;
 mod slow_node;
 mod table;
+mod transfer;
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -54,6 +55,7 @@ async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
             Part::Failover => failover::measure(run, round, table).await?,
             Part::Restart => restart::measure(run, round, table).await?,
             Part::CatchUp => catch_up::measure(run, round, table).await?,
+            Part::Transfer => transfer::measure(run, table).await?,
             Part::SlowNode => slow_node::measure(run, round, table).await?,
             Part::Coordination => coordination::measure(run, round, table).await?,
             Part::Deletion => deletion::measure(run, round, table).await?,

@@ -57,7 +57,7 @@ pub(crate) struct Run {
     pub(crate) raft_kv: PathBuf,
     /// Path of the program raft-cli
     #[arg(long, env = "BENCH_RAFT_CLI")]
-    raft_cli: PathBuf,
+    pub(crate) raft_cli: PathBuf,
 }
 
 /// A part of the benchmark. Its help is also the title of its table.
@@ -71,6 +71,8 @@ pub(crate) enum Part {
     Restart,
     /// A follower catches up while 64 clients write
     CatchUp,
+    /// A follower that has missed 1 % of the keys, and a new node while 4 clients write
+    Transfer,
     /// Puts with one slow node, compared with the healthy cluster; needs strace
     SlowNode,
     /// 10,000 leases, and 10,000 watches: from sending a put to its last event
