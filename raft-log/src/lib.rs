@@ -98,7 +98,7 @@ pub use position::{Position, RecordId};
 pub use prepare::Space;
 pub use reader::Reader;
 pub use recovery::TrimmedTail;
-pub use salvage::{End, Remains, Run, Salvage};
+pub use salvage::{End, Remains, Run, Salvage, SnapshotCopies};
 pub use snapshot::{
     FinishedSnapshot, SnapshotDamage, SnapshotEncoder, SnapshotId, SnapshotReadError,
     SnapshotReader, SnapshotReceiveError, SnapshotReceiver, SnapshotWriteError, SnapshotWriter,

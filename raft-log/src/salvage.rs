@@ -21,7 +21,7 @@ use crate::segment::{GUESSES_MAX, SegmentDir, segment_name};
 use crate::shared::Shared;
 use crate::snapshot::{self, SnapshotReader};
 use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts, read_full};
-pub use remains::{Remains, Run};
+pub use remains::{Remains, Run, SnapshotCopies};
 pub(crate) use repair::{interrupted_repair, remove_damaged_files};
 use scan::Scan;
 pub(crate) use scan::next_record;

@@ -244,7 +244,11 @@ impl<F: Files> Superblock<F> {
 }
 
 /// Reads until the buffer is full or the file ends. Returns the number of bytes.
-pub(crate) fn read_full<H: FileHandle>(file: &H, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+pub(crate) fn read_full<H: FileHandle + ?Sized>(
+    file: &H,
+    buf: &mut [u8],
+    offset: u64,
+) -> io::Result<usize> {
     let mut filled = 0;
     while let Some(rest) = buf.get_mut(filled..)
         && !rest.is_empty()

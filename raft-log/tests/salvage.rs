@@ -524,43 +524,50 @@ fn two_damaged_copies_of_a_snapshot_complete_each_other() {
     });
     let (log, id) = (open(&SimDisk::new()), copies[0].snapshots()[0]);
     let mut receiver = log.snapshots().receive(id).unwrap();
-    let mut valid = Vec::new();
-    for remains in copies.iter().cycle().take(3) {
-        let last = RecordId { index: 7, term: 1 };
-        let bytes = remains
-            .read_snapshot(last, receiver.received(), 1 << 20)
-            .remove(0);
-        valid.push(receiver.valid_bytes(&bytes));
-        receiver.write(&bytes[..valid[valid.len() - 1]]).unwrap();
+    let copies = copies.map(|it| it.open_snapshot(RecordId { index: 7, term: 1 }));
+    let mut used = Vec::new();
+    for part in id.parts() {
+        let length = (part.end - part.start) as usize;
+        let read = |nth: usize| copies[nth].read_part(part.start, length).unwrap();
+        let nth = (0..2).find(|&nth| receiver.valid_bytes(&read(nth)) == length);
+        receiver.write(&read(nth.unwrap())).unwrap();
+        used.push(nth.unwrap());
     }
-    assert_eq!(valid[..2], [0, 512 + 4096]);
+
+    assert!(used.contains(&0) && used.contains(&1), "{used:?}");
     assert_eq!(receiver.finish().unwrap().id(), id);
 }
 
 #[test]
 fn a_second_repair_keeps_the_snapshot_that_the_first_has_set_aside() {
     let disk = SimDisk::new();
-    let mut damaged = Vec::new();
-    for at in [100, 6000] {
+    let mut intact = Vec::new();
+    for at in [1000, 6000] {
         let mut log = open(&disk);
         let snapshot = write_snapshot(&log, 7, 1, &[1; 10_000]);
         log.commit(Batch::new().install_snapshot(&snapshot))
             .unwrap();
         drop(log);
 
+        intact = content(&disk, &snapshot_file(7, 1));
         flip(&disk, &snapshot_file(7, 1), at, 1);
-        damaged.push(content(&disk, &snapshot_file(7, 1)));
         repair(salvage(&disk).unwrap()).unwrap();
     }
 
     let remains = Remains::scan(disk.clone(), &dir()).unwrap();
-    let copies = || remains.read_snapshot(RecordId { index: 7, term: 1 }, 0, 1 << 20);
-    assert!(damaged.iter().all(|bytes| copies().contains(bytes)));
+    let block = |offset: usize| {
+        let copies = remains.open_snapshot(RecordId { index: 7, term: 1 });
+        copies.read_part(offset as u64, 4096)
+    };
+    // Each file has the only intact copy of one of them.
+    for offset in [512, 512 + 4096] {
+        assert_eq!(block(offset).unwrap(), intact[offset..][..4096]);
+    }
     assert_eq!(remains.snapshots().len(), 1);
 
     let mut log = open(&disk);
     log.commit(Batch::new().remove_damaged_files()).unwrap();
-    assert!(copies().is_empty());
+    assert_eq!(block(512), None);
 }
 
 #[test]

@@ -28,6 +28,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Buf;
 use crc32c::{crc32c, crc32c_append};
 use raft_log::{FileHandle, Files};
+use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -258,14 +259,19 @@ impl BlockFile {
         Some((self.path.clone(), format!("{}: {why}", self.path.display())))
     }
 
-    /// Marks the file as damaged if another program has deleted or replaced it.
+    /// Marks the file as damaged if another program has deleted or replaced it, or if it cannot be
+    /// opened any more.
     pub(super) fn check_name(&self, files: &impl Files) {
-        let why = match files.open_read(&self.path).and_then(|file| file.len()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => "it was deleted or moved",
-            Ok(bytes) if bytes != self.bytes => "its length has changed",
-            _ => return,
+        let length = || files.open_read(&self.path)?.len();
+        match length().or_else(|_| length()) {
+            Ok(bytes) if bytes == self.bytes => return,
+            Ok(_) => self.damaged("its length has changed"),
+            Err(error) if lacks_resources(&error) => return,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.damaged("it was deleted or moved")
+            }
+            Err(error) => self.damaged(error),
         };
-        self.damaged(why);
     }
 
     /// Reads some bytes, which `is_sound` must accept.
@@ -406,6 +412,12 @@ pub trait Progress {
     fn add_bytes(&mut self, bytes: u64) -> bool;
 
     fn add_files(&mut self, files: u64);
+}
+
+/// Whether the process has too many open files, or no memory. That says nothing about the disk.
+pub(super) fn lacks_resources(error: &io::Error) -> bool {
+    let errno = Errno::from_io_error(error);
+    matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
 }
 
 /// Whether an error means that the disk is full.

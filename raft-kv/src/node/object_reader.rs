@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use raft_log::{Files, OwnedRecord, RecordId, Remains, SnapshotId, SnapshotReader, Snapshots};
+use raft_log::{
+    Files, OwnedRecord, RecordId, Remains, SnapshotId, SnapshotReadError, SnapshotReader, Snapshots,
+};
 
 use super::data::{Catalog, HeldFiles, ItemReader};
 use super::fetch::pack;
@@ -14,11 +16,9 @@ use super::objects::block_item;
 use super::replica::{LogEnd, ObjectToRead};
 use crate::convert::snapshot_id;
 use crate::wire::{
-    self, EntryRun, FetchRequest, Inventory, LIST_MAX, ListedSnapshot, SnapshotFile,
+    self, EntryRun, FetchRequest, INVENTORY_MAX, Inventory, ListedSnapshot, SnapshotFile,
 };
 
-/// The most runs, and the most snapshots, in an inventory.
-const LISTED_MAX: usize = LIST_MAX / 4;
 /// No part of a snapshot file is longer.
 const PART_BYTES_MAX: u32 = 4096;
 /// About how many bytes of entries are read at once.
@@ -123,7 +123,8 @@ impl<F: Files> ObjectReader<F> {
         error: &mut Option<String>,
     ) -> Bytes {
         let id = snapshot_id(file);
-        if let Some(log_end) = log_end {
+        // A repair has asked for the inventory before. Other requests are not worth a scan.
+        if let Some(log_end) = log_end.filter(|_| self.remains.is_some()) {
             return self.read_damaged_snapshot(request, id, log_end);
         }
 
@@ -131,8 +132,11 @@ impl<F: Files> ObjectReader<F> {
         let reader = match self.held.get(&file) {
             Some(held) => Some(&held.reader),
             None => {
-                opened = self.snapshots.open(&id).ok();
-                opened.as_ref()
+                opened = self.snapshots.open(&id);
+                if let Err(SnapshotReadError::Io(failure)) = &opened {
+                    *error = Some(failure.to_string());
+                }
+                opened.as_ref().ok()
             }
         };
 
@@ -165,10 +169,13 @@ impl<F: Files> ObjectReader<F> {
             known.is_empty() || known.contains(&id)
         };
         let remains = self.remains(log_end).filter(has_no_other_file);
+        let copies = remains.map(|remains| remains.open_snapshot(last));
 
         pack(request, |block, out| {
             let length = block.minor.min(PART_BYTES_MAX) as usize;
-            let part = remains.and_then(|it| it.read_snapshot_part(last, block.major, length));
+            let part = copies
+                .as_ref()
+                .and_then(|it| it.read_part(block.major, length));
             part.map(|part| out.extend(part)).is_some()
         })
     }
@@ -179,8 +186,8 @@ impl<F: Files> ObjectReader<F> {
         };
         let runs = remains.runs();
         let is_listed = |index| {
-            let mut runs = runs.iter().filter(|run| run.term == term);
-            runs.any(|run| (run.first..=run.last).contains(&index))
+            let before = runs.partition_point(|run| (run.term, run.last) < (term, index));
+            (runs.get(before)).is_some_and(|run| run.term == term && run.first <= index)
         };
 
         let mut ahead: Vec<OwnedRecord> = Vec::new();
@@ -211,7 +218,7 @@ impl<F: Files> ObjectReader<F> {
 
 fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
     // The newest entries matter most.
-    let runs = remains.runs().into_iter().rev().take(LISTED_MAX);
+    let runs = remains.runs().into_iter().rev().take(INVENTORY_MAX / 2);
     let runs = runs.map(|run| EntryRun {
         term: run.term,
         first: run.first,
@@ -219,7 +226,7 @@ fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
         term_before: run.term_before,
     });
 
-    let snapshots = remains.snapshots().into_iter().take(LISTED_MAX);
+    let snapshots = remains.snapshots().into_iter().take(INVENTORY_MAX / 2);
     let snapshots = snapshots.map(|id| ListedSnapshot {
         index: id.index,
         term: id.term,

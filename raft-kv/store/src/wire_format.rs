@@ -374,9 +374,9 @@
 //! `raft-kv/src/node/fetch/response.rs` specifies the blocks of a response, and
 //! `raft-kv/src/node/objects.rs` the objects. A node responds only to members.
 //!
-//! An inventory is a list of runs and a list of snapshots, in packed form. A run has a term, its
-//! first and its last index, and optionally the term before it. A snapshot has an index, a term, a
-//! length and a checksum.
+//! An inventory is a list of runs and a list of snapshots, in packed form, at most 262,144 in all.
+//! A run has a term, its first and its last index, and optionally the term before it. A snapshot
+//! has an index, a term, a length and a checksum.
 //!
 //! # Snapshot message
 //!

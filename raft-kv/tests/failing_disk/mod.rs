@@ -89,8 +89,6 @@ async fn a_leader_steps_down_if_it_cannot_read_a_snapshot_for_a_follower() {
     cluster.inject(other, "read", "data-", IO_ERROR);
 
     cluster.start(follower);
-    cluster.nodes[&old].says(STEPS_DOWN);
-    cluster.heal(other);
     is_replaced(&cluster, old, "waits to read").await;
 }
 

@@ -213,50 +213,15 @@ impl<F: Files> Remains<F> {
         ids
     }
 
-    /// Reads bytes of the snapshot that ends at `last`, without verifying them: see
-    /// [`valid_bytes`](crate::SnapshotReceiver::valid_bytes).
-    ///
-    /// Returns the bytes of each file of this snapshot, always in the same order. The file in use
-    /// comes before those that repairs have kept. A bad sector yields wrong bytes in its place.
+    /// Opens all files of the snapshot that ends at `last`, also those that repairs have kept.
     #[must_use]
-    pub fn read_snapshot(&self, last: RecordId, offset: u64, bytes_max: usize) -> Vec<Vec<u8>> {
-        let read = |path: &Path| {
-            let mut bytes = vec![0; bytes_max];
-            let file = self.segment_dir.files.open_read(path);
-            let filled = file.and_then(|file| read_full(&file, &mut bytes, offset));
-            bytes.truncate(filled.unwrap_or(0));
-            bytes
+    pub fn open_snapshot(&self, last: RecordId) -> SnapshotCopies {
+        let paths = self.snapshot_files().filter(|(id, _)| *id == last);
+        let open = |(_, path): (RecordId, PathBuf)| {
+            let file = self.segment_dir.files.open_read(&path).ok()?;
+            Some(Box::new(file) as Box<dyn FileHandle>)
         };
-
-        let copies = self.snapshot_files().filter(|(id, _)| *id == last);
-        copies.map(|(_, path)| read(&path)).collect()
-    }
-
-    /// Reads one of the [parts](SnapshotId::parts) of the snapshot that ends at `last`. If there
-    /// are several files, it prefers a block that fits the checksum before it in one of them. The
-    /// caller still has to verify the part.
-    #[must_use]
-    pub fn read_snapshot_part(
-        &self,
-        last: RecordId,
-        offset: u64,
-        length: usize,
-    ) -> Option<Vec<u8>> {
-        let mut copies = self.read_snapshot(last, offset, length);
-        copies.retain(|copy| copy.len() == length);
-        if copies.len() < 2 {
-            return copies.pop();
-        }
-
-        let checksums = self.read_snapshot(last, offset.saturating_sub(4), 4);
-        let fits = |copy: &Vec<u8>| {
-            let mut checksums = checksums.iter().filter_map(|it| split_block(it));
-            split_block(copy).is_some_and(|(payload, crc)| {
-                checksums.any(|(_, before)| crc32c::crc32c_append(before, payload) == crc)
-            })
-        };
-        let best = copies.iter().position(fits).unwrap_or(0);
-        Some(copies.swap_remove(best))
+        SnapshotCopies(paths.filter_map(open).collect())
     }
 
     /// The finished snapshot files, each with its last entry.
@@ -305,6 +270,46 @@ fn read_chunk<F: Files>(
         }
     }
     Ok(())
+}
+
+/// The files of one snapshot in a directory. They may be damaged.
+pub struct SnapshotCopies(Vec<Box<dyn FileHandle>>);
+
+impl std::fmt::Debug for SnapshotCopies {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SnapshotCopies").finish_non_exhaustive()
+    }
+}
+
+impl SnapshotCopies {
+    /// Reads one of the [parts](SnapshotId::parts) of the snapshot. Of several copies, it prefers a
+    /// block that fits the checksum before it in one of them. The caller still has to verify it.
+    #[must_use]
+    pub fn read_part(&self, offset: u64, length: usize) -> Option<Vec<u8>> {
+        let mut copies = self.read_all(offset, length);
+        if copies.len() < 2 {
+            return copies.pop();
+        }
+
+        let checksums = self.read_all(offset.saturating_sub(4), 4);
+        let fits = |copy: &Vec<u8>| {
+            let mut checksums = checksums.iter().filter_map(|it| split_block(it));
+            split_block(copy).is_some_and(|(payload, crc)| {
+                checksums.any(|(_, before)| crc32c::crc32c_append(before, payload) == crc)
+            })
+        };
+        let best = copies.iter().position(fits).unwrap_or(0);
+        Some(copies.swap_remove(best))
+    }
+
+    /// These bytes of each copy that has them.
+    fn read_all(&self, offset: u64, length: usize) -> Vec<Vec<u8>> {
+        let copies = self.0.iter().filter_map(|file| {
+            let mut bytes = vec![0; length];
+            (read_full(&**file, &mut bytes, offset).ok()? == length).then_some(bytes)
+        });
+        copies.collect()
+    }
 }
 
 fn id_in_footer(file: &impl FileHandle, RecordId { index, term }: RecordId) -> Option<SnapshotId> {

@@ -51,25 +51,44 @@ impl<F: Files> DataFiles<F> {
 
     /// Makes the staged files data files, durably.
     fn promote_staged(&self) -> io::Result<()> {
-        let staged = self.catalog.staged();
         let mut promoted = Vec::new();
-        for file in &staged {
-            let name = file.blocks.path.file_name().and_then(|name| name.to_str());
-            let name = name.and_then(|name| name.strip_suffix(STAGED));
-            let name = name.expect("a staged file has such a name");
-            let handle = self.files.open_read(&file.blocks.path)?;
-
-            self.files.rename(&file.blocks.path, &self.dir.join(name))?;
-            self.unstage(file);
-            promoted.push(self.file(name, Destination::InUse, file.blocks.bytes, handle));
+        let renamed = self.catalog.staged().into_iter().try_for_each(|file| {
+            promoted.push(self.rename_staged(file)?);
+            Ok(())
+        });
+        if promoted.is_empty() {
+            return renamed;
         }
 
-        if !promoted.is_empty() {
-            // A checkpoint may rely on a file only when its name is durable.
-            self.files.sync_dir(&self.dir)?;
+        // A checkpoint may rely on a file only when its name is durable.
+        let synced = renamed.and_then(|()| self.files.sync_dir(&self.dir));
+        if synced.is_ok() {
             self.catalog.lists().in_use.append(&mut promoted);
         }
-        Ok(())
+
+        // They are in no list, so nothing else would free their space.
+        for file in promoted {
+            self.remove(&file.blocks.path);
+        }
+        synced
+    }
+
+    fn rename_staged(&self, file: Arc<DataFile>) -> io::Result<Arc<DataFile>> {
+        let staged_path = &file.blocks.path;
+        let name = staged_path.file_name().and_then(|name| name.to_str());
+        let name = name.and_then(|name| name.strip_suffix(STAGED));
+        let name = name.expect("a staged file has such a name");
+
+        let handle = self.files.open_read(staged_path)?;
+        let renamed = self.file(name, Destination::InUse, file.blocks.bytes, handle);
+        if let Some(why) = renamed.blocks.damage.get() {
+            // The next transfer replaces it.
+            return Err(file.blocks.damaged(why));
+        }
+
+        self.files.rename(staged_path, &renamed.blocks.path)?;
+        self.unstage(&file);
+        Ok(renamed)
     }
 }
 
@@ -134,10 +153,8 @@ impl ItemReceiver {
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<()> {
         let is_small = file.blocks.bytes < data.config.file_bytes / 4;
-        if !is_small && !file.is_damaged() && file.ids.iter().all(&is_needed) {
-            return Ok(());
-        }
 
+        // Reading the records also finds damage, which no regular check looks for in this file.
         let mut needed = Vec::new();
         let mut garbage_bytes = 0;
         for &(block, _) in &file.record_blocks {

@@ -7,14 +7,13 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use raft_log::{Files, OpenError, Reader, SUPERBLOCK, SnapshotId, SnapshotReadError, Snapshots};
-use rustix::io::Errno;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::names::NodeFiles;
 use super::repair::describe;
 use crate::api::FileKind;
 use crate::convert;
-use crate::node::blocks::Progress;
+use crate::node::blocks::{Progress, lacks_resources};
 use crate::node::history::Archive;
 use crate::node::inbox::{CheckEvent, LocalEvent, spawn_thread};
 use crate::node::members_file;
@@ -66,7 +65,7 @@ pub fn check<F: Files>(
 /// The damaged file that an error of the log names, if it names one.
 pub(crate) fn damage_of_log(error: &OpenError) -> Option<FoundDamage> {
     let file = match error {
-        OpenError::Io(failure) if lacks_descriptors(&failure.source) => return None,
+        OpenError::Io(failure) if lacks_resources(&failure.source) => return None,
         // An error of the disk counts too: a bad sector usually causes one.
         OpenError::Io(failure) => &failure.file,
         OpenError::Corrupt { file, .. } | OpenError::UnknownVersion { file, .. } => file,
@@ -91,11 +90,12 @@ pub(crate) fn check_members<F: Files>(
 ) -> Option<Result<(), FoundDamage>> {
     let why = match members_file::damage(files, dir) {
         Ok(None) => return Some(Ok(())),
-        Ok(Some(why)) => why,
-        Err(error) if error.kind() == ErrorKind::NotFound && must_exist => {
-            "it was deleted or moved"
+        Ok(Some(why)) => why.to_owned(),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            must_exist.then(|| "it was deleted or moved".to_owned())?
         }
-        Err(_) => return None,
+        Err(error) if lacks_resources(&error) => return None,
+        Err(error) => error.to_string(),
     };
 
     let file = dir.join(members_file::NAME);
@@ -117,7 +117,7 @@ fn read_snapshot<F: Files>(
     mut pace: impl FnMut(u64) -> bool,
 ) -> io::Result<()> {
     let mut file = match snapshots.open(id) {
-        Err(SnapshotReadError::Io(failure)) if lacks_descriptors(&failure.source) => return Ok(()),
+        Err(SnapshotReadError::Io(failure)) if lacks_resources(&failure.source) => return Ok(()),
         opened => opened.map_err(io::Error::other)?,
     };
     loop {
@@ -126,12 +126,6 @@ fn read_snapshot<F: Files>(
             return Ok(());
         }
     }
-}
-
-/// Whether the process has too many open files. That says nothing about the disk.
-fn lacks_descriptors(error: &io::Error) -> bool {
-    let errno = Errno::from_io_error(error);
-    matches!(errno, Some(Errno::MFILE | Errno::NFILE))
 }
 
 /// Starts the thread that checks the files. It ends when the returned sender is dropped.

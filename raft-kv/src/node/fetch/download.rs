@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Each block is requested from the first source that is not known to lack it. A source becomes the
-//! last one if it is overdue, or has none of the blocks of a request.
+//! last one if it is overdue, is slow, or has none of the blocks of a request.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -337,14 +337,25 @@ impl Download {
         }
 
         // Requests stay a little below the size of a response, so that most are answered in full.
-        match (u64::from(config.response_bytes) * copies * 7 / 8).checked_div(bytes) {
-            Some(batch) => {
-                self.batch = (batch as usize).clamp(1, LIST_MAX);
-                self.sources.sort_by_key(|source| source.timeouts);
-            }
-            None => self.demote(bit),
+        if let Some(batch) = (u64::from(config.response_bytes) * copies * 7 / 8).checked_div(bytes)
+        {
+            self.batch = (batch as usize).clamp(1, LIST_MAX);
+        }
+
+        self.sources.sort_by_key(|source| source.timeouts);
+        if copies == 0 || self.is_slow(bit) {
+            self.demote(bit);
         }
         bytes
+    }
+
+    fn is_slow(&self, bit: u64) -> bool {
+        let source = self.sources.iter().find(|source| source.bit == bit);
+        source.is_some_and(|source| {
+            self.sources
+                .iter()
+                .any(|other| source.is_slower_than(other))
+        })
     }
 
     fn fill_slot(&mut self, block: RequestedBlock, content: Option<Bytes>, source: u64) {

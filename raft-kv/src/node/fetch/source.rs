@@ -9,6 +9,10 @@ use crate::wire::{BlockId, FetchRequestId};
 const SLOWDOWN_MAX: u64 = 4;
 /// How often the wait for a member doubles while it does not respond.
 const DOUBLINGS_MAX: u32 = 3;
+/// A member is slow if this number of responses in a row have each taken this number of ticks. With
+/// the defaults, that is less than a tenth of the permitted rate.
+const SLOW_RESPONSES: u32 = 8;
+const SLOW_TICKS: u64 = 3;
 /// For how many overdue requests a late response still counts.
 const OVERDUE_MAX: usize = 32;
 
@@ -39,6 +43,8 @@ pub(super) struct Source {
     requests: Vec<OpenRequest>,
     /// How long its last response took, in ticks. None before the first one.
     response_ticks: Option<u64>,
+    /// The number of its last responses that were slow.
+    slow_responses: u32,
     /// When it last responded, in ticks.
     responded_at: u64,
     /// How often it was overdue since then.
@@ -54,6 +60,7 @@ impl Source {
             bit,
             requests: Vec::new(),
             response_ticks: None,
+            slow_responses: 0,
             responded_at: 0,
             timeouts: 0,
             silent_since: None,
@@ -70,6 +77,14 @@ impl Source {
     pub(super) fn has_capacity(&self) -> bool {
         let responds = self.response_ticks.is_some() && self.timeouts == 0;
         responds || self.awaited().next().is_none()
+    }
+
+    /// Whether it is slow, and the other one may be much faster.
+    pub(super) fn is_slower_than(&self, other: &Self) -> bool {
+        let is_faster = |ticks: u64| 2 * ticks < self.response_ticks.unwrap_or(0);
+        self.slow_responses >= SLOW_RESPONSES
+            && other.timeouts == 0
+            && other.response_ticks.is_none_or(is_faster)
     }
 
     /// Whether it has owed a response for this long, in ticks.
@@ -90,7 +105,13 @@ impl Source {
         let nth = self.requests.iter().position(|request| request.id == id)?;
         let request = self.requests.remove(nth);
 
-        self.response_ticks = Some(now - self.waits_since(&request));
+        let ticks = now - self.waits_since(&request);
+        self.response_ticks = Some(ticks);
+        self.slow_responses = if ticks >= SLOW_TICKS {
+            self.slow_responses.saturating_add(1)
+        } else {
+            0
+        };
         self.responded_at = now;
         self.timeouts = 0;
         self.silent_since = None;

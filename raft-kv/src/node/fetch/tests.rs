@@ -210,6 +210,26 @@ fn a_source_that_is_down_costs_one_timeout() {
 }
 
 #[test]
+fn a_slow_source_gives_way_to_a_faster_one() {
+    for (response_ticks, busiest) in [
+        ([15, 0, 0], 1),
+        ([15, 15, 0], 2),
+        ([4, 15, 15], 0),
+        ([2, 0, 0], 0),
+    ] {
+        let mut servers = healthy(3);
+        for (server, ticks) in servers.iter_mut().zip(response_ticks) {
+            server.response_ticks = ticks;
+        }
+
+        let mut world = World::new([1000; 1000], servers);
+        assert_eq!(world.run(PATIENCE_TICKS), None);
+        let sent = world.sent_blocks();
+        assert!(sent[busiest] > 850, "{response_ticks:?}: {sent:?}");
+    }
+}
+
+#[test]
 fn a_slow_connection_carries_few_blocks_twice() {
     let mut servers = healthy(1);
     servers[0].response_ticks = 10 * CONFIG.timeout_ticks;

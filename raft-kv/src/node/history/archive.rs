@@ -1,5 +1,6 @@
 //! The list of a node's history files, and which revisions they make available.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use raft_log::Files;
@@ -14,7 +15,8 @@ use crate::store::history::History;
 pub struct Archive {
     /// In ascending order. Files of different nodes overlap, but none contains another.
     files: Arc<Vec<Arc<HistoryFile>>>,
-    /// Damaged files, until other ones have all their revisions. Only fetches read them.
+    /// Damaged files, until other ones have all their revisions. The newest comes first. Only
+    /// fetches read them.
     damaged: Arc<Vec<Arc<HistoryFile>>>,
     /// The revisions of all files, with gaps between the spans.
     spans: Arc<Vec<Span>>,
@@ -104,13 +106,24 @@ impl Archive {
         span.filter(|span| span.contains(revision))
     }
 
-    /// The newest revisions that belong in files, but are in none.
-    pub(super) fn gap(&self, memory: &History) -> Option<Span> {
-        let last = self.oldest(memory) - 1;
-        let older = self.spans.iter().rfind(|span| span.last < last);
-        let first = older.map_or(0, |span| span.last + 1);
-        let first = first.max(self.oldest_wanted(memory));
-        (first <= last).then_some(Span { first, last })
+    /// Revisions that belong in files, but are in none: first those before the oldest readable one,
+    /// then those of older damaged files.
+    pub(super) fn gaps(&self, memory: &History) -> Vec<Span> {
+        let wanted = self.oldest_wanted(memory);
+        let gap_up_to = |revision: Revision| {
+            let last = self
+                .span_with(revision)
+                .map_or(revision, |span| span.first - 1);
+            let older = self.spans.iter().rfind(|span| span.last < last);
+            let first = older.map_or(0, |span| span.last + 1).max(wanted);
+            (first <= last).then_some(Span { first, last })
+        };
+
+        let newest = self.oldest(memory) - 1;
+        let older = self.damaged.iter().filter(|file| file.span.last < newest);
+        let older = older
+            .filter_map(|file| gap_up_to(file.span.last).filter(|gap| gap.last >= file.span.first));
+        gap_up_to(newest).into_iter().chain(older).collect()
     }
 
     /// The files that may have changes of a revision, damaged ones too.
@@ -134,8 +147,14 @@ impl Archive {
         let is_damaged = |file: &Arc<HistoryFile>| file.damage.get().is_some();
         if self.files.iter().any(is_damaged) {
             let damaged = self.remove(is_damaged);
-            Arc::make_mut(&mut self.damaged).extend(damaged);
+            self.add_damaged(damaged);
         }
+    }
+
+    fn add_damaged(&mut self, files: Vec<Arc<HistoryFile>>) {
+        let damaged = Arc::make_mut(&mut self.damaged);
+        damaged.extend(files);
+        damaged.sort_by_key(|file| Reverse(file.span.last));
     }
 
     /// Takes the damaged files out of the list whose revisions are in other files, or are not
@@ -176,11 +195,19 @@ impl Archive {
 
     /// Adds files. Returns those that are superfluous, because others contain their revisions.
     pub(super) fn add(&mut self, new: Vec<HistoryFile>) -> Vec<Arc<HistoryFile>> {
+        // A damaged file makes no other one superfluous.
+        self.set_damaged_aside();
         let new = new.into_iter().map(Arc::new);
-        let mut all: Vec<_> = new.chain(self.files.iter().cloned()).collect();
+        let (damaged, sound): (Vec<_>, Vec<_>) = new.partition(|file| file.damage.get().is_some());
+        self.add_damaged(damaged);
+
+        let mut all: Vec<_> = sound
+            .into_iter()
+            .chain(self.files.iter().cloned())
+            .collect();
         // Of files with the same start, the longest comes first, so the shorter ones are found to
         // be superfluous below.
-        all.sort_by_key(|file| (file.span.first, !file.span.last));
+        all.sort_by_key(|file| (file.span.first, Reverse(file.span.last)));
         // The same revisions have the same name, so the new file has replaced the old one.
         all.dedup_by_key(|file| file.span);
         let mut end = 0;

@@ -12,6 +12,31 @@ use super::{Archive, Keeper, Pending};
 use crate::node::blocks::{BlockFile, Open, Progress};
 
 impl Keeper {
+    /// Says what an operator can do about changes of damaged files that no member has supplied.
+    pub fn missing_changes(&self) -> Option<String> {
+        let is_damaged = |revision| {
+            self.archive
+                .damaged()
+                .iter()
+                .any(|it| it.span.contains(revision))
+        };
+        let mut missing = self.fetch.missing().iter();
+        let (revision, missing) = missing.rfind(|(revision, _)| is_damaged(**revision))?;
+
+        let silent: Vec<String> = missing.silent.iter().map(ToString::to_string).collect();
+        Some(if silent.is_empty() {
+            format!(
+                "revision {revision} of the history is damaged, and no member has a copy; discard the history up to there with `raft-cli compact {}`",
+                revision + 1
+            )
+        } else {
+            format!(
+                "revision {revision} of the history is damaged; start node {}, which may have the last copy",
+                silent.join(" and node ")
+            )
+        })
+    }
+
     /// The path and the damage of each file that is known to be damaged. None during a compaction,
     /// because the file that it replaces looks damaged.
     pub fn damaged_files(&self) -> Option<Vec<(PathBuf, String)>> {

@@ -8,20 +8,20 @@
 //! 1. It fetches the first change of each revision, which says how large the revision is.
 //! 2. When these revisions fill a file, it fetches their other changes, and writes all in order.
 //!
-//! If no member has a change, the node treats its revision as compacted, and tries again less and
-//! less often.
+//! If no member supplies a change, the node treats its revision as compacted, and tries again
+//! later. Meanwhile, it repairs its older damaged files.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use raft_core::MemberId;
+use raft_core::{MemberId, NodeId};
 use tracing::warn;
 
 use super::change_blocks::{FetchedChanges, extent_of};
 use super::file::{Extent, Span};
 use super::{HistoryConfig, HistoryTask};
 use crate::api::Revision;
-use crate::node::fetch::{Block, Download};
+use crate::node::fetch::{Block, Download, NotFound};
 use crate::node::objects::Object;
 use crate::node::ticks::ticks_in;
 use crate::wire::BlockId;
@@ -30,36 +30,48 @@ use crate::wire::BlockId;
 const PATIENCE_TICKS: u64 = ticks_in(Duration::from_secs(12));
 /// The pause after the node's own disk has failed, in milliseconds.
 const RETRY_MS: u64 = 3000;
-/// The first and the longest pause after no member had a change, in milliseconds.
+/// The first and the longest pause after no member has supplied a change, in milliseconds.
 const PAUSE_MS_MIN: u64 = 5000;
 const PAUSE_MS_MAX: u64 = 3_600_000;
 
-/// The revisions that a node lacks, and can extend its readable history with.
+/// What a node wants to fetch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Gap {
-    pub(super) span: Span,
+pub(super) struct Wanted<'a> {
+    /// The revisions that it lacks, the most urgent first.
+    pub(super) gaps: &'a [Span],
     /// The revision that a client has compacted.
     pub(super) compacted: Revision,
+    /// The members to ask. None while the node should not fetch.
+    pub(super) sources: Option<&'a [MemberId]>,
 }
 
-/// The newest missing revisions do not fit into the limit on all files.
-pub(super) struct TooLarge;
+/// The missing revisions up to this one do not fit into the limit on all files.
+pub(super) struct TooLarge(pub(super) Revision);
+
+/// A revision that no member has supplied.
+#[derive(Debug, Default)]
+pub(super) struct Missing {
+    /// The members that did not respond, and may have it.
+    pub(super) silent: Vec<NodeId>,
+    pause_ms: u64,
+    retry_at_ms: u64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Fetch {
-    /// The newest revision that the node lacks.
-    revision: Option<Revision>,
     search: Option<Search>,
     /// Whether a thread writes changes.
     is_writing: bool,
-    /// No search begins before this time.
-    paused_until_ms: u64,
-    /// The last pause after `revision` was not found. 0 until then.
-    pause_ms: u64,
+    /// After a failure of the disk: when to try again.
+    retry_at_ms: u64,
+    /// Each is the last revision of a gap.
+    missing: BTreeMap<Revision, Missing>,
 }
 
 #[derive(Debug)]
 struct Search {
+    /// The newest revision that is in no finished file.
+    last: Revision,
     compacted: Revision,
     sources: Vec<MemberId>,
     /// The first change of each revision, the newest first.
@@ -89,9 +101,9 @@ impl Fetch {
         })
     }
 
-    /// The revision that all members were asked for in vain.
-    pub(super) fn missing(&self) -> Option<Revision> {
-        self.revision.filter(|_| self.pause_ms > 0)
+    /// The revisions for which all members were asked in vain.
+    pub(super) fn missing(&self) -> &BTreeMap<Revision, Missing> {
+        &self.missing
     }
 
     /// Whether a thread writes fetched changes.
@@ -99,15 +111,13 @@ impl Fetch {
         self.is_writing
     }
 
-    /// Continues the search for a gap, and adds its tasks. There are no `sources` while the node
-    /// should not fetch.
+    /// Continues to fill the gaps, and adds the tasks for that.
     ///
     /// # Errors
     /// The next file would exceed the limit on all files.
     pub(super) fn poll(
         &mut self,
-        gap: Option<Gap>,
-        sources: Option<&[MemberId]>,
+        wanted: Wanted<'_>,
         config: HistoryConfig,
         now_ms: u64,
         tasks: &mut Vec<HistoryTask>,
@@ -116,61 +126,82 @@ impl Fetch {
             return Ok(());
         }
 
-        let revision = gap.map(|gap| gap.span.last);
-        if std::mem::replace(&mut self.revision, revision) != revision {
-            self.end_search(tasks);
-            self.pause_ms = 0;
-            self.paused_until_ms = 0;
-        }
-        let (Some(gap), Some(sources)) = (gap, sources.filter(|_| now_ms >= self.paused_until_ms))
-        else {
-            self.end_search(tasks);
-            return Ok(());
+        let ends_gap = |revision: Revision| wanted.gaps.iter().any(|gap| gap.last == revision);
+        self.missing.retain(|revision, _| ends_gap(*revision));
+        let is_outdated = |search: &Search| {
+            wanted.sources.is_none()
+                || search.compacted != wanted.compacted
+                || !ends_gap(search.last)
         };
-        if (self.search.as_ref()).is_some_and(|search| search.compacted != gap.compacted) {
+        if self.search.as_ref().is_some_and(is_outdated) {
             self.end_search(tasks);
         }
 
-        let search = self.search.get_or_insert_with(|| Search::new(gap, sources));
-        match search.advance(config) {
-            Ok(None) => {}
-            Ok(Some(_)) if search.bytes > config.bytes_max => {
-                self.end_search(tasks);
-                return Err(TooLarge);
-            }
-            Ok(Some(changes)) => {
-                self.is_writing = true;
-                tasks.push(HistoryTask::Receive(changes));
-            }
-            Err(lost) => {
-                self.end_search(tasks);
-                self.on_not_found(lost, gap, sources, now_ms);
+        loop {
+            self.begin_search(wanted, now_ms);
+            let Some(search) = &mut self.search else {
+                return Ok(());
+            };
+
+            let last = search.last;
+            match search.advance(config) {
+                Ok(None) => return Ok(()),
+                Ok(Some(_)) if search.bytes > config.bytes_max => {
+                    self.end_search(tasks);
+                    return Err(TooLarge(last));
+                }
+                Ok(Some(changes)) => {
+                    self.is_writing = true;
+                    tasks.push(HistoryTask::Receive(changes));
+                    return Ok(());
+                }
+                // The later revisions still make a file.
+                Err(not_found) if not_found.block.major < last => {
+                    let first = not_found.block.major + 1;
+                    let later =
+                        Search::new(Span { first, last }, search.compacted, &search.sources);
+                    self.end_search(tasks);
+                    self.search = Some(later);
+                }
+                Err(not_found) => {
+                    self.end_search(tasks);
+                    self.on_not_found(not_found, now_ms);
+                }
             }
         }
-        Ok(())
     }
 
-    /// No member has supplied a change of this revision.
-    fn on_not_found(&mut self, lost: Revision, gap: Gap, sources: &[MemberId], now_ms: u64) {
-        // The later revisions still make a file.
-        if lost < gap.span.last {
-            let span = Span {
-                first: lost + 1,
-                ..gap.span
-            };
-            self.search = Some(Search::new(Gap { span, ..gap }, sources));
-            return;
+    /// Begins a search for the first gap that is due, unless one is in progress.
+    fn begin_search(&mut self, wanted: Wanted<'_>, now_ms: u64) {
+        let is_due = |gap: &&Span| {
+            let missing = self.missing.get(&gap.last);
+            now_ms >= missing.map_or(0, |it| it.retry_at_ms).max(self.retry_at_ms)
+        };
+        if self.search.is_none()
+            && let Some(sources) = wanted.sources
+            && let Some(&gap) = wanted.gaps.iter().find(is_due)
+        {
+            self.search = Some(Search::new(gap, wanted.compacted, sources));
         }
+    }
 
-        // Only once, although the node keeps trying.
-        if self.pause_ms == 0 {
+    fn on_not_found(&mut self, NotFound { block, silent }: NotFound, now_ms: u64) {
+        let missing = self.missing.entry(block.major).or_insert_with(|| {
             warn!(
-                oldest = lost + 1,
+                oldest = block.major + 1,
                 "no member can supply older history; this node treats it as compacted"
             );
-        }
-        self.pause_ms = (2 * self.pause_ms).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX);
-        self.paused_until_ms = now_ms + self.pause_ms;
+            Missing::default()
+        });
+
+        // A silent member may return any moment, and asking it costs nothing.
+        missing.pause_ms = if silent.is_empty() {
+            (2 * missing.pause_ms).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX)
+        } else {
+            PAUSE_MS_MIN
+        };
+        missing.retry_at_ms = now_ms + missing.pause_ms;
+        missing.silent = silent;
     }
 
     /// Ends the search, and removes its incomplete file.
@@ -188,7 +219,7 @@ impl Fetch {
         // The fault is on this node, so the revisions must not count as compacted.
         if !is_ok {
             self.search = None;
-            self.paused_until_ms = now_ms + RETRY_MS;
+            self.retry_at_ms = now_ms + RETRY_MS;
         }
 
         let Some(search) = &mut self.search else {
@@ -198,18 +229,18 @@ impl Fetch {
             return;
         };
         search.bytes = 0;
-        self.revision = file.span.first.checked_sub(1);
-        self.pause_ms = 0;
+        search.last = file.span.first - 1;
         // The gap may be longer than this search.
         self.search.take_if(|search| search.firsts.is_complete());
     }
 }
 
 impl Search {
-    fn new(Gap { span, compacted }: Gap, sources: &[MemberId]) -> Self {
+    fn new(span: Span, compacted: Revision, sources: &[MemberId]) -> Self {
         let revisions = (span.first..=span.last).rev();
         let blocks = revisions.map(|major| BlockId { major, minor: 0 });
         Self {
+            last: span.last,
             compacted,
             sources: sources.to_vec(),
             firsts: Download::new(Object::History { compacted }.name(), blocks, sources),
@@ -222,8 +253,8 @@ impl Search {
     /// Returns the next changes to write.
     ///
     /// # Errors
-    /// The revision of a change that no member has supplied.
-    fn advance(&mut self, config: HistoryConfig) -> Result<Option<FetchedChanges>, Revision> {
+    /// No member has supplied a change.
+    fn advance(&mut self, config: HistoryConfig) -> Result<Option<FetchedChanges>, NotFound> {
         if self.file.is_none() && self.collect_revisions(config.file_bytes)? {
             self.file = self.next_file();
         }
@@ -242,7 +273,7 @@ impl Search {
         file.is_ended = file.others.is_complete();
         if others.is_empty() && !file.is_ended {
             let not_found = file.others.not_found(PATIENCE_TICKS);
-            return not_found.map_or(Ok(None), |it| Err(it.block.major));
+            return not_found.map_or(Ok(None), Err);
         }
 
         // The first change of a revision comes before its others.
@@ -268,7 +299,7 @@ impl Search {
     }
 
     /// Takes the first changes that have arrived. Returns whether the next file gets no more.
-    fn collect_revisions(&mut self, file_bytes: u64) -> Result<bool, Revision> {
+    fn collect_revisions(&mut self, file_bytes: u64) -> Result<bool, NotFound> {
         loop {
             let Some(block) = self.firsts.arrived().next() else {
                 break;
@@ -289,7 +320,7 @@ impl Search {
         }
 
         match self.firsts.not_found(PATIENCE_TICKS) {
-            Some(not_found) if self.revisions.is_empty() => Err(not_found.block.major),
+            Some(not_found) if self.revisions.is_empty() => Err(not_found),
             Some(_) => Ok(true),
             None => Ok(self.firsts.is_complete()),
         }

@@ -32,7 +32,7 @@ use crate::store::history::History;
 pub use archive::Archive;
 pub(crate) use archive::Unavailable;
 pub use change_blocks::{ChangeReader, FetchedChanges};
-use fetch::{Fetch, Gap, TooLarge};
+use fetch::{Fetch, TooLarge, Wanted};
 pub use file::{HistoryFile, Position};
 pub use query::read_with_evicted;
 pub(crate) use watch::EVENT_BYTES;
@@ -257,29 +257,33 @@ impl Keeper {
         }
 
         // Until the files are listed, the node cannot tell what it lacks.
-        let gap = self.archive.gap(memory).filter(|_| self.is_open);
-        let gap = gap.map(|span| Gap {
-            span,
-            compacted: memory.compacted(),
-        });
+        let gaps = if self.is_open {
+            self.archive.gaps(memory)
+        } else {
+            Vec::new()
+        };
         // A fetched file would take space that the log needs.
-        let sources = gap.filter(|_| !self.log_is_full).and_then(|_| sources());
+        let sources = (!gaps.is_empty() && !self.log_is_full)
+            .then(sources)
+            .flatten();
+        let wanted = Wanted {
+            gaps: &gaps,
+            compacted: memory.compacted(),
+            sources: sources.as_deref(),
+        };
         let config = HistoryConfig {
             bytes_max: self.bytes_max(),
             ..self.config
         };
 
-        let fetched = (self.fetch).poll(
-            gap,
-            sources.as_deref(),
-            config,
-            self.now_ms,
-            &mut self.tasks,
-        );
-        if let (Err(TooLarge), Some(gap)) = (fetched, gap) {
-            self.discard_before(gap.span.last + 1);
+        if let Err(TooLarge(last)) = self
+            .fetch
+            .poll(wanted, config, self.now_ms, &mut self.tasks)
+        {
+            self.discard_before(last + 1);
         }
-        self.archive.missing_before = self.fetch.missing().map_or(0, |revision| revision + 1);
+        let newest_missing = self.fetch.missing().keys().next_back();
+        self.archive.missing_before = newest_missing.map_or(0, |revision| revision + 1);
     }
 
     fn start(&mut self, pending: Pending, task: HistoryTask) {

@@ -148,6 +148,20 @@ impl<F: Files> HistoryWorker<F> {
                 None => {}
             }
         }
+
+        // A file that contains another one may be damaged, and the other one a part of its
+        // replacement. The archive must know that, or it would keep only the larger one.
+        for file in &found {
+            let is_inside = |other: &HistoryFile| {
+                let Span { first, last } = other.span;
+                other.span != file.span && file.span.contains(first) && file.span.contains(last)
+            };
+            if found.iter().any(is_inside) {
+                // This marks the file if it fails.
+                let _ = file.verify();
+            }
+        }
+
         // An earlier process may have been killed before the name of its last file was durable.
         if !found.is_empty() {
             self.files.sync_dir(&self.dir)?;
@@ -230,8 +244,8 @@ impl<F: Files> HistoryWorker<F> {
         self.remove(&self.dir.join(RECEIVED));
     }
 
-    /// Makes a file durable under its final name. After a failed sync, the file is never used: the
-    /// next attempt writes a new one.
+    /// Makes a file durable under its final name. After an error, the next attempt writes a new
+    /// one.
     fn finish(
         &self,
         out: &F::Handle,
@@ -244,8 +258,8 @@ impl<F: Files> HistoryWorker<F> {
         // final name.
         out.sync_all()?;
         self.files.rename(&self.dir.join(now), &file.path)?;
-        let synced = self.files.sync_dir(&self.dir);
-        synced.inspect_err(|_| self.remove(&file.path))?;
+        // If this fails, the file stays. It may have replaced a damaged one.
+        self.files.sync_dir(&self.dir)?;
         Ok(file)
     }
 

@@ -114,14 +114,8 @@ impl DamagedFiles {
     /// The lines for the status.
     pub(super) fn problems(&self) -> impl Iterator<Item = String> {
         let line = |file: &Unrepaired| {
-            let advice = match file.found.kind {
-                FileKind::History => {
-                    "check the disk. If this lasts while all nodes run, no copy is left: put any key, and run `raft-cli compact` with the revision of that put, which discards the history"
-                }
-                _ => "check the disk",
-            };
             let what = &file.found.what;
-            format!("{FILE_DAMAGED}, and is not repaired yet: {what}; {advice}")
+            format!("{FILE_DAMAGED}, and is not repaired yet: {what}; check the disk")
         };
 
         let more = self.unrepaired.len().saturating_sub(SHOWN_MAX);

@@ -117,7 +117,8 @@ impl NodeLoop {
     /// Clients may ask for this without a pause, so it must take only microseconds.
     pub(super) fn inspection(&self) -> Inspection<'_, NodeMachine, ClientWrite, ClientRead> {
         let problems = self.problems.problems().chain(self.peer_problems());
-        let damage = self.damage.problems();
+        let missing_changes = self.parts.replica.history().missing_changes();
+        let damage = self.damage.problems().chain(missing_changes);
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         let problems = problems
             .chain(self.watchdog.problem())

@@ -1,7 +1,7 @@
 //! Connects the [protocol that moves data](crate::node::fetch) to the replica: responds to other
 //! members, and drives this node's downloads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use raft_core::{Boot, Index, LogId, MemberId, Membership, NodeId, Raft};
@@ -14,7 +14,9 @@ use crate::node::history::Archive;
 use crate::node::objects::Object;
 use crate::node::unstarted::started_members;
 use crate::store::Store;
-use crate::wire::{FetchMessage, FetchRequest, FetchRequestId, FetchResponse, SnapshotFile};
+use crate::wire::{
+    BlockId, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, SnapshotFile,
+};
 
 /// The most requests of one member that wait for the disk. It repeats those beyond.
 const QUEUED_MAX: usize = 32;
@@ -66,8 +68,9 @@ pub(super) struct Fetching {
 
 #[derive(Debug, Default)]
 struct Served {
-    /// The number of its requests that wait for the disk.
-    queued: usize,
+    /// Its requests that wait for the disk, the oldest first: the object and the first block of
+    /// each.
+    queued: VecDeque<(Bytes, Option<BlockId>)>,
     /// When it got its last response, in ticks since the start.
     responded_at: u64,
 }
@@ -133,15 +136,19 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     fn respond(&mut self, to: MemberId, request: FetchRequest) {
-        let served = self.fetching.served.get(&to.node);
-        if served.is_some_and(|served| served.queued >= QUEUED_MAX) {
+        // A member repeats a request that takes long. The response to the first one still counts.
+        let subject = (request.object.clone(), request.blocks.first().copied());
+        let is_busy =
+            |served: &Served| served.queued.len() >= QUEUED_MAX || served.queued.contains(&subject);
+        if self.fetching.served.get(&to.node).is_some_and(is_busy) {
             return;
         }
         let Some(object) = self.object_to_read(&request.object) else {
             return;
         };
 
-        self.fetching.served.entry(to.node).or_default().queued += 1;
+        let served = self.fetching.served.entry(to.node).or_default();
+        served.queued.push_back(subject);
         self.start_job(WorkerJob::Read {
             to,
             request,
@@ -197,7 +204,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         else {
             return;
         };
-        served.queued -= 1;
+        served.queued.pop_front();
         served.responded_at = self.ticks;
 
         let response = FetchResponse {
@@ -263,7 +270,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
         let idle_max = self.timeouts(IDLE_TIMEOUTS);
         let is_idle = |_: &NodeId, served: &mut Served| {
-            served.queued == 0 && self.ticks >= served.responded_at + idle_max
+            served.queued.is_empty() && self.ticks >= served.responded_at + idle_max
         };
         for (to, _) in self.fetching.served.extract_if(.., is_idle) {
             self.actions.push_back(Action::CloseBulk { to });

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{DecodeError, LIST_MAX, packed};
+use super::{DecodeError, packed};
+
+/// The most runs and snapshots in an inventory, altogether. Half of them fit into a frame.
+pub const INVENTORY_MAX: usize = 1 << 18;
 
 /// The entries and snapshots in a node's files, including the damaged files.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -54,7 +57,7 @@ pub fn encode_inventory(inventory: &Inventory) -> Bytes {
 /// What is wrong with the bytes.
 pub fn decode_inventory(bytes: &Bytes) -> Result<Inventory, DecodeError> {
     let what = "inventory";
-    let inventory: Inventory = packed::unpack(what, bytes, LIST_MAX)?;
+    let inventory: Inventory = packed::unpack(what, bytes, INVENTORY_MAX)?;
 
     let is_possible = |run: &EntryRun| (1..=run.last).contains(&run.first) && run.last < 1 << 62;
     if !inventory.runs.iter().all(is_possible) {

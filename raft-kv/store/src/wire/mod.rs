@@ -41,7 +41,9 @@ pub use envelope::{decode_envelope, encode_envelope};
 pub use fetch::{
     BlockId, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, decode_fetch, encode_fetch,
 };
-pub use inventory::{EntryRun, Inventory, ListedSnapshot, decode_inventory, encode_inventory};
+pub use inventory::{
+    EntryRun, INVENTORY_MAX, Inventory, ListedSnapshot, decode_inventory, encode_inventory,
+};
 pub use item_ids::ItemIds;
 pub use membership::{cluster_id, decode_payload, encode_payload};
 pub use metadata::{
