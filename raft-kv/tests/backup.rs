@@ -361,7 +361,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
         (recovered.backup.keys, recovered.backup.revision),
         (Some(2), Some(3))
     );
-    assert_eq!(recovered.backup.last, recovered.candidates[0].last);
+    assert_eq!(Some(recovered.backup.last), recovered.candidates[0].last);
     let known = recovered.commit.0 + recovered.uncertain;
     assert_eq!(known, recovered.backup.last.index.0);
     assert_eq!(
@@ -373,7 +373,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     );
 
     // In a cluster of one node, that node is a majority.
-    assert!(recovered.is_majority() && recovered.missing().count() == 0);
+    assert!(recovered.is_complete() && recovered.missing().count() == 0);
 
     let twice = [one.clone(), home.path().join("one/../one")];
     let twice = recover(&twice, &home.path().join("x.snap"), false);
@@ -392,10 +392,10 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     let segment = one.join("00000000000000000001.seg");
     let mut content = std::fs::read(&segment).unwrap();
     let last_byte = content.iter().rposition(|&byte| byte != 0).unwrap();
-    content[last_byte] ^= 1;
+    content[last_byte] ^= 3;
     std::fs::write(&segment, &content).unwrap();
     let rest = recover(&[one], &home.path().join("rest.snap"), false).unwrap();
     assert!(rest.backup.last < recovered.backup.last);
-    assert!(rest.candidates[0].claim.is_some() && !rest.is_majority());
+    assert!(rest.candidates[0].last.is_none() && !rest.is_complete());
     assert!(std::fs::read(&segment).unwrap() == content);
 }

@@ -301,9 +301,9 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
         shows(&nodes.cluster[&1], "`raft-kv recover`").await;
         nodes.stop_all().await;
         let recovered = recover(&dirs, &nodes.home.path().join("backup"), false).unwrap();
-        assert_eq!(recovered.lost_keys, [key(0)]);
+        assert_eq!(recovered.lost.named, [key(0)]);
         assert_eq!(
-            recovered.unapplied,
+            recovered.unapplied.map(|entries| entries.first),
             Some(recovered.backup.last.index.next())
         );
         // The filler takes the place of the lost key.
@@ -392,7 +392,7 @@ async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
         damage(&dirs[dir], number);
     }
     let recovered = recover(&dirs, &nodes.home.path().join("backup"), false).unwrap();
-    assert_eq!(recovered.lost_keys, [key(3)]);
+    assert_eq!(recovered.lost.named, [key(3)]);
     // The filler takes the place of the lost key.
     assert_eq!(recovered.backup.keys, Some(KEYS.into()));
 }
@@ -427,15 +427,15 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
     let backup = nodes.home.path().join("backup");
     let recovered = recover(&dirs, &backup, false).unwrap();
     assert_eq!(recovered.candidates[0].last, recovered.candidates[1].last);
-    assert_eq!((recovered.taken, recovered.unapplied), (1, None));
+    assert!(recovered.snapshot.unwrap().index.0 >= reader && recovered.is_complete());
 
-    // Now the first log is newer, but its backup would lack an acknowledged write.
+    // Now the first log is newer. It continues the snapshot of the other directory.
     let address = nodes.run(evicting(nodes.config(1))).await;
     until(async || client.status(&address).await.unwrap().commit > recovered.backup.last.index.0)
         .await;
     nodes.stop_all().await;
-    let refused = recover(&dirs, &backup, true).unwrap_err().to_string();
-    assert!(refused.contains("copy has applied it"), "{refused}");
+    let later = recover(&dirs, &backup, true).unwrap();
+    assert!(later.backup.last > recovered.backup.last && later.is_complete());
 }
 
 /// Saves a backup, which is incremental if it has bases.

@@ -47,7 +47,8 @@
 //! If opening reports damage or a bad sector, [`Salvage::open`] reads what is left: the newest
 //! intact snapshot, and the records after it up to the first lost one. [`Salvage::repair`] makes a
 //! new log of it. [`Remains`] reads all other entries and snapshot blocks that are left, so that
-//! several damaged logs can complete each other.
+//! several damaged logs can complete each other. As a last resort, [`SnapshotCopy::combine`] reads
+//! on after a lost block, and [`Remains::flipped_bits`] corrects records.
 //!
 //! [`Reader::check`] finds damage while the log is open. Then call [`Log::retire_segments`], and
 //! compact up to the index that it returns.
@@ -98,7 +99,10 @@ pub use position::{Position, RecordId};
 pub use prepare::Space;
 pub use reader::Reader;
 pub use recovery::TrimmedTail;
-pub use salvage::{End, Remains, Run, Salvage, SnapshotCopies};
+pub use salvage::{
+    CombinedSnapshot, End, FlippedBit, Remains, Run, SNAPSHOT_BLOCK_BYTES, Salvage, SnapshotCopies, SnapshotCopy,
+    find_flipped_bit,
+};
 pub use snapshot::{
     FinishedSnapshot, SnapshotDamage, SnapshotEncoder, SnapshotId, SnapshotReadError,
     SnapshotReader, SnapshotReceiveError, SnapshotReceiver, SnapshotWriteError, SnapshotWriter,

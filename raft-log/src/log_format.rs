@@ -226,7 +226,7 @@
 //!   3. Rewrite the valid copy of the superblock in its place; `fdatasync`. It was read, but may
 //!      not be durable.
 //!   4. Write the superblock with the next boot number; `fdatasync`.
-//!   5. Remove unused segments, except those kept for recycling: at most two and N+1, with a header
+//!   5. Remove unused segments, except those kept for recycling: at most 16 and N+1, with a header
 //!      of this log, the size of new segments, and an epoch below the new boot number. Those
 //!      below byte 320 of the superblock stay too.
 //!   6. Finish an interrupted compaction: release the segments that it freed.

@@ -10,7 +10,7 @@ use crate::files::Files;
 use crate::segment::SegmentDir;
 use crate::superblock::SuperblockFacts;
 
-/// This many files of compacted segments are always kept, also when the log is opened.
+/// This many files of compacted segments are always kept.
 const SPARES_MIN: usize = 2;
 /// Limits the space that other files on the disk cannot use.
 const SPARES_MAX: usize = 16;
@@ -98,13 +98,17 @@ pub(crate) fn choose_spares<F: Files>(
         if usable && number == next {
             spares.keep_next(number);
         } else if !usable
-            || spares.numbers.iter().filter(|&&spare| spare < next).count() >= SPARES_MIN
+            || spares.numbers.iter().filter(|&&spare| spare < next).count() >= SPARES_MAX
         {
             removed.push(number);
         } else {
             spares.numbers.push_back(number);
         }
     }
+
+    // They stay until the next compaction. If the caller finds its snapshot damaged, they may have
+    // the only copy of what it lacks.
+    spares.last_released = spares.numbers.len();
     removed.reverse();
     (spares, removed)
 }

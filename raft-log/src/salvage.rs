@@ -2,9 +2,11 @@
 //!
 //! `log_format.rs` has the rules, under "Repair".
 
+mod flipped_bits;
 mod remains;
 mod repair;
 mod scan;
+mod snapshot_copies;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,10 +23,12 @@ use crate::segment::{GUESSES_MAX, SegmentDir, segment_name};
 use crate::shared::Shared;
 use crate::snapshot::{self, SnapshotReader};
 use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts, read_full};
+pub use flipped_bits::{FlippedBit, find_flipped_bit};
 pub use remains::{Remains, Run, SnapshotCopies};
 pub(crate) use repair::{interrupted_repair, remove_damaged_files};
 use scan::Scan;
 pub(crate) use scan::next_record;
+pub use snapshot_copies::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES, SnapshotCopy};
 
 /// What is known about the end of a damaged log.
 #[derive(Clone, Debug, PartialEq, Eq)]

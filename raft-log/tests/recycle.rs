@@ -136,7 +136,7 @@ fn an_opening_keeps_complete_files() {
     let more = disk.fork();
     put(&more, 3, &whole);
     put(&more, 4, &whole);
-    assert_eq!(opened(&more), [3, 4, 7, 8], "two, and those compacted last");
+    assert_eq!(opened(&more), [1, 2, 3, 4, 7, 8], "a repair may need them");
     let unusable: [(&str, Vec<u8>); 4] = [
         ("no header: it was never filled", vec![0; 4096]),
         ("another size", whole[..2048].to_vec()),

@@ -133,6 +133,9 @@ fn random_operation(rng: &mut Rng) -> Operation {
     }
 }
 
+/// About the size of the trailer of a small snapshot.
+const TRAILER_BYTES: u64 = 8200;
+
 struct Node {
     disk: SimDisk,
     log: Log<SimDisk>,
@@ -457,7 +460,7 @@ fn a_checkpoint_writes_only_new_items_and_garbage_stays_limited() {
     node.checkpoint().unwrap();
     let (_, whole) = node.data.catalog.size();
     node.apply([put(7, 1000)]);
-    assert!(node.checkpoint().unwrap().bytes < 6000);
+    assert!(node.checkpoint().unwrap().bytes < 6000 + TRAILER_BYTES);
     assert!(node.data.catalog.size().1 < whole + 1200);
 
     let (mut written, mut seen) = (0, node.data_files());
@@ -911,7 +914,7 @@ fn on_a_full_disk_a_checkpoint_copies_nothing_and_still_frees_space() {
     };
     let before = used(&node);
     // The new item fits, and so would the copies instead of it.
-    node.disk.set_capacity(Some(before + 7000));
+    node.disk.set_capacity(Some(before + 7000 + TRAILER_BYTES));
     node.checkpoint().unwrap();
     assert!(used(&node) < before - 25_000);
     let expected = copy_of(&node.store);

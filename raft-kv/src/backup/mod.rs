@@ -16,7 +16,9 @@ use crate::client::backup_file::BackupWriter;
 use crate::store::StateSnapshot;
 use crate::wire::{self, SnapshotHead};
 
-pub use recover::{Candidate, RecoverError, Recovered, recover, recover_state};
+pub use recover::{
+    Candidate, Obstacle, RecoverError, Recovered, Unapplied, Unused, recover, recover_state,
+};
 pub use restore::{REVISION_JUMP, RestoreError, RestoreOptions, Restored, restore};
 
 raft_kv_client::debug_like_display!(RecoverError, RestoreError);

@@ -27,7 +27,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Buf;
 use crc32c::{crc32c, crc32c_append};
-use raft_log::{FileHandle, Files};
+use raft_log::{FileHandle, Files, FlippedBit, find_flipped_bit};
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
@@ -314,6 +314,26 @@ impl BlockFile {
         })?;
         content.truncate((bytes - CHECKSUM_BYTES) as usize);
         Ok(content)
+    }
+
+    /// Reads the content of a block in which exactly one bit is wrong, and corrects it.
+    pub(super) fn read_corrected(&self, block: Block) -> Option<(Vec<u8>, FlippedBit)> {
+        let mut bytes = self.read_at(block.offset..block.end(), |_| true).ok()?;
+        let (content, stored) = bytes.split_last_chunk()?;
+        let length = content.len();
+
+        let computed = checksum(self.name_checksum, block.offset, content);
+        let [computed, stored] = [computed, *stored].map(u32::from_le_bytes);
+        let (byte, mask) = find_flipped_bit(length, computed, stored)?;
+        *bytes.get_mut(byte)? ^= mask;
+        bytes.truncate(length);
+
+        let flipped = FlippedBit {
+            file: self.path.clone(),
+            offset: block.offset + byte as u64,
+            mask,
+        };
+        Some((bytes, flipped))
     }
 
     /// Searches for the first intact length block from an offset on, and returns the block whose

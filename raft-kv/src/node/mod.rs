@@ -43,7 +43,7 @@ mod http;
 pub(crate) mod inbox;
 mod launch;
 mod marker_file;
-mod members_file;
+pub(crate) mod members_file;
 mod monitoring;
 pub(crate) mod network;
 mod node_loop;

@@ -32,6 +32,7 @@ pub mod large_value;
 mod leases;
 mod lessor;
 mod limits;
+mod losses;
 mod query;
 pub mod range_ends;
 mod range_set;
@@ -82,13 +83,14 @@ pub use lessor::CLOCK_STEP_MS;
 pub use limits::{
     DELETED_MAX, at_most, validate_command, validate_numbers, validate_query, validate_range,
 };
+pub use losses::{Losses, LostKeys, puts_in};
 pub use query::SORTED_MAX;
 pub use sessions::{
     AppliedCommand, EntryReply, SessionReply, SessionSettings, Sessions, hash_of_snapshot,
 };
 pub use snapshot::{
-    STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION, StoreSnapshotError,
-    StoreSnapshotPosition, ValuesInFile,
+    KeyRun, SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION,
+    StoreSnapshotError, StoreSnapshotPosition, ValuesInFile,
 };
 pub use state_machine::{AnyStateMachine, ApplyError, StateMachine, StateSnapshot};
 
@@ -465,20 +467,9 @@ impl Store {
         lost
     }
 
-    /// Removes the keys whose evicted values cannot be read, and returns them. If any value is
-    /// lost, the history is discarded too. For an operator who saves what is left of a cluster.
-    pub fn remove_unreadable(&mut self) -> Vec<Bytes> {
-        let is_lost = |item: &&Item| item.read_value().is_err();
-        if !self.checkpoint_items().any(|item| is_lost(&item)) {
-            return Vec::new();
-        }
-        let lost = self.items().filter(is_lost).map(Item::key);
-        let lost: Vec<Bytes> = lost.map(Bytes::copy_from_slice).collect();
-        for key in &lost {
-            self.delete(&KeyRange::Key(key.clone()), &mut Vec::new());
-        }
-        self.history = History::beginning_at(self.revision);
-        lost
+    /// The item of a key.
+    pub fn item(&self, key: &[u8]) -> Option<&Item> {
+        self.keys.item(key)
     }
 
     /// The items of all keys, in the order of the keys.

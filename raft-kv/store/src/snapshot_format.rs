@@ -51,7 +51,8 @@
 //! | history | 8 and more for each kept revision, ascending |
 //! | state hash | 8 |
 //!
-//! The payload ends there.
+//! The payload of a backup ends there. In a node's snapshot, a trailer follows, which begins with
+//! `RKV-TAIL` and which a reader skips. `raft-kv/src/node/snapshot/trailer.rs` specifies it.
 //!
 //! ## Head
 //!

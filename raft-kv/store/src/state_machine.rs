@@ -231,16 +231,16 @@ impl StateSnapshot {
         self.write_as(Form::Incremental(base), out)
     }
 
-    /// Like [`write_to`](Self::write_to), but without the [items](Store::checkpoint_items) of a
-    /// store. Restoring needs [`Store::supply_items`] then.
+    /// Writes what comes before the store, and returns the store if there is one.
     #[doc(hidden)]
-    pub fn write_checkpoint_to(self, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_as(Form::Checkpoint, out)
+    pub fn write_before_store(self, out: &mut dyn io::Write) -> io::Result<Option<Box<Store>>> {
+        (self.write)(out)?;
+        Ok(self.store)
     }
 
     fn write_as(self, form: Form, out: &mut dyn io::Write) -> io::Result<()> {
-        (self.write)(out)?;
-        self.store.map_or(Ok(()), |store| store.write_as(form, out))
+        let store = self.write_before_store(out)?;
+        store.map_or(Ok(()), |store| store.write_as(form, out))
     }
 }
 

@@ -2,18 +2,21 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use crate::error::is_bad_sector;
 use crate::files::{FileHandle, Files};
+use crate::salvage::FlippedBit;
 
 /// The smallest part of a file that the operating system reads from a disk.
 const PAGE_BYTES: u64 = 4096;
 
 /// Another file system, restricted to reading. All changes fail.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct ReadOnly<F: Files> {
     files: F,
     skips_bad_sectors: bool,
+    flipped: Arc<[FlippedBit]>,
 }
 
 /// An open file of [`ReadOnly`].
@@ -21,13 +24,20 @@ pub struct ReadOnly<F: Files> {
 pub struct ReadOnlyFile<H> {
     file: H,
     skips_bad_sectors: bool,
+    flipped: Vec<FlippedBit>,
 }
 
 impl<F: Files> ReadOnly<F> {
     pub(crate) fn new(files: F) -> Self {
+        Self::corrected(files, Vec::new())
+    }
+
+    /// Shows the files as they were before these bits were flipped.
+    pub fn corrected(files: F, flipped: Vec<FlippedBit>) -> Self {
         ReadOnly {
             files,
             skips_bad_sectors: false,
+            flipped: flipped.into(),
         }
     }
 
@@ -35,8 +45,8 @@ impl<F: Files> ReadOnly<F> {
     /// more data than any other damage.
     pub(crate) fn for_salvage(files: F) -> Self {
         ReadOnly {
-            files,
             skips_bad_sectors: true,
+            ..Self::new(files)
         }
     }
 }
@@ -71,7 +81,9 @@ impl<F: Files> Files for ReadOnly<F> {
     }
 
     fn open_read(&self, file: &Path) -> io::Result<Self::Handle> {
+        let flipped = self.flipped.iter().filter(|bit| bit.file == file);
         Ok(ReadOnlyFile {
+            flipped: flipped.cloned().collect(),
             file: self.files.open_read(file)?,
             skips_bad_sectors: self.skips_bad_sectors,
         })
@@ -90,12 +102,8 @@ impl<F: Files> Files for ReadOnly<F> {
     }
 }
 
-impl<H: FileHandle> FileHandle for ReadOnlyFile<H> {
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
-    }
-
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+impl<H: FileHandle> ReadOnlyFile<H> {
+    fn read_uncorrected(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         match self.file.read_at(buf, offset) {
             Err(error) if self.skips_bad_sectors && is_bad_sector(&error) => {}
             result => return result,
@@ -111,6 +119,23 @@ impl<H: FileHandle> FileHandle for ReadOnlyFile<H> {
             }
             result => result,
         }
+    }
+}
+
+impl<H: FileHandle> FileHandle for ReadOnlyFile<H> {
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        let filled = self.read_uncorrected(buf, offset)?;
+        for bit in &self.flipped {
+            let at = bit.offset.checked_sub(offset);
+            if let Some(byte) = at.and_then(|at| buf.get_mut(..filled)?.get_mut(at as usize)) {
+                *byte ^= bit.mask;
+            }
+        }
+        Ok(filled)
     }
 
     fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::repair::name_before_repair;
 use super::scan::next_record;
-use super::{Origin, read_superblock};
+use super::{Origin, SnapshotCopy, read_superblock};
 use crate::batch::OwnedRecord;
 use crate::error::{Failure, OpenError};
 use crate::files::{FileHandle, Files, OsFiles};
@@ -59,6 +59,8 @@ pub struct Remains<F: Files = OsFiles> {
     chunks: Vec<Chunk>,
     /// The snapshots that records name.
     marks: Vec<SnapshotId>,
+    /// The last metadata for each segment and term, with the last entry after its batch.
+    metadata: BTreeMap<(u64, u64), (RecordId, Vec<u8>)>,
 }
 
 impl<F: Files> std::fmt::Debug for Remains<F> {
@@ -91,6 +93,7 @@ impl<F: Files> Remains<F> {
             headers: BTreeMap::new(),
             chunks: Vec::new(),
             marks: Vec::new(),
+            metadata: BTreeMap::new(),
         };
         for number in numbers {
             // The records before an error still count.
@@ -107,10 +110,21 @@ impl<F: Files> Remains<F> {
         self.headers.insert(number, header);
 
         let (mut window, mut offset) = (segment.window(), HEADER_BYTES);
+        let mut tail = Tail::default();
         while let Some((at, header)) = next_record(&mut window, offset)? {
             offset = at + header.span() as u32;
             let RecordHeader { index, term, .. } = header;
             let mut body = Vec::new();
+            // The record was valid a moment ago.
+            if header.record_type != RecordType::Entry
+                && !window.read_body(at, &header, &mut body)?
+            {
+                continue;
+            }
+
+            if let Some((last, metadata)) = tail.add(&header, &body) {
+                self.metadata.insert((number, last.term), (last, metadata));
+            }
             match header.record_type {
                 RecordType::Entry => self.add(Chunk {
                     run: Run {
@@ -122,10 +136,8 @@ impl<F: Files> Remains<F> {
                     segment: number,
                     bytes: at..offset,
                 }),
-                RecordType::Snapshot if window.read_body(at, &header, &mut body)? => {
-                    self.note_mark(decode_mark(index, term, &body));
-                }
-                RecordType::Checkpoint if window.read_body(at, &header, &mut body)? => {
+                RecordType::Snapshot => self.note_mark(decode_mark(index, term, &body)),
+                RecordType::Checkpoint => {
                     self.note_mark(Checkpoint::decode(&body).and_then(|it| it.snapshot));
                 }
                 _ => {}
@@ -224,6 +236,37 @@ impl<F: Files> Remains<F> {
         SnapshotCopies(paths.filter_map(open).collect())
     }
 
+    /// Opens the finished snapshot files, also those that repairs have kept.
+    #[must_use]
+    pub fn snapshot_copies(&self) -> Vec<SnapshotCopy<F>> {
+        let copies = self.snapshot_files().filter_map(|(last, path)| {
+            let marks = self.marks.iter().filter(|id| id.last() == last);
+            Some(SnapshotCopy {
+                last,
+                marks: marks.copied().collect(),
+                file: self.segment_dir.files.open_read(&path).ok()?,
+                path,
+            })
+        });
+        copies.filter(|copy| !copy.is_misnamed()).collect()
+    }
+
+    /// Some of the metadata that the log has had, each with the last entry at that time.
+    pub fn metadata(&self) -> impl Iterator<Item = (RecordId, &[u8])> {
+        (self.metadata.values()).map(|(last, metadata)| (*last, &metadata[..]))
+    }
+
+    /// The identity of the log. Empty if no file names it.
+    #[must_use]
+    pub fn identity(&self) -> &[u8] {
+        &self.segment_dir.identity
+    }
+
+    pub(super) fn segments(&self) -> impl Iterator<Item = Segment<ReadOnly<F>>> {
+        let headers = self.headers.iter();
+        headers.filter_map(|(&number, header)| self.segment_dir.open_unchecked(number, header).ok())
+    }
+
     /// The finished snapshot files, each with its last entry.
     fn snapshot_files(&self) -> impl Iterator<Item = (RecordId, PathBuf)> {
         let SegmentDir { files, dir, .. } = &self.segment_dir;
@@ -234,6 +277,44 @@ impl<F: Files> Remains<F> {
             let (index, term) = snapshot::parse_name(name_before_repair(&name).unwrap_or(&name))?;
             Some((RecordId { index, term }, dir.join(name)))
         })
+    }
+}
+
+/// What the records since the last gap say about the end of the log.
+#[derive(Default)]
+struct Tail {
+    /// The checksum of the last record.
+    chain: u32,
+    last: Option<RecordId>,
+    /// That of the current batch.
+    metadata: Option<Vec<u8>>,
+}
+
+impl Tail {
+    /// Takes the next record. At the end of a batch with metadata, returns the last entry and that
+    /// metadata.
+    fn add(&mut self, header: &RecordHeader, body: &[u8]) -> Option<(RecordId, Vec<u8>)> {
+        if header.chain != self.chain {
+            *self = Self::default();
+        }
+        self.chain = header.crc;
+
+        let RecordHeader { index, term, .. } = *header;
+        match header.record_type {
+            RecordType::Entry => self.last = Some(RecordId { index, term }),
+            RecordType::Metadata => self.metadata = Some(body.to_vec()),
+            RecordType::Checkpoint => {
+                let checkpoint = Checkpoint::decode(body)?;
+                self.last = Some(checkpoint.last);
+                self.metadata = checkpoint.metadata;
+            }
+            // Both may remove the last entry.
+            RecordType::Truncate | RecordType::Snapshot => self.last = None,
+            RecordType::Boot | RecordType::Compact => {}
+        }
+
+        let metadata = self.metadata.take_if(|_| header.end)?;
+        Some((self.last?, metadata))
     }
 }
 

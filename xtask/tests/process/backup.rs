@@ -184,15 +184,15 @@ fn the_rest_of_a_cluster_becomes_a_backup(cluster: &TestCluster, dir: &Path) {
     assert_eq!(into.status, Some(2), "{into:?}");
     assert!(!cluster.path("left.snap").exists());
     let message = recover(cluster, dir, &["-o", "json"]).json().unwrap();
-    assert_eq!(message["candidates"][0]["taken"], true, "{message}");
+    assert_eq!(message["candidates"][0]["id"], 1, "{message}");
     assert_eq!(message["missing"], serde_json::json!([2, 3]), "{message}");
-    assert_eq!(message["majority"], false, "{message}");
+    assert_eq!(message["complete"], false, "{message}");
     let file = cluster.path("left.snap");
     let verify = ["snapshot", "verify", file.to_str().unwrap()];
     let verified = cluster.client().json(&verify).unwrap();
     assert_eq!(message["backup"], verified);
     let message = recover(cluster, dir, &["--force"]).success().unwrap();
-    assert!(message.contains("used: it has the newest log"), "{message}");
+    assert!(message.contains("used; node 1"), "{message}");
     assert!(message.contains("not given: 2, 3"), "{message}");
     assert_eq!(content(dir), before, "nothing is changed");
 }

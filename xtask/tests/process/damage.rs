@@ -46,7 +46,8 @@ fn spoil_last_write(cluster: &TestCluster, id: u8) {
         let bytes = fs::read(&path).unwrap();
         let at = bytes.windows(6).position(|found| found == b"needle")?;
         let file = OpenOptions::new().write(true).open(path).unwrap();
-        file.write_all_at(b"N", at as u64).ok()
+        // More than one bit, which `recover` would correct.
+        file.write_all_at(b"X", at as u64).ok()
     });
     assert_eq!(spoiled.count(), 1);
 }
@@ -174,7 +175,7 @@ fn a_cluster_that_cannot_heal_says_so_and_keeps_its_files() {
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{output:?}");
     assert!(
-        text.contains("damage has destroyed") && text.contains("LOST: entry"),
+        text.contains("no readable copy") && text.contains("LOST: entry"),
         "{text}"
     );
 }

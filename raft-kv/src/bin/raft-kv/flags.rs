@@ -46,14 +46,16 @@ pub(crate) enum Verb {
     /// backup is damaged or the directory cannot be written; 1 other error; 128+N stopped by signal
     /// N.
     Restore(RestoreFlags),
-    /// Create a backup from stopped nodes, after a majority was lost
+    /// Create a backup from stopped nodes, after a majority was lost or damaged
     ///
-    /// Use every data directory that is left. The one with the newest log is used, and none is
-    /// changed. Writes that only lost nodes had are missing; the output says how much may be lost.
-    /// Create a new cluster from the file with `raft-kv restore`.
+    /// Give every data directory that is left, also damaged ones. Their files complete each other,
+    /// and none is changed. The backup is the state after one log entry, without the keys that
+    /// cannot be read. Lines that start with LOST say what it lacks. Create a new cluster from the
+    /// file with `raft-kv restore`.
     ///
-    /// Exit status: 0 done; 2 wrong usage or an empty directory; 3 a directory is unusable, in use
-    /// or of another program; 1 other error, such as a full disk; 128+N stopped by signal N.
+    /// Exit status: 0 a backup was written, even if it lacks something; 2 wrong usage or only empty
+    /// directories; 3 nothing can be saved, or a directory is in use or of another program; 1 other
+    /// error, such as a full disk; 128+N stopped by signal N.
     Recover(RecoverFlags),
     /// Create a backup from a running etcd
     ///

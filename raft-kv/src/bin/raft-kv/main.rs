@@ -12,6 +12,7 @@ mod lines;
 mod log;
 #[cfg(feature = "etcd")]
 mod move_etcd;
+mod recovery_report;
 mod serve;
 mod settings;
 mod stderr;

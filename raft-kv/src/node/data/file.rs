@@ -181,10 +181,20 @@ impl DataFile {
     pub(super) fn read_records(
         &self,
         block: Block,
+        each: impl FnMut(Record<'_>),
+    ) -> io::Result<u64> {
+        self.decode_records(block, &self.blocks.read(block)?, each)
+    }
+
+    /// Like [`read_records`](Self::read_records), with the content of the block.
+    pub(super) fn decode_records(
+        &self,
+        block: Block,
+        content: &[u8],
         mut each: impl FnMut(Record<'_>),
     ) -> io::Result<u64> {
-        let (content, mut end) = (self.blocks.read(block)?, block.end());
-        for mut record in self.blocks.decode::<Record<'_>>(&content)? {
+        let mut end = block.end();
+        for mut record in self.blocks.decode::<Record<'_>>(content)? {
             if let Value::InBlock { offset, length, .. } = &mut record.value {
                 *offset = end;
                 end = Block::with_content(end, *length).end();

@@ -104,25 +104,6 @@ impl<F: Files> DataFiles<F> {
     }
 }
 
-/// Reads the items of a checkpoint from the files of several nodes of its cluster. All large values
-/// are evicted, and those that are damaged everywhere cannot be read.
-///
-/// # Errors
-/// [`MissingItems`].
-pub(crate) fn salvage<F: Files>(nodes: &[DataFiles<F>], ids: &ItemIds) -> io::Result<Vec<Item>> {
-    nodes.iter().for_each(|node| node.verify(|_| true));
-    let files: Vec<_> = nodes
-        .iter()
-        .flat_map(|node| node.catalog.for_reading())
-        .collect();
-    let ids: Vec<ItemId> = ids.iter().collect();
-    let mut found = vec![None; ids.len()];
-    for needs_values in [true, false] {
-        find(&files, &ids, &mut found, needs_values, &|| false)?;
-    }
-    all_of(found, nodes.iter().find_map(|node| node.catalog.damage()))
-}
-
 /// Fills the empty slots of `found`, which has one for each id.
 fn find(
     files: &[Arc<DataFile>],

@@ -17,6 +17,7 @@ mod checkpoint;
 mod file;
 mod item_blocks;
 mod load;
+mod salvage;
 mod staging;
 
 use std::fmt;
@@ -34,9 +35,9 @@ pub use checkpoint::Garbage;
 pub(crate) use checkpoint::SnapshotForm;
 use file::DataFile;
 pub(crate) use item_blocks::{HeldFiles, ItemReader, decode_item};
-pub(crate) use load::salvage;
 pub use load::{LostValues, MissingItems};
 pub(crate) use staging::ItemReceiver;
+pub(crate) use salvage::SalvagedFile;
 
 /// The default memory for large values.
 pub(crate) const VALUE_MEMORY_BYTES: u64 = 256 << 20;

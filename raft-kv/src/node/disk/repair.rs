@@ -11,7 +11,7 @@ use super::{DirectoryError, DiskError, recovered};
 use crate::node::data::MissingItems;
 use crate::node::replica::FormedDisk;
 use crate::node::replica::persist::encode_fallback;
-use crate::wire::{self, Fallback, ItemIds, Metadata};
+use crate::wire::{self, Fallback, Metadata};
 
 /// Why a damaged data directory was not repaired.
 #[derive(Debug, thiserror::Error)]
@@ -19,7 +19,7 @@ use crate::wire::{self, Fallback, ItemIds, Metadata};
 pub enum NoRepair {
     /// Entries may be lost, and no other node can have them.
     #[error(
-        "Entries after {kept} may be lost, and there is no other voter that could send them. Nothing was changed; restore a backup, or save what is left with `raft-kv recover`"
+        "Entries after {kept} may be lost, and there is no other voter that could send them. No data was changed; restore a backup, or save what is left with `raft-kv recover`"
     )]
     OnlyVoter {
         /// The last readable entry.
@@ -27,7 +27,7 @@ pub enum NoRepair {
     },
     /// A file with entries is missing. Disks rarely do that, and the operator may still have it.
     #[error(
-        "A repair would give up the entries after {kept}. Nothing was changed; put the file back, or replace the node, using an empty directory"
+        "A repair would give up the entries after {kept}. No data was changed; put the file back, or replace the node, using an empty directory"
     )]
     FileMissing {
         /// The last readable entry.
@@ -178,7 +178,7 @@ fn member<F: Files>(
 fn plan<F: Files>(salvage: &mut Salvage<F>, me: MemberId) -> Result<Fallback, NoRepair> {
     let metadata = safe_metadata(salvage).map_err(NoRepair::failed)?;
     let metadata = metadata.ok_or(NoRepair::VotesLost)?;
-    let disk = salvaged(salvage, metadata, &mut None).map_err(NoRepair::failed)?;
+    let disk = salvaged(salvage, metadata).map_err(NoRepair::failed)?;
     let is_only_voter = match fallback(salvage).map_err(NoRepair::failed)? {
         Some(fallback) => fallback.is_only_voter,
         // The readable memberships may be outdated, so they are the second choice.
@@ -257,19 +257,15 @@ pub(crate) fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Met
     Ok(Some(metadata))
 }
 
-/// What a repair with this metadata would leave. Reads the head of the snapshot, and the `ids` of a
-/// checkpoint.
-pub(crate) fn salvaged<F: Files>(
+/// What a repair with this metadata would leave.
+fn salvaged<F: Files>(
     salvage: &mut Salvage<F>,
     metadata: Metadata,
-    ids: &mut Option<ItemIds>,
 ) -> Result<Option<FormedDisk>, DiskError> {
     salvage.recovery.metadata = Some(wire::encode_metadata(&metadata).to_vec());
     recovered(&salvage.recovery, &salvage.reader, |_| {
         let snapshot = salvage.snapshot.as_mut();
-        let head;
-        (head, *ids) = wire::read_head_and_ids(snapshot.ok_or(std::io::ErrorKind::NotFound)?)?;
-        Ok(head)
+        wire::read_snapshot_head(snapshot.ok_or(std::io::ErrorKind::NotFound)?)
     })
 }
 

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::{KeyRange, Revision};
 use crate::node::blocks::{Block, BlockFile, BlockWriter, as_bytes, is_damage};
 use crate::store::history::KeyChange;
-use crate::store::{Item, Metadata};
+use crate::store::{Item, ItemId, Metadata};
 
 /// The names of all files of the history begin with this, also those of incomplete ones.
 pub(super) const PREFIX: &str = "history-";
@@ -139,6 +139,8 @@ impl Record<'_> {
 pub(super) struct Value<'a> {
     /// Create revision, mod revision, version and lease.
     numbers: [u64; 4],
+    /// With it, a lost item of a checkpoint can be taken from here.
+    step: u32,
     #[serde(serialize_with = "as_bytes")]
     owner: &'a [u8],
     #[serde(serialize_with = "as_bytes")]
@@ -156,6 +158,7 @@ impl<'a> Value<'a> {
     fn of((item, value): (&'a Item, &'a [u8])) -> Self {
         Self {
             numbers: item.metadata().all(),
+            step: item.metadata().step,
             owner: item.owner(),
             value,
         }
@@ -165,9 +168,14 @@ impl<'a> Value<'a> {
         Self { value: &[], ..self }
     }
 
+    pub(super) fn id(self) -> ItemId {
+        let [_, revision, ..] = self.numbers;
+        let step = self.step;
+        ItemId { revision, step }
+    }
+
     pub(super) fn to_item(self, key: &[u8]) -> Item {
-        // Only checkpoints need the step.
-        let numbers = Metadata::from_all(self.numbers, 0);
+        let numbers = Metadata::from_all(self.numbers, self.step);
         Item::new(key, self.value, self.owner, numbers)
     }
 }

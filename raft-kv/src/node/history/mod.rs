@@ -15,6 +15,7 @@ mod check;
 mod fetch;
 mod file;
 mod query;
+mod salvage;
 mod watch;
 mod worker;
 
@@ -35,6 +36,7 @@ pub use change_blocks::{ChangeReader, FetchedChanges};
 use fetch::{Fetch, TooLarge, Wanted};
 pub use file::{HistoryFile, Position};
 pub use query::read_with_evicted;
+pub(crate) use salvage::salvage_items;
 pub(crate) use watch::EVENT_BYTES;
 pub use watch::{WatchChunk, WatchRead};
 pub use worker::{HistoryResult, HistoryTask, HistoryWorker};

@@ -4,6 +4,7 @@
 //! threads. The [`replica`](super::replica) decides when to take, send and install a snapshot.
 
 mod receive;
+pub(crate) mod trailer;
 
 use std::io::{self, Read, Write};
 
@@ -43,9 +44,9 @@ pub(crate) fn take<F: Files>(
     // The state machine may write in small chunks.
     let mut out = io::BufWriter::with_capacity(64 << 10, out);
     // This drops the image. The store must copy what it changes as long as that exists.
-    if let (Some(plan), SnapshotForm::Checkpoint) = (&plan, form) {
-        out.write_all(&wire::encode_checkpoint_head(head, &plan.ids).concat())?;
-        image.write_checkpoint_to(&mut out)?;
+    if image.store().is_some() {
+        let checkpoint = plan.as_ref().filter(|_| form == SnapshotForm::Checkpoint);
+        trailer::write_payload(&mut out, head, checkpoint.map(|plan| &plan.ids), image)?;
     } else {
         out.write_all(&wire::encode_snapshot_head(head))?;
         // The state machine may be a user's code. Its panic must not end this thread.

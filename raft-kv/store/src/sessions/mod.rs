@@ -270,6 +270,32 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
         self.applied = at;
     }
 
+    /// Restores only the sessions of a snapshot after the entry `at`. The state machine follows.
+    ///
+    /// # Errors
+    /// The bytes cannot be read, or belong to another state machine.
+    pub fn restore_sessions(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
+        self.table = Table::read_from(at.index, from)?;
+        self.applied = at.index;
+        self.recent_hashes.clear();
+        self.compared = Arc::default();
+
+        // Checked first, because another program's state might decode as nonsense instead of
+        // failing.
+        let mut tag = [0];
+        from.read_exact(&mut tag)?;
+        if tag != [self.machine.snapshot_tag()] {
+            let whose = match tag {
+                [SNAPSHOT_TAG] => "the key-value store",
+                _ => "a state machine of another program",
+            };
+            let why = format!("it contains the state of {whose}");
+            // By this kind of error, the reader of a backup knows that the file is not damaged.
+            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+        }
+        Ok(())
+    }
+
     /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
     /// replies may contain values that were deleted long ago.
     pub fn backup(&self) -> StateSnapshot {
@@ -453,23 +479,7 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
     }
 
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        self.table = Table::read_from(at.index, from)?;
-        self.applied = at.index;
-        self.recent_hashes.clear();
-        self.compared = Arc::default();
-        // Checked first, because another program's state might decode as nonsense instead of
-        // failing.
-        let mut tag = [0];
-        from.read_exact(&mut tag)?;
-        if tag != [self.machine.snapshot_tag()] {
-            let whose = match tag {
-                [SNAPSHOT_TAG] => "the key-value store",
-                _ => "a state machine of another program",
-            };
-            let why = format!("it contains the state of {whose}");
-            // By this kind of error, the reader of a backup knows that the file is not damaged.
-            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
-        }
+        self.restore_sessions(at, from)?;
         self.machine.restore(at, from)
     }
 }

@@ -6,7 +6,10 @@ use std::io::{self, BufReader, Read, Write};
 
 use bytes::Bytes;
 
-use super::{STORE_SNAPSHOT_ITEM_BYTES_MAX, StoreSnapshotError, StoreSnapshotPosition};
+use super::{
+    SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, StoreSnapshotError,
+    StoreSnapshotPosition,
+};
 use crate::access::check_name;
 use crate::item::{Item, ItemId, Metadata};
 
@@ -84,6 +87,11 @@ impl<'a> FieldReader<'a> {
         Ok(u32::from_le_bytes(self.array()?))
     }
 
+    pub(super) fn id(&mut self) -> Result<ItemId, StoreSnapshotError> {
+        let (revision, step) = (self.u64()?, self.u32()?);
+        Ok(ItemId { revision, step })
+    }
+
     /// Reads a key-value.
     pub(super) fn item(&mut self) -> Result<Item, StoreSnapshotError> {
         let (key, value) = (self.length()?, self.length()?);
@@ -145,15 +153,25 @@ impl<'a> FieldReader<'a> {
         self.bytes(length)
     }
 
-    /// Checks that nothing follows.
+    /// Checks that nothing follows, except for a trailer.
     pub(super) fn finish(mut self) -> Result<(), StoreSnapshotError> {
         let place = self.place;
+        let failed = |source| StoreSnapshotError::Io { place, source };
+
         // Only an attempt to read more shows whether this is the end.
-        match self.from.read_exact(&mut [0]) {
-            Ok(()) => Err(StoreSnapshotError::Remainder { place }),
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
-            Err(source) => Err(StoreSnapshotError::Io { place, source }),
+        let mut next = Vec::new();
+        let mut magic = self.from.by_ref().take(SNAPSHOT_TRAILER_MAGIC.len() as u64);
+        magic.read_to_end(&mut next).map_err(failed)?;
+        if next.is_empty() {
+            return Ok(());
         }
+        if next != SNAPSHOT_TRAILER_MAGIC {
+            return Err(StoreSnapshotError::Remainder { place });
+        }
+
+        // The reader verifies the end of its file only when it gets there.
+        io::copy(&mut self.from, &mut io::sink()).map_err(failed)?;
+        Ok(())
     }
 
     fn length(&mut self) -> Result<usize, StoreSnapshotError> {
@@ -212,6 +230,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(super) struct FieldWriter<'a> {
     buffer: Vec<u8>,
     to: &'a mut dyn Write,
+    /// The number of bytes so far.
+    offset: usize,
 }
 
 impl<'a> FieldWriter<'a> {
@@ -219,10 +239,16 @@ impl<'a> FieldWriter<'a> {
         Self {
             buffer: Vec::with_capacity(BUFFER_BYTES),
             to,
+            offset: 0,
         }
     }
 
+    pub(super) fn offset(&self) -> usize {
+        self.offset
+    }
+
     pub(super) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.offset += bytes.len();
         if self.buffer.len() + bytes.len() > BUFFER_BYTES {
             self.to.write_all(&self.buffer)?;
             self.buffer.clear();

@@ -12,6 +12,7 @@ use super::fields::{FieldReader, FieldWriter};
 use super::key_source::ItemReader;
 use super::{Form, StoreSnapshotError, check_revisions};
 use crate::Store;
+use crate::api::Revision;
 use crate::history::{History, KeyChange};
 use crate::item::Item;
 
@@ -141,6 +142,36 @@ pub(super) fn read(
         store.history.restore(events);
     }
     Ok(())
+}
+
+/// Reads the history as far as it is intact. Returns the keys that it names as current, each with
+/// its mod revision.
+pub(super) fn current_keys(
+    from: &mut FieldReader<'_>,
+    store: &Store,
+    is_checkpoint: bool,
+) -> Vec<(Bytes, Revision)> {
+    let mut keys = Vec::new();
+    let read_revision = |revision| -> Result<(), StoreSnapshotError> {
+        for _ in 0..from.u64()? {
+            let (before_at, after_at, key) = (from.u8()?, from.u8()?, from.counted()?);
+            for _ in [before_at, after_at].into_iter().filter(|at| *at == INLINE) {
+                if is_checkpoint {
+                    from.id()?;
+                } else {
+                    from.record(&key)?;
+                }
+            }
+            if after_at == REFERENCE {
+                keys.push((key, revision));
+            }
+        }
+        Ok(())
+    };
+
+    // An error only means that the intact bytes end here.
+    let _ = (store.history.replicated()..=store.revision).try_for_each(read_revision);
+    keys
 }
 
 fn read_key(

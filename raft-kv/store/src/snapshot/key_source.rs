@@ -189,8 +189,7 @@ impl ItemReader {
         match self {
             Self::Inline { file, .. } => Ok(placed(from.record(key)?, file, from)),
             Self::Supplied { past, .. } => {
-                let (revision, step) = (from.u64()?, from.u32()?);
-                let item = past.remove(&ItemId { revision, step });
+                let item = past.remove(&from.id()?);
                 item.ok_or_else(|| from.malformed("its item is missing"))
             }
         }

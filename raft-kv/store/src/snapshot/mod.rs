@@ -8,6 +8,7 @@ mod fields;
 mod history;
 mod incremental;
 mod key_source;
+mod salvage;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,6 +33,7 @@ pub use error::{StoreSnapshotError, StoreSnapshotPosition};
 pub(super) use history::current_values;
 pub(crate) use key_source::KeySource;
 pub use key_source::ValuesInFile;
+pub use salvage::KeyRun;
 
 /// The format version that [`Store::write_to`] writes, and the newest that [`Store::read_from`]
 /// supports.
@@ -39,6 +41,9 @@ pub const STORE_SNAPSHOT_VERSION: u8 = 1;
 
 /// The largest key or value in a snapshot, in bytes. It is far above the limit of a whole command.
 pub const STORE_SNAPSHOT_ITEM_BYTES_MAX: usize = 16 << 20;
+
+/// Begins the trailer that follows the store in the snapshot of a node. A reader skips it.
+pub const SNAPSHOT_TRAILER_MAGIC: [u8; 8] = *b"RKV-TAIL";
 
 /// All indexes and revisions are lower than this, because a log ends before.
 pub(super) const NUMBERS_END: u64 = i64::MAX as u64;
@@ -68,10 +73,44 @@ impl Store {
     /// The items that a checkpoint lists: those of the keys, and those that only the replicated
     /// history has.
     pub fn checkpoint_items(&self) -> impl Iterator<Item = &Item> {
-        self.keys.iter().chain(history::past_items(&self.history))
+        self.keys.iter().chain(self.past_items())
+    }
+
+    /// The items that only the replicated history has.
+    pub(crate) fn past_items(&self) -> impl Iterator<Item = &Item> {
+        history::past_items(&self.history)
+    }
+
+    /// Writes the whole state, or a checkpoint that leaves out the
+    /// [items](Self::checkpoint_items). Before each key, `on_key` gets its offset, and the number
+    /// of keys from it on.
+    ///
+    /// # Errors
+    /// See [`write_to`](Self::write_to).
+    pub fn write_for_node(
+        &self,
+        is_checkpoint: bool,
+        out: &mut dyn io::Write,
+        on_key: &mut dyn FnMut(usize, u64),
+    ) -> io::Result<()> {
+        let form = if is_checkpoint {
+            Form::Checkpoint
+        } else {
+            Form::Whole
+        };
+        self.write_parts(form, out, on_key)
     }
 
     pub(crate) fn write_as(&self, form: Form, out: &mut dyn io::Write) -> io::Result<()> {
+        self.write_parts(form, out, &mut |_, _| {})
+    }
+
+    fn write_parts(
+        &self,
+        form: Form,
+        out: &mut dyn io::Write,
+        on_key: &mut dyn FnMut(usize, u64),
+    ) -> io::Result<()> {
         let mut out = FieldWriter::new(out);
         out.u8(STORE_SNAPSHOT_VERSION)?;
         // The name of a release has at most 64 bytes, so its length fits.
@@ -102,8 +141,14 @@ impl Store {
             incremental::write(&mut out, self, base)?;
         }
         match form {
-            Form::Whole => Item::prefetching(self.keys.iter(), |item| [*item])
-                .try_for_each(|item| out.item(item))?,
+            Form::Whole => {
+                let mut keys_left = self.keys.len() as u64;
+                Item::prefetching(self.keys.iter(), |item| [*item]).try_for_each(|item| {
+                    on_key(out.offset(), keys_left);
+                    keys_left -= 1;
+                    out.item(item)
+                })?;
+            }
             Form::Checkpoint | Form::Incremental(_) => {
                 let past: BTreeSet<_> = history::past_items(&self.history).map(Item::id).collect();
                 out.counted(ItemIds::from_iter(past).encoded())?;
@@ -166,21 +211,11 @@ impl Store {
         let mut from = FieldReader::new(from);
         let front = read_front(&mut from, version_max)?;
         let is_incremental = front.is_incremental;
-        let is_full = front.is_full;
-        let (mut store, counts) = read_head(&mut from, front, version_max)?;
-        read_access(&mut from, &mut store)?;
-        read_alarms(&mut from, &mut store)?;
-        if is_full {
-            store.full = Some(SetFull {
-                limit: from.u64()?,
-                fits_at: from.u64()?,
-            });
-        }
-        read_leases(&mut from, &mut store, counts.leases)?;
+        let (mut store, keys) = read_after_front(&mut from, front, version_max)?;
         if is_incremental {
             store.base_revision = Some(items.add_to_base(&mut from)?);
         }
-        read_keys(&mut from, &mut store, counts.keys, &mut items)?;
+        read_keys(&mut from, &mut store, keys, &mut items)?;
         history::read(&mut from, &mut store, &mut items)?;
         from.at("end", 0);
         let written = from.u64()?;
@@ -192,6 +227,32 @@ impl Store {
         from.finish()?;
         Ok(store)
     }
+}
+
+/// Reads everything before the keys. Returns a store without keys and history, and the number of
+/// its keys.
+fn read_before_keys(from: &mut FieldReader<'_>) -> Result<(Store, u64), StoreSnapshotError> {
+    let front = read_front(from, CLUSTER_VERSION_MAX)?;
+    read_after_front(from, front, CLUSTER_VERSION_MAX)
+}
+
+fn read_after_front(
+    from: &mut FieldReader<'_>,
+    front: Front,
+    version_max: u16,
+) -> Result<(Store, u64), StoreSnapshotError> {
+    let is_full = front.is_full;
+    let (mut store, counts) = read_head(from, front, version_max)?;
+    read_access(from, &mut store)?;
+    read_alarms(from, &mut store)?;
+    if is_full {
+        store.full = Some(SetFull {
+            limit: from.u64()?,
+            fits_at: from.u64()?,
+        });
+    }
+    read_leases(from, &mut store, counts.leases)?;
+    Ok((store, counts.keys))
 }
 
 /// The numbers of items after the header.

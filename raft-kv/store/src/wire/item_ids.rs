@@ -64,8 +64,21 @@ impl ItemIds {
 
     /// The ids.
     pub fn iter(&self) -> impl Iterator<Item = ItemId> {
+        Self::read_part(&self.0, ItemId::default())
+    }
+
+    /// The offset of each id in the encoded list, with the id before it.
+    pub fn offsets(&self) -> impl Iterator<Item = (usize, ItemId)> {
         let (mut rest, mut last) = (&self.0[..], ItemId::default());
-        std::iter::from_fn(move || next(&mut rest, &mut last))
+        std::iter::from_fn(move || {
+            let before = (self.0.len() - rest.len(), last);
+            next(&mut rest, &mut last).map(|_| before)
+        })
+    }
+
+    /// The complete ids in a part of an encoded list that begins after the id `last`.
+    pub fn read_part(mut bytes: &[u8], mut last: ItemId) -> impl Iterator<Item = ItemId> {
+        std::iter::from_fn(move || next(&mut bytes, &mut last))
     }
 }
 

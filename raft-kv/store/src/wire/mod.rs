@@ -58,7 +58,7 @@ pub use requests::{
 pub(crate) use requests::{Numbers, key_put, operation_in, own_command, put_condition_count};
 pub use snapshot_heads::{
     encode_checkpoint_head, encode_restored_state_head, encode_snapshot_head, read_head_and_ids,
-    read_restored_state_head, read_snapshot_head,
+    read_head_before_ids, read_restored_state_head, read_snapshot_head,
 };
 pub use standby::{Countdown, MemberContext, PingMessage, decode_ping, encode_ping};
 

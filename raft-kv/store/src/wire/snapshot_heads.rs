@@ -97,6 +97,16 @@ pub fn read_snapshot_head(from: &mut dyn Read) -> io::Result<SnapshotHead> {
 /// # Errors
 /// Errors of the reader, or [`io::ErrorKind::InvalidData`] with a [`DecodeError`].
 pub fn read_head_and_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Option<ItemIds>)> {
+    let (head, ids_bytes) = read_head_before_ids(from)?;
+    let ids = ids_bytes.map(|bytes| read_bytes(from, bytes)).transpose()?;
+    Ok((head, ids.map(ItemIds::decode).transpose()?))
+}
+
+/// Like [`read_head_and_ids`], but stops before the ids, and returns the length of their list.
+///
+/// # Errors
+/// See there.
+pub fn read_head_before_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Option<u64>)> {
     let mut reader = read_head(SNAPSHOT_HEAD, from)?;
     let cluster = ClusterId(reader.cluster()?);
     let (last, membership_at) = (read_log_id(&mut reader)?, read_log_id(&mut reader)?);
@@ -107,7 +117,6 @@ pub fn read_head_and_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Optio
         .then(|| reader.u64())
         .transpose()?;
     reader.finish()?;
-    let ids = ids_bytes.map(|bytes| read_bytes(from, bytes)).transpose()?;
     let head = SnapshotHead {
         cluster,
         initial_membership,
@@ -117,7 +126,7 @@ pub fn read_head_and_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Optio
             membership_at,
         },
     };
-    Ok((head, ids.map(ItemIds::decode).transpose()?))
+    Ok((head, ids_bytes))
 }
 
 /// The version, and space for the length of the rest, which is known at the end.

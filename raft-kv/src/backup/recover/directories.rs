@@ -1,0 +1,294 @@
+//! Locks the given directories, and finds out what each has and to which cluster it belongs.
+
+use std::path::{Path, PathBuf};
+
+use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Membership, Payload};
+use raft_log::inspect::{InspectError, Inspection, ReadOnly};
+use raft_log::{Files, FlippedBit, OpenError, RecordId, Recovery, Remains, Salvage, SnapshotCopy};
+
+use super::{Candidate, RecoverError, Unused};
+use crate::convert;
+use crate::node::disk::repair::safe_metadata;
+use crate::node::members_file;
+use crate::wire::{self, Metadata, SnapshotHead};
+
+/// The directories of one cluster.
+pub(super) struct Directories<F: Files> {
+    pub(super) used: Vec<Directory<F>>,
+    unused: Vec<Unused>,
+    /// None if no file names it.
+    pub(super) cluster: Option<ClusterId>,
+}
+
+/// A directory that is locked.
+pub(super) struct Directory<F: Files> {
+    pub(super) path: PathBuf,
+    pub(super) member: Option<MemberId>,
+    pub(super) remains: Remains<ReadOnly<F>>,
+    /// The same after the correction of these bits, if there are any.
+    pub(super) corrected: Option<(Remains<ReadOnly<F>>, Vec<FlippedBit>)>,
+    pub(super) snapshots: Vec<SnapshotCopy<ReadOnly<F>>>,
+    pub(super) log: LogFacts,
+    /// The memberships that are known without applying the log, each with its index.
+    memberships: Vec<(Index, Membership)>,
+    _lock: Inspection<F>,
+}
+
+/// What the metadata of a log says.
+#[derive(Default)]
+pub(super) struct LogFacts {
+    cluster: Option<ClusterId>,
+    /// The last entry that the log has had. None if that is unknown.
+    pub(super) last: Option<LogId>,
+}
+
+impl<F: Files> Directories<F> {
+    /// # Errors
+    /// A node is running, the directories belong to several clusters, or none can be used.
+    pub(super) fn read(files: &F, dirs: &[PathBuf]) -> Result<Self, RecoverError> {
+        // All directories are locked before the first one is read, so that no node starts meanwhile.
+        let lock = |dir: &PathBuf| Inspection::open_with(files.clone(), dir);
+        let locks: Vec<_> = dirs.iter().map(lock).collect();
+
+        let mut used = Vec::new();
+        let mut failed = Vec::new();
+        for (dir, lock) in dirs.iter().zip(locks) {
+            let lock = lock.map_err(RecoverError::from);
+            match lock.and_then(|lock| Directory::read(files, dir, lock)) {
+                Ok(directory) => used.push(directory),
+                // It has the newest writes, and the operator only needs to stop it.
+                Err(RecoverError::Inspect(InspectError::Open(
+                    error @ OpenError::Locked { .. },
+                ))) => return Err(InspectError::Open(error).into()),
+                Err(error) => failed.push((dir.clone(), error)),
+            }
+        }
+
+        let cluster = common_cluster(&used)?;
+        for path in remove_strangers(&mut used) {
+            failed.push((path.clone(), RecoverError::UnknownCluster(path)));
+        }
+        if used.is_empty() {
+            let first = failed.into_iter().next();
+            return Err(first.map_or(RecoverError::None, |(_, error)| error));
+        }
+
+        let unused = failed.into_iter().map(|(path, error)| {
+            let why = error.to_string();
+            let prefix = format!("{}: ", path.display());
+            let why = why.strip_prefix(&prefix).unwrap_or(&why).to_owned();
+            Unused { path, why }
+        });
+        let mut unused: Vec<Unused> = unused.collect();
+        for directory in &mut used {
+            unused.extend(directory.remove_foreign_snapshots(cluster));
+        }
+        Ok(Self {
+            used,
+            unused,
+            cluster,
+        })
+    }
+
+    /// The newest membership that is known without applying the log, with its index.
+    pub(super) fn membership(&self) -> Option<&(Index, Membership)> {
+        let known = self.used.iter().flat_map(|it| &it.memberships);
+        known.max_by_key(|(index, _)| *index)
+    }
+
+    /// All known members of the cluster, also former ones.
+    pub(super) fn members(&self) -> impl Iterator<Item = MemberId> {
+        let owners = self.used.iter().filter_map(|it| it.member);
+        owners.chain(self.used.iter().flat_map(Directory::known_members))
+    }
+
+    pub(super) fn snapshots(&self) -> impl Iterator<Item = &SnapshotCopy<ReadOnly<F>>> {
+        self.used.iter().flat_map(|it| &it.snapshots)
+    }
+
+    pub(super) fn candidates(&self) -> Vec<Candidate> {
+        let candidate = |directory: &Directory<F>| Candidate {
+            dir: directory.path.clone(),
+            member: directory.member,
+            last: directory.log.last,
+        };
+        self.used.iter().map(candidate).collect()
+    }
+
+    pub(super) fn unused(&self) -> impl Iterator<Item = Unused> {
+        self.unused.iter().cloned()
+    }
+}
+
+fn common_cluster<F: Files>(all: &[Directory<F>]) -> Result<Option<ClusterId>, RecoverError> {
+    let mut known = all.iter().filter_map(|it| Some((it, it.log.cluster?)));
+    let Some((first, first_cluster)) = known.next() else {
+        return Ok(None);
+    };
+
+    match known.find(|(_, cluster)| *cluster != first_cluster) {
+        None => Ok(Some(first_cluster)),
+        Some((other, other_cluster)) => Err(RecoverError::OtherCluster {
+            first: first.path.clone(),
+            first_cluster,
+            other: other.path.clone(),
+            other_cluster,
+        }),
+    }
+}
+
+/// Removes the directories that name no cluster, and whose members the first directory or one that
+/// names the cluster does not know. Another cluster has other entries with the same ids.
+fn remove_strangers<F: Files>(all: &mut Vec<Directory<F>>) -> Vec<PathBuf> {
+    let mut trusted: Vec<_> = all.iter().filter(|it| it.log.cluster.is_some()).collect();
+    if trusted.is_empty() {
+        trusted.extend(all.first());
+    }
+    let paths: Vec<PathBuf> = trusted.iter().map(|it| it.path.clone()).collect();
+    let members: Vec<MemberId> = trusted.iter().flat_map(|it| it.known_members()).collect();
+
+    let is_stranger = |directory: &mut Directory<F>| {
+        let is_member = directory.member.is_some_and(|it| members.contains(&it));
+        !is_member && !paths.contains(&directory.path)
+    };
+    all.extract_if(.., is_stranger).map(|it| it.path).collect()
+}
+
+impl<F: Files> Directory<F> {
+    fn read(files: &F, dir: &Path, lock: Inspection<F>) -> Result<Self, RecoverError> {
+        let view = |flipped: &[FlippedBit]| ReadOnly::corrected(files.clone(), flipped.to_vec());
+        let scan = |flipped: &[_]| Remains::scan(view(flipped), dir).map_err(InspectError::Open);
+        let remains = scan(&[])?;
+        let flipped = remains.flipped_bits();
+        let corrected = (!flipped.is_empty()).then(|| scan(&flipped)).transpose()?;
+
+        // The readers of the metadata lock the directory themselves.
+        drop(lock);
+        let log = LogFacts::read(view(&flipped), dir);
+        let lock = Inspection::open_with(files.clone(), dir)?;
+        let mut log = log?;
+
+        let best = corrected.as_ref().unwrap_or(&remains);
+        let snapshots = best.snapshot_copies();
+        let first = first_membership(best);
+        let heads: Vec<SnapshotHead> = snapshots.iter().filter_map(head_of).collect();
+        let named = stored_metadata(best).map(|(_, metadata)| metadata.cluster);
+        let named = named.chain(first.iter().map(wire::cluster_id));
+        let named = named.chain(heads.iter().map(|head| head.cluster)).next();
+        log.cluster = log.cluster.or(named);
+
+        let own_heads = heads
+            .into_iter()
+            .filter(|it| Some(it.cluster) == log.cluster);
+        let in_heads =
+            own_heads.map(|it| (it.snapshot.membership_at.index, it.snapshot.membership));
+        let mut memberships: Vec<_> = in_heads.collect();
+        memberships.extend(first.map(|membership| (Index(1), membership)));
+        memberships.extend(members_file::read(files, dir));
+
+        let identity = wire::decode_identity(remains.identity().to_vec().into());
+        Ok(Self {
+            path: dir.to_path_buf(),
+            member: identity.ok().map(|identity| MemberId {
+                node: identity.node,
+                incarnation: identity.incarnation,
+            }),
+            remains,
+            corrected: corrected.map(|remains| (remains, flipped)),
+            snapshots,
+            log,
+            memberships,
+            _lock: lock,
+        })
+    }
+
+    /// Its entries, with those that are readable after a correction.
+    pub(super) fn best_remains(&self) -> &Remains<ReadOnly<F>> {
+        (self.corrected.as_ref()).map_or(&self.remains, |(remains, _)| remains)
+    }
+
+    fn known_members(&self) -> impl Iterator<Item = MemberId> {
+        let members = self.memberships.iter().flat_map(|(_, it)| it.members());
+        members.map(|(member, _)| member)
+    }
+
+    fn remove_foreign_snapshots(&mut self, cluster: Option<ClusterId>) -> Vec<Unused> {
+        let is_foreign = |copy: &mut _| head_of(copy).is_some_and(|it| Some(it.cluster) != cluster);
+        let unused = |copy: SnapshotCopy<_>| Unused {
+            path: copy.path,
+            why: "it belongs to another cluster".into(),
+        };
+        self.snapshots
+            .extract_if(.., is_foreign)
+            .map(unused)
+            .collect()
+    }
+}
+
+fn head_of<F: Files>(copy: &SnapshotCopy<F>) -> Option<SnapshotHead> {
+    let (head, _) = wire::read_head_before_ids(&mut &copy.first_block()?[..]).ok()?;
+    Some(head)
+}
+
+/// The membership in entry 1, whose hash is the id of the cluster.
+fn first_membership<F: Files>(remains: &Remains<F>) -> Option<Membership> {
+    let run = remains.runs().into_iter().find(|run| run.first == 1)?;
+    let first = RecordId {
+        index: 1,
+        term: run.term,
+    };
+
+    let Entry { payload, .. } = convert::entries(remains.read(first, 0)).ok()?.pop()?;
+    match payload {
+        Payload::Membership(membership) => Some(membership),
+        Payload::Noop | Payload::Command(_) => None,
+    }
+}
+
+impl LogFacts {
+    /// # Errors
+    /// The log is intact, and belongs to no cluster or to another program.
+    fn read<F: Files>(files: F, dir: &Path) -> Result<Self, RecoverError> {
+        // A salvage takes an incomplete last write for damage, so it is the second choice.
+        let verified = Inspection::open_with(files.clone(), dir)?.verify();
+        let Ok(verified) = verified else {
+            let salvage = Salvage::open_with(files, dir).ok();
+            let facts = salvage.and_then(|salvage| {
+                let metadata = safe_metadata(&salvage).ok()??;
+                Some(Self::new(metadata, &salvage.recovery))
+            });
+            return Ok(facts.unwrap_or_default());
+        };
+
+        let recovery = &verified.recovery;
+        let stored = recovery.metadata.clone();
+        let stored = stored.ok_or_else(|| RecoverError::NotFormed(dir.to_path_buf()))?;
+        let metadata = wire::decode_metadata(stored.into());
+        let metadata =
+            metadata.map_err(|error| RecoverError::content(dir.display().to_string(), error))?;
+
+        Ok(Self::new(metadata, recovery))
+    }
+
+    fn new(metadata: Metadata, recovery: &Recovery) -> Self {
+        let last_start = recovery.term_starts.last();
+        let last_term = last_start.map_or(recovery.term_before, |(_, term)| *term);
+        let last = match metadata.hard_state.claim {
+            None => Some(LogId::new(recovery.last_index, last_term)),
+            Some(claim) => Some(claim).filter(|claim| claim.index > Index::ZERO),
+        };
+
+        let cluster = Some(metadata.cluster);
+        Self { cluster, last }
+    }
+}
+
+/// The readable metadata of a log, each with the last entry at its time.
+pub(super) fn stored_metadata<F: Files>(
+    remains: &Remains<F>,
+) -> impl Iterator<Item = (LogId, Metadata)> {
+    remains.metadata().filter_map(|(last, bytes)| {
+        let metadata = wire::decode_metadata(bytes.to_vec().into()).ok()?;
+        Some((LogId::new(last.index, last.term), metadata))
+    })
+}

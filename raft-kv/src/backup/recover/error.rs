@@ -1,0 +1,73 @@
+//! Why a recovery fails.
+
+use std::error::Error;
+use std::path::PathBuf;
+
+use raft_core::ClusterId;
+use raft_log::inspect::InspectError;
+
+use crate::client::backup_file::BackupWriteError;
+
+/// Why the recovery failed. The directories are unchanged.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoverError {
+    /// A directory has no log, or is in use.
+    #[error(transparent)]
+    Inspect(#[from] InspectError),
+    /// No file of a directory shows that it belongs to this cluster.
+    #[error("{}: it is so damaged that no file shows its cluster", .0.display())]
+    UnknownCluster(PathBuf),
+    /// Damage has left nothing to begin with.
+    #[error(
+        "no state can be built from these directories: {0}; give the directories of all other nodes too, or restore a backup"
+    )]
+    NothingLeft(String),
+    /// The state or an entry is intact, but was written by another program or a newer release.
+    #[error("{what}: {source}")]
+    Content {
+        /// The snapshot or the entry.
+        what: String,
+        /// What is wrong.
+        source: Box<dyn Error + Send + Sync>,
+    },
+    /// The node never joined a cluster.
+    #[error("{}: this node never joined a cluster, so it has nothing to recover", .0.display())]
+    NotFormed(PathBuf),
+    /// The directories belong to different clusters.
+    #[error("{} belongs to cluster {first_cluster}, but {} to {other_cluster}; use directories of one cluster only", first.display(), other.display())]
+    OtherCluster {
+        /// The first directory.
+        first: PathBuf,
+        /// The cluster of the first directory.
+        first_cluster: ClusterId,
+        /// The other directory.
+        other: PathBuf,
+        /// The cluster of the other directory.
+        other_cluster: ClusterId,
+    },
+    /// A directory was given twice.
+    #[error("{} is given twice", .0.display())]
+    Twice(PathBuf),
+    /// The backup would be inside one of the directories, which must not change.
+    #[error("{}: it is inside the data directory {}; choose another place", out.display(), dir.display())]
+    Within {
+        /// The path of the backup.
+        out: PathBuf,
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// No directory was given.
+    #[error("no directory was given")]
+    None,
+    /// The file of the backup cannot be written.
+    #[error(transparent)]
+    Writer(#[from] BackupWriteError),
+}
+
+impl RecoverError {
+    pub(super) fn content(what: String, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        let source = source.into();
+        Self::Content { what, source }
+    }
+}

@@ -1,0 +1,274 @@
+//! Decides which entries belong to the recovered state, and reads them from any directory.
+//!
+//! The directories also have entries that a later leader has replaced. An entry is *trusted* if
+//! it is an ancestor of one of these (Log Matching, paper §5.3):
+//!
+//! 1. An entry that a snapshot or a stored commit index shows to be committed.
+//! 2. The newest known entry that contradicts no committed one. Its log has all entries that were
+//!    committed in earlier terms (paper §5.4.1).
+//! 3. An entry that a majority may have had, and that contradicts none of the others. This decides
+//!    where damage hides which entry a new term has followed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft_core::{Entry, Index, LogId, NodeId};
+use raft_log::{Files, FlippedBit, OwnedRecord, RecordId, Run};
+
+use super::directories::{Directories, Directory, stored_metadata};
+use super::state::State;
+use super::{Obstacle, RecoverError, Unapplied};
+use crate::convert;
+use crate::node::replica::repair::route::{Inventories, OwnLog};
+use crate::wire::{EntryRun, Inventory};
+
+/// The most bytes of entries that are read at once.
+const READ_BYTES: usize = 1 << 20;
+
+pub(super) struct Log<'a, F: Files> {
+    directories: &'a Directories<F>,
+    /// The readable entries of all directories.
+    runs: Vec<Run>,
+    /// Entries that are known to be committed.
+    committed: Vec<LogId>,
+    newest: LogId,
+    /// All entries of the same terms up to these are trusted too.
+    trusted: Vec<LogId>,
+}
+
+/// Whether no log can contain both entries.
+fn contradicts(one: LogId, other: LogId) -> bool {
+    let (earlier, later) = (one.min(other), one.max(other));
+    earlier.term < later.term && earlier.index >= later.index
+}
+
+impl<'a, F: Files> Log<'a, F> {
+    pub(super) fn new(directories: &'a Directories<F>) -> Self {
+        let used = &directories.used;
+        let mut log = Self {
+            directories,
+            runs: used
+                .iter()
+                .flat_map(|it| it.best_remains().runs())
+                .collect(),
+            committed: Vec::new(),
+            newest: LogId::ZERO,
+            trusted: Vec::new(),
+        };
+
+        let snapshots = directories.snapshots().map(|copy| copy.last);
+        let snapshots: Vec<LogId> = snapshots.map(|it| LogId::new(it.index, it.term)).collect();
+        let stored = used
+            .iter()
+            .flat_map(|it| stored_metadata(it.best_remains()));
+        let commits = stored.filter_map(|(last, it)| log.ancestor_at(last, it.hard_state.commit));
+        // Every log of a cluster begins with the same entry.
+        let first = log.runs.iter().filter(|run| run.first == 1);
+        let first = first.map(|run| LogId::new(1, run.term));
+
+        let known: BTreeSet<LogId> = commits.chain(first).chain(snapshots).collect();
+        log.committed = known.iter().flat_map(|&it| log.ancestors(it)).collect();
+        log.trusted = log.committed.clone();
+
+        let run_ends = log.runs.iter().map(|run| LogId::new(run.last, run.term));
+        let log_ends = used.iter().filter_map(|it| it.log.last);
+        let ends: BTreeSet<LogId> = run_ends.chain(log_ends).chain(known).collect();
+        let newest = ends.into_iter().rfind(|&it| log.fits(it, &log.committed));
+        log.newest = newest.unwrap_or_default();
+        log.trusted.extend(log.ancestors(log.newest));
+
+        let terms: BTreeSet<u64> = log.runs.iter().map(|run| run.term).collect();
+        for term in terms.into_iter().rev() {
+            if let Some(last) = log.last_of_majority(term) {
+                log.trusted.extend(log.ancestors(last));
+            }
+        }
+        log
+    }
+
+    /// An entry, and the first and last known entry of each term before it.
+    fn ancestors(&self, mut last: LogId) -> Vec<LogId> {
+        let mut ancestors = vec![last];
+        // All entries of a term come from the log of one leader.
+        while let Some(run) = (self.runs.iter())
+            .filter(|run| run.term == last.term.0 && run.first <= last.index.0)
+            .min_by_key(|run| run.first)
+        {
+            last = LogId::new(run.first - 1, run.term_before.unwrap_or(run.term));
+            ancestors.extend([LogId::new(run.first, run.term), last]);
+        }
+        ancestors
+    }
+
+    /// The last known entry up to an index, in the log that ends with `last`.
+    fn ancestor_at(&self, last: LogId, index: Index) -> Option<LogId> {
+        let ancestors = self.ancestors(last);
+        let term = ancestors.iter().find(|it| it.index <= index)?.term;
+        let last_of_term = ancestors.iter().find(|it| it.term == term)?;
+
+        let index = index.min(last_of_term.index);
+        Some(LogId { index, term })
+    }
+
+    /// Whether an entry can be in one log with these.
+    fn fits(&self, entry: LogId, others: &[LogId]) -> bool {
+        let fits = |own| others.iter().all(|&other| !contradicts(own, other));
+        self.ancestors(entry).into_iter().all(fits)
+    }
+
+    /// The highest index that an entry of a term can have beside the trusted ones of later terms.
+    fn limit_of(&self, term: u64) -> u64 {
+        let later = self.trusted.iter().filter(|it| it.term.0 > term);
+        later.map(|it| it.index.0 - 1).min().unwrap_or(u64::MAX)
+    }
+
+    /// The last entry of a term that a majority may have had, if it fits the trusted ones.
+    fn last_of_majority(&self, term: u64) -> Option<LogId> {
+        let (_, membership) = self.directories.membership()?;
+        let last_in = |runs: &[Run]| {
+            let of_term = runs.iter().filter(|run| run.term == term);
+            of_term.map(|run| run.last).max().unwrap_or(0)
+        };
+        let (readable, limit) = (last_in(&self.runs), self.limit_of(term));
+
+        // Some entries of this term were replaced, so it would be a guess that others were not.
+        let if_absent = if readable > limit { 0 } else { readable };
+        let members = membership.members().map(|(member, _)| member);
+        let last_of_voter = |voter| {
+            let mut used = self.directories.used.iter();
+            let directory = used.find(|it| it.member == Some(voter));
+            let runs = directory.map_or_else(Vec::new, |it| it.best_remains().runs());
+            // A directory that has compacted these entries says no more than an absent one.
+            let covers_them = runs.iter().any(|run| run.first <= readable);
+            if covers_them {
+                last_in(&runs)
+            } else {
+                if_absent
+            }
+        };
+        let voters = members.filter(|&member| membership.is_voter(member));
+        let mut lasts: Vec<u64> = voters.map(last_of_voter).collect();
+        lasts.sort_unstable();
+
+        let of_majority = *lasts.get(lasts.len().checked_sub(1)? / 2)?;
+        let last = LogId::new(of_majority.min(limit), term);
+        let exists = |run: &Run| run.term == term && run.first <= last.index.0;
+        (self.fits(last, &self.trusted) && self.runs.iter().any(exists)).then_some(last)
+    }
+
+    /// The last entry of each term among the trusted entries that continue `last` without a gap, in
+    /// ascending order.
+    pub(super) fn trusted_after(&self, last: LogId) -> Vec<LogId> {
+        self.ends_after(last, &self.trusted)
+    }
+
+    /// The same for the entries that are known to be committed, up to an index.
+    pub(super) fn committed_after(&self, last: LogId, until: Index) -> Vec<LogId> {
+        let ends = self.ends_after(last, &self.committed).into_iter();
+        let cut = |end: LogId| LogId::new(end.index.min(until).0, end.term.0);
+        ends.map(cut).collect()
+    }
+
+    fn ends_after(&self, last: LogId, trusted: &[LogId]) -> Vec<LogId> {
+        let trusted_part = |run: &Run| {
+            let trusted = trusted.iter().filter(|it| it.term.0 == run.term);
+            let last = trusted.map(|it| it.index.0).max()?.min(run.last);
+            (run.first <= last).then_some(EntryRun {
+                term: run.term,
+                first: run.first,
+                last,
+                term_before: run.term_before,
+            })
+        };
+        let inventory = Inventory {
+            runs: self.runs.iter().filter_map(trusted_part).collect(),
+            snapshots: Vec::new(),
+        };
+
+        let own = OwnLog {
+            commit: last,
+            ..OwnLog::EMPTY
+        };
+        let route = Inventories::of(&BTreeMap::from([(NodeId(1), inventory)])).best_route(&own);
+        route.into_iter().flat_map(|it| it.ends).rev().collect()
+    }
+
+    /// Reads consecutive entries of one term, or none if `first` cannot be read. If that takes a
+    /// correction, returns only `first`, with the flipped bits of its directory.
+    pub(super) fn read(&self, first: LogId) -> Result<(Vec<Entry>, &[FlippedBit]), RecoverError> {
+        let id = RecordId {
+            index: first.index.0,
+            term: first.term.0,
+        };
+        let intact = |it: &Directory<F>| (it.remains.read(id, READ_BYTES), &[][..]);
+        let corrected = self.directories.used.iter().flat_map(|it| &it.corrected);
+        let corrected = corrected.map(|(remains, flipped)| (remains.read(id, 0), &flipped[..]));
+
+        let mut copies = self.directories.used.iter().map(intact).chain(corrected);
+        let found = copies.find(|(records, _)| !records.is_empty());
+        let (records, flipped): (Vec<OwnedRecord>, _) = found.unwrap_or_default();
+
+        let entries = convert::entries(records);
+        let failed = |error| RecoverError::content(format!("the log from entry {first} on"), error);
+        Ok((entries.map_err(failed)?, flipped))
+    }
+
+    /// All readable entries of all directories, also those that are not trusted.
+    pub(super) fn all_entries(&self) -> impl Iterator<Item = Entry> {
+        self.runs.iter().flat_map(move |run| {
+            let mut next = run.first;
+            let batches = std::iter::from_fn(move || {
+                let (entries, _) = self.read(LogId::new(next, run.term)).ok()?;
+                next = entries.last()?.id.index.0 + 1;
+                Some(entries)
+            });
+            batches.flatten().take_while(|it| it.id.index.0 <= run.last)
+        })
+    }
+
+    /// The last entry up to a trusted one that is known to be committed.
+    pub(super) fn commit_up_to(&self, last: LogId) -> Index {
+        // An entry of a later term may belong to another branch.
+        let known = self.committed.iter().filter(|it| it.term <= last.term);
+        let highest = known.map(|it| it.index).max();
+        highest.unwrap_or(Index::ZERO).min(last.index)
+    }
+
+    /// What is known to follow a state.
+    pub(super) fn after(&self, state: &State) -> Option<Unapplied> {
+        if state.last >= self.newest {
+            return None;
+        }
+        let first = state.last.index.next();
+
+        // The entries that may be on the newest branch.
+        let later = self.runs.iter().filter(|run| run.term >= state.last.term.0);
+        let possible = later.filter_map(|run| {
+            let start = run.first.max(first.0);
+            let end = run.last.min(self.limit_of(run.term));
+            let fits = start <= end && self.fits(LogId::new(start, run.term), &self.trusted);
+            fits.then_some((start, end))
+        });
+        let possible: BTreeSet<(u64, u64)> = possible.collect();
+
+        let mut readable = 0;
+        let mut counted = state.last.index.0;
+        for &(start, end) in &possible {
+            readable += end.saturating_sub(counted.max(start - 1));
+            counted = counted.max(end);
+        }
+
+        let obstacle = if state.is_blocked {
+            Obstacle::NeedsLostData
+        } else if possible.first().is_some_and(|(start, _)| *start == first.0) {
+            Obstacle::Unproven
+        } else {
+            Obstacle::Unreadable
+        };
+        Some(Unapplied {
+            first,
+            obstacle,
+            newest: self.newest,
+            readable,
+        })
+    }
+}

@@ -1,0 +1,139 @@
+//! Creates a backup from the data directories of stopped nodes, however damaged they are. The
+//! directories are not changed.
+//!
+//! The backup is the state after one log entry, without the keys that cannot be read. It never has
+//! a value that was deleted or overwritten by then.
+//!
+//! 1. `directories` finds out what each directory has, and to which cluster it belongs.
+//! 2. `log` decides which entries are on the newest branch, and reads them from any copy.
+//! 3. `snapshot` loads a snapshot from all its copies, with the `items` of all directories.
+//! 4. `rebuild` begins with the newest snapshot, fills its holes from older ones, and lets the
+//!    `state` apply the entries after it.
+//!
+//! A node does not know which of its last entries were committed, so the backup contains all of
+//! them. The `report` says how many these are, and what is lost.
+
+mod directories;
+mod error;
+mod items;
+mod log;
+mod rebuild;
+mod report;
+mod snapshot;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+
+use raft_log::{Files, OsFiles};
+
+use super::write_backup;
+use crate::client::backup_file::{BackupWriteError, BackupWriter, Summary, directory_of};
+use crate::node::{NodeMachine, SessionSettings, Sessions, StateMachine, StateSnapshot};
+use crate::store::{Settings, Store};
+use crate::wire::{Encoded, SnapshotHead};
+use directories::Directories;
+pub use error::RecoverError;
+use items::Items;
+use log::Log;
+use rebuild::Rebuild;
+pub use report::{Candidate, Obstacle, Recovered, Unapplied, Unused};
+
+/// Creates the backup `out` from all that these directories have. They are locked meanwhile, and
+/// not changed.
+///
+/// # Errors
+/// See [`RecoverError`].
+pub fn recover(dirs: &[PathBuf], out: &Path, force: bool) -> Result<Recovered, RecoverError> {
+    recover_state(Store::new(Settings::default()), dirs, out, force)
+}
+
+/// Like [`recover`], for another state machine than the key-value store. `machine` must not have
+/// applied anything. For a [`State`](crate::State), it is `Machine::<T>::default()`.
+///
+/// It uses a snapshot only if each of its blocks is intact in some directory.
+///
+/// # Errors
+/// See [`RecoverError`].
+pub fn recover_state<M: StateMachine<Output = Encoded>>(
+    machine: M,
+    dirs: &[PathBuf],
+    out: &Path,
+    force: bool,
+) -> Result<Recovered, RecoverError> {
+    // Check the paths first, because everything else may take long.
+    check_places(dirs, out)?;
+    let draft = BackupWriter::create(out, force)?;
+
+    let machine = Sessions::of_any(machine, SessionSettings::default());
+    recover_with(&OsFiles, &machine, dirs, |head, state| {
+        let written = write_backup(draft, head, state).map_err(|source| BackupWriteError::Io {
+            file: out.to_path_buf(),
+            what: "write the backup",
+            source,
+        })?;
+        Ok(written.finish()?.summary())
+    })
+}
+
+/// Builds the state, and passes it to `write`.
+fn recover_with<F: Files>(
+    files: &F,
+    empty: &NodeMachine,
+    dirs: &[PathBuf],
+    write: impl FnOnce(&SnapshotHead, StateSnapshot) -> Result<Summary, RecoverError>,
+) -> Result<Recovered, RecoverError> {
+    let directories = Directories::read(files, dirs)?;
+    let log = Log::new(&directories);
+    let items = Items::open(files, dirs, &directories, &log);
+
+    let mut rebuild = Rebuild::new(empty, &directories, &log, &items);
+    let mut state = rebuild.newest_state()?;
+    let head = state.backup_head(&directories);
+    let head = head.ok_or_else(|| rebuild.nothing_left())?;
+    let lost = state.remove_lost_keys();
+
+    let backup = write(&head, state.machine.backup())?;
+    let commit = log.commit_up_to(state.last);
+    let unapplied = log.after(&state);
+    let unused_snapshots = rebuild.unused;
+    Ok(Recovered {
+        snapshot: state.snapshot,
+        commit,
+        uncertain: state.last.index.0 - commit.0,
+        membership: head.snapshot.membership,
+        lost,
+        unapplied,
+        corrected: state.corrected,
+        backup,
+        candidates: directories.candidates(),
+        unused: directories.unused().chain(unused_snapshots).collect(),
+    })
+}
+
+/// Checks that no directory is given twice, also by different paths, and that the backup is outside
+/// of all of them.
+fn check_places(dirs: &[PathBuf], out: &Path) -> Result<(), RecoverError> {
+    // A path that does not exist causes an error when it is opened.
+    let place = |path: &Path| path.canonicalize().ok();
+    // If `out` is a link, the backup is written to its target.
+    let into = place(out).or_else(|| place(directory_of(out)));
+    // Standard output is not in the current directory.
+    let into = into.filter(|_| out != Path::new("-"));
+    let mut seen = Vec::new();
+    for dir in dirs {
+        let Some(here) = place(dir) else { continue };
+        if seen.contains(&here) {
+            return Err(RecoverError::Twice(dir.clone()));
+        }
+        if into.as_ref().is_some_and(|into| into.starts_with(&here)) {
+            return Err(RecoverError::Within {
+                out: out.to_path_buf(),
+                dir: dir.clone(),
+            });
+        }
+        seen.push(here);
+    }
+    Ok(())
+}

@@ -1,0 +1,312 @@
+//! Chosen kinds of damage.
+
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use raft_core::{LogId, Payload};
+use raft_log_sim::{SimDisk, records};
+
+use super::super::{Obstacle, RecoverError, recover_with};
+use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, summary};
+use crate::api::{Compact, Condition, Delete, Grant, Operation, Put};
+use crate::node::data::DataConfig;
+use crate::node::{ApplyError, SessionSettings, Sessions, StateMachine, StateSnapshot};
+use crate::wire::Encoded;
+
+const KEYS: usize = 200;
+
+fn key(number: usize) -> String {
+    format!("key{number:03}")
+}
+
+fn put(number: usize, value: &str) -> Put {
+    Put::new(key(number), format!("<{number}>{}", value.repeat(200)))
+}
+
+fn delete(number: usize) -> Operation {
+    let delete = Delete {
+        keys: key(number).into(),
+        want_previous: false,
+    };
+    Operation::Delete(delete, vec![])
+}
+
+/// A cluster with a snapshot, and without the entries before it. Its history has a deleted and an
+/// overwritten value. Unless `names_keys` is set, the history has nothing else.
+fn with_snapshot(size: usize, data: DataConfig, names_keys: bool) -> Cluster {
+    let mut cluster = Cluster::new(size, data);
+    cluster.execute(Operation::Grant(Grant::new(10_000)));
+    for number in 0..KEYS {
+        let lease = if number == KEYS - 1 { 3 } else { 0 };
+        let put = Put {
+            lease,
+            ..put(number, "a")
+        };
+        cluster.execute(Operation::Put(put, vec![]));
+    }
+    if !names_keys {
+        let revision = cluster.states[&cluster.last()].revision();
+        cluster.execute(Operation::Compact(Compact { revision }));
+    }
+    cluster.execute(delete(7));
+    cluster.execute(Operation::Put(put(8, "b"), vec![]));
+
+    cluster.replicate(0..size, true);
+    (0..size).for_each(|node| cluster.snapshot(node, 0));
+    cluster
+}
+
+fn finish(mut cluster: Cluster, operations: impl IntoIterator<Item = Operation>) -> Cluster {
+    operations.into_iter().for_each(|it| cluster.execute(it));
+    cluster.replicate(0..cluster.nodes.len(), true);
+    cluster.stop_all();
+    cluster
+}
+
+fn files(disk: &SimDisk, kind: &str) -> Vec<PathBuf> {
+    let mut files = disk.files();
+    files.retain(|file| file.to_string_lossy().contains(kind));
+    files
+}
+
+/// A copy of the disk, with zeros in this part of all snapshots.
+fn with_zeros(cluster: &Cluster, parts: &[Range<usize>]) -> SimDisk {
+    let disk = cluster.disk.fork();
+    for file in files(&disk, ".snap") {
+        for part in parts {
+            let zero = |bytes: &mut Vec<u8>| {
+                let part = bytes.iter_mut().take(part.end).skip(part.start);
+                part.for_each(|byte| *byte = 0);
+            };
+            disk.rot(&file, zero);
+        }
+    }
+    disk
+}
+
+fn block(number: usize) -> Range<usize> {
+    512 + number * 4096..512 + number * 4096 + 100
+}
+
+/// Flips two bits of a value in all data files.
+fn destroy_value(disk: &SimDisk, number: usize) {
+    let marker = format!("<{number}>").into_bytes();
+    for file in files(disk, "data-") {
+        disk.rot(&file, |bytes| {
+            if let Some(at) = bytes.windows(marker.len()).position(|it| it == marker) {
+                bytes[at] ^= 3;
+            }
+        });
+    }
+}
+
+#[test]
+fn one_flipped_bit_in_any_file_of_the_only_node_costs_nothing() {
+    for data in [WHOLE, CHECKPOINTS] {
+        let is_absent = vec![Condition::absent(key(3))];
+        let later = [delete(1), Operation::Put(put(2, "c"), is_absent)];
+        let cluster = finish(with_snapshot(1, data, false), later);
+
+        for file in cluster.disk.files() {
+            let content = cluster.disk.content(&file).unwrap();
+            let end = content.iter().rposition(|&byte| byte != 0).unwrap_or(0);
+            for at in [20, 520, end / 2, end.saturating_sub(30), end] {
+                let disk = cluster.disk.fork();
+                disk.rot(&file, |bytes| bytes[at] ^= 1);
+                let (recovered, _) = cluster.recover(&disk).unwrap();
+                assert!(recovered.is_complete(), "{file:?} {at}: {recovered:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_same_page_of_a_snapshot_on_all_nodes_costs_nothing() {
+    for data in [WHOLE, CHECKPOINTS] {
+        let cluster = finish(with_snapshot(3, data, false), []);
+        for page in 0..3 {
+            let page = page * 4096..(page + 1) * 4096;
+            let (recovered, _) = cluster.recover(&with_zeros(&cluster, &[page])).unwrap();
+            assert!(recovered.is_complete(), "{recovered:?}");
+        }
+    }
+}
+
+#[test]
+fn holes_in_a_snapshot_cost_only_their_keys() {
+    for names_keys in [false, true] {
+        let cluster = finish(with_snapshot(1, WHOLE, names_keys), []);
+        let disk = with_zeros(&cluster, &[block(3), block(7)]);
+        let (recovered, saved) = cluster.recover(&disk).unwrap();
+
+        let count = KEYS - 1 - saved.key_count();
+        assert!((2 * 16..=2 * 18).contains(&count), "{recovered:?}");
+        let named = if names_keys { count } else { 0 };
+        assert_eq!(recovered.lost.named.len(), named);
+        assert_eq!(recovered.lost.unnamed as usize, count - named);
+    }
+}
+
+#[test]
+fn without_the_start_of_a_snapshot_access_is_closed_and_no_command_is_applied() {
+    let cluster = finish(with_snapshot(1, WHOLE, false), [delete(100)]);
+    let disk = with_zeros(&cluster, &[block(0), block(2)]);
+    let (recovered, saved) = cluster.recover(&disk).unwrap();
+
+    assert!(recovered.lost.lacks_users && saved.key_count() > KEYS - 36);
+    assert_eq!(saved.lease_key_count(3), 1);
+    assert_eq!(
+        recovered.unapplied.unwrap().obstacle,
+        Obstacle::NeedsLostData
+    );
+}
+
+#[test]
+fn data_files_without_their_checkpoint_are_no_state() {
+    let cluster = finish(with_snapshot(1, CHECKPOINTS, false), []);
+    let disk = with_zeros(&cluster, &[block(0), block(2)]);
+    // Spare segments still have the start of the log.
+    let (recovered, _) = cluster.recover(&disk).unwrap();
+    assert!(recovered.snapshot.is_none() && recovered.unapplied.is_some());
+    assert_eq!(recovered.unused[0].path, files(&disk, ".snap")[0]);
+
+    files(&disk, ".seg").iter().for_each(|file| disk.lose(file));
+    let result = cluster.recover(&disk);
+    assert!(matches!(result, Err(RecoverError::NothingLeft(_))));
+}
+
+#[test]
+fn the_log_is_applied_until_a_command_depends_on_a_lost_key() {
+    let has_value = |number| vec![Condition::value(key(number), put(number, "a").value)];
+    for (names_keys, unapplied) in [(true, 1), (false, 2)] {
+        let later = [
+            Operation::Put(put(50, "c"), vec![]),
+            Operation::Put(put(60, "c"), has_value(60)),
+            // Only a lost key with a name is known to exist.
+            delete(100),
+            Operation::Put(put(61, "c"), has_value(150)),
+        ];
+        let cluster = finish(with_snapshot(1, CHECKPOINTS, names_keys), later);
+        for number in [50, 100, 150] {
+            destroy_value(&cluster.disk, number);
+        }
+
+        let (recovered, saved) = cluster.recover(&cluster.disk).unwrap();
+        let entries = recovered.unapplied.unwrap();
+        assert_eq!(entries.obstacle, Obstacle::NeedsLostData);
+        assert_eq!(entries.readable, unapplied);
+        assert_eq!(recovered.lost.renumbered, [key(50)]);
+        assert_eq!(recovered.lost.named.contains(&key(150).into()), names_keys);
+        assert!(saved.key_count() >= KEYS - 7);
+    }
+}
+
+#[test]
+fn a_history_file_in_a_directory_without_a_log_supplies_lost_keys() {
+    let mut cluster = with_snapshot(3, CHECKPOINTS, true);
+    cluster.save_history(0);
+    let cluster = finish(cluster, []);
+    destroy_value(&cluster.disk, 50);
+    for file in files(&cluster.disk, "/0/") {
+        if !file.to_string_lossy().contains("history") {
+            cluster.disk.lose(&file);
+        }
+    }
+
+    let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
+    assert!(recovered.is_complete(), "{recovered:?}");
+    assert_eq!(recovered.unused[0].path, dir(0));
+}
+
+/// Takes the snapshot of a store for its own, and reads whatever it gets.
+struct OtherMachine(Vec<u8>);
+
+impl StateMachine for OtherMachine {
+    type Output = Encoded;
+
+    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Encoded, ApplyError> {
+        Ok(Bytes::new().into())
+    }
+
+    fn snapshot(&self) -> StateSnapshot {
+        let bytes = self.0.clone();
+        StateSnapshot::new(move |out| out.write_all(&bytes))
+    }
+
+    fn empty(&self) -> Self {
+        Self(Vec::new())
+    }
+
+    fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
+        from.read_to_end(&mut self.0).map(drop)
+    }
+
+    fn snapshot_tag(&self) -> u8 {
+        1
+    }
+}
+
+#[test]
+fn another_state_machine_gets_all_blocks_of_a_snapshot_or_none() {
+    let cluster = finish(with_snapshot(3, WHOLE, false), []);
+    let state_on = |disk: &SimDisk| {
+        let machine = Sessions::of_any(OtherMachine(Vec::new()), SessionSettings::default());
+        let mut bytes = Vec::new();
+        let recovered = recover_with(disk, &machine, &[0, 1, 2].map(dir), |head, state| {
+            state.write_to(&mut bytes).unwrap();
+            Ok(summary(head))
+        });
+        (recovered.unwrap().snapshot, bytes)
+    };
+    let intact = state_on(&cluster.disk);
+    assert_eq!(intact.0, Some(cluster.last()));
+
+    let disk = cluster.disk.fork();
+    for (node, file) in files(&disk, ".snap").iter().enumerate() {
+        disk.rot(file, |bytes| {
+            bytes[block(node).start..block(node + 2).start].fill(0);
+        });
+    }
+    assert!(state_on(&disk) == intact);
+
+    // What is left looks like a shorter snapshot with a damaged footer.
+    for file in files(&disk, ".snap") {
+        disk.rot(&file, |bytes| bytes.truncate(block(6).start + 20));
+    }
+    assert_eq!(state_on(&disk).0, None);
+}
+
+#[test]
+fn replaced_entries_are_not_taken_for_those_that_are_lost() {
+    let mut cluster = Cluster::new(3, WHOLE);
+    let fork = cluster.last();
+    let command = cluster.command(Operation::Put(put(1, "dead"), vec![]));
+    let dead = cluster.entry_after(fork, command);
+    cluster.write(0, &[dead], fork.index);
+    cluster.stop(0);
+
+    cluster.term += 1;
+    cluster.append(Payload::Noop);
+    let cluster = finish(
+        cluster,
+        [2, 3].map(|it| Operation::Put(put(it, "a"), vec![])),
+    );
+    for file in files(&cluster.disk, ".seg") {
+        cluster.disk.rot(&file, |bytes| {
+            let mut records = records(bytes).into_iter();
+            if let Some(first) = records.find(|it| it.entry.is_some_and(|id| id.term == 2)) {
+                bytes[first.bytes].fill(0xff);
+            }
+        });
+    }
+
+    let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
+    assert_eq!(recovered.backup.last, fork);
+    let entries = recovered.unapplied.unwrap();
+    assert_eq!(
+        (entries.obstacle, entries.readable),
+        (Obstacle::Unreadable, 2)
+    );
+}

@@ -1,0 +1,5 @@
+//! Recovers damaged directories on a simulated disk, and compares the results with a model.
+
+mod cases;
+mod cluster;
+mod random;

@@ -1,0 +1,283 @@
+//! The output of `raft-kv recover`: what was used, what is lost, and what to do next.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use raft_core::MemberId;
+use raft_kv::api::{KeyRange, counted};
+use raft_kv::backup::{Candidate, Obstacle, Recovered, Unapplied};
+use raft_kv::client::backup_file::Summary;
+use raft_kv::store::LostKeys;
+use serde_json::{Value, json};
+
+use crate::flags::RecoverFlags;
+
+pub(crate) fn text(
+    out: &mut dyn Write,
+    flags: &RecoverFlags,
+    recovered: &Recovered,
+) -> io::Result<()> {
+    sources(out, recovered)?;
+
+    let last = recovered.backup.last;
+    write!(
+        out,
+        "the backup is the state after entry {last}, built from "
+    )?;
+    match recovered.snapshot {
+        Some(snapshot) => writeln!(out, "the snapshot at {snapshot} and the log")?,
+        None => writeln!(out, "the whole log")?,
+    }
+    if recovered.uncertain > 0 {
+        writeln!(
+            out,
+            "entries up to {} were committed; no file shows that for {}, so writes with an unknown outcome may appear",
+            recovered.commit.0,
+            counted(recovered.uncertain, "later entry")
+        )?;
+    }
+
+    lost_keys(out, &recovered.lost)?;
+    if let Some(entries) = recovered.unapplied {
+        unapplied(out, entries)?;
+    }
+    verdict(out, recovered)?;
+
+    summary(out, &recovered.backup)?;
+    let file = flags.out.display();
+    writeln!(
+        out,
+        "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster"
+    )
+}
+
+/// Prints a line for each directory, for each file that was not used, and for each correction.
+fn sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
+    for Candidate { dir, member, last } in &recovered.candidates {
+        write!(out, "{}: used; ", dir.display())?;
+        if let Some(member) = member {
+            let MemberId { node, incarnation } = member;
+            write!(out, "node {node} in incarnation {:016x}", incarnation.0)?;
+            if !recovered.membership.contains(*member) {
+                write!(out, ", which is no member in the backup")?;
+            }
+            write!(out, "; ")?;
+        }
+        match last {
+            Some(last) => writeln!(out, "its log reached entry {last}")?,
+            None => writeln!(out, "damage hides how far its log reached")?,
+        }
+    }
+
+    for unused in &recovered.unused {
+        writeln!(out, "{}: NOT USED: {}", unused.path.display(), unused.why)?;
+    }
+    for bit in &recovered.corrected {
+        writeln!(
+            out,
+            "{}, byte {}: a checksum points to one flipped bit, which is corrected in the backup",
+            bit.file.display(),
+            bit.offset
+        )?;
+    }
+    Ok(())
+}
+
+fn lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
+    for key in &lost.named {
+        let key = key.escape_ascii();
+        writeln!(
+            out,
+            "LOST: the key \"{key}\", whose value could not be read"
+        )?;
+    }
+
+    if lost.lacks_users {
+        writeln!(
+            out,
+            "LOST: users, rights, leases and the number of keys. Only `admin` has access, unless you restore with --open-access. Keys with a lease are deleted a minute after the start"
+        )?;
+    } else if lost.unnamed > 0 {
+        let keys = counted(lost.unnamed, "key");
+        writeln!(out, "LOST: up to {keys} whose names could not be read")?;
+    }
+    for (from, to) in lost.ranges.iter().filter_map(KeyRange::bounds) {
+        // The range begins directly after a key that was saved.
+        let after = from.strip_suffix(&[0]).map(<[u8]>::escape_ascii);
+        let after = after.map(|key| format!(" after \"{key}\""));
+        let before = to.map(|key| format!(" before \"{}\"", key.escape_ascii()));
+        let bounds: Vec<String> = after.into_iter().chain(before).collect();
+        if !bounds.is_empty() {
+            writeln!(out, "  keys may be missing{}", bounds.join(" and"))?;
+        }
+    }
+
+    if !lost.is_empty() {
+        writeln!(
+            out,
+            "the log may still have commands that wrote these keys, but nothing proves which value was the last"
+        )?;
+    }
+    if !lost.renumbered.is_empty() {
+        writeln!(
+            out,
+            "the version and the create revision of {} may be wrong, because a put may have overwritten a lost key; `-o json` lists them",
+            counted(lost.renumbered.len() as u64, "key")
+        )?;
+    }
+    Ok(())
+}
+
+fn unapplied(out: &mut dyn Write, entries: Unapplied) -> io::Result<()> {
+    let Unapplied {
+        first,
+        obstacle,
+        newest,
+        readable,
+    } = entries;
+    let why = match obstacle {
+        Obstacle::Unreadable => "these directories have no readable copy of it",
+        Obstacle::Unproven => "damage hides whether a later leader has replaced it",
+        Obstacle::NeedsLostData => "its effect depends on data that could not be read",
+    };
+
+    writeln!(
+        out,
+        "LOST: entry {first} and all later ones, up to at least {newest}, because {why}. They may be acknowledged writes"
+    )?;
+    if readable > 0 {
+        writeln!(
+            out,
+            "readable among them: {}; applying later entries without entry {first} could bring back old values",
+            counted(readable, "entry")
+        )?;
+    }
+    Ok(())
+}
+
+/// The voters whose logs have an unknown end, and those whose directories were not used.
+fn damaged_and_absent(recovered: &Recovered) -> (Vec<u64>, Vec<u64>) {
+    let is_given = |member: &_| (recovered.candidates.iter()).any(|it| it.member == Some(*member));
+    let (damaged, absent): (Vec<_>, Vec<_>) = recovered.missing().partition(is_given);
+    let nodes = |members: Vec<MemberId>| members.iter().map(|member| member.node.0).collect();
+    (nodes(damaged), nodes(absent))
+}
+
+fn voters(recovered: &Recovered) -> Vec<u64> {
+    let voters = recovered.membership.voters();
+    voters.iter().map(|node| node.0).collect()
+}
+
+/// Prints which voters are missing, and whether acknowledged writes may be lost.
+fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
+    let names = |nodes: &[u64]| Vec::from_iter(nodes.iter().map(u64::to_string)).join(", ");
+    let (_, absent) = damaged_and_absent(recovered);
+
+    write!(out, "voters: {}; ", names(&voters(recovered)))?;
+    if absent.is_empty() {
+        writeln!(out, "all of their directories were given")?;
+    } else {
+        writeln!(out, "not given: {}", names(&absent))?;
+    }
+
+    // Each acknowledged write is on a majority, and any two majorities have a node in common.
+    if recovered.is_complete() {
+        return writeln!(
+            out,
+            "a majority is included, so no acknowledged write is lost; if the files of these nodes are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"
+        );
+    }
+    if recovered.lost.is_empty() && recovered.unapplied.is_none() {
+        writeln!(
+            out,
+            "acknowledged writes after entry {} may be lost: only the undamaged logs of a majority could rule that out",
+            recovered.backup.last
+        )?;
+    }
+    writeln!(
+        out,
+        "keep these directories; if you find another one, or an older copy, run this command again with all of them"
+    )
+}
+
+pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
+    let candidates = recovered.candidates.iter().map(|candidate| {
+        let Candidate { dir, member, last } = candidate;
+        json!({
+            "data_dir": dir.display().to_string(),
+            "id": member.map(|it| it.node.0),
+            // As text, because many programs read numbers of this size inexactly.
+            "incarnation": member.map(|it| format!("{:016x}", it.incarnation.0)),
+            "last_index": last.map(|it| it.index.0),
+            "last_term": last.map(|it| it.term.0),
+            "member": member.is_some_and(|it| recovered.membership.contains(it)),
+        })
+    });
+    let unused = (recovered.unused.iter())
+        .map(|it| json!({ "path": it.path.display().to_string(), "reason": it.why }));
+    let corrected = (recovered.corrected.iter())
+        .map(|it| json!({ "file": it.file.display().to_string(), "offset": it.offset }));
+
+    let lost = &recovered.lost;
+    let keys = |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|it| it.escape_ascii().to_string()));
+    let (damaged, absent) = damaged_and_absent(recovered);
+    json!({
+        "file": flags.out.display().to_string(),
+        "candidates": candidates.collect::<Vec<_>>(),
+        "unused": unused.collect::<Vec<_>>(),
+        "corrected": corrected.collect::<Vec<_>>(),
+        "snapshot": recovered.snapshot.map(|last| json!({ "index": last.index.0, "term": last.term.0 })),
+        "committed": recovered.commit.0,
+        "uncertain": recovered.uncertain,
+        "voters": voters(recovered),
+        "missing": absent,
+        "damaged": damaged,
+        "unapplied": recovered.unapplied.map(unapplied_json),
+        "lost_keys": keys(&lost.named),
+        "unnamed_lost_keys": (!lost.lacks_users).then_some(lost.unnamed),
+        "renumbered_keys": keys(&lost.renumbered),
+        "lost_users": lost.lacks_users,
+        "complete": recovered.is_complete(),
+        "backup": summary_json(&recovered.backup),
+    })
+}
+
+fn unapplied_json(entries: Unapplied) -> Value {
+    json!({
+        "first_index": entries.first.0,
+        "last_index": entries.newest.index.0,
+        "readable": entries.readable,
+        "reason": match entries.obstacle {
+            Obstacle::Unreadable => "unreadable",
+            Obstacle::Unproven => "unproven",
+            Obstacle::NeedsLostData => "needs_lost_data",
+        },
+    })
+}
+
+pub(crate) fn summary(out: &mut dyn Write, summary: &Summary) -> io::Result<()> {
+    write!(out, "cluster {}, up to {}, ", summary.cluster, summary.last)?;
+    if let (Some(revision), Some(keys)) = (summary.revision, summary.keys) {
+        write!(out, "revision {revision}, {}, ", counted(keys, "key"))?;
+    }
+    let Summary {
+        bytes, state_hash, ..
+    } = summary;
+    writeln!(out, "{bytes} bytes, state hash {state_hash:016x}")
+}
+
+/// The fields of `raft-cli -o json snapshot verify`.
+pub(crate) fn summary_json(summary: &Summary) -> Value {
+    json!({
+        "cluster": summary.cluster.to_string(),
+        "index": summary.last.index.0,
+        "term": summary.last.term.0,
+        "revision": summary.revision,
+        "incremental": summary.base_revision.is_some(),
+        "base_revision": summary.base_revision,
+        "keys": summary.keys,
+        "bytes": summary.bytes,
+        "checksum": format!("{:08x}", summary.checksum),
+        "state_hash": format!("{:016x}", summary.state_hash),
+    })
+}

@@ -1,0 +1,83 @@
+//! Reads the items in the data files of a directory, however damaged it is.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::Incarnation;
+use raft_log::{FileHandle, Files, FlippedBit};
+
+use super::STAGED;
+use super::file::{DataFile, Record};
+use crate::node::blocks::BlockFile;
+use crate::store::{Item, ItemId};
+
+/// An open data file, which is never changed.
+pub(crate) struct SalvagedFile(Arc<DataFile>);
+
+impl SalvagedFile {
+    /// The incarnation in the name of a complete data file. None for other names.
+    pub(crate) fn incarnation_in(name: &str) -> Option<Incarnation> {
+        let (incarnation, number) = final_name(name).strip_prefix("data-")?.split_once('-')?;
+        number.parse::<u64>().ok()?;
+        u64::from_str_radix(incarnation, 16).ok().map(Incarnation)
+    }
+
+    pub(crate) fn open(files: &impl Files, dir: &Path, name: &str) -> io::Result<Self> {
+        let path = dir.join(name);
+        let handle: Arc<dyn FileHandle> = Arc::new(files.open_read(&path)?);
+        let bytes = handle.len()?;
+
+        let open = Arc::new(move |_: &Path| Ok(handle.clone()));
+        let blocks = BlockFile::new(path, final_name(name), bytes, open);
+        Ok(Self(Arc::new(DataFile::open(blocks))))
+    }
+
+    /// Reads the wanted items from the intact blocks of records. Their large values are evicted,
+    /// and may be damaged.
+    pub(crate) fn items(&self, is_wanted: &dyn Fn(ItemId) -> bool) -> Vec<Item> {
+        let mut items = Vec::new();
+        if self.0.ids.iter().any(|&id| is_wanted(id)) {
+            for &(block, _) in &self.0.record_blocks {
+                // Other blocks may be intact.
+                let _ = self
+                    .0
+                    .read_records(block, self.collect(is_wanted, &mut items));
+            }
+        }
+        items
+    }
+
+    /// Like [`items`](Self::items), for each block of records in which one bit is flipped.
+    pub(crate) fn corrected_items(
+        &self,
+        is_wanted: &dyn Fn(ItemId) -> bool,
+    ) -> Vec<(FlippedBit, Vec<Item>)> {
+        let blocks = self.0.record_blocks.iter().filter(|_| self.0.is_damaged());
+        let corrected = blocks.filter_map(|&(block, _)| {
+            let (content, flipped) = self.0.blocks.read_corrected(block)?;
+            let mut items = Vec::new();
+            let each = self.collect(is_wanted, &mut items);
+            self.0.decode_records(block, &content, each).ok()?;
+            Some((flipped, items))
+        });
+        corrected.collect()
+    }
+
+    fn collect(
+        &self,
+        is_wanted: &dyn Fn(ItemId) -> bool,
+        items: &mut Vec<Item>,
+    ) -> impl FnMut(Record<'_>) {
+        move |record| {
+            if is_wanted(record.id()) {
+                items.push(record.item(&self.0));
+            }
+        }
+    }
+}
+
+/// The name with which the checksums of a file are computed.
+fn final_name(name: &str) -> &str {
+    name.strip_suffix(STAGED).unwrap_or(name)
+}

@@ -1,0 +1,312 @@
+//! What a store lacks that was read from a damaged snapshot, and which commands it can still apply.
+//!
+//! A lost key is *named* if the history in the snapshot has its name and its revision. The store
+//! then has a placeholder for it, so that a put or a deletion has its true effect. Of the other
+//! lost keys, only their number is known, and the ranges in which they are. So an absent key in
+//! these ranges may really exist.
+//!
+//! A command is applied only if it changes the same keys at the same revision, whatever is lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft_core::Index;
+
+use crate::access::need::{self, Need};
+use crate::api::{
+    Condition, Delete, Field, KeyRange, LeaseId, Operation, Put, Revision, Step, Transaction,
+};
+use crate::item::{Item, Metadata};
+use crate::range_set::RangeSet;
+use crate::{DELETED_MAX, Store, operation_of};
+
+/// What a store lacks. The default lacks nothing.
+#[derive(Clone, Debug)]
+pub struct Losses {
+    /// The last entry of the damaged snapshot. 0 if there is none.
+    at: Index,
+    /// The named keys, with the revisions of their placeholders.
+    named: BTreeMap<Bytes, Revision>,
+    /// The number of the other lost keys. None if the part before the keys is lost.
+    unnamed: Option<u64>,
+    /// Where the unnamed keys are.
+    ranges: RangeSet,
+    /// Keys in these ranges that the store has had, so that their absence is real.
+    seen: BTreeSet<Bytes>,
+    /// Keys that were lost, or may have been. Their versions and create revisions may be wrong.
+    doubtful: BTreeSet<Bytes>,
+}
+
+/// The keys that a recovered store lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LostKeys {
+    /// Those whose names are known, in ascending order.
+    pub named: Vec<Bytes>,
+    /// The most others. Later commands may have overwritten or deleted some of them.
+    pub unnamed: u64,
+    /// The ranges in which the others are.
+    pub ranges: Vec<KeyRange>,
+    /// The keys that were put again after they may have been lost. They have the right values, but
+    /// their versions and create revisions may be wrong.
+    pub renumbered: Vec<Bytes>,
+    /// Whether users, leases and the number of keys are lost. Access is then closed, and `unnamed`
+    /// says nothing.
+    pub lacks_users: bool,
+}
+
+impl LostKeys {
+    /// Whether nothing is lost.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.named.is_empty() && self.unnamed == 0 && !self.lacks_users
+    }
+}
+
+/// All puts that the command in a log entry may execute.
+#[must_use]
+pub fn puts_in(command: &Bytes) -> Vec<Put> {
+    let puts = |operation: Operation| operation.puts().into_iter().cloned().collect();
+    operation_of(command).map(puts).unwrap_or_default()
+}
+
+impl Default for Losses {
+    fn default() -> Self {
+        Self::new(Index::ZERO, Some(0))
+    }
+}
+
+impl Losses {
+    pub(crate) fn new(at: Index, unnamed: Option<u64>) -> Self {
+        Self {
+            at,
+            named: BTreeMap::new(),
+            unnamed,
+            ranges: RangeSet::default(),
+            seen: BTreeSet::new(),
+            doubtful: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn add_range(&mut self, keys: &KeyRange) {
+        self.ranges.add(keys);
+    }
+
+    /// Counts one unnamed key less.
+    pub(crate) fn count_found(&mut self) {
+        self.unnamed = self.unnamed.map(|count| count.saturating_sub(1));
+    }
+
+    /// Adds a placeholder for a key of the snapshot, unless the store has the key.
+    pub(crate) fn name(&mut self, store: &mut Store, key: Bytes, revision: Revision) {
+        if store.keys.item(&key).is_some() {
+            return;
+        }
+
+        let numbers = Metadata::from_all([revision, revision, 1, 0], 0);
+        store.insert(Item::new(&key, &[], &[], numbers));
+        self.count_found();
+        self.doubtful.insert(key.clone());
+        self.named.insert(key, revision);
+    }
+
+    /// The revisions of the named keys.
+    #[must_use]
+    pub fn named_revisions(&self) -> BTreeSet<Revision> {
+        self.named.values().copied().collect()
+    }
+
+    /// Takes an item of the same cluster if it is that of a named key. Call it before any command.
+    pub fn offer(&mut self, store: &mut Store, item: Item) {
+        if self.named.get(item.key()) == Some(&item.id().revision) {
+            self.named.remove(item.key());
+            self.doubtful.remove(item.key());
+            store.insert(item);
+        }
+    }
+
+    /// Like [`offer`](Self::offer), for an item that was current when the snapshot was taken.
+    pub fn offer_current(&mut self, store: &mut Store, item: Item) {
+        if store.keys.item(item.key()).is_some() {
+            return self.offer(store, item);
+        }
+
+        store.revision = store.revision.max(item.id().revision);
+        store.insert(item);
+        self.count_found();
+    }
+
+    /// Whether the store's items of a key are certainly those of the cluster.
+    #[must_use]
+    pub fn is_exact(&self, key: &[u8]) -> bool {
+        !self.doubtful.contains(key)
+    }
+
+    /// Whether the store has all keys, with all their numbers.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.unnamed == Some(0) && self.doubtful.is_empty()
+    }
+
+    /// The most keys that the store lacks. None if that is unknown.
+    #[must_use]
+    pub fn count(&self, store: &Store) -> Option<u64> {
+        Some(self.unnamed? + self.placeholders(store).count() as u64)
+    }
+
+    /// The named keys that no command has overwritten or deleted.
+    fn placeholders<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = &'a Bytes> {
+        self.named.iter().filter_map(|(key, revision)| {
+            let item = store.keys.item(key)?;
+            (item.id().revision == *revision).then_some(key)
+        })
+    }
+
+    /// Whether the command in a log entry has its true effect on the store. If so, the caller must
+    /// apply it.
+    pub fn admit(&mut self, store: &Store, command: &Bytes) -> bool {
+        if self.is_empty() {
+            return true;
+        }
+        // Rights and leases decide about every command.
+        if self.unnamed.is_none() {
+            return false;
+        }
+        let Some(operation) = operation_of(command) else {
+            return true;
+        };
+        if !self.is_independent(store, &operation) {
+            return false;
+        }
+
+        for put in operation.puts() {
+            if self.may_hide(store, &KeyRange::Key(put.key.clone())) {
+                self.doubtful.insert(Bytes::copy_from_slice(&put.key));
+            }
+        }
+        // The check never fails.
+        let _ = need::of_operation(&operation, &mut |need| {
+            if let Need::Write(keys) = need {
+                let present = store.keys.range(&keys.to_range());
+                (self.seen).extend(present.map(|item| Bytes::copy_from_slice(item.key())));
+            }
+            Ok(())
+        });
+        true
+    }
+
+    fn is_independent(&self, store: &Store, operation: &Operation) -> bool {
+        let can_decide = |conditions: &[Condition]| self.can_decide(store, conditions);
+        match operation {
+            Operation::Put(put, conditions) => can_decide(conditions) && self.can_put(store, put),
+            Operation::Delete(delete, conditions) => {
+                can_decide(conditions) && self.can_delete(store, delete)
+            }
+            Operation::Transaction(transaction) => {
+                transaction.is_read_only() || self.can_run(store, transaction)
+            }
+            Operation::Revoke(revoke) => self.can_end(store, revoke.lease),
+            Operation::Expire(expire) => expire.leases.iter().all(|&it| self.can_end(store, it)),
+            Operation::Grant(_)
+            | Operation::Compact(_)
+            | Operation::SetClusterVersion(_)
+            | Operation::SetAccess(_)
+            | Operation::LeaseCheckpoint(_)
+            | Operation::SetAlarm(_)
+            | Operation::SetFull(_)
+            | Operation::Custom(_) => true,
+        }
+    }
+
+    /// Whether a range may contain an unnamed key.
+    fn may_hide(&self, store: &Store, keys: &KeyRange) -> bool {
+        let is_known = |key: &Bytes| store.keys.item(key).is_some() || self.seen.contains(key);
+        self.unnamed != Some(0)
+            && self.ranges.overlaps(keys)
+            && !matches!(keys, KeyRange::Key(key) if is_known(key))
+    }
+
+    /// Whether the store has all keys of a range, with their true values and numbers.
+    fn can_read(&self, store: &Store, keys: &KeyRange) -> bool {
+        let next = self.doubtful.range::<Bytes, _>(keys.start()..).next();
+        !self.may_hide(store, keys) && next.is_none_or(|key| !keys.contains(key))
+    }
+
+    fn can_decide(&self, store: &Store, conditions: &[Condition]) -> bool {
+        conditions.iter().all(|condition| match condition.field {
+            // Doubtful keys have the right one.
+            Field::ModRevision(_) => !self.may_hide(store, &condition.keys),
+            _ => self.can_read(store, &condition.keys),
+        })
+    }
+
+    fn can_put(&self, store: &Store, put: &Put) -> bool {
+        let keeps = put.keep_value || put.keep_lease;
+        !keeps || self.can_read(store, &KeyRange::Key(put.key.clone()))
+    }
+
+    fn can_delete(&self, store: &Store, delete: &Delete) -> bool {
+        // The previous values may be too large for a reply, unless there is only one.
+        if delete.want_previous && !matches!(delete.keys, KeyRange::Key(_)) {
+            return self.can_read(store, &delete.keys);
+        }
+
+        // A deletion has a revision only if it finds a key, and is refused if it finds too many.
+        let count = store.keys.count(&delete.keys) as u64;
+        let most = count + self.unnamed.unwrap_or(0);
+        !self.may_hide(store, &delete.keys) || count > 0 && most <= DELETED_MAX as u64
+    }
+
+    /// Examines both branches. What the steps read decides whether the reply is too large.
+    fn can_run(&self, store: &Store, transaction: &Transaction) -> bool {
+        let can_read = |keys: &KeyRange| self.can_read(store, keys);
+        let mut steps = transaction.then.iter().chain(&transaction.otherwise);
+
+        self.can_decide(store, &transaction.conditions)
+            && steps.all(|step| match step {
+                Step::Put(put) if put.want_previous => can_read(&KeyRange::Key(put.key.clone())),
+                Step::Put(put) => self.can_put(store, put),
+                Step::Delete(delete) if delete.want_previous => can_read(&delete.keys),
+                Step::Delete(delete) => self.can_delete(store, delete),
+                Step::Get(query) => can_read(&query.keys),
+                Step::Transaction(nested) => self.can_run(store, nested),
+            })
+    }
+
+    /// A lost key may be bound to any lease of the snapshot.
+    fn can_end(&self, store: &Store, lease: LeaseId) -> bool {
+        !store.leases.was_granted_by(lease, self.at.0) || self.count(store) == Some(0)
+    }
+
+    /// Removes the placeholders and the keys with unreadable values from the store. If anything was
+    /// damaged, the history is discarded too.
+    #[must_use]
+    pub fn finish(self, store: &mut Store) -> LostKeys {
+        let unreadable = store.items().filter(|item| item.read_value().is_err());
+        let unreadable = unreadable.map(|item| Bytes::copy_from_slice(item.key()));
+        let named: BTreeSet<Bytes> = self
+            .placeholders(store)
+            .cloned()
+            .chain(unreadable)
+            .collect();
+
+        // A store from a damaged snapshot lacks the changes of its revision, whatever was found later.
+        let is_whole = self.at == Index::ZERO && named.is_empty();
+        if !is_whole || store.past_items().any(|item| item.read_value().is_err()) {
+            for key in &named {
+                store.delete(&KeyRange::Key(key.clone()), &mut Vec::new());
+            }
+            store.discard_history();
+        }
+
+        let renumbered = self.doubtful.into_iter();
+        let renumbered = renumbered.filter(|key| store.keys.item(key).is_some());
+        let has_unnamed = self.unnamed != Some(0);
+        LostKeys {
+            named: named.into_iter().collect(),
+            unnamed: self.unnamed.unwrap_or(0),
+            ranges: self.ranges.iter().filter(|_| has_unnamed).collect(),
+            renumbered: renumbered.collect(),
+            lacks_users: self.unnamed.is_none(),
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Reads the intact parts of a damaged snapshot. The caller vouches for all bytes that it passes.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raft_core::Index;
+
+use super::fields::FieldReader;
+use super::{StoreSnapshotError, history, read_before_keys};
+use crate::access::Rules;
+use crate::api::KeyRange;
+use crate::history::History;
+use crate::item::{Item, ItemId};
+use crate::leases::Lease;
+use crate::losses::Losses;
+use crate::wire::ItemIds;
+use crate::{Settings, Store};
+
+/// The time to live of a lease that replaces a lost one, in milliseconds. Without a lease, the key
+/// of a lock would stay forever.
+const SUBSTITUTE_TTL_MS: u64 = 60_000;
+
+/// Intact bytes of a snapshot that begin with a key.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyRun<'a> {
+    /// The number of keys from this one to the last one of the snapshot.
+    pub keys_left: u64,
+    /// They may end anywhere.
+    pub bytes: &'a [u8],
+}
+
+impl Store {
+    /// Reads what is left of a snapshot after entry `at` that contains its keys. `start` are the
+    /// intact bytes from the start of the store on, and `runs` those after each hole.
+    ///
+    /// # Errors
+    /// A newer release has written the snapshot.
+    pub fn salvage(
+        at: Index,
+        mut start: &[u8],
+        runs: &[KeyRun<'_>],
+    ) -> Result<(Self, Losses), StoreSnapshotError> {
+        let mut from = FieldReader::new(&mut start);
+        let mut keys = KeySalvage::new(at, &mut from)?;
+
+        if let Some(count) = keys.count {
+            keys.read(&mut from, count);
+        }
+        for &KeyRun {
+            keys_left,
+            mut bytes,
+        } in runs
+        {
+            keys.read(&mut FieldReader::new(&mut bytes), keys_left);
+        }
+        Ok(keys.finish())
+    }
+
+    /// Like [`salvage`](Self::salvage), for a checkpoint. `items` are those of its list that were
+    /// found.
+    ///
+    /// # Errors
+    /// The part before its history is not intact. Only that tells current items from old ones.
+    pub fn salvage_checkpoint(
+        at: Index,
+        mut start: &[u8],
+        mut items: Vec<Item>,
+    ) -> Result<(Self, Losses), StoreSnapshotError> {
+        let mut from = FieldReader::new(&mut start);
+        let (mut store, count) = read_before_keys(&mut from)?;
+
+        let past = ItemIds::decode(from.counted()?);
+        let past = past.map_err(|_| from.malformed("the ids do not ascend"))?;
+        let past: BTreeSet<ItemId> = past.iter().collect();
+        items.retain(|item| !past.contains(&item.id()));
+        for item in items {
+            store.insert(item);
+        }
+
+        let unnamed = count.saturating_sub(store.key_count() as u64);
+        let mut losses = Losses::new(at, Some(unnamed));
+        losses.add_range(&KeyRange::Prefix(Bytes::new()));
+        for (key, revision) in history::current_keys(&mut from, &store, true) {
+            losses.name(&mut store, key, revision);
+        }
+
+        store.discard_history();
+        Ok((store, losses))
+    }
+
+    /// Sets a key to an item, without a new revision.
+    pub(crate) fn insert(&mut self, item: Item) {
+        let lease = item.metadata().lease;
+        if lease != 0 && self.leases.get(lease).is_none() {
+            let substitute = Lease::new(lease, Index(1), SUBSTITUTE_TTL_MS, Bytes::new());
+            self.leases.add(substitute);
+        }
+        self.put(item.key(), |_| item.clone());
+    }
+
+    pub(crate) fn discard_history(&mut self) {
+        self.history = History::beginning_at(self.revision);
+    }
+}
+
+/// Collects the keys of a snapshot in their order, and notes the ranges between the runs.
+struct KeySalvage {
+    store: Store,
+    losses: Losses,
+    /// The number of all keys. None if the part before the keys is lost.
+    count: Option<u64>,
+    /// The number of keys after the last one that was read.
+    keys_left: Option<u64>,
+    /// The lowest key that can follow it.
+    next_key: Bytes,
+}
+
+impl KeySalvage {
+    fn new(at: Index, from: &mut FieldReader<'_>) -> Result<Self, StoreSnapshotError> {
+        let (store, count) = match read_before_keys(from) {
+            Ok((store, count)) => (store, Some(count)),
+            Err(StoreSnapshotError::Truncated { .. }) => {
+                let mut store = Store::new(Settings::default());
+                // The data may have been protected.
+                store.rules = Rules::only_admin().into();
+                (store, None)
+            }
+            Err(error) => return Err(error),
+        };
+
+        Ok(Self {
+            store,
+            losses: Losses::new(at, count),
+            count,
+            keys_left: count,
+            next_key: Bytes::new(),
+        })
+    }
+
+    /// Reads a run, and the history if it follows.
+    fn read(&mut self, from: &mut FieldReader<'_>, keys_left: u64) {
+        for left in (1..=keys_left).rev() {
+            let Ok(item) = from.item() else { return };
+
+            let next_key = [item.key(), &[0]].concat().into();
+            let first = std::mem::replace(&mut self.next_key, next_key);
+            if self.keys_left != Some(left) {
+                let end = Bytes::copy_from_slice(item.key());
+                self.losses.add_range(&KeyRange::Range(first, Some(end)));
+            }
+            self.keys_left = Some(left - 1);
+
+            self.store.revision = self.store.revision.max(item.id().revision);
+            self.store.insert(item);
+            self.losses.count_found();
+        }
+
+        if self.count.is_some() {
+            for (key, revision) in history::current_keys(from, &self.store, false) {
+                self.losses.name(&mut self.store, key, revision);
+            }
+        }
+    }
+
+    fn finish(mut self) -> (Store, Losses) {
+        if self.keys_left != Some(0) {
+            self.losses.add_range(&KeyRange::Range(self.next_key, None));
+        }
+
+        self.store.discard_history();
+        (self.store, self.losses)
+    }
+}

@@ -1,0 +1,162 @@
+//! Combines damaged copies of a snapshot, block by block.
+
+use std::path::PathBuf;
+
+use crate::files::{FileHandle, Files};
+use crate::inspect::ReadOnlyFile;
+use crate::position::RecordId;
+use crate::snapshot::SnapshotId;
+use crate::snapshot::format::{
+    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, FOOTER_BYTES, Footer, HEADER_BYTES, Header, Layout,
+    split_block,
+};
+use crate::superblock::read_full;
+
+/// The payload of each block of a snapshot file except the last, in bytes.
+pub const SNAPSHOT_BLOCK_BYTES: usize = BLOCK_PAYLOAD_BYTES;
+
+/// A file of a snapshot, which may be damaged. See
+/// [`Remains::snapshot_copies`](crate::Remains::snapshot_copies).
+pub struct SnapshotCopy<F: Files> {
+    /// The last record that it covers, according to its name.
+    pub last: RecordId,
+    /// The file.
+    pub path: PathBuf,
+    /// What the log has recorded about this snapshot.
+    pub(super) marks: Vec<SnapshotId>,
+    pub(super) file: ReadOnlyFile<F::Handle>,
+}
+
+impl<F: Files> std::fmt::Debug for SnapshotCopy<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("SnapshotCopy").field(&self.path).finish()
+    }
+}
+
+/// The best bytes that some copies of a snapshot have.
+#[derive(Debug, Default)]
+pub struct CombinedSnapshot {
+    /// The payload. Only its first `verified` bytes are certain.
+    pub payload: Vec<u8>,
+    /// The number of bytes before the first block that no copy has intact.
+    pub verified: usize,
+    /// The numbers of the blocks that do not verify. The others after the first of them only fit
+    /// the checksum that is stored before them.
+    pub doubtful: Vec<usize>,
+    /// Whether all blocks are verified, and certainly none follows.
+    pub is_complete: bool,
+}
+
+impl<F: Files> SnapshotCopy<F> {
+    /// Reads some bytes, with zeros for those that the file lacks.
+    fn read(&self, offset: u64, length: usize) -> Vec<u8> {
+        let mut bytes = vec![0; length];
+        // No checksum fits what a failed read leaves.
+        let _ = read_full(&self.file, &mut bytes, offset);
+        bytes
+    }
+
+    /// The checksum before the first block.
+    fn header_checksum(&self) -> u32 {
+        let RecordId { index, term } = self.last;
+        crc32c::crc32c(&Header { index, term }.encode())
+    }
+
+    fn layout(&self) -> Option<Layout> {
+        Layout::of_file(self.file.len().ok()?)
+    }
+
+    /// Whether it has an intact header that names another snapshot than its name does.
+    pub(super) fn is_misnamed(&self) -> bool {
+        let RecordId { index, term } = self.last;
+        let header = Header::decode(&self.read(0, HEADER_BYTES));
+        header.is_ok_and(|header| header != Header { index, term })
+    }
+
+    /// Whether its footer shows that it was written with another length. Nodes with different
+    /// settings write different files for the same record.
+    fn is_other_than(&self, wanted: Layout) -> bool {
+        let Some(own) = self.layout().filter(|own| *own != wanted) else {
+            return false;
+        };
+        let footer = Footer::decode(&self.read(own.footer(), FOOTER_BYTES));
+        footer.is_some_and(|footer| footer.payload_bytes == own.payload_bytes())
+    }
+
+    /// The payload of its first block, if that is intact.
+    #[must_use]
+    pub fn first_block(&self) -> Option<Vec<u8>> {
+        let start = HEADER_BYTES as u64;
+        let block = self.read(start, self.layout()?.unit_bytes(start));
+        let (payload, stored) = split_block(&block)?;
+        (crc32c::crc32c_append(self.header_checksum(), payload) == stored).then(|| payload.to_vec())
+    }
+
+    /// Combines copies of one snapshot in memory. There is a result for each length that its file
+    /// may have had, and those that a log has recorded come first.
+    pub fn combine<'a>(copies: &'a [&'a Self]) -> impl Iterator<Item = CombinedSnapshot> + 'a {
+        let marks = copies.iter().flat_map(|copy| &copy.marks);
+        let marked = marks.filter_map(|mark| Layout::of_file(mark.bytes));
+        let mut layouts = Vec::new();
+        for layout in marked.chain(copies.iter().filter_map(|copy| copy.layout())) {
+            if !layouts.contains(&layout) {
+                layouts.push(layout);
+            }
+        }
+
+        layouts.into_iter().filter_map(|layout| {
+            let mut fitting = copies.to_vec();
+            fitting.retain(|copy| !copy.is_other_than(layout));
+            fitting.sort_by_key(|copy| copy.layout() != Some(layout));
+            combine_as(layout, &fitting)
+        })
+    }
+}
+
+fn combine_as<F: Files>(layout: Layout, copies: &[&SnapshotCopy<F>]) -> Option<CombinedSnapshot> {
+    let mut combined = CombinedSnapshot::default();
+    // After a doubtful block, any copy may have the right checksum.
+    let mut checksums = vec![copies.first()?.header_checksum()];
+
+    let offsets = (HEADER_BYTES as u64..layout.footer()).step_by(BLOCK_BYTES);
+    for (number, offset) in offsets.enumerate() {
+        let read = |copy: &&SnapshotCopy<F>| copy.read(offset, layout.unit_bytes(offset));
+        let intact = copies.iter().map(read).find(|it| follows(&checksums, it));
+        let blocks = match intact {
+            Some(block) => vec![block],
+            None => {
+                combined.doubtful.push(number);
+                copies.iter().map(read).collect()
+            }
+        };
+
+        let parts = || blocks.iter().filter_map(|block| split_block(block));
+        checksums = parts().map(|(_, stored)| stored).collect();
+        combined.payload.extend_from_slice(parts().next()?.0);
+        if combined.doubtful.is_empty() {
+            combined.verified = combined.payload.len();
+        }
+    }
+
+    let ends_here = |copy: &&SnapshotCopy<F>| ends_with(copy, layout, &checksums);
+    combined.is_complete = combined.doubtful.is_empty() && copies.iter().any(ends_here);
+    Some(combined)
+}
+
+/// Whether a block verifies after one of these checksums.
+fn follows(checksums: &[u32], block: &[u8]) -> bool {
+    split_block(block).is_some_and(|(payload, stored)| {
+        let mut before = checksums.iter();
+        before.any(|&before| crc32c::crc32c_append(before, payload) == stored)
+    })
+}
+
+/// Whether the footer or a mark confirms that the file ended after the last block. A file that was
+/// cut after a block has intact blocks too.
+fn ends_with<F: Files>(copy: &SnapshotCopy<F>, layout: Layout, checksums: &[u32]) -> bool {
+    let footer = copy.read(layout.footer(), FOOTER_BYTES);
+    checksums.iter().any(|&last| {
+        let (expected, checksum) = Footer::encode(layout.payload_bytes(), last);
+        footer == expected || copy.marks.iter().any(|mark| mark.checksum == checksum)
+    })
+}
