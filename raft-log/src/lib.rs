@@ -100,8 +100,8 @@ pub use prepare::Space;
 pub use reader::Reader;
 pub use recovery::TrimmedTail;
 pub use salvage::{
-    CombinedSnapshot, End, FlippedBit, Remains, Run, SNAPSHOT_BLOCK_BYTES, Salvage, SnapshotCopies, SnapshotCopy,
-    find_flipped_bit,
+    CombinedSnapshot, End, FlippedBit, Remains, Run, SNAPSHOT_BLOCK_BYTES, Salvage, SnapshotCopies,
+    SnapshotCopy, find_flipped_bit,
 };
 pub use snapshot::{
     FinishedSnapshot, SnapshotDamage, SnapshotEncoder, SnapshotId, SnapshotReadError,

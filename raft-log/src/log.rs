@@ -14,6 +14,7 @@ use crate::format::{
     record_bytes, terminator_end,
 };
 use crate::index::Staged;
+use crate::open::Leftovers;
 use crate::open_files::SegmentInfo;
 use crate::options::{Options, SEGMENT_BYTES_MAX};
 use crate::position::{Position, RecordId};
@@ -48,6 +49,8 @@ pub struct Log<F: Files = OsFiles> {
     /// Whether the watermark in the superblock equals `end`.
     pub(crate) is_watermark_current: bool,
     pub(crate) metadata: Option<Vec<u8>>,
+    /// What [`clean_up`](Self::clean_up) has to remove.
+    pub(crate) leftovers: Leftovers,
     /// Whether the directory may contain files that a repair has kept.
     pub(crate) has_damaged_files: bool,
     /// The files of segments below this one may be damaged, and are not recycled.

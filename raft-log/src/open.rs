@@ -141,7 +141,7 @@ impl<F: Files> Log<F> {
         let boot = next_boot(facts, recovered.as_ref());
         segment_dir.epoch = boot;
         let size = options.segment_bytes as u32;
-        let (spares, removed) = recycle::choose_spares(&segment_dir, &numbers, facts, size);
+        let (spares, mut removed) = recycle::choose_spares(&segment_dir, &numbers, facts, size);
         if let Some(recovered) = &recovered {
             repair_tail(recovered, superblock.facts.watermark)?;
         }
@@ -154,6 +154,11 @@ impl<F: Files> Log<F> {
         superblock.write(|facts| facts.boot = boot)?;
         // Remove segments only after the superblock is durable. Until then, a power failure could
         // bring back an older superblock that still needs them.
+        let is_deferred = |number: &mut u64| options.defers_cleanup && *number < first;
+        let leftovers = Leftovers {
+            segments: removed.extract_if(.., is_deferred).collect(),
+            snapshots: plan.stale,
+        };
         segment_dir.remove(removed)?;
         let mut preparer = Preparer::new(segment_dir, size, spares);
         let recovered = match recovered {
@@ -172,12 +177,30 @@ impl<F: Files> Log<F> {
         );
         log.begin_boot(boot, plan.adopt)
             .map_err(WriteError::into_open_error)?;
-        if !plan.stale.is_empty() {
-            snapshot::remove(&files, dir, &plan.stale)?;
-            // If a removed snapshot came back, a later opening could mark it.
-            sync_dir(&files, dir)?;
+
+        log.leftovers = leftovers;
+        if !log.options.defers_cleanup {
+            log.clean_up()?;
         }
         Ok((log, recovery))
+    }
+
+    /// Removes the files that the opening has found unused, and prepares the next segment. With
+    /// [`Options::defers_cleanup`], call it before the first commit.
+    ///
+    /// # Errors
+    /// [`OpenError::Io`].
+    pub fn clean_up(&mut self) -> Result<(), OpenError> {
+        let leftovers = std::mem::take(&mut self.leftovers);
+        self.preparer.segment_dir().remove(leftovers.segments)?;
+        self.preparer.order(self.active.header.number + 1);
+
+        if !leftovers.snapshots.is_empty() {
+            snapshot::remove(&self.files, &self.dir, &leftovers.snapshots)?;
+            // If a removed snapshot came back, a later opening could mark it.
+            sync_dir(&self.files, &self.dir)?;
+        }
+        Ok(())
     }
 
     /// Writes the boot number as a record. Also marks a snapshot that was finished before a crash
@@ -194,13 +217,18 @@ impl<F: Files> Log<F> {
             batch.snapshot(finished);
         }
         self.commit(&batch)?;
-        let next = self.active.header.number + 1;
         if self.options.background {
             self.preparer.start_thread();
         }
-        self.preparer.order(next);
         Ok(())
     }
+}
+
+/// The files that an opening has found unused.
+#[derive(Default)]
+pub(crate) struct Leftovers {
+    segments: Vec<u64>,
+    snapshots: Vec<String>,
 }
 
 /// Locks the directory of a log.
@@ -511,6 +539,7 @@ pub(crate) fn assemble<F: Files>(
         preparer,
         options,
         retired_below: 0,
+        leftovers: Leftovers::default(),
         has_damaged_files: superblock.facts.damaged_below > 0,
         superblock,
         active,

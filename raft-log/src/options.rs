@@ -38,6 +38,10 @@ pub struct Options {
     /// Without them, the calls that open the log or start a segment take longer. But the order of
     /// all file operations then depends only on the calls, as simulations need it.
     pub background: bool,
+    /// Whether opening leaves old snapshots and compacted segments as they are, until
+    /// [`Log::clean_up`](crate::Log::clean_up). They may have the only copy of what the caller then
+    /// finds damaged. Default false.
+    pub defers_cleanup: bool,
 }
 
 impl Default for Options {
@@ -47,6 +51,7 @@ impl Default for Options {
             record_bytes_max: 2 * 1024 * 1024 + 64 * 1024,
             identity: Vec::new(),
             background: true,
+            defers_cleanup: false,
         }
     }
 }

@@ -106,8 +106,8 @@ pub(crate) fn choose_spares<F: Files>(
         }
     }
 
-    // They stay until the next compaction. If the caller finds its snapshot damaged, they may have
-    // the only copy of what it lacks.
+    // They stay until the next compaction. If the caller finds damage in its own files before,
+    // they may have the only copy of what it lacks.
     spares.last_released = spares.numbers.len();
     removed.reverse();
     (spares, removed)

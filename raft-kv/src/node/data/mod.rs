@@ -36,8 +36,8 @@ pub(crate) use checkpoint::SnapshotForm;
 use file::DataFile;
 pub(crate) use item_blocks::{HeldFiles, ItemReader, decode_item};
 pub use load::{LostValues, MissingItems};
-pub(crate) use staging::ItemReceiver;
 pub(crate) use salvage::SalvagedFile;
+pub(crate) use staging::ItemReceiver;
 
 /// The default memory for large values.
 pub(crate) const VALUE_MEMORY_BYTES: u64 = 256 << 20;

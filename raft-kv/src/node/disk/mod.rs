@@ -204,6 +204,12 @@ pub fn load<F: Files, S: ReplicaState>(
     incarnation: Incarnation,
     machine: &mut S,
 ) -> Result<(Directory<F>, Option<LoadedState>), DirectoryError> {
+    // If the state turns out to be damaged, `recover` can use what the log no longer needs.
+    let options = Options {
+        defers_cleanup: true,
+        ..options
+    };
+
     let mut repairs = 0;
     let mut damaged_files = Vec::new();
     loop {
@@ -212,6 +218,12 @@ pub fn load<F: Files, S: ReplicaState>(
             (directory.data.config, directory.repaired) = (data, repairs > 0);
             directory.damage.clone_from(&damaged_files);
             let loaded = restore(files, &directory, dir, machine)?;
+
+            let cleaned = directory.log.clean_up();
+            cleaned.map_err(|source| DirectoryError::Open {
+                dir: dir.to_path_buf(),
+                source,
+            })?;
             Ok((directory, loaded))
         });
         // The repair of the log does not look at the data files, so they may need a second one.

@@ -151,6 +151,7 @@ impl<'a> Value<'a> {
     /// That of a [compacted](Item::compacted) item.
     const COMPACTED: Self = Self {
         numbers: [0; 4],
+        step: 0,
         owner: &[],
         value: &[],
     };

@@ -293,20 +293,24 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|node| self.stop(node));
     }
 
-    /// Does with a directory what the start of its node does. That may be refused.
-    pub(super) fn start(disk: &SimDisk, node: usize) {
+    /// Does with a directory what the start of its node does. Returns whether that has found
+    /// damage, and has repaired it or was refused.
+    pub(super) fn start(disk: &SimDisk, node: usize) -> bool {
         let MemberId {
             node: id,
             incarnation,
         } = member(node);
         let settings = (options(), CHECKPOINTS);
         let loaded = disk::load(disk, &dir(node), id.0, settings, incarnation, &mut empty());
-        if let Ok((directory, _)) = loaded {
-            directory.log.close().unwrap();
-        }
+        let Ok((directory, _)) = loaded else {
+            return true;
+        };
+
+        directory.log.close().unwrap();
+        directory.repaired
     }
 
-    /// Recovers from a copy of the disk, and checks that the result has nothing wrong and reports
+    /// Recovers, and checks that the result has nothing wrong and reports
     /// all that it lacks.
     pub(super) fn recover(&self, disk: &SimDisk) -> Result<(Recovered, Store), RecoverError> {
         let dirs: Vec<PathBuf> = (0..self.nodes.len()).map(dir).collect();

@@ -410,6 +410,12 @@ fn a_state_that_was_completed_from_other_files_can_be_read() {
     run(530..531);
 }
 
+#[test]
+fn a_refused_start_keeps_compacted_segments() {
+    run(2045..2046);
+    run(2784..2785);
+}
+
 fn run(seeds: Range<u64>) {
     let mut prepared = None;
     let mut kinds = BTreeMap::<_, u32>::new();
@@ -422,7 +428,7 @@ fn run(seeds: Range<u64>) {
             (Copies::of(&cluster), cluster)
         });
         let rng = &mut Rng::with_seed(seed);
-        let disk = cluster.disk.fork();
+        let mut disk = cluster.disk.fork();
 
         let damage = Damage::random(&disk, rng);
         let mut outcome = cluster.recover(&disk);
@@ -435,9 +441,16 @@ fn run(seeds: Range<u64>) {
                 Damage::random(&disk, rng);
                 outcome = cluster.recover(&disk);
             }
-            let has_files = |node: &usize| disk.files().iter().any(|it| it.starts_with(dir(*node)));
-            for node in (0..cluster.nodes.len()).filter(has_files) {
-                Cluster::start(&disk, node);
+            for node in 0..cluster.nodes.len() {
+                // A node that notices nothing runs as usual, and reuses its compacted segments.
+                let started = disk.fork();
+                let has_files = disk.files().iter().any(|it| it.starts_with(dir(node)));
+                if has_files && Cluster::start(&started, node) {
+                    let mut changed = disk.files();
+                    changed.retain(|file| disk.content(file) != started.content(file));
+                    println!("a start has changed or removed {changed:?}");
+                    disk = started;
+                }
             }
             check_no_less(&outcome, &cluster.recover(&disk));
         }
