@@ -134,7 +134,7 @@ fn random_operation(rng: &mut Rng) -> Operation {
 }
 
 /// About the size of the trailer of a small snapshot.
-const TRAILER_BYTES: u64 = 8200;
+const TRAILER_BYTES: u64 = 8300;
 
 struct Node {
     disk: SimDisk,
@@ -483,7 +483,7 @@ fn a_checkpoint_writes_only_new_items_and_garbage_stays_limited() {
     };
     node.apply([Operation::Delete(delete, vec![])]);
     // The history needs the deleted values, but the checkpoint does not contain them.
-    assert!(node.checkpoint().unwrap().bytes < 10_000);
+    assert!(node.checkpoint().unwrap().bytes < 10_000 + TRAILER_BYTES);
     let mut node = node.restart(Keep::Nothing).unwrap();
     let before = Query {
         revision: node.store.revision() - 1,

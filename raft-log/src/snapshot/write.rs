@@ -117,7 +117,12 @@ impl<F: Files> io::Write for SnapshotWriter<F> {
         Ok(payload.len())
     }
 
+    /// Writes the buffered bytes to the file, so that they have their space on the disk.
     fn flush(&mut self) -> io::Result<()> {
+        // Not put back after an error, as in `append`.
+        let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
+        file.write_out()?;
+        self.file = Some(file);
         Ok(())
     }
 }

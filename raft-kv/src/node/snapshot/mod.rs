@@ -53,6 +53,9 @@ pub(crate) fn take<F: Files>(
         catch_panic(|| image.write_to(&mut out))?;
     }
     out.into_inner().map_err(io::IntoInnerError::into_error)?;
+    // On a disk that is nearly full, the checkpoint must get its space before copies of items do.
+    draft.flush()?;
+
     let finish = || {
         let finished = draft.finish()?;
         data.catalog.note_snapshot(last.index, form);
