@@ -289,7 +289,7 @@ impl Losses {
             .chain(unreadable)
             .collect();
 
-        // A store from a damaged snapshot lacks the changes of its revision, whatever was found later.
+        // A store from a damaged snapshot lacks its history, even if all keys were found later.
         let is_whole = self.at == Index::ZERO && named.is_empty();
         if !is_whole || store.past_items().any(|item| item.read_value().is_err()) {
             for key in &named {

@@ -46,7 +46,7 @@ impl<F: Files> Directories<F> {
     /// # Errors
     /// A node is running, the directories belong to several clusters, or none can be used.
     pub(super) fn read(files: &F, dirs: &[PathBuf]) -> Result<Self, RecoverError> {
-        // All directories are locked before the first one is read, so that no node starts meanwhile.
+        // All are locked before the first one is read, so that no node starts meanwhile.
         let lock = |dir: &PathBuf| Inspection::open_with(files.clone(), dir);
         let locks: Vec<_> = dirs.iter().map(lock).collect();
 
