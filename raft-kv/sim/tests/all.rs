@@ -7,6 +7,7 @@
     reason = "a test may fail by a panic"
 )]
 
+mod history_fetch;
 mod history_harness;
 mod linearizability_harness;
 mod lone_replica;
