@@ -151,7 +151,7 @@ fn a_change_without_a_copy_delays_no_other_repair_and_the_advice_works() {
     assert!(advice.contains("start node 1"), "{advice}");
 
     cluster.nodes[1].hangs = false;
-    cluster.wait(20);
+    cluster.wait(60);
     assert_eq!(cluster.nodes[0].check(), 1);
     let advice = cluster.nodes[0].keeper.missing_changes().unwrap();
     assert!(advice.ends_with("`raft-cli compact 22`"), "{advice}");
@@ -160,6 +160,20 @@ fn a_change_without_a_copy_delays_no_other_repair_and_the_advice_works() {
     cluster.wait(1);
     assert_eq!(cluster.nodes[0].check(), 0);
     cluster.assert_history(0, 22);
+}
+
+#[test]
+fn changes_that_only_a_silent_member_has_delay_no_other_repair_for_good() {
+    let mut cluster = Cluster::with_puts(3, SMALL, 60);
+    let files = cluster.nodes[0].disk.files();
+    for (node, file) in [(0, 1), (0, 4), (1, 4), (0, 7), (1, 7), (0, 10), (1, 10)] {
+        (cluster.nodes[node].disk).rot(&files[file], |bytes| bytes[15] ^= 1);
+    }
+    assert_eq!(cluster.nodes[0].check(), 4);
+
+    cluster.nodes[2].hangs = true;
+    cluster.wait(100);
+    assert_eq!(cluster.nodes[0].check(), 3);
 }
 
 #[test]

@@ -61,7 +61,7 @@ impl<F: Files> DataFiles<F> {
         }
 
         // A checkpoint may rely on a file only when its name is durable.
-        let synced = renamed.and_then(|()| self.files.sync_dir(&self.dir));
+        let synced = self.files.sync_dir(&self.dir);
         if synced.is_ok() {
             self.catalog.lists().in_use.append(&mut promoted);
         }
@@ -70,7 +70,7 @@ impl<F: Files> DataFiles<F> {
         for file in promoted {
             self.remove(&file.blocks.path);
         }
-        synced
+        synced.and(renamed)
     }
 
     fn rename_staged(&self, file: Arc<DataFile>) -> io::Result<Arc<DataFile>> {

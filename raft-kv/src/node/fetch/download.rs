@@ -325,8 +325,12 @@ impl Download {
         let contents = contents.unwrap_or_else(|| vec![None; request.blocks.len()]);
         let copies = contents.iter().flatten().count() as u64;
         let bytes: u64 = contents.iter().flatten().map(|content| cost(content)).sum();
+        source.has_lacked_all = copies == 0;
 
-        if !request.is_overdue {
+        if request.is_overdue {
+            let repeated = source.give_up_repetitions(&request);
+            self.release(&repeated);
+        } else {
             self.release(&request.blocks);
         }
         for (block, content) in request.blocks.into_iter().zip(contents) {

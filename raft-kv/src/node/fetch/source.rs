@@ -43,6 +43,8 @@ pub(super) struct Source {
     requests: Vec<OpenRequest>,
     /// How long its last response took, in ticks. None before the first one.
     response_ticks: Option<u64>,
+    /// Whether its last response had no copy. Then its speed means nothing.
+    pub(super) has_lacked_all: bool,
     /// The number of its last responses that were slow.
     slow_responses: u32,
     /// When it last responded, in ticks.
@@ -60,6 +62,7 @@ impl Source {
             bit,
             requests: Vec::new(),
             response_ticks: None,
+            has_lacked_all: false,
             slow_responses: 0,
             responded_at: 0,
             timeouts: 0,
@@ -84,6 +87,7 @@ impl Source {
         let is_faster = |ticks: u64| 2 * ticks < self.response_ticks.unwrap_or(0);
         self.slow_responses >= SLOW_RESPONSES
             && other.timeouts == 0
+            && !other.has_lacked_all
             && other.response_ticks.is_none_or(is_faster)
     }
 
@@ -116,6 +120,21 @@ impl Source {
         self.timeouts = 0;
         self.silent_since = None;
         Some(request)
+    }
+
+    /// Ends the wait for the repetitions of a request that it has answered. It ignores those that
+    /// arrive while it works on the first one. Returns their blocks.
+    pub(super) fn give_up_repetitions(&mut self, answered: &OpenRequest) -> Vec<RequestedBlock> {
+        let first = |request: &OpenRequest| request.blocks.first().map(|block| block.position);
+
+        let mut blocks = Vec::new();
+        for request in &mut self.requests {
+            if !request.is_overdue && first(request) == first(answered) {
+                request.is_overdue = true;
+                blocks.extend(&request.blocks);
+            }
+        }
+        blocks
     }
 
     /// Ends the wait for all its requests if a response is overdue. Returns their blocks.

@@ -222,11 +222,34 @@ fn a_slow_source_gives_way_to_a_faster_one() {
             server.response_ticks = ticks;
         }
 
+        // This one responds at once, but that does not make it a faster source.
+        let empty = Server {
+            lacks: (0..1000).collect(),
+            ..Server::default()
+        };
+        servers.insert(0, empty);
+
         let mut world = World::new([1000; 1000], servers);
         assert_eq!(world.run(PATIENCE_TICKS), None);
         let sent = world.sent_blocks();
-        assert!(sent[busiest] > 850, "{response_ticks:?}: {sent:?}");
+        assert!(sent[1 + busiest] > 850, "{response_ticks:?}: {sent:?}");
     }
+}
+
+/// A member ignores the repetitions of a request that it is working on.
+#[test]
+fn a_late_response_ends_the_wait_for_its_repetitions() {
+    let mut world = World::new([3000; 10], healthy(1));
+    world.servers[0].busy_until = 2 * PATIENCE_TICKS;
+    world.exchange();
+    world.servers[0].is_down = true;
+    while world.download.arrived().next().is_none() {
+        world.exchange();
+        world.servers[0].is_down = world.now < 2 * PATIENCE_TICKS - 1;
+    }
+
+    assert_eq!(world.run(PATIENCE_TICKS), None);
+    assert!(world.now < 2 * PATIENCE_TICKS + CONFIG.timeout_ticks);
 }
 
 #[test]

@@ -33,6 +33,8 @@ const RETRY_MS: u64 = 3000;
 /// The first and the longest pause after no member has supplied a change, in milliseconds.
 const PAUSE_MS_MIN: u64 = 5000;
 const PAUSE_MS_MAX: u64 = 3_600_000;
+/// The longest pause while a silent member may have the change.
+const SILENT_PAUSE_MS_MAX: u64 = 30_000;
 
 /// What a node wants to fetch.
 #[derive(Clone, Copy, Debug)]
@@ -171,15 +173,13 @@ impl Fetch {
         }
     }
 
-    /// Begins a search for the first gap that is due, unless one is in progress.
+    /// Begins a search for the gap that has been due longest, unless one is in progress.
     fn begin_search(&mut self, wanted: Wanted<'_>, now_ms: u64) {
-        let is_due = |gap: &&Span| {
-            let missing = self.missing.get(&gap.last);
-            now_ms >= missing.map_or(0, |it| it.retry_at_ms).max(self.retry_at_ms)
-        };
+        let due_at_ms = |gap: &Span| self.missing.get(&gap.last).map_or(0, |it| it.retry_at_ms);
         if self.search.is_none()
             && let Some(sources) = wanted.sources
-            && let Some(&gap) = wanted.gaps.iter().find(is_due)
+            && let Some(gap) = wanted.gaps.iter().copied().min_by_key(due_at_ms)
+            && now_ms >= due_at_ms(&gap).max(self.retry_at_ms)
         {
             self.search = Some(Search::new(gap, wanted.compacted, sources));
         }
@@ -194,12 +194,12 @@ impl Fetch {
             Missing::default()
         });
 
-        // A silent member may return any moment, and asking it costs nothing.
-        missing.pause_ms = if silent.is_empty() {
-            (2 * missing.pause_ms).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX)
+        let pause_ms_max = if silent.is_empty() {
+            PAUSE_MS_MAX
         } else {
-            PAUSE_MS_MIN
+            SILENT_PAUSE_MS_MAX
         };
+        missing.pause_ms = (2 * missing.pause_ms).clamp(PAUSE_MS_MIN, pause_ms_max);
         missing.retry_at_ms = now_ms + missing.pause_ms;
         missing.silent = silent;
     }
