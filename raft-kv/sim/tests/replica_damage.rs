@@ -248,7 +248,14 @@ impl Node {
             snapshot: snapshot.clone(),
         };
         let written = Written::Whole(Box::new(head), finished_snapshot());
-        self.replica.snapshot_written(1, written);
+        let written = WorkerResult::Written {
+            file,
+            run: 1,
+            written,
+        };
+        DiskEvent::Snapshot(written)
+            .pass_to(&mut self.replica)
+            .unwrap();
         self.receive(|id| Message::SnapshotRequest { id, snapshot });
     }
 

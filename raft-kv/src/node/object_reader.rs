@@ -13,7 +13,7 @@ use super::data::{Catalog, HeldFiles, ItemReader};
 use super::fetch::pack;
 use super::history::ChangeReader;
 use super::objects::block_item;
-use super::replica::{LogEnd, ObjectToRead};
+use super::replica::fetch::{LogEnd, ObjectToRead};
 use crate::convert::snapshot_id;
 use crate::wire::{
     self, EntryRun, FetchRequest, INVENTORY_MAX, Inventory, ListedSnapshot, SnapshotFile,

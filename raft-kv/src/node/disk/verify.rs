@@ -15,7 +15,7 @@ use crate::api::FileKind;
 use crate::node::data::{DataFiles, MissingItems};
 use crate::node::history::Archive;
 use crate::node::members_file;
-use crate::node::replica::events::FoundDamage;
+pub use crate::node::replica::events::FoundDamage;
 use crate::wire::ItemIds;
 
 /// Shown for a data file whose name is unknown.

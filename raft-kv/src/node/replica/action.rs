@@ -192,8 +192,7 @@ pub enum WorkerJob {
         /// The file.
         file: SnapshotFile,
     },
-    /// Write the next blocks of a snapshot that this node fetches. Then call
-    /// [`Replica::snapshot_written`](super::Replica::snapshot_written).
+    /// Write the next blocks of a snapshot that this node fetches.
     Write {
         /// The snapshot.
         file: SnapshotFile,

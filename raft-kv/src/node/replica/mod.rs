@@ -20,7 +20,8 @@ mod data;
 mod defragment;
 mod delays;
 pub(crate) mod events;
-mod fetch;
+#[doc(hidden)]
+pub mod fetch;
 mod history;
 mod membership;
 pub(crate) mod persist;
@@ -55,7 +56,6 @@ pub(crate) use apply::panic_message;
 pub use defragment::Defragmentation;
 use delays::RecentTimes;
 use fetch::Fetching;
-pub use fetch::{LogEnd, ObjectToRead};
 pub use reads::{Freshness, ReadRequest};
 pub use standby::{pause_replacements, standbys};
 pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};

@@ -212,7 +212,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     /// Passes the result of a [`WorkerJob::Write`].
-    pub fn snapshot_written(&mut self, run: u64, written: Written) {
+    pub(in super::super) fn snapshot_written(&mut self, run: u64, written: Written) {
         if let Written::Failed { is_full, .. } = written {
             self.history.note_full(is_full);
         }
