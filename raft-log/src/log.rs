@@ -515,7 +515,10 @@ impl<F: Files> Log<F> {
         self.end = end;
         self.chain = chain;
         // Started now, so that the next rotation does not have to wait.
-        self.preparer.order(number + 1);
+        // The record of a new boot may begin a segment. The next one would overwrite a spare file.
+        if !self.options.defers_cleanup {
+            self.preparer.order(number + 1);
+        }
         Ok(())
     }
 

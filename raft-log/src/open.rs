@@ -191,6 +191,7 @@ impl<F: Files> Log<F> {
     /// # Errors
     /// [`OpenError::Io`].
     pub fn clean_up(&mut self) -> Result<(), OpenError> {
+        self.options.defers_cleanup = false;
         let leftovers = std::mem::take(&mut self.leftovers);
         self.preparer.segment_dir().remove(leftovers.segments)?;
         self.preparer.order(self.active.header.number + 1);

@@ -414,6 +414,7 @@ fn a_state_that_was_completed_from_other_files_can_be_read() {
 fn a_refused_start_keeps_compacted_segments() {
     run(2045..2046);
     run(2784..2785);
+    run(3982..3983);
 }
 
 fn run(seeds: Range<u64>) {
