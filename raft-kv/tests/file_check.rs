@@ -186,6 +186,28 @@ async fn a_voter_without_its_log_shows_its_damage_and_counts_the_repair_when_it_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_works_although_all_its_segments_have_a_wrong_length() {
+    let (mut nodes, client) = Nodes::working(2).await;
+    client.put("before", "1").await.unwrap();
+    nodes.stop_all().await;
+
+    for (id, change) in [(1, 1), (2, -5000)] {
+        for path in files(&nodes.config(id).data_dir, ".seg") {
+            let file = File::options().write(true).open(path).unwrap();
+            let length = file.metadata().unwrap().len();
+            file.set_len(length.saturating_add_signed(change)).unwrap();
+        }
+    }
+
+    for id in [1, 2] {
+        nodes.again(id).await;
+    }
+    found(async || client.put("after", "2").await.ok()).await;
+    assert!(client.get("before").await.unwrap().kv.is_some());
+    nodes.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_advice_for_a_segment_of_another_node_works() {
     let (mut nodes, _) = Nodes::working(2).await;
     nodes.stop_all().await;

@@ -49,14 +49,14 @@ pub enum OpenError {
         /// The identity in the options.
         given: Vec<u8>,
     },
-    /// A newer version of this crate has written the file.
-    #[error("{}: format version {found}, but this program supports versions up to {known}; use a newer version of this program", file.display())]
+    /// Another version of this crate has written the file, in a format that this one cannot read.
+    #[error("{}: format version {found}, but {}", file.display(), version_advice(*found, *known))]
     UnknownVersion {
         /// The file.
         file: PathBuf,
         /// The version of the file.
         found: u32,
-        /// The newest version that this build supports.
+        /// The version that this build supports.
         known: u32,
     },
     /// The directory contains files, but no log.
@@ -73,6 +73,19 @@ pub enum OpenError {
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] Failure),
+}
+
+fn version_advice(found: u32, known: u32) -> String {
+    if found > known {
+        return format!(
+            "this program supports versions up to {known}; use a newer version of this program"
+        );
+    }
+
+    format!(
+        "this program reads only version {known}; save a backup with the program that wrote the \
+         file and restore it with this one, or replace the node"
+    )
 }
 
 impl OpenError {

@@ -8,7 +8,7 @@ use crate::snapshot::SnapshotId;
 use crate::snapshot::format::{MARK_BYTES, decode_mark, encode_mark};
 
 /// The format version of segments and superblock.
-pub(crate) const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 2;
 /// The file header has a sector of its own. The first record follows it.
 pub(crate) const HEADER_BYTES: u32 = 512;
 pub(crate) const RECORD_HEADER_BYTES: usize = 48;
@@ -502,7 +502,7 @@ mod tests {
         }
     }
 
-    /// The bytes of version 1, as in `log_format.rs`.
+    /// The bytes of version 2, as in `log_format.rs`.
     #[test]
     fn golden_segment_header() {
         let block = header().encode(b"me");
@@ -540,10 +540,10 @@ mod tests {
         assert_eq!(terminator_end(u32::MAX - 7, u32::MAX), u32::MAX);
     }
 
-    const GOLDEN_SEGMENT_HEADER: &str = "524c4f472d53454701000000be43d8d00700000000000000030000000000000000100000000400002244319800000000\
+    const GOLDEN_SEGMENT_HEADER: &str = "524c4f472d534547020000005746904e0700000000000000030000000000000000100000000400002244319800000000\
         020000006d65";
 
-    const GOLDEN_RECYCLED_HEADER: &str = "524c4f472d5345470100000013b98d800700000000000000030000000000000000100000000400002244319801000000\
+    const GOLDEN_RECYCLED_HEADER: &str = "524c4f472d53454702000000fabcc51e0700000000000000030000000000000000100000000400002244319801000000\
         020000006d65";
 
     #[test]
@@ -709,9 +709,9 @@ mod tests {
     #[test]
     fn an_unknown_version_is_not_damage() {
         let mut block = header().encode(b"me");
-        block[8] = 2;
+        block[8] = 3;
         assert_eq!(SegmentHeader::decode(&block), Err(BadBlock::Damaged));
         set_checksum(&mut block);
-        assert_eq!(SegmentHeader::decode(&block), Err(BadBlock::Version(2)));
+        assert_eq!(SegmentHeader::decode(&block), Err(BadBlock::Version(3)));
     }
 }

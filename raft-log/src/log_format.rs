@@ -1,4 +1,4 @@
-//! Specifies version 1 of the files that this crate writes, in enough detail for another
+//! Specifies version 2 of the files that this crate writes, in enough detail for another
 //! implementation. Golden tests in `format.rs` and `superblock.rs` check that the code follows it.
 //!
 //! All numbers are little-endian and unsigned. CRC is CRC-32C (Castagnoli, reflected, as in iSCSI).
@@ -31,10 +31,10 @@
 //! | Byte | Size | Field |
 //! |---|---|---|
 //! | 0 | 8 | magic |
-//! | 8 | 4 | version: 1 |
+//! | 8 | 4 | version: 2 |
 //! | 12 | 4 | `crc(crc(0, bytes 0..12), bytes 16..512)` |
 //!
-//! These three fields keep their places in all versions, so that a block of a later version can be
+//! These three fields keep their places in all versions, so that a block of another version can be
 //! distinguished from a damaged one. A block *verifies* if it has 512 bytes, the magic and the CRC
 //! are right, and the version is known. If the magic and the CRC are right but the version is not
 //! known, the block is not damaged, but of an *unknown version*. Unused bytes are written as zero.
@@ -305,11 +305,12 @@
 //!
 //! # Repair
 //!
-//! A repair reads every record that verifies, in order, from the first segment in use on. It skips
-//! segments whose length is wrong, and those after the last one in use that have only a checkpoint.
-//! If a header is damaged, it tries the last 1024 epochs until a record verifies. A record that
-//! does not chain follows a *gap*. After a gap, the last entry and the metadata are unknown until a
-//! record states them again.
+//! A repair reads every record that verifies, in order, from the first segment in use on, whatever
+//! the length of its file. It skips segments after the last one in use that have only a checkpoint.
+//! If a header is damaged or misplaced, it tries epochs until a record verifies: up to 1024 below
+//! and above the boot number of the superblock, or else the epoch of the newest valid header. A
+//! record that does not chain follows a *gap*. After a gap, the last entry and the metadata are
+//! unknown until a record states them again.
 //!
 //! It keeps the newest snapshot file that verifies, and the newest run of entries that continues
 //! it. Runs are joined across a gap if the entry after it follows an entry of the earlier run, or
@@ -321,9 +322,11 @@
 //! - Some metadata is readable, or the log was never repaired.
 //! - The last record ends a batch, and no sign of a write follows it (step 6 above, as in a
 //!   recycled segment).
+//! - The file is long enough for all zeros after that batch. They may stop at the end of the
+//!   segment only if its header is intact. Otherwise, later batches may have been cut off.
 //! - The superblock names no later segment or watermark.
 //! - The superblock is not lost or outdated. Or else the highest file is the next segment, with a
-//!   header and nothing after it.
+//!   header, the zeros that follow it, and nothing else.
 //!
 //! The new log begins with a segment M above all old ones, and a boot number that is 2 above all
 //! readable ones. The order of writes:
@@ -336,12 +339,11 @@
 //! 4. Rename the file to `superblock`; sync the directory.
 //!
 //! These snapshots and the segments below M are removed when the caller asks for it. Until then,
-//! [`Remains`](crate::Remains) reads every entry in them that verifies, also in a segment whose
-//! length is wrong.
+//! [`Remains`](crate::Remains) reads every entry in them that verifies.
 //!
 //! # Versions
 //!
 //! The superblock and each segment have a version. A reader refuses a version that it does not
 //! know, with an error that says so. Every change of the meaning of a byte needs a new version, and
-//! so does a new record type. A build reads all versions from 1 on, and writes segments in the
-//! newest one. The tests keep golden bytes of every version.
+//! so does a new record type. A build reads and writes only version 2. It refuses version 1, which
+//! had no flag 2 and was never released, and changes no file.

@@ -124,7 +124,7 @@ impl<F: Files> Log<F> {
             // Known after recovery. No segment is created before that.
             epoch: 0,
             payload_max: options.record_bytes_max,
-            newest_epoch: None,
+            salvage_boot: None,
         };
         let first = superblock.facts.segment_first;
         let read_ahead = (options.background && superblock.facts.segment_last > 0)

@@ -157,7 +157,7 @@ mod tests {
             identity: b"test".as_slice().into(),
             epoch,
             payload_max: 100,
-            newest_epoch: None,
+            salvage_boot: None,
         }
     }
 

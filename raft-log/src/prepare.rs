@@ -317,7 +317,7 @@ mod tests {
             identity: b"test".as_slice().into(),
             epoch: 1,
             payload_max: 100,
-            newest_epoch: None,
+            salvage_boot: None,
         }
     }
 

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use crate::error::{Damage, Failure, OpenError};
 use crate::files::{Files, OsFiles};
-use crate::format::{HEADER_BYTES, SegmentHeader};
+use crate::format::{BadBlock, HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
 use crate::open::{Names, Recovery, describe, lock};
 use crate::open_files::OpenFiles;
 use crate::position::RecordId;
 use crate::reader::Reader;
-use crate::segment::{GUESSES_MAX, SegmentDir, segment_name};
+use crate::segment::{SegmentDir, segment_name, unknown_version};
 use crate::shared::Shared;
 use crate::snapshot::{self, SnapshotReader};
 use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts, read_full};
@@ -148,8 +148,6 @@ impl<F: Files> Salvage<F> {
             let damage = Damage::SuperblockUnreadable;
             return Err(OpenError::corrupt(&dir.join(SUPERBLOCK), 0, None, damage));
         };
-        // A guess is not enough here: the new log needs a boot number above all old ones.
-        let boot = superblock.as_ref().and(boot);
         let segment_dir = SegmentDir::for_salvage(read_only.clone(), dir, &identity, boot);
         let snapshots = if uses_snapshot { &snapshots[..] } else { &[] };
         let id = snapshot::newest_valid(&read_only, dir, snapshots)?;
@@ -203,15 +201,15 @@ fn read_superblock<F: Files>(
 #[derive(Default)]
 pub(crate) struct Origin {
     pub(crate) identity: Vec<u8>,
-    /// The newest boot that may have created a segment.
-    boot: Option<u64>,
+    /// A recent boot number. Segments may be older or newer.
+    boot: u64,
 }
 
 impl Origin {
     fn of(facts: &SuperblockFacts) -> Origin {
         Origin {
             identity: facts.identity.clone(),
-            boot: Some(facts.boot),
+            boot: facts.boot,
         }
     }
 
@@ -229,11 +227,12 @@ impl Origin {
                 .and_then(|file| read_full(&file, &mut block, 0))
                 .map_err(|source| Failure::new("read the segment", &path, source))?;
 
-            if let Ok(header) = SegmentHeader::decode(&block)
-                && let Some(identity) = SegmentHeader::identity(&block)
-            {
-                // A lost header may be older or newer than this one.
-                let boot = Some(header.epoch + GUESSES_MAX as u64 / 2);
+            let boot = match SegmentHeader::decode(&block) {
+                Ok(header) => header.epoch,
+                Err(BadBlock::Damaged) => continue,
+                Err(BadBlock::Version(found)) => return Err(unknown_version(path, found)),
+            };
+            if let Some(identity) = SegmentHeader::identity(&block) {
                 return Ok(Some(Origin { identity, boot }));
             }
         }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::error::{Damage, Failure, OpenError};
 use crate::files::{FileHandle, Files};
 use crate::format::{
-    BadBlock, CHECKPOINT_FIXED_BYTES, HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader,
+    BadBlock, CHECKPOINT_FIXED_BYTES, HEADER_BYTES, NUMBER_MAX, RECORD_HEADER_BYTES, RecordHeader,
     SegmentHeader, VERSION, identity_crc, record_seed, terminator_end,
 };
 use crate::options::METADATA_BYTES_MAX;
@@ -23,8 +23,10 @@ const ZERO_SYNC_BYTES: u32 = 8 * 1024 * 1024;
 /// Memory for reading a segment, whatever its size.
 const WINDOW_BYTES: usize = 64 * 1024;
 const WINDOW_BYTES_MIN: usize = 8 * 1024;
-/// Limit on the epochs to try for a lost header, and on the places at which to try them.
-pub(crate) const GUESSES_MAX: usize = 1024;
+/// How far the epoch of a lost header may be from the known boot number, in either direction.
+const EPOCH_DISTANCE_MAX: u64 = 1024;
+/// Limit on the positions at which to try the epochs.
+const POSITIONS_MAX: usize = 1024;
 
 const ZEROS: [u8; 4096] = [0; 4096];
 
@@ -60,8 +62,9 @@ pub(crate) struct SegmentDir<F: Files> {
     pub(crate) identity: Arc<[u8]>,
     pub(crate) epoch: u64,
     pub(crate) payload_max: u32,
-    /// If set, damaged headers are rebuilt. It is the newest boot that may have created a segment.
-    pub(crate) newest_epoch: Option<u64>,
+    /// If set, wrong lengths are ignored, and damaged headers are rebuilt with an epoch near this
+    /// boot number.
+    pub(crate) salvage_boot: Option<u64>,
 }
 
 impl<F: Files> SegmentDir<F> {
@@ -73,16 +76,15 @@ impl<F: Files> SegmentDir<F> {
             identity: identity.into(),
             epoch: 0,
             payload_max: 0,
-            newest_epoch: None,
+            salvage_boot: None,
         }
     }
 
-    /// Like [`for_reading`](Self::for_reading), but also opens segments with a damaged header, if
-    /// the boot number in the superblock is known.
-    pub(crate) fn for_salvage(files: F, dir: &Path, identity: &[u8], boot: Option<u64>) -> Self {
+    /// Like [`for_reading`](Self::for_reading), but also opens segments with a damaged header or a
+    /// wrong length. `boot` is a boot number of the log, as recent as possible.
+    pub(crate) fn for_salvage(files: F, dir: &Path, identity: &[u8], boot: u64) -> Self {
         SegmentDir {
-            // The superblock may be one write behind.
-            newest_epoch: boot.map(|boot| boot + 1),
+            salvage_boot: Some(boot),
             ..Self::for_reading(files, dir, identity)
         }
     }
@@ -248,7 +250,7 @@ impl<F: Files> SegmentDir<F> {
     }
 
     /// Opens the file with the name of segment `number`. It must be a complete segment of this log,
-    /// but its header may contain another number.
+    /// but its header may contain another number. See also [`for_salvage`](Self::for_salvage).
     pub(crate) fn open_file(&self, number: u64) -> Result<Segment<F>, OpenError> {
         let path = self.dir.join(segment_name(number));
         let failed = |source| Failure::new("read the segment", &path, source);
@@ -258,31 +260,27 @@ impl<F: Files> SegmentDir<F> {
             }
             result => result.map_err(failed)?,
         };
-        let mut block = vec![0; HEADER_BYTES as usize];
-        let filled = read_full(&file, &mut block, 0).map_err(failed)?;
-        // A file that is too short for a header counts as damaged.
-        let header = match SegmentHeader::decode(block.get(..filled).unwrap_or_default()) {
-            Ok(header) => header,
-            Err(BadBlock::Damaged) => (self.rebuild_header(&file, number).map_err(failed)?)
-                .ok_or_else(|| OpenError::corrupt(&path, 0, None, Damage::SegmentHeader))?,
-            Err(BadBlock::Version(found)) => {
-                return Err(OpenError::UnknownVersion {
-                    file: path,
-                    found,
-                    known: VERSION,
-                });
-            }
+
+        let stored = match read_header(&file).map_err(failed)? {
+            Ok(header) => Some(header),
+            Err(BadBlock::Damaged) => None,
+            Err(BadBlock::Version(found)) => return Err(unknown_version(path, found)),
         };
         // All logs name their segments alike, so a file can come from another directory.
-        if header.identity_crc != identity_crc(&self.identity) {
+        if stored.as_ref().is_some_and(|header| !self.owns(header)) {
             return Err(OpenError::corrupt(&path, 0, None, Damage::SegmentForeign));
         }
+        let header = self.best_header(&file, number, stored).map_err(failed)?;
+        let header =
+            header.ok_or_else(|| OpenError::corrupt(&path, 0, None, Damage::SegmentHeader))?;
+
         let (expected, found) = (u64::from(header.size), file.len().map_err(failed)?);
         // The header of an incomplete copy is valid, but the end of the file is missing.
-        if expected != found {
+        if expected != found && self.salvage_boot.is_none() {
             let damage = Damage::SegmentLength { expected, found };
             return Err(OpenError::corrupt(&path, expected.min(found), None, damage));
         }
+
         Ok(Segment {
             file,
             path,
@@ -295,23 +293,29 @@ impl<F: Files> SegmentDir<F> {
     /// or its length. `None` if the file has no record of this log.
     pub(crate) fn find_header(&self, number: u64) -> io::Result<Option<SegmentHeader>> {
         let file = self.files.open_read(&self.dir.join(segment_name(number)))?;
-        let mut block = vec![0; HEADER_BYTES as usize];
-        read_full(&file, &mut block, 0)?;
+        let stored = match read_header(&file)? {
+            Ok(header) => self.owns(&header).then_some(header),
+            Err(BadBlock::Damaged) => None,
+            Err(BadBlock::Version(_)) => return Ok(None),
+        };
+        self.best_header(&file, number, stored)
+    }
 
-        let stored = SegmentHeader::decode(&block).ok();
-        match stored.filter(|header| header.identity_crc == identity_crc(&self.identity)) {
+    fn owns(&self, header: &SegmentHeader) -> bool {
+        header.identity_crc == identity_crc(&self.identity)
+    }
+
+    /// The stored header of a file, unless its records need another one.
+    fn best_header(
+        &self,
+        file: &F::Handle,
+        number: u64,
+        stored: Option<SegmentHeader>,
+    ) -> io::Result<Option<SegmentHeader>> {
+        match stored {
             Some(header) if header.number == number => Ok(Some(header)),
             // A header with another number was misplaced, or the file is being recycled.
-            stored => {
-                // A shortened file may end before the padding of its last record.
-                let rebuilt = self
-                    .rebuild_header(&file, number)?
-                    .map(|header| SegmentHeader {
-                        size: header.size.saturating_add(7) & !7,
-                        ..header
-                    });
-                Ok(rebuilt.or(stored))
-            }
+            stored => Ok(self.rebuild_header(file, number)?.or(stored)),
         }
     }
 
@@ -333,16 +337,24 @@ impl<F: Files> SegmentDir<F> {
 
     /// Finds a header with which a record of the file verifies. Only its epoch has to be guessed.
     fn rebuild_header(&self, file: &F::Handle, number: u64) -> io::Result<Option<SegmentHeader>> {
-        let (Some(newest), Ok(size)) = (self.newest_epoch, u32::try_from(file.len()?)) else {
+        let (Some(boot), Ok(length)) = (self.salvage_boot, u32::try_from(file.len()?)) else {
             return Ok(None);
         };
+
+        // A shortened file may end before the padding of its last record.
+        let size = length.saturating_add(7) & !7;
+        let template = self.header(number, size, true);
         let guess = |epoch| SegmentHeader {
             epoch,
             payload_max: size,
-            ..self.header(number, size, true)
+            ..template
         };
-        let guesses = (0..=newest).rev().take(GUESSES_MAX).map(guess);
-        let guesses: Vec<_> = guesses.map(|header| (header.salt(), header)).collect();
+
+        // The boot number may come from an old segment, or from an outdated superblock.
+        let earlier = (boot.saturating_sub(EPOCH_DISTANCE_MAX)..=boot).rev();
+        let later = boot + 1..=NUMBER_MAX.min(boot + EPOCH_DISTANCE_MAX);
+        let guesses = earlier.chain(later).map(guess);
+
         let (mut bytes, mut tried) = (vec![0; WINDOW_BYTES + RECORD_HEADER_BYTES], 0);
         for start in (HEADER_BYTES..size).step_by(WINDOW_BYTES) {
             let filled = read_full(file, &mut bytes, start.into())?;
@@ -351,12 +363,13 @@ impl<F: Files> SegmentDir<F> {
                 if !RecordHeader::is_likely(place, number) {
                     continue;
                 }
-                let fits =
-                    |salt| RecordHeader::decode(place, record_seed(salt, at), number).is_some();
-                let found = guesses.iter().find(|(salt, _)| fits(*salt));
+
+                let found = guesses.clone().find(|header| {
+                    RecordHeader::decode(place, record_seed(header.salt(), at), number).is_some()
+                });
                 tried += 1;
-                if found.is_some() || tried == GUESSES_MAX {
-                    return Ok(found.map(|(_, header)| header.clone()));
+                if found.is_some() || tried == POSITIONS_MAX {
+                    return Ok(found);
                 }
             }
         }
@@ -364,7 +377,36 @@ impl<F: Files> SegmentDir<F> {
     }
 }
 
+/// Reads the first block of a segment. A file that is too short for it counts as damaged.
+fn read_header(file: &impl FileHandle) -> io::Result<Result<SegmentHeader, BadBlock>> {
+    let mut block = vec![0; HEADER_BYTES as usize];
+    let filled = read_full(file, &mut block, 0)?;
+    block.truncate(filled);
+    Ok(SegmentHeader::decode(&block))
+}
+
+pub(crate) fn unknown_version(file: PathBuf, found: u32) -> OpenError {
+    OpenError::UnknownVersion {
+        file,
+        found,
+        known: VERSION,
+    }
+}
+
 impl<F: Files> Segment<F> {
+    /// Whether the file is long enough for all the zeros that follow a write up to `end`.
+    pub(crate) fn reaches_terminator(&self, end: u32) -> io::Result<bool> {
+        // The size in a rebuilt header is only what is left of the file.
+        let is_stored = read_header(&self.file)?.is_ok_and(|stored| stored == self.header);
+        let size = if is_stored {
+            self.header.size
+        } else {
+            u32::MAX
+        };
+
+        Ok(self.file.len()? >= terminator_end(end, size).into())
+    }
+
     pub(crate) fn window(&self) -> Window<'_, F> {
         self.window_with(WINDOW_BYTES)
     }

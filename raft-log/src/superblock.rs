@@ -12,6 +12,7 @@ use crate::files::{FileHandle, Files};
 use crate::format::{BadBlock, NUMBER_MAX, VERSION, checked_block, set_checksum};
 use crate::options::{FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX};
 use crate::position::Position;
+use crate::segment::unknown_version;
 
 /// The name of a file that exists in a log's directory from its creation on. Only a repair
 /// replaces it.
@@ -183,13 +184,7 @@ impl<F: Files> Superblock<F> {
                 // The older copy. It only counts if the newer one is damaged.
                 Ok(_) => {}
                 // Even if the other copy is valid: the unknown one may be newer.
-                Err(BadBlock::Version(found)) => {
-                    return Err(OpenError::UnknownVersion {
-                        file: path,
-                        found,
-                        known: VERSION,
-                    });
-                }
+                Err(BadBlock::Version(found)) => return Err(unknown_version(path, found)),
                 // A crash may have interrupted the write of this copy. One valid copy is enough.
                 Err(BadBlock::Damaged) => bad += 1,
             }
@@ -265,7 +260,7 @@ pub(crate) fn read_full<H: FileHandle + ?Sized>(
 mod tests {
     use super::*;
 
-    /// The bytes of version 1, as in `log_format.rs`.
+    /// The bytes of version 2, as in `log_format.rs`.
     #[test]
     fn golden_superblock() {
         let facts = SuperblockFacts {
@@ -299,7 +294,7 @@ mod tests {
         assert_eq!(SuperblockFacts::decode(&block), Ok(repaired));
     }
 
-    const GOLDEN: &str = "524c4f472d5355500100000017929fb20900000000000000040000000000000002000000000000000300000000000000\
+    const GOLDEN: &str = "524c4f472d53555002000000fe97d72c0900000000000000040000000000000002000000000000000300000000000000\
         030000000000000000040000020000006d65000000000000";
 
     /// A copy with impossible numbers is damaged, even if its checksum is correct.

@@ -176,7 +176,7 @@ fn a_later_version_is_no_damage() {
         let error = try_open(&disk).unwrap_err();
         assert_matches!(
             &error,
-            OpenError::UnknownVersion { file, found: 7, known: 1 } if *file == path
+            OpenError::UnknownVersion { file, found: 7, known: 2 } if *file == path
         );
     }
 }

@@ -10,7 +10,8 @@ use crate::common::{
     record_in_term, recover, rotate, segment, snapshot_file, superblock, try_open, used,
     write_snapshot,
 };
-use crate::harness::{dir, options};
+use crate::harness::{dir, options, segments_of};
+use crate::hostile::seal_block;
 use fastrand::Rng;
 use raft_log::{Batch, Damage, End, Log, OpenError, RecordId, Remains, Salvage};
 use raft_log_sim::SimDisk;
@@ -651,4 +652,155 @@ fn a_lost_truncation_before_a_new_term_costs_no_entry() {
 
     flip(&disk, &file, offset - 48, 1);
     assert_eq!(salvage(&disk).unwrap().kept, RecordId { index: 3, term: 3 });
+}
+
+/// Two segments. The second has three batches, and two unused pages. Returns where each batch ends.
+fn partly_used_segment(disk: &SimDisk) -> (u64, Vec<usize>) {
+    let (mut log, _) = Log::open_with(disk.clone(), &dir(), segments_of(3 * 4096)).unwrap();
+    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+        .unwrap();
+    rotate(&mut log, 1);
+
+    let mut ends = Vec::new();
+    for _ in 0..3 {
+        append(&mut log, 96).unwrap();
+        ends.push(used(&content(disk, &segment(2))));
+    }
+
+    // After a clean close, the superblock would also show where the log ends.
+    disk.kill();
+    (log.last_index(), ends)
+}
+
+/// A copy of the disk in which segment 2 has this length. Bit 0 of `losses` also removes its
+/// header, and bit 1 the superblock.
+fn resized(disk: &SimDisk, length: usize, losses: u8) -> SimDisk {
+    let disk = disk.fork();
+    disk.rot(&segment(2), |bytes| bytes.resize(length, 0xee));
+    if losses & 1 != 0 {
+        flip(&disk, &segment(2), 0, 512);
+    }
+    if losses & 2 != 0 {
+        disk.lose(&superblock());
+    }
+    disk
+}
+
+#[test]
+fn a_wrong_length_costs_nothing_while_the_zeros_after_the_last_batch_are_there() {
+    let disk = SimDisk::new();
+    let (index, _) = partly_used_segment(&disk);
+    let last = RecordId { index, term: 1 };
+
+    for length in [4096, 4097, 3 * 4096 - 1, 3 * 4096 + 1, 5 * 4096] {
+        for losses in 0..4 {
+            println!("length {length}, losses {losses}");
+            let disk = resized(&disk, length, losses);
+            disk.rot(&segment(1), |bytes| bytes.push(0));
+            disk.rot(&segment(3), |bytes| bytes.push(0));
+
+            let found = salvage(&disk).unwrap();
+            let metadata = Some(b"vote".to_vec());
+            assert_eq!(found.end, End::Known { last, metadata });
+
+            repair(found).unwrap();
+            let records = open(&disk).reader().read(1, 1 << 20).unwrap();
+            assert_eq!(records.len() as u64, index);
+        }
+    }
+}
+
+#[test]
+fn an_end_that_a_cut_may_have_moved_is_unknown() {
+    let disk = SimDisk::new();
+    let (index, ends) = partly_used_segment(&disk);
+
+    for (&end, kept) in ends.iter().zip(index - 2..) {
+        for (length, losses) in (end..end + 50).flat_map(|at| (0..4).map(move |it| (at, it))) {
+            let found = salvage(&resized(&disk, length, losses)).unwrap();
+            assert_eq!(found.end, End::Unknown, "length {length}, losses {losses}");
+            assert_eq!(found.kept.index, kept);
+        }
+    }
+}
+
+#[test]
+fn a_segment_that_was_cut_to_its_header_does_not_count_as_prepared() {
+    let disk = SimDisk::new();
+    partly_used_segment(&disk);
+
+    let disk = resized(&disk, 512, 2);
+    disk.lose(&segment(3));
+    assert_eq!(salvage(&disk).unwrap().end, End::Unknown);
+}
+
+#[test]
+fn a_header_in_the_wrong_segment_costs_nothing() {
+    let disk = SimDisk::new();
+    let (index, _) = partly_used_segment(&disk);
+    let header = content(&disk, &segment(1))[..512].to_vec();
+    disk.rot(&segment(2), |bytes| bytes[..512].copy_from_slice(&header));
+
+    let found = salvage(&disk).unwrap();
+    assert_matches!(found.end, End::Known { last, .. } if last == found.kept);
+    repair(found).unwrap();
+    assert_eq!(open(&disk).last_index(), index);
+}
+
+#[test]
+fn a_repair_hides_no_entries_of_later_boots_than_it_knows() {
+    for is_outdated in [false, true] {
+        let disk = SimDisk::new();
+        rotate(&mut open(&disk), 1);
+        let old = content(&disk, &superblock());
+        for _ in 0..10 {
+            drop(open(&disk));
+        }
+        let mut log = open(&disk);
+        rotate(&mut log, 2);
+        let index = log.last_index();
+        drop(log);
+
+        if is_outdated {
+            disk.rot(&superblock(), |bytes| *bytes = old);
+        } else {
+            disk.lose(&superblock());
+        }
+        // These have all records and headers that name a later boot.
+        disk.lose(&segment(2));
+        for number in 3..=5 {
+            flip(&disk, &segment(number), 0, 512);
+        }
+
+        repair(salvage(&disk).unwrap()).unwrap();
+        let remains = Remains::scan(disk.clone(), &dir()).unwrap();
+        assert_eq!(remains.read(RecordId { index, term: 1 }, 0).len(), 1);
+    }
+}
+
+#[test]
+fn a_log_of_version_1_is_neither_opened_nor_repaired() {
+    let disk = SimDisk::new();
+    three_segments(&disk);
+    for file in disk.files() {
+        disk.rot(&file, |bytes| {
+            for block in bytes.chunks_mut(4096).filter(|it| it.starts_with(b"RLOG")) {
+                block[8] = 1;
+                seal_block(block);
+            }
+        });
+    }
+    let before = (contents(&disk), content(&disk, &superblock()));
+
+    let check = |error: OpenError| {
+        assert_matches!(error, OpenError::UnknownVersion { found: 1, .. });
+        assert!(error.to_string().contains("save a backup"), "{error}");
+    };
+    check(try_open(&disk).unwrap_err());
+    check(salvage(&disk).unwrap_err());
+    check(Remains::scan(disk.clone(), &dir()).unwrap_err());
+    assert_eq!((contents(&disk), content(&disk, &superblock())), before);
+
+    disk.lose(&superblock());
+    check(salvage(&disk).unwrap_err());
 }

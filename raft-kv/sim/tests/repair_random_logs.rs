@@ -45,6 +45,14 @@ impl Node {
         Self { disk, log, terms }
     }
 
+    /// Opens the log again, several times. Later segments then have a higher epoch.
+    fn restart(&mut self, times: u8) {
+        for _ in 0..times {
+            self.disk.kill();
+            (self.log, _) = Log::open_with(self.disk.clone(), dir(), options()).unwrap();
+        }
+    }
+
     fn order(&self) -> (Option<u64>, usize) {
         (self.terms.last().copied(), self.terms.len())
     }
@@ -104,6 +112,7 @@ fn history(rng: &mut Rng) -> (Vec<SimDisk>, Vec<u64>) {
     let mut committed = Vec::new();
 
     for term in 1..=rng.u64(3..9) {
+        rng.choice(&mut nodes).unwrap().restart(rng.u8(..8));
         rng.shuffle(&mut nodes);
         nodes[..majority].sort_by_key(|node| std::cmp::Reverse(node.order()));
         let mut entries = nodes[0].terms.clone();
@@ -299,4 +308,46 @@ fn one_copy_of_each_committed_entry_is_enough() {
         checked += 1;
     }
     assert!(checked > cases / 2, "{checked}");
+}
+
+/// Each node lacks every third entry. This takes minutes if a lookup visits all runs.
+#[test]
+fn logs_with_many_gaps_complete_each_other() {
+    let committed: Vec<u64> = (0..60_000).map(|at| 1 + at / 25_000).collect();
+    let records = (1..).zip(&committed).map(|(index, &term)| Record {
+        index,
+        term,
+        kind: 0,
+        payload: b"",
+    });
+    let mut batch = Batch::new();
+    for record in records {
+        batch.append(record);
+    }
+    let mut node = Node::new();
+    node.log.commit(&batch).unwrap();
+
+    let remains = [0, 1, 2].map(|turn| {
+        let disk = node.disk.fork();
+        disk.rot(&dir().join(format!("{:020}.seg", 2)), |bytes| {
+            for record in raft_log_sim::records(bytes) {
+                if record.entry.is_some_and(|id| id.index % 3 == turn) {
+                    bytes[record.bytes.start + 4] ^= 1;
+                }
+            }
+        });
+        Remains::scan(disk, dir()).unwrap()
+    });
+    assert!(remains.iter().all(|it| it.runs().len() >= 20_000));
+
+    let inventories = (1..).map(NodeId).zip(remains.iter().map(inventory));
+    let route = Inventories::of(&inventories.collect()).best_route(&OwnLog::EMPTY);
+    assert_eq!(route.unwrap().last(), LogId::new(60_000, 3));
+
+    for (index, &term) in (1..).zip(&committed) {
+        let id = RecordId { index, term };
+        assert!(remains[(index as usize + 1) % 3].contains(id));
+        assert!(remains[index as usize % 3].read(id, 0).is_empty());
+        assert_eq!(remains[(index as usize + 2) % 3].read(id, 0).len(), 1);
+    }
 }

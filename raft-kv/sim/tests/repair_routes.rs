@@ -244,3 +244,22 @@ fn a_route_starts_where_it_meets_the_log() {
     assert_eq!(start(&[(2, 1), (4, 2)]), Some(LogId::new(3, 2)));
     assert_eq!(start(&[(2, 1), (3, 2), (4, 3)]), None);
 }
+
+/// This takes minutes if the search from each term goes all the way back to the gap.
+#[test]
+fn a_route_ends_at_a_gap_before_many_terms() {
+    let terms: Vec<u64> = (1..=60_000).collect();
+    let run = |&term: &u64| EntryRun {
+        term,
+        first: term,
+        last: term,
+        term_before: Some(term - 1),
+    };
+    let node = Inventory {
+        runs: terms.iter().filter(|&&term| term != 10).map(run).collect(),
+        snapshots: Vec::new(),
+    };
+
+    let route = combined(&[&node]).best_route(&OwnLog::EMPTY).unwrap();
+    assert_eq!(terms_of(&route), terms[..9]);
+}

@@ -184,18 +184,13 @@ impl<F: Files> ObjectReader<F> {
         let Some(remains) = self.remains(log_end) else {
             return pack(request, |_, _| false);
         };
-        let runs = remains.runs();
-        let is_listed = |index| {
-            let before = runs.partition_point(|run| (run.term, run.last) < (term, index));
-            (runs.get(before)).is_some_and(|run| run.term == term && run.first <= index)
-        };
 
         let mut ahead: Vec<OwnedRecord> = Vec::new();
         let mut has_changed = false;
         let blocks = pack(request, |block, out| {
             let index = block.major;
             let find = |ahead: &[OwnedRecord]| ahead.binary_search_by_key(&index, |it| it.index);
-            if find(&ahead).is_err() && is_listed(index) {
+            if find(&ahead).is_err() && remains.contains(RecordId { index, term }) {
                 ahead = remains.read(RecordId { index, term }, ENTRY_BYTES);
                 has_changed |= ahead.is_empty();
             }

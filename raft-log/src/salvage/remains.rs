@@ -44,6 +44,18 @@ struct Chunk {
     bytes: Range<u32>,
 }
 
+impl Chunk {
+    /// The term and the index of the first entry.
+    fn first(&self) -> (u64, u64) {
+        (self.run.term, self.run.first)
+    }
+
+    /// The term and the index of the last entry.
+    fn last(&self) -> (u64, u64) {
+        (self.run.term, self.run.last)
+    }
+}
+
 /// Everything readable in the directory of a log: also entries that were truncated or compacted,
 /// and the files that a [repair](crate::Salvage::repair) has kept.
 ///
@@ -56,7 +68,9 @@ pub struct Remains<F: Files = OsFiles> {
     segment_dir: SegmentDir<ReadOnly<F>>,
     /// The header of each segment, by the number in the name of its file.
     headers: BTreeMap<u64, SegmentHeader>,
-    chunks: Vec<Chunk>,
+    /// The chunks in each layer are in ascending order, and share no entry. So there are as many
+    /// layers as an entry has copies.
+    layers: Vec<Vec<Chunk>>,
     /// The snapshots that records name.
     marks: Vec<SnapshotId>,
     /// The last metadata for each segment and term, with the last entry after its batch.
@@ -91,18 +105,20 @@ impl<F: Files> Remains<F> {
         let mut remains = Remains {
             segment_dir: SegmentDir::for_salvage(files, dir, &identity, boot),
             headers: BTreeMap::new(),
-            chunks: Vec::new(),
+            layers: Vec::new(),
             marks: Vec::new(),
             metadata: BTreeMap::new(),
         };
+        let mut chunks = Vec::new();
         for number in numbers {
             // The records before an error still count.
-            let _ = remains.scan_segment(number);
+            let _ = remains.scan_segment(number, &mut chunks);
         }
+        remains.layers = into_layers(chunks);
         Ok(remains)
     }
 
-    fn scan_segment(&mut self, number: u64) -> io::Result<()> {
+    fn scan_segment(&mut self, number: u64, chunks: &mut Vec<Chunk>) -> io::Result<()> {
         let Some(header) = self.segment_dir.find_header(number)? else {
             return Ok(());
         };
@@ -126,16 +142,20 @@ impl<F: Files> Remains<F> {
                 self.metadata.insert((number, last.term), (last, metadata));
             }
             match header.record_type {
-                RecordType::Entry => self.add(Chunk {
-                    run: Run {
+                RecordType::Entry => {
+                    let run = Run {
                         term,
                         first: index,
                         last: index,
                         term_before: header.term_before,
-                    },
-                    segment: number,
-                    bytes: at..offset,
-                }),
+                    };
+                    let entry = Chunk {
+                        run,
+                        segment: number,
+                        bytes: at..offset,
+                    };
+                    add(chunks, entry);
+                }
                 RecordType::Snapshot => self.note_mark(decode_mark(index, term, &body)),
                 RecordType::Checkpoint => {
                     self.note_mark(Checkpoint::decode(&body).and_then(|it| it.snapshot));
@@ -151,23 +171,10 @@ impl<F: Files> Remains<F> {
         self.marks.extend(new);
     }
 
-    fn add(&mut self, entry: Chunk) {
-        match self.chunks.last_mut() {
-            Some(chunk)
-                if (chunk.segment, chunk.run.term) == (entry.segment, entry.run.term)
-                    && chunk.run.last + 1 == entry.run.first
-                    && entry.bytes.start - chunk.bytes.start < CHUNK_BYTES =>
-            {
-                (chunk.run.last, chunk.bytes.end) = (entry.run.last, entry.bytes.end);
-            }
-            _ => self.chunks.push(entry),
-        }
-    }
-
     /// The readable entries, in the order of their terms and indexes.
     #[must_use]
     pub fn runs(&self) -> Vec<Run> {
-        let mut runs: Vec<Run> = self.chunks.iter().map(|chunk| chunk.run).collect();
+        let mut runs: Vec<Run> = self.layers.iter().flatten().map(|it| it.run).collect();
         runs.sort_by_key(|run| (run.term, run.first));
         runs.dedup_by(|next, run| {
             let touches = next.term == run.term && next.first <= run.last + 1;
@@ -179,16 +186,26 @@ impl<F: Files> Remains<F> {
         runs
     }
 
+    /// Whether one of the [runs](Self::runs) contains this entry.
+    #[must_use]
+    pub fn contains(&self, id: RecordId) -> bool {
+        self.chunks_with(id).next().is_some()
+    }
+
+    fn chunks_with(&self, id: RecordId) -> impl Iterator<Item = &Chunk> {
+        let place = (id.term, id.index);
+        self.layers.iter().filter_map(move |layer| {
+            let at = layer.partition_point(|chunk| chunk.last() < place);
+            layer.get(at).filter(|chunk| chunk.first() <= place)
+        })
+    }
+
     /// Reads consecutive entries of one term, from `first` on, until their payloads have
     /// `bytes_max` bytes. It may end earlier, and returns none if `first` cannot be read.
     #[must_use]
     pub fn read(&self, first: RecordId, bytes_max: usize) -> Vec<OwnedRecord> {
-        let has_first = |chunk: &&Chunk| {
-            chunk.run.term == first.term
-                && (chunk.run.first..=chunk.run.last).contains(&first.index)
-        };
         let mut records = Vec::new();
-        for chunk in self.chunks.iter().filter(has_first) {
+        for chunk in self.chunks_with(first) {
             if let Some(header) = self.headers.get(&chunk.segment)
                 && let Ok(segment) = self.segment_dir.open_unchecked(chunk.segment, header)
             {
@@ -318,6 +335,37 @@ impl Tail {
     }
 }
 
+/// Adds an entry to the last chunk if it continues that, and else as a new one.
+fn add(chunks: &mut Vec<Chunk>, entry: Chunk) {
+    match chunks.last_mut() {
+        Some(chunk)
+            if (chunk.segment, chunk.run.term) == (entry.segment, entry.run.term)
+                && chunk.run.last + 1 == entry.run.first
+                && entry.bytes.start - chunk.bytes.start < CHUNK_BYTES =>
+        {
+            (chunk.run.last, chunk.bytes.end) = (entry.run.last, entry.bytes.end);
+        }
+        _ => chunks.push(entry),
+    }
+}
+
+fn into_layers(mut chunks: Vec<Chunk>) -> Vec<Vec<Chunk>> {
+    chunks.sort_by_key(Chunk::first);
+
+    let mut layers: Vec<Vec<Chunk>> = Vec::new();
+    for chunk in chunks {
+        let ends_before = |before: &Chunk| before.last() < chunk.first();
+        match layers
+            .iter_mut()
+            .find(|it| it.last().is_some_and(ends_before))
+        {
+            Some(layer) => layer.push(chunk),
+            None => layers.push(vec![chunk]),
+        }
+    }
+    layers
+}
+
 fn read_chunk<F: Files>(
     segment: &Segment<F>,
     chunk: &Chunk,
@@ -325,7 +373,8 @@ fn read_chunk<F: Files>(
     mut bytes_left: usize,
     records: &mut Vec<OwnedRecord>,
 ) -> io::Result<()> {
-    let (mut window, mut offset) = (segment.window(), chunk.bytes.start);
+    let mut window = segment.window_with(chunk.bytes.len());
+    let mut offset = chunk.bytes.start;
     while offset < chunk.bytes.end
         && let Some((at, header)) = next_record(&mut window, offset)?
     {

@@ -334,7 +334,7 @@ impl<F: Files> Scan<F> {
     }
 }
 
-/// Opens a segment. `None` if its length is wrong, or its header cannot be rebuilt.
+/// Opens a segment. `None` if its header is damaged and cannot be rebuilt.
 pub(super) fn open<F: Files>(
     segment_dir: &SegmentDir<F>,
     number: u64,
@@ -379,15 +379,21 @@ fn has_batches<F: Files>(segment: &Segment<F>) -> io::Result<bool> {
     Ok(next_record(&mut segment.window(), HEADER_BYTES + 8)?.is_some())
 }
 
-/// Whether there is no sign of a write from `offset` on.
+/// Whether the file shows that nothing was written from `offset` on.
 fn ends_at<F: Files>(segment: &Segment<F>, offset: u32) -> Result<bool, Failure> {
+    let failed = |source| Failure::new("read the segment", &segment.path, source);
+
+    // Otherwise, later batches may have been cut off.
+    if !segment.reaches_terminator(offset).map_err(failed)? {
+        return Ok(false);
+    }
+
     // A write would begin in the zeros after the last one. Other bytes after these zeros are only
     // damage, so they count as little as the old bytes of a recycled file.
     let header = SegmentHeader {
         recycled: true,
         ..segment.header
     };
-    let tail = read_tail(&mut segment.window(), offset, offset, &header);
-    let tail = tail.map_err(|source| Failure::new("read the segment", &segment.path, source))?;
+    let tail = read_tail(&mut segment.window(), offset, offset, &header).map_err(failed)?;
     Ok(tail.written_end == offset)
 }

@@ -233,15 +233,15 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// Writes magic, version 1 and CRC.
+/// Writes magic, version 2 and CRC.
 fn seal(block: &mut [u8], magic: &[u8; 8]) {
     put(block, 0, magic);
-    put(block, 8, &1_u32.to_le_bytes());
+    put(block, 8, &2_u32.to_le_bytes());
     seal_block(block);
 }
 
 /// Writes the CRC of a block of at least 512 bytes.
-fn seal_block(block: &mut [u8]) {
+pub(crate) fn seal_block(block: &mut [u8]) {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&block[..12]), &block[16..BLOCK_BYTES]);
     put(block, 12, &crc.to_le_bytes());
 }

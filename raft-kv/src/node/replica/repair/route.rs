@@ -85,8 +85,11 @@ impl OwnLog {
     /// The last entry of this log among those of one term, from `first` to `last`. Entries before
     /// `commit` do not count.
     fn last_among(&self, first: Index, last: LogId) -> Option<LogId> {
-        let mut ends = std::iter::once(&self.commit).chain(&self.ends).rev();
-        let end = ends.find(|end| end.term == last.term)?;
+        let count = self.ends.partition_point(|end| end.term <= last.term);
+        let ends = self.ends.get(..count)?;
+        let mut ends = std::iter::once(&self.commit).chain(ends).rev();
+
+        let end = ends.next().filter(|end| end.term == last.term)?;
         let lowest = match ends.next() {
             Some(before) if before.term < last.term => before.index.next(),
             _ => self.commit.index,
@@ -244,15 +247,23 @@ impl Inventories {
 
     /// The route to the first of these entries that has one. They are in descending order.
     fn first_route(&self, ends: impl Iterator<Item = LogId>, own: &OwnLog) -> Option<Route> {
+        let mut visited = BTreeSet::new();
+
         // The core refuses entries of a later term than its own.
         ends.filter(|end| end.term <= own.term)
             .take_while(|end| *end > own.last())
-            .find_map(|end| self.route_to(end, own))
+            .find_map(|end| self.route_to(end, own, &mut visited))
     }
 
-    fn route_to(&self, mut end: LogId, own: &OwnLog) -> Option<Route> {
+    /// Searches backwards from `end`. Earlier searches have found no route from those in `visited`.
+    fn route_to(
+        &self,
+        mut end: LogId,
+        own: &OwnLog,
+        visited: &mut BTreeSet<LogId>,
+    ) -> Option<Route> {
         let (mut ends, mut from_snapshot) = (Vec::new(), None);
-        loop {
+        while visited.insert(end) {
             let run = self.runs.range(..=end).next_back().map(|(_, run)| run);
             let run = run.filter(|run| run.term == end.term.0 && run.last >= end.index.0);
             // This log or a snapshot may have the last entry before a run, even if no run has it.
@@ -279,11 +290,12 @@ impl Inventories {
                 from_snapshot = newest.map(|file| route(Some(*file), file.last));
             }
             let Some(run) = run else {
-                return from_snapshot;
+                break;
             };
             ends.push(end);
             end = Span::of_run(run).root;
         }
+        from_snapshot
     }
 }
 
