@@ -204,6 +204,15 @@ impl<F: Files> Log<F> {
         Ok(())
     }
 
+    /// Removes all but two of the compacted segments that are kept for reuse, if that frees more
+    /// than `free_bytes`, the free space of the disk.
+    ///
+    /// # Errors
+    /// [`OpenError::Io`].
+    pub fn return_space(&mut self, free_bytes: u64) -> Result<(), OpenError> {
+        Ok(self.preparer.return_space(free_bytes)?)
+    }
+
     /// Writes the boot number as a record. Also marks a snapshot that was finished before a crash
     /// but not marked.
     ///

@@ -146,6 +146,12 @@ impl<F: Files> Preparer<F> {
         self.segment_dir.remove(removed)
     }
 
+    /// See [`Log::return_space`](crate::Log::return_space).
+    pub(crate) fn return_space(&mut self, free_bytes: u64) -> Result<(), Failure> {
+        let surplus = self.spares.take_surplus(self.size, free_bytes);
+        self.segment_dir.remove(surplus)
+    }
+
     /// Whether there is space, as far as known without waiting.
     pub(crate) fn space(&mut self) -> Space {
         self.poll();

@@ -69,6 +69,15 @@ impl SpareSegments {
         self.numbers.is_empty()
     }
 
+    /// Takes all files of `size` bytes but a few, if they have more space than is free on the disk.
+    pub(crate) fn take_surplus(&mut self, size: u32, free_bytes: u64) -> VecDeque<u64> {
+        let surplus = self.numbers.len().saturating_sub(SPARES_MIN);
+        if free_bytes >= surplus as u64 * u64::from(size) {
+            return VecDeque::new();
+        }
+        self.numbers.split_off(SPARES_MIN)
+    }
+
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = u64> {
         std::mem::take(&mut self.numbers).into_iter()
     }

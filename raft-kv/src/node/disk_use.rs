@@ -73,7 +73,7 @@ impl DiskUse {
 }
 
 /// Measures the files in a directory and the free space of its file system.
-fn space(dir: &Path) -> DiskSpace {
+pub(super) fn space(dir: &Path) -> DiskSpace {
     // Files can disappear while this runs, so errors are ignored.
     let files = std::fs::read_dir(dir).into_iter().flatten();
     let sizes = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));

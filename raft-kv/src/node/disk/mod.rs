@@ -31,7 +31,7 @@ use super::inbox::{LocalEvent, spawn_thread};
 use super::replica::FormedDisk;
 use super::replica::events::{DiskEvent, FoundDamage};
 use super::watched_files::WatchedFiles;
-use super::{ReplicaState, members_file, random, snapshot};
+use super::{ReplicaState, disk_use, members_file, random, snapshot};
 use crate::api::FileKind;
 use crate::convert;
 use crate::wire::{self, DecodeError, DirectoryIdentity};
@@ -190,6 +190,15 @@ pub(crate) fn open<S: ReplicaState>(
     directory
         .damage
         .extend(superblock.into_iter().chain(members));
+
+    // The log cannot be compacted without space for a snapshot.
+    if let Some(free_bytes) = disk_use::space(dir).free_bytes {
+        let returned = directory.log.return_space(free_bytes);
+        returned.map_err(|source| DirectoryError::Open {
+            dir: dir.to_path_buf(),
+            source,
+        })?;
+    }
 
     make_private(dir);
     Ok((directory, loaded))
