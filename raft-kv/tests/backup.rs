@@ -375,6 +375,16 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     // In a cluster of one node, that node is a majority.
     assert!(recovered.is_complete() && recovered.missing().count() == 0);
 
+    // An older copy of the directory would look the same, so the verdict names that condition.
+    let mut program = binary::command();
+    program.arg("recover").arg(&one).args(["--out", "-"]);
+    let text = String::from_utf8(program.output().unwrap().stderr).unwrap();
+    let verdict = text.lines().find(|it| it.contains("no acknowledged write"));
+    assert!(
+        verdict.is_some_and(|it| it.contains("older copy")),
+        "{text}"
+    );
+
     let twice = [one.clone(), home.path().join("one/../one")];
     let twice = recover(&twice, &home.path().join("x.snap"), false);
     assert!(matches!(twice, Err(RecoverError::Twice(_))), "{twice:?}");

@@ -17,7 +17,8 @@ use crate::store::StateSnapshot;
 use crate::wire::{self, SnapshotHead};
 
 pub use recover::{
-    Candidate, Obstacle, RecoverError, Recovered, Unapplied, Unused, recover, recover_state,
+    Candidate, Obstacle, OlderState, RecoverError, Recovered, Unapplied, Unused, recover,
+    recover_state,
 };
 pub use restore::{REVISION_JUMP, RestoreError, RestoreOptions, Restored, restore};
 

@@ -18,7 +18,7 @@ use crate::api::{
 };
 use crate::item::{Item, Metadata};
 use crate::range_set::RangeSet;
-use crate::{DELETED_MAX, Store, operation_of};
+use crate::{DELETED_MAX, Store, operation_of, wire};
 
 /// What a store lacks. The default lacks nothing.
 #[derive(Clone, Debug)]
@@ -174,11 +174,14 @@ impl Losses {
         let Some(operation) = operation_of(command) else {
             return true;
         };
-        if !self.is_independent(store, &operation) {
+        let has_user = wire::split_command(command).is_ok_and(|(it, _)| !it.user.is_empty());
+        let puts = operation.puts();
+        let can_bind = |put: &&Put| self.can_bind(store, put, has_user);
+        if !self.is_independent(store, &operation) || !puts.iter().all(can_bind) {
             return false;
         }
 
-        for put in operation.puts() {
+        for put in puts {
             if self.may_hide(store, &KeyRange::Key(put.key.clone())) {
                 self.doubtful.insert(Bytes::copy_from_slice(&put.key));
             }
@@ -240,13 +243,27 @@ impl Losses {
     }
 
     fn can_put(&self, store: &Store, put: &Put) -> bool {
-        let keeps = put.keep_value || put.keep_lease;
-        !keeps || self.can_read(store, &KeyRange::Key(put.key.clone()))
+        // The size of the kept replies decides which sessions end.
+        let reads = put.keep_value || put.keep_lease || put.want_previous;
+        !reads || self.can_read(store, &KeyRange::Key(put.key.clone()))
+    }
+
+    /// The keys of a lease decide whether it is full, and which users may take it if it has no
+    /// owner.
+    fn can_bind(&self, store: &Store, put: &Put, has_user: bool) -> bool {
+        let Some(lease) = store.leases.get(put.lease).filter(|_| !put.keep_lease) else {
+            return true;
+        };
+
+        let known = store.lease_key_count(put.lease) + self.named.len();
+        let may_be_full = known as u64 + self.unnamed.unwrap_or(0) >= DELETED_MAX as u64;
+        let needs_rights = has_user && lease.owner.is_empty();
+        !(may_be_full || needs_rights) || self.can_end(store, put.lease)
     }
 
     fn can_delete(&self, store: &Store, delete: &Delete) -> bool {
-        // The previous values may be too large for a reply, unless there is only one.
-        if delete.want_previous && !matches!(delete.keys, KeyRange::Key(_)) {
+        // The previous values may be too large for a reply, or end a session.
+        if delete.want_previous {
             return self.can_read(store, &delete.keys);
         }
 
@@ -258,16 +275,13 @@ impl Losses {
 
     /// Examines both branches. What the steps read decides whether the reply is too large.
     fn can_run(&self, store: &Store, transaction: &Transaction) -> bool {
-        let can_read = |keys: &KeyRange| self.can_read(store, keys);
         let mut steps = transaction.then.iter().chain(&transaction.otherwise);
 
         self.can_decide(store, &transaction.conditions)
             && steps.all(|step| match step {
-                Step::Put(put) if put.want_previous => can_read(&KeyRange::Key(put.key.clone())),
                 Step::Put(put) => self.can_put(store, put),
-                Step::Delete(delete) if delete.want_previous => can_read(&delete.keys),
                 Step::Delete(delete) => self.can_delete(store, delete),
-                Step::Get(query) => can_read(&query.keys),
+                Step::Get(query) => self.can_read(store, &query.keys),
                 Step::Transaction(nested) => self.can_run(store, nested),
             })
     }

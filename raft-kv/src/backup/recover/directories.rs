@@ -40,6 +40,8 @@ pub(super) struct LogFacts {
     cluster: Option<ClusterId>,
     /// The last entry that the log has had. None if that is unknown.
     pub(super) last: Option<LogId>,
+    /// Whether unreadable bytes follow, which a start would remove.
+    has_incomplete_write: bool,
 }
 
 impl<F: Files> Directories<F> {
@@ -111,6 +113,7 @@ impl<F: Files> Directories<F> {
             dir: directory.path.clone(),
             member: directory.member,
             last: directory.log.last,
+            has_incomplete_write: directory.log.has_incomplete_write,
         };
         self.used.iter().map(candidate).collect()
     }
@@ -278,8 +281,11 @@ impl LogFacts {
             Some(claim) => Some(claim).filter(|claim| claim.index > Index::ZERO),
         };
 
-        let cluster = Some(metadata.cluster);
-        Self { cluster, last }
+        Self {
+            cluster: Some(metadata.cluster),
+            last,
+            has_incomplete_write: recovery.trimmed.is_some(),
+        }
     }
 }
 

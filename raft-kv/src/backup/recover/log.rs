@@ -6,7 +6,7 @@
 //! 1. An entry that a snapshot or a stored commit index shows to be committed.
 //! 2. The newest known entry that contradicts no committed one. Its log has all entries that were
 //!    committed in earlier terms (paper §5.4.1).
-//! 3. An entry that a majority may have had, and that contradicts none of the others. This decides
+//! 3. An entry that a majority has stored, and that contradicts none of the others. This decides
 //!    where damage hides which entry a new term has followed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,36 +121,25 @@ impl<'a, F: Files> Log<'a, F> {
         later.map(|it| it.index.0 - 1).min().unwrap_or(u64::MAX)
     }
 
-    /// The last entry of a term that a majority may have had, if it fits the trusted ones.
+    /// The last entry of a term that a majority has stored, if it fits the trusted ones.
     fn last_of_majority(&self, term: u64) -> Option<LogId> {
         let (_, membership) = self.directories.membership()?;
-        let last_in = |runs: &[Run]| {
-            let of_term = runs.iter().filter(|run| run.term == term);
+        // An absent voter, or one that has compacted these entries, may never have had them.
+        let last_of_voter = |voter| {
+            let used = self.directories.used.iter();
+            let own = used.filter(|it| it.member == Some(voter));
+            let runs = own.flat_map(|it| it.best_remains().runs());
+            let of_term = runs.filter(|run| run.term == term);
             of_term.map(|run| run.last).max().unwrap_or(0)
         };
-        let (readable, limit) = (last_in(&self.runs), self.limit_of(term));
 
-        // Some entries of this term were replaced, so it would be a guess that others were not.
-        let if_absent = if readable > limit { 0 } else { readable };
         let members = membership.members().map(|(member, _)| member);
-        let last_of_voter = |voter| {
-            let mut used = self.directories.used.iter();
-            let directory = used.find(|it| it.member == Some(voter));
-            let runs = directory.map_or_else(Vec::new, |it| it.best_remains().runs());
-            // A directory that has compacted these entries says no more than an absent one.
-            let covers_them = runs.iter().any(|run| run.first <= readable);
-            if covers_them {
-                last_in(&runs)
-            } else {
-                if_absent
-            }
-        };
         let voters = members.filter(|&member| membership.is_voter(member));
         let mut lasts: Vec<u64> = voters.map(last_of_voter).collect();
         lasts.sort_unstable();
 
         let of_majority = *lasts.get(lasts.len().checked_sub(1)? / 2)?;
-        let last = LogId::new(of_majority.min(limit), term);
+        let last = LogId::new(of_majority.min(self.limit_of(term)), term);
         let exists = |run: &Run| run.term == term && run.first <= last.index.0;
         (self.fits(last, &self.trusted) && self.runs.iter().any(exists)).then_some(last)
     }

@@ -38,7 +38,7 @@ pub use error::RecoverError;
 use items::Items;
 use log::Log;
 use rebuild::Rebuild;
-pub use report::{Candidate, Obstacle, Recovered, Unapplied, Unused};
+pub use report::{Candidate, Obstacle, OlderState, Recovered, Unapplied, Unused};
 
 /// Creates the backup `out` from all that these directories have. They are locked meanwhile, and
 /// not changed.
@@ -97,6 +97,7 @@ fn recover_with<F: Files>(
     let backup = write(&head, state.machine.backup())?;
     let commit = log.commit_up_to(state.last);
     let unapplied = log.after(&state);
+    let older = rebuild.older.filter(|_| !lost.is_empty());
     let unused_snapshots = rebuild.unused;
     Ok(Recovered {
         snapshot: state.snapshot,
@@ -104,6 +105,7 @@ fn recover_with<F: Files>(
         uncertain: state.last.index.0 - commit.0,
         membership: head.snapshot.membership,
         lost,
+        older,
         unapplied,
         corrected: state.corrected,
         backup,

@@ -13,7 +13,7 @@ use super::items::Items;
 use super::log::Log;
 use super::snapshot::{Loaded, Snapshot};
 use super::state::{Lack, State};
-use super::{RecoverError, Unused};
+use super::{OlderState, RecoverError, Unused};
 use crate::node::{NodeMachine, StateMachine};
 
 pub(super) struct Rebuild<'a, F: Files> {
@@ -23,6 +23,8 @@ pub(super) struct Rebuild<'a, F: Files> {
     items: &'a Items<'a, F>,
     /// The snapshots that were needed, and could not be used.
     pub(super) unused: Vec<Unused>,
+    /// The newest state that lacks nothing, and from which the log leads to no later snapshot.
+    pub(super) older: Option<OlderState>,
 }
 
 fn last_of(copy: &SnapshotCopy<impl Files>) -> LogId {
@@ -42,6 +44,7 @@ impl<'a, F: Files> Rebuild<'a, F> {
             log,
             items,
             unused: Vec::new(),
+            older: None,
         }
     }
 
@@ -81,8 +84,11 @@ impl<'a, F: Files> Rebuild<'a, F> {
         self.replay(&mut earlier, ends)?;
 
         let is_bridged = earlier.last == last;
-        if is_bridged && earlier.lack() == Lack::default() {
-            return Ok(earlier);
+        if earlier.lack() == Lack::default() {
+            if is_bridged {
+                return Ok(earlier);
+            }
+            self.older = self.describe_older(&earlier);
         }
 
         match self.load(last, Some(&earlier))? {
@@ -101,6 +107,19 @@ impl<'a, F: Files> Rebuild<'a, F> {
                 Ok(earlier)
             }
         }
+    }
+
+    /// None if the state has no keys.
+    fn describe_older(&self, state: &State) -> Option<OlderState> {
+        let keys = state.machine.store()?.key_count() as u64;
+        let copies = self.directories.snapshots();
+        let later = copies.filter(|copy| last_of(copy) > state.last);
+
+        (keys > 0).then(|| OlderState {
+            last: state.last,
+            keys,
+            later_snapshots: later.map(|copy| copy.path.clone()).collect(),
+        })
     }
 
     /// Loads a snapshot. If nodes have written different files for it, the best one counts.

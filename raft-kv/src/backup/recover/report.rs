@@ -25,6 +25,8 @@ pub struct Recovered {
     pub membership: Membership,
     /// The keys of that state which the backup lacks.
     pub lost: LostKeys,
+    /// Set if the backup lacks keys, and an older state does not.
+    pub older: Option<OlderState>,
     /// Set if the backup ends before the newest known entry.
     pub unapplied: Option<Unapplied>,
     /// The flipped bits in files from which something was taken after a correction.
@@ -42,6 +44,20 @@ pub struct Candidate {
     pub member: Option<MemberId>,
     /// The last entry that its log has had. None if damage may have destroyed any number of them.
     pub last: Option<LogId>,
+    /// Whether its log ends with an incomplete write. A crash leaves one, but so does damage to the
+    /// last acknowledged writes before a crash.
+    pub has_incomplete_write: bool,
+}
+
+/// A state that lacks no keys, but is older than the backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OlderState {
+    /// Its last entry.
+    pub last: LogId,
+    /// The number of its keys.
+    pub keys: u64,
+    /// The files of all later snapshots. Without them, a recovery begins with this state.
+    pub later_snapshots: Vec<PathBuf>,
 }
 
 /// A directory or a file that could not be used.
@@ -80,16 +96,22 @@ pub enum Obstacle {
 impl Recovered {
     /// The voters whose directories were not used, or may have lost unknown entries.
     pub fn missing(&self) -> impl Iterator<Item = MemberId> {
-        let counts = |member: MemberId| {
-            let mut candidates = self.candidates.iter();
-            candidates.any(|one| one.member == Some(member) && one.last.is_some())
+        let has_known_end = |it: &Candidate| it.last.is_some() && !it.has_incomplete_write;
+        // Of several copies of a directory, the damaged one may be the latest.
+        let counts = move |member: MemberId| {
+            let own = (self.candidates.iter()).filter(|it| it.member == Some(member));
+            own.clone().next().is_some() && own.clone().all(has_known_end)
         };
+
         let members = self.membership.members().map(|(member, _)| member);
         members.filter(move |&member| self.membership.is_voter(member) && !counts(member))
     }
 
-    /// Whether the backup certainly has all acknowledged writes: nothing is lost, and the ends of a
-    /// majority's logs are known (paper §5.4.1). False for a joint membership.
+    /// Whether the files show that the backup has all acknowledged writes: nothing is lost, and the
+    /// ends of a majority's logs are known (paper §5.4.1). False for a joint membership.
+    ///
+    /// No file shows that a directory is an older copy, or that the last writes before a crash were
+    /// erased, by damage or by a start that took them for incomplete.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.lost.is_empty()

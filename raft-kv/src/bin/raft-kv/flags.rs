@@ -53,6 +53,9 @@ pub(crate) enum Verb {
     /// cannot be read. Lines that start with LOST say what it lacks. Create a new cluster from the
     /// file with `raft-kv restore`.
     ///
+    /// Run it before you start a damaged node again: a start erases a last write that looks
+    /// incomplete, which this command may be able to correct.
+    ///
     /// Exit status: 0 a backup was written, even if it lacks something; 2 wrong usage or only empty
     /// directories; 3 nothing can be saved, or a directory is in use or of another program; 1 other
     /// error, such as a full disk; 128+N stopped by signal N.

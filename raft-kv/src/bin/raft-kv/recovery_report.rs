@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use raft_core::MemberId;
 use raft_kv::api::{KeyRange, counted};
-use raft_kv::backup::{Candidate, Obstacle, Recovered, Unapplied};
+use raft_kv::backup::{Candidate, Obstacle, OlderState, Recovered, Unapplied};
 use raft_kv::client::backup_file::Summary;
 use raft_kv::store::LostKeys;
 use serde_json::{Value, json};
@@ -41,6 +41,9 @@ pub(crate) fn text(
     if let Some(entries) = recovered.unapplied {
         unapplied(out, entries)?;
     }
+    if let Some(older) = &recovered.older {
+        older_state(out, older)?;
+    }
     verdict(out, recovered)?;
 
     summary(out, &recovered.backup)?;
@@ -53,9 +56,9 @@ pub(crate) fn text(
 
 /// Prints a line for each directory, for each file that was not used, and for each correction.
 fn sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
-    for Candidate { dir, member, last } in &recovered.candidates {
-        write!(out, "{}: used; ", dir.display())?;
-        if let Some(member) = member {
+    for candidate in &recovered.candidates {
+        write!(out, "{}: used; ", candidate.dir.display())?;
+        if let Some(member) = &candidate.member {
             let MemberId { node, incarnation } = member;
             write!(out, "node {node} in incarnation {:016x}", incarnation.0)?;
             if !recovered.membership.contains(*member) {
@@ -63,7 +66,11 @@ fn sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
             }
             write!(out, "; ")?;
         }
-        match last {
+        match candidate.last {
+            Some(last) if candidate.has_incomplete_write => writeln!(
+                out,
+                "its log reached entry {last}, and ends with a write that a crash has interrupted, or that was acknowledged and then damaged"
+            )?,
             Some(last) => writeln!(out, "its log reached entry {last}")?,
             None => writeln!(out, "damage hides how far its log reached")?,
         }
@@ -155,6 +162,19 @@ fn unapplied(out: &mut dyn Write, entries: Unapplied) -> io::Result<()> {
     Ok(())
 }
 
+fn older_state(out: &mut dyn Write, older: &OlderState) -> io::Result<()> {
+    writeln!(
+        out,
+        "an older state is complete: that after entry {}, with {}, and without all later writes. To get it, copy the directories, remove these files from the copies, and run this command with the copies:",
+        older.last,
+        counted(older.keys, "key")
+    )?;
+    for file in &older.later_snapshots {
+        writeln!(out, "  {}", file.display())?;
+    }
+    Ok(())
+}
+
 /// The voters whose logs have an unknown end, and those whose directories were not used.
 fn damaged_and_absent(recovered: &Recovered) -> (Vec<u64>, Vec<u64>) {
     let is_given = |member: &_| (recovered.candidates.iter()).any(|it| it.member == Some(*member));
@@ -182,9 +202,13 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
 
     // Each acknowledged write is on a majority, and any two majorities have a node in common.
     if recovered.is_complete() {
+        writeln!(
+            out,
+            "a majority is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or the last writes before a crash were erased, by damage or by a start that logged \"removed an incomplete write\""
+        )?;
         return writeln!(
             out,
-            "a majority is included, so no acknowledged write is lost; if the files of these nodes are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"
+            "if these are the latest directories of the nodes and their files are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"
         );
     }
     if recovered.lost.is_empty() && recovered.unapplied.is_none() {
@@ -196,13 +220,18 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     }
     writeln!(
         out,
-        "keep these directories; if you find another one, or an older copy, run this command again with all of them"
+        "keep these directories; if you find that of another node, run this command again with all of them"
     )
 }
 
 pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
     let candidates = recovered.candidates.iter().map(|candidate| {
-        let Candidate { dir, member, last } = candidate;
+        let Candidate {
+            dir,
+            member,
+            last,
+            has_incomplete_write,
+        } = candidate;
         json!({
             "data_dir": dir.display().to_string(),
             "id": member.map(|it| it.node.0),
@@ -210,6 +239,7 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
             "incarnation": member.map(|it| format!("{:016x}", it.incarnation.0)),
             "last_index": last.map(|it| it.index.0),
             "last_term": last.map(|it| it.term.0),
+            "incomplete_write": has_incomplete_write,
             "member": member.is_some_and(|it| recovered.membership.contains(it)),
         })
     });
@@ -237,8 +267,19 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         "unnamed_lost_keys": (!lost.lacks_users).then_some(lost.unnamed),
         "renumbered_keys": keys(&lost.renumbered),
         "lost_users": lost.lacks_users,
+        "older_state": recovered.older.as_ref().map(older_json),
         "complete": recovered.is_complete(),
         "backup": summary_json(&recovered.backup),
+    })
+}
+
+fn older_json(older: &OlderState) -> Value {
+    let files = older.later_snapshots.iter();
+    json!({
+        "index": older.last.index.0,
+        "term": older.last.term.0,
+        "keys": older.keys,
+        "later_snapshots": Vec::from_iter(files.map(|file| file.display().to_string())),
     })
 }
 

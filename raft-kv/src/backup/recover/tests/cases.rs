@@ -6,10 +6,11 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use raft_core::{LogId, Payload};
+use raft_log::{Batch, Log, Record};
 use raft_log_sim::{SimDisk, records};
 
 use super::super::{Obstacle, RecoverError, recover_with};
-use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, summary};
+use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, options, summary};
 use crate::api::{Compact, Condition, Delete, Grant, Operation, Put};
 use crate::node::data::DataConfig;
 use crate::node::{ApplyError, SessionSettings, Sessions, StateMachine, StateSnapshot};
@@ -309,4 +310,164 @@ fn replaced_entries_are_not_taken_for_those_that_are_lost() {
         (entries.obstacle, entries.readable),
         (Obstacle::Unreadable, 2)
     );
+}
+
+/// Changes a byte in all copies of an entry.
+fn damage_entry(disk: &SimDisk, entry: LogId, mask: u8) {
+    for file in files(disk, ".seg") {
+        disk.rot(&file, |bytes| {
+            for record in records(bytes) {
+                if record.entry.map(|id| LogId::new(id.index, id.term)) == Some(entry) {
+                    bytes[record.bytes.start] ^= mask;
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn absent_voters_do_not_confirm_the_entries_of_a_deposed_leader() {
+    let mut cluster = Cluster::new(3, WHOLE);
+    let fork = cluster.last();
+    let command = cluster.command(Operation::Put(put(1, "dead"), vec![]));
+    let dead = cluster.entry_after(fork, command);
+    cluster.write(0, &[dead], fork.index);
+
+    cluster.term += 1;
+    cluster.append(Payload::Noop);
+    let later = [2, 3, 4].map(|it| Operation::Put(put(it, "a"), vec![]));
+    let cluster = finish(cluster, later);
+
+    let disk = &cluster.disk;
+    for index in [3, 4] {
+        damage_entry(disk, LogId::new(index, 2), 0xff);
+    }
+    for file in [files(disk, "/1/"), files(disk, "/2/")].concat() {
+        disk.lose(&file);
+    }
+
+    let (recovered, _) = cluster.recover(disk).unwrap();
+    assert_eq!(recovered.backup.last, fork);
+    assert_eq!(recovered.unapplied.unwrap().obstacle, Obstacle::Unproven);
+}
+
+#[test]
+fn a_damaged_last_write_before_a_crash_is_reported() {
+    let mut cluster = Cluster::new(1, WHOLE);
+    cluster.execute(Operation::Put(put(1, "a"), vec![]));
+    cluster.replicate([0], true);
+
+    let crashed = cluster.disk.fork();
+    crashed.kill();
+    assert!(cluster.recover(&crashed).unwrap().0.is_complete());
+
+    // No later write proves that this entry was complete.
+    let file = &files(&crashed, ".seg")[0];
+    crashed.rot(file, |bytes| {
+        let last = records(bytes).into_iter().rfind(|it| it.entry.is_some());
+        let end = last.unwrap().bytes.end;
+        bytes[end - 50] ^= 3;
+        bytes[end..].fill(0);
+    });
+
+    let (recovered, _) = cluster.recover(&crashed).unwrap();
+    assert!(recovered.backup.last < cluster.last());
+    assert!(recovered.candidates[0].has_incomplete_write && !recovered.is_complete());
+}
+
+#[test]
+fn a_write_whose_refusal_or_reply_depends_on_a_lost_key_is_not_applied() {
+    let with_lease = Put {
+        lease: 3,
+        ..put(1, "c")
+    };
+    let with_previous = Put {
+        want_previous: true,
+        ..put(KEYS - 1, "c")
+    };
+
+    // Only a user needs rights to the keys of a lease without an owner.
+    for (user, put, obstacle) in [
+        ("", with_lease.clone(), None),
+        ("eve", with_lease, Some(Obstacle::NeedsLostData)),
+        ("", with_previous, Some(Obstacle::NeedsLostData)),
+    ] {
+        let mut cluster = with_snapshot(1, CHECKPOINTS, true);
+        let command = cluster.command_of(user, Operation::Put(put, vec![]));
+        cluster.append(command);
+        let cluster = finish(cluster, []);
+        destroy_value(&cluster.disk, KEYS - 1);
+
+        let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
+        assert_eq!(recovered.unapplied.map(|it| it.obstacle), obstacle);
+    }
+}
+
+#[test]
+fn a_complete_older_state_is_reported_with_the_way_to_it() {
+    let mut cluster = with_snapshot(3, WHOLE, false);
+    let older = cluster.last();
+    cluster.stop(0);
+
+    cluster.execute(delete(1));
+    let gap = cluster.last();
+    cluster.replicate(0..3, true);
+    (1..3).for_each(|node| cluster.snapshot(node, 0));
+    let cluster = finish(cluster, []);
+
+    let disk = with_zeros(&cluster, &[block(3), block(7)]);
+    damage_entry(&disk, gap, 0xff);
+    for file in files(&disk, ".snap")
+        .iter()
+        .filter(|it| it.starts_with(dir(0)))
+    {
+        disk.rot(file, |bytes| *bytes = cluster.disk.content(file).unwrap());
+    }
+
+    let (recovered, _) = cluster.recover(&disk).unwrap();
+    assert!(!recovered.lost.is_empty());
+    let state = recovered.older.unwrap();
+    assert_eq!((state.last, state.keys), (older, KEYS as u64 - 1));
+
+    state
+        .later_snapshots
+        .iter()
+        .for_each(|file| disk.lose(file));
+    let (recovered, _) = cluster.recover(&disk).unwrap();
+    assert_eq!(recovered.backup.last, older);
+    assert!(recovered.lost.is_empty() && recovered.older.is_none());
+}
+
+#[test]
+fn compacted_segments_outlast_a_start_unless_the_disk_is_almost_full() {
+    let disk = SimDisk::new();
+    let open = || Log::open_with(disk.clone(), &dir(0), options()).unwrap().0;
+    let append = |log: &mut Log<SimDisk>| {
+        for _ in 0..20 {
+            let record = Record {
+                index: log.last_index() + 1,
+                term: 1,
+                kind: 0,
+                payload: &[1; 3000],
+            };
+            log.commit(Batch::new().append(record)).unwrap();
+        }
+    };
+
+    let mut log = open();
+    for _ in 0..2 {
+        append(&mut log);
+        log.compact(log.last_index()).unwrap();
+    }
+    log.close().unwrap();
+
+    let mut log = open();
+    let count = files(&disk, ".seg").len() as u64;
+    // One file is in use, one is ready, and two are always kept.
+    let surplus = (count - 4) * options().segment_bytes;
+    for (free_bytes, left) in [(surplus, count), (surplus - 1, 4), (0, 4)] {
+        log.return_space(free_bytes).unwrap();
+        assert_eq!(files(&disk, ".seg").len() as u64, left);
+    }
+    append(&mut log);
 }

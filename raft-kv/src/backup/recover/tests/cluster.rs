@@ -44,7 +44,7 @@ fn member(node: usize) -> MemberId {
     }
 }
 
-fn options() -> Options {
+pub(super) fn options() -> Options {
     Options {
         segment_bytes: 8192,
         record_bytes_max: 4096,
@@ -147,12 +147,16 @@ impl Cluster {
     }
 
     pub(super) fn command(&mut self, operation: Operation) -> Payload {
+        self.command_of("", operation)
+    }
+
+    pub(super) fn command_of(&mut self, user: &'static str, operation: Operation) -> Payload {
         self.sequence += 1;
         Payload::Command(wire::encode_command(&Command {
             session: SESSION,
             sequence: self.sequence,
             first_outstanding: self.sequence.saturating_sub(3).max(1),
-            principal: Bytes::new(),
+            principal: user.into(),
             operation: Some(operation),
         }))
     }
@@ -293,27 +297,24 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|node| self.stop(node));
     }
 
-    /// Does with a directory what the start of its node does. Returns whether that has found
-    /// damage, and has repaired it or was refused.
-    pub(super) fn start(disk: &SimDisk, node: usize) -> bool {
+    /// Does with a directory what the start of its node does, which may be refused.
+    pub(super) fn start(disk: &SimDisk, node: usize) {
         let MemberId {
             node: id,
             incarnation,
         } = member(node);
         let settings = (options(), CHECKPOINTS);
         let loaded = disk::load(disk, &dir(node), id.0, settings, incarnation, &mut empty());
-        let Ok((directory, _)) = loaded else {
-            return true;
-        };
-
-        directory.log.close().unwrap();
-        directory.repaired
+        if let Ok((directory, _)) = loaded {
+            directory.log.close().unwrap();
+        }
     }
 
-    /// Recovers, and checks that the result has nothing wrong and reports
-    /// all that it lacks.
+    /// Recovers from the directories that have files, and checks that the result has nothing wrong
+    /// and reports all that it lacks.
     pub(super) fn recover(&self, disk: &SimDisk) -> Result<(Recovered, Store), RecoverError> {
-        let dirs: Vec<PathBuf> = (0..self.nodes.len()).map(dir).collect();
+        let mut dirs: Vec<PathBuf> = (0..self.nodes.len()).map(dir).collect();
+        dirs.retain(|dir| disk.files().iter().any(|file| file.starts_with(dir)));
         let mut saved = store::with_sessions(Settings::default());
 
         let recovered = recover_with(disk, &empty(), &dirs, |head, state| {
@@ -362,6 +363,15 @@ impl Cluster {
         let mut branch = std::iter::successors(Some(&backup.last), |id| self.parents.get(id));
         let commit = branch.find(|id| id.index == recovered.commit).unwrap();
         assert!(self.log.iter().any(|entry| entry.id == *commit));
+
+        // It has replaced entries only if it knows of no later term.
+        if !self.log.iter().any(|entry| entry.id == backup.last) {
+            let newest = recovered.unapplied.map_or(backup.last, |it| it.newest);
+            assert_eq!(newest.term, backup.last.term, "replaced: {recovered:?}");
+        }
+        if let Some(entries) = recovered.unapplied {
+            assert_eq!(entries.first, backup.last.index.next());
+        }
 
         if recovered.is_complete() {
             assert_eq!(backup.last, self.last(), "{recovered:?}");

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
-use raft_core::{Index, LogId, Payload};
+use raft_core::{Entry, Index, LogId, Payload};
 use raft_log_sim::{SimDisk, records};
 
 use super::super::{Obstacle, RecoverError, Recovered};
@@ -167,6 +167,30 @@ impl Damage {
             }
         }
         damage
+    }
+
+    /// Destroys all copies of the first entries of a term, which show where the one before ended.
+    fn hit_start_of_term(&mut self, disk: &SimDisk, rng: &mut Rng, log: &[Entry], copies: &Copies) {
+        let terms = log.chunk_by(|one, next| one.id.term == next.id.term);
+        let entries = rng
+            .choice(Vec::from_iter(terms.skip(1)))
+            .unwrap_or_default();
+
+        for entry in entries.iter().take(rng.usize(0..12)) {
+            for (file, bytes) in copies.entries.get(&entry.id).into_iter().flatten() {
+                self.hit(disk, file, bytes.start, 11);
+            }
+        }
+    }
+
+    /// Removes the directories of some nodes, but not all.
+    fn lose_directories(&mut self, disk: &SimDisk, rng: &mut Rng, size: usize) {
+        let kept = rng.usize(0..size);
+        for node in (0..size).filter(|&node| node != kept && rng.bool()) {
+            for file in disk.files().iter().filter(|it| it.starts_with(dir(node))) {
+                self.hit(disk, file, 0, 10);
+            }
+        }
     }
 
     fn hit(&mut self, disk: &SimDisk, file: &Path, at: usize, how: u8) {
@@ -363,6 +387,19 @@ fn check_progress(cluster: &Cluster, copies: &Copies, damage: &Damage, outcome: 
     }
 }
 
+/// Checks that the report covers each entry with an intact copy. So a replaced entry, which is
+/// older than these, cannot pass for the end of the log.
+fn check_reported_end(cluster: &Cluster, copies: &Copies, damage: &Damage, outcome: &Outcome) {
+    let Ok((recovered, _)) = outcome else {
+        return;
+    };
+
+    let mut entries = cluster.log.iter().map(|entry| entry.id);
+    let newest = entries.rfind(|&id| copies.count_of(id, damage) > 0);
+    let reported = (recovered.unapplied).map_or(recovered.backup.last, |it| it.newest);
+    assert!(Some(reported) >= newest, "{newest:?}: {recovered:?}");
+}
+
 fn check_no_less(before: &Outcome, after: &Outcome) {
     let Ok((before, saved_before)) = before else {
         return;
@@ -429,11 +466,12 @@ fn run(seeds: Range<u64>) {
             (Copies::of(&cluster), cluster)
         });
         let rng = &mut Rng::with_seed(seed);
-        let mut disk = cluster.disk.fork();
+        let disk = cluster.disk.fork();
 
         let damage = Damage::random(&disk, rng);
         let mut outcome = cluster.recover(&disk);
         check_progress(cluster, copies, &damage, &outcome);
+        check_reported_end(cluster, copies, &damage, &outcome);
         *kinds.entry(kind_of(&outcome)).or_default() += 1;
 
         // A second start meets what the first repair has left, with more damage.
@@ -443,18 +481,23 @@ fn run(seeds: Range<u64>) {
                 outcome = cluster.recover(&disk);
             }
             for node in 0..cluster.nodes.len() {
-                // A node that notices nothing runs as usual, and reuses its compacted segments.
-                let started = disk.fork();
-                let has_files = disk.files().iter().any(|it| it.starts_with(dir(node)));
-                if has_files && Cluster::start(&started, node) {
-                    let mut changed = disk.files();
-                    changed.retain(|file| disk.content(file) != started.content(file));
-                    println!("a start has changed or removed {changed:?}");
-                    disk = started;
+                if disk.files().iter().any(|it| it.starts_with(dir(node))) {
+                    Cluster::start(&disk, node);
                 }
             }
             check_no_less(&outcome, &cluster.recover(&disk));
         }
+
+        // Few witnesses are left, and the end of a term is hidden.
+        let disk = cluster.disk.fork();
+        let mut damage = Damage::random(&disk, rng);
+        damage.hit_start_of_term(&disk, rng, &cluster.log, copies);
+        damage.lose_directories(&disk, rng, cluster.nodes.len());
+
+        let outcome = cluster.recover(&disk);
+        check_progress(cluster, copies, &damage, &outcome);
+        check_reported_end(cluster, copies, &damage, &outcome);
+        *kinds.entry(kind_of(&outcome)).or_default() += 1;
     }
     println!("{kinds:?}");
 }
