@@ -73,6 +73,15 @@ impl<F: Files> std::fmt::Debug for Log<F> {
     }
 }
 
+/// Why a watermark is written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    /// More batches may follow.
+    Idle,
+    /// None follows before the next opening.
+    Closed,
+}
+
 impl<F: Files> Log<F> {
     /// Writes a batch. When this returns `Ok`, the batch is durable. After a crash or an error, the
     /// log contains all of it or nothing.
@@ -224,7 +233,7 @@ impl<F: Files> Log<F> {
         if self.is_watermark_current {
             return Ok(());
         }
-        self.write_watermark()?;
+        self.write_watermark(Ending::Idle)?;
         self.is_watermark_current = true;
         Ok(())
     }
@@ -269,7 +278,7 @@ impl<F: Files> Log<F> {
         // If the newer copy is the damaged one, the next write would risk the only valid copy.
         let confirmed = self.superblock.confirm();
         self.poison_on_error(confirmed)?;
-        self.write_watermark()?;
+        self.write_watermark(Ending::Idle)?;
         self.rotate(0)?;
         (self.retired_below, self.is_watermark_current) = (self.active.header.number, false);
         // Without records, there is nothing to compact.
@@ -300,8 +309,8 @@ impl<F: Files> Log<F> {
     pub fn close(mut self) -> Result<(), WriteError> {
         self.check_poison()?;
         // Each call writes one of the two copies. With both, the loss of one hides nothing.
-        self.write_watermark()?;
-        self.write_watermark()
+        self.write_watermark(Ending::Closed)?;
+        self.write_watermark(Ending::Closed)
     }
 
     /// The first index. One more than [`Log::last_index`] if the log is empty.
@@ -394,9 +403,15 @@ impl<F: Files> Log<F> {
 
     /// Writes the end of the log to the older copy of the superblock. The last batch must be
     /// durable.
-    fn write_watermark(&mut self) -> Result<(), WriteError> {
-        let end = self.end;
-        let written = self.superblock.write(|facts| facts.watermark = end);
+    fn write_watermark(&mut self, ending: Ending) -> Result<(), WriteError> {
+        let index = self.last_index();
+        let term = self.term(index).unwrap_or(0);
+
+        let written = self.superblock.write(|facts| {
+            facts.watermark = self.end;
+            facts.last_at_watermark = RecordId { index, term };
+            facts.is_closed = ending == Ending::Closed;
+        });
         self.poison_on_error(written)?;
         self.shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())

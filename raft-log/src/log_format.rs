@@ -62,6 +62,9 @@
 //! | 320 | 8 | first segment after the last repair; 0 if there was none |
 //! | 328 | 4 | length of the fallback, at most 128; 0 if there is none |
 //! | 332 | 128 | the caller's fallback |
+//! | 460 | 4 | 1 if a clean shutdown wrote this copy, otherwise 0 |
+//! | 464 | 8 | index of the last entry when the log ended at the watermark |
+//! | 472 | 8 | term of that entry |
 //!
 //! A copy verifies only if all of this holds: the identity has at most 256 bytes; the first segment
 //! is at least 1 and at most the last (or 1, if none was put into use); the segment of the
@@ -327,6 +330,16 @@
 //! - The superblock names no later segment or watermark.
 //! - The superblock is not lost or outdated. Or else the highest file is the next segment, with a
 //!   header, the zeros that follow it, and nothing else.
+//!
+//! Otherwise, the last entry is the one at byte 464 of the superblock if all of this holds. The
+//! newest metadata then counts as lost.
+//!
+//! - The superblock is not outdated, its watermark is in the last segment in use, and no record
+//!   that verifies ends after the watermark.
+//! - Some metadata is readable, or the log was never repaired.
+//! - Both copies verify, and a clean shutdown wrote the newer one. Or else no sign of a write
+//!   follows the watermark, and one of the 64 bytes before it is not zero and belongs to no record
+//!   that verifies.
 //!
 //! The new log begins with a segment M above all old ones, and a boot number that is 2 above all
 //! readable ones. The order of writes:

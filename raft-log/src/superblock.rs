@@ -11,7 +11,7 @@ use crate::error::{Damage, Failure, OpenError};
 use crate::files::{FileHandle, Files};
 use crate::format::{BadBlock, NUMBER_MAX, VERSION, checked_block, set_checksum};
 use crate::options::{FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX};
-use crate::position::Position;
+use crate::position::{Position, RecordId};
 use crate::segment::unknown_version;
 
 /// The name of a file that exists in a log's directory from its creation on. Only a repair
@@ -36,6 +36,10 @@ pub(crate) struct SuperblockFacts {
     pub(crate) segment_last: u64,
     /// Everything before this position is durable. After a clean close, it is the end of the log.
     pub(crate) watermark: Position,
+    /// The last entry of the log when it ended at the watermark.
+    pub(crate) last_at_watermark: RecordId,
+    /// Whether a clean close wrote this copy. Then the log ends at the watermark.
+    pub(crate) is_closed: bool,
     /// The identity of the log.
     pub(crate) identity: Vec<u8>,
     /// The first segment after the last repair. Files with lower numbers belong to the damaged log.
@@ -67,6 +71,10 @@ impl SuperblockFacts {
         block.extend_from_slice(&self.damaged_below.to_le_bytes());
         block.extend_from_slice(&(self.fallback.len() as u32).to_le_bytes());
         block.extend_from_slice(&self.fallback);
+        block.resize(332 + FALLBACK_BYTES_MAX, 0);
+        block.extend_from_slice(&u32::from(self.is_closed).to_le_bytes());
+        block.extend_from_slice(&self.last_at_watermark.index.to_le_bytes());
+        block.extend_from_slice(&self.last_at_watermark.term.to_le_bytes());
         block.resize(COPY_BYTES, 0);
         set_checksum(&mut block);
         block
@@ -96,6 +104,11 @@ impl SuperblockFacts {
                 segment_first: first,
                 segment_last: last,
                 watermark,
+                last_at_watermark: RecordId {
+                    index: number(464)?,
+                    term: fields.u64(472)?,
+                },
+                is_closed: fields.u32(460)? == 1,
                 identity: fields.bytes(64, identity_bytes)?.to_vec(),
                 // Otherwise, segments in use would be removed.
                 damaged_below: number(320).filter(|&below| below <= first)?,
@@ -206,6 +219,7 @@ impl<F: Files> Superblock<F> {
     ) -> Result<(), Failure> {
         // Changed in a copy, so that a failed write changes nothing in memory.
         let mut facts = self.facts.clone();
+        facts.is_closed = false;
         change(&mut facts);
         facts.sequence += 1;
         self.put(&facts)?;
@@ -287,9 +301,12 @@ mod tests {
         let repaired = SuperblockFacts {
             damaged_below: 2,
             fallback: b"far".to_vec(),
+            is_closed: true,
+            last_at_watermark: RecordId { index: 7, term: 5 },
             ..facts
         };
         let block = repaired.encode();
+        assert_eq!(block[460..473], *b"\x01\0\0\0\x07\0\0\0\0\0\0\0\x05");
         assert_eq!(block[320..336], *b"\x02\0\0\0\0\0\0\0\x03\0\0\0far\0");
         assert_eq!(SuperblockFacts::decode(&block), Ok(repaired));
     }

@@ -724,6 +724,69 @@ fn an_end_that_a_cut_may_have_moved_is_unknown() {
     }
 }
 
+/// A log whose last entry has 100 bytes. Returns it, the entry, and the offset at which it ends.
+fn log_with_a_last_entry(disk: &SimDisk) -> (Log<SimDisk>, RecordId, usize) {
+    let mut log = open(disk);
+    log.commit(Batch::new().fallback(b"far").metadata(b"vote"))
+        .unwrap();
+    append(&mut log, 100).unwrap();
+    append(&mut log, 100).unwrap();
+
+    let index = log.last_index();
+    let term = log.term(index).unwrap();
+    let bytes = content(disk, &segment(1));
+    let end = bytes.iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    (log, RecordId { index, term }, end)
+}
+
+#[test]
+fn after_a_clean_close_the_superblock_names_a_damaged_last_entry() {
+    let disk = SimDisk::new();
+    let (log, last, end) = log_with_a_last_entry(&disk);
+    log.close().unwrap();
+
+    for filler in [0, 0xff] {
+        let disk = disk.fork();
+        disk.rot(&segment(1), |bytes| bytes[end - 90..end + 90].fill(filler));
+
+        let found = salvage(&disk).unwrap();
+        assert_eq!(found.end, End::MetadataLost { last });
+        assert_eq!(found.kept.index, last.index - 1);
+    }
+}
+
+#[test]
+fn the_superblock_of_an_idle_log_names_a_damaged_last_entry() {
+    let disk = SimDisk::new();
+    let (mut log, last, end) = log_with_a_last_entry(&disk);
+    log.update_watermark().unwrap();
+    drop(log);
+
+    flip(&disk, &segment(1), end - 50, 1);
+
+    assert_eq!(salvage(&disk).unwrap().end, End::MetadataLost { last });
+}
+
+#[test]
+fn the_superblock_names_no_end_if_damage_may_hide_a_later_write() {
+    for (reopens, filler) in [(false, 0), (false, 0xff), (true, 0), (true, 0xff)] {
+        let disk = SimDisk::new();
+        let (mut log, _, end) = log_with_a_last_entry(&disk);
+        if reopens {
+            log.close().unwrap();
+            log = open(&disk);
+        } else {
+            log.update_watermark().unwrap();
+        }
+        append(&mut log, 100).unwrap();
+        drop(log);
+
+        disk.rot(&segment(1), |bytes| bytes[end - 90..end + 400].fill(filler));
+
+        assert_eq!(salvage(&disk).unwrap().end, End::Unknown);
+    }
+}
+
 #[test]
 fn a_segment_that_was_cut_to_its_header_does_not_count_as_prepared() {
     let disk = SimDisk::new();

@@ -20,7 +20,10 @@ use crate::recovery::{Recovered, read_tail};
 use crate::segment::{Segment, SegmentDir, Window};
 use crate::snapshot::SnapshotId;
 use crate::snapshot::format::decode_mark;
-use crate::superblock::{Superblock, SuperblockFacts};
+use crate::superblock::{Superblock, SuperblockFacts, read_full};
+
+/// How many bytes before the watermark show whether damage has filled that place with zeros.
+const EDGE_BYTES: u32 = 64;
 
 pub(super) struct Scan<F: Files> {
     /// The snapshot that the new log starts with.
@@ -42,6 +45,8 @@ pub(super) struct Scan<F: Files> {
     chain: u32,
     /// The end of the last record, if it is also the end of a batch.
     batch_end: Option<Position>,
+    /// The end of the last record.
+    read_end: Position,
     /// The highest watermark in the records.
     durable: Position,
     boot: u64,
@@ -63,6 +68,7 @@ impl<F: Files> Scan<F> {
             knows_metadata: false,
             chain: 0,
             batch_end: None,
+            read_end: Position::default(),
             durable: Position::default(),
             boot: 0,
             segments: BTreeMap::new(),
@@ -148,7 +154,8 @@ impl<F: Files> Scan<F> {
         }
         self.chain = header.crc;
         self.durable = self.durable.max(header.watermark);
-        self.batch_end = header.end.then(|| at(offset + header.span() as u32));
+        self.read_end = at(offset + header.span() as u32);
+        self.batch_end = header.end.then_some(self.read_end);
         Ok(())
     }
 
@@ -254,8 +261,73 @@ impl<F: Files> Scan<F> {
         (!fallback.is_empty()).then(|| fallback.clone())
     }
 
-    /// Decides whether the last record that was read is the last one that was written.
+    /// How the log ended before the damage.
     pub(super) fn end(
+        &self,
+        segment_dir: &SegmentDir<F>,
+        numbers: &[u64],
+    ) -> Result<End, OpenError> {
+        match self.end_in_records(segment_dir, numbers)? {
+            End::Unknown => self.end_in_superblock(),
+            end => Ok(end),
+        }
+    }
+
+    /// The end that the superblock names, if nothing was written after its watermark.
+    fn end_in_superblock(&self) -> Result<End, OpenError> {
+        let Some(facts) = self.current_facts() else {
+            return Ok(End::Unknown);
+        };
+        let watermark = facts.watermark;
+        if watermark.segment == 0
+            || watermark.segment != facts.segment_last
+            || self.read_end > watermark
+        {
+            return Ok(End::Unknown);
+        }
+
+        // A lost copy may be the one that the next opening wrote.
+        let is_closed = facts.is_closed && !self.one_copy;
+        if is_closed || self.is_blank_after(watermark)? {
+            Ok(self.end_without_metadata(facts.last_at_watermark))
+        } else {
+            Ok(End::Unknown)
+        }
+    }
+
+    /// Whether no write began at `watermark`, as far as the last segment shows.
+    fn is_blank_after(&self, watermark: Position) -> Result<bool, Failure> {
+        let last_segment = self.last_segment.as_ref();
+        let Some(segment) = last_segment.filter(|last| last.header.number == watermark.segment)
+        else {
+            return Ok(false);
+        };
+
+        // Zeros that begin before the watermark are damage, and may have replaced later batches.
+        let mut from = watermark.offset.saturating_sub(EDGE_BYTES);
+        if self.read_end.segment == watermark.segment {
+            from = from.max(self.read_end.offset);
+        }
+        let mut edge = vec![0; (watermark.offset - from) as usize];
+        read_full(&segment.file, &mut edge, from.into())
+            .map_err(|source| Failure::new("read the segment", &segment.path, source))?;
+
+        Ok(edge.iter().any(|&byte| byte != 0) && ends_at(segment, watermark.offset)?)
+    }
+
+    /// The end of a log whose last entry is known, but not its newest metadata.
+    fn end_without_metadata(&self, last: RecordId) -> End {
+        // Only the metadata records what an earlier repair has lost.
+        let facts = self.current_facts();
+        if self.metadata.is_some() || facts.is_some_and(|facts| facts.damaged_below == 0) {
+            End::MetadataLost { last }
+        } else {
+            End::Unknown
+        }
+    }
+
+    /// Decides whether the last record that was read is the last one that was written.
+    fn end_in_records(
         &self,
         segment_dir: &SegmentDir<F>,
         numbers: &[u64],
@@ -292,13 +364,13 @@ impl<F: Files> Scan<F> {
                 return Ok(End::Unknown);
             }
         }
-        let was_never_repaired = |facts: &SuperblockFacts| facts.damaged_below == 0;
-        Ok(match self.metadata.clone() {
-            metadata if self.knows_metadata => End::Known { last, metadata },
-            // Only the metadata records what an earlier repair has lost.
-            None if !self.current_facts().is_some_and(was_never_repaired) => End::Unknown,
-            _ => End::MetadataLost { last },
-        })
+
+        if self.knows_metadata {
+            let metadata = self.metadata.clone();
+            Ok(End::Known { last, metadata })
+        } else {
+            Ok(self.end_without_metadata(last))
+        }
     }
 
     /// The snapshot and the newest entries that continue it, as a log.
