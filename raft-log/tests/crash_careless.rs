@@ -159,6 +159,9 @@ fn steps() -> Vec<Step> {
         Step::Compact(8),
         Step::Commit(vec![append(3000)]),
         Step::Reopen,
+        // A small compaction, so that the next one keeps few files.
+        Step::Commit(vec![append(3000), append(3000)]),
+        Step::Compact(8),
         Step::Commit(vec![append(3000), append(3000)]),
         Step::Commit(vec![append(3000), append(3000)]),
         Step::Commit(vec![append(3000), append(3000)]),
