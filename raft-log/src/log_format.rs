@@ -334,12 +334,14 @@
 //! Otherwise, the last entry is the one at byte 464 of the superblock if all of this holds. The
 //! newest metadata then counts as lost.
 //!
-//! - The superblock is not outdated, its watermark is in the last segment in use, and no record
-//!   that verifies ends after the watermark.
+//! - The superblock is not outdated, its watermark is in the last segment in use, the entry's index
+//!   is not 0, and no record that verifies ends after the watermark.
 //! - Some metadata is readable, or the log was never repaired.
 //! - Both copies verify, and a clean shutdown wrote the newer one. Or else no sign of a write
-//!   follows the watermark, and one of the 64 bytes before it is not zero and belongs to no record
-//!   that verifies.
+//!   follows the watermark, and one of the 8 bytes before it is not zero.
+//!
+//! So a repair takes the log for shorter than it was if the superblock is replaced by that of an
+//! earlier clean shutdown, and every record since then is destroyed too.
 //!
 //! The new log begins with a segment M above all old ones, and a boot number that is 2 above all
 //! readable ones. The order of writes:

@@ -781,9 +781,12 @@ fn the_superblock_names_no_end_if_damage_may_hide_a_later_write() {
         append(&mut log, 100).unwrap();
         drop(log);
 
-        disk.rot(&segment(1), |bytes| bytes[end - 90..end + 400].fill(filler));
-
-        assert_eq!(salvage(&disk).unwrap().end, End::Unknown);
+        let watermark = end.next_multiple_of(8);
+        for from in (watermark - 96..watermark).step_by(8) {
+            let disk = disk.fork();
+            disk.rot(&segment(1), |bytes| bytes[from..end + 400].fill(filler));
+            assert_eq!(salvage(&disk).unwrap().end, End::Unknown, "from {from}");
+        }
     }
 }
 

@@ -22,8 +22,9 @@ use crate::snapshot::SnapshotId;
 use crate::snapshot::format::decode_mark;
 use crate::superblock::{Superblock, SuperblockFacts, read_full};
 
-/// How many bytes before the watermark show whether damage has filled that place with zeros.
-const EDGE_BYTES: u32 = 64;
+/// How many bytes before the watermark show whether damage has filled that place with zeros. This
+/// is the alignment of records: it covers their padding, and no sector begins within it.
+const EDGE_BYTES: u32 = 8;
 
 pub(super) struct Scan<F: Files> {
     /// The snapshot that the new log starts with.
@@ -279,7 +280,7 @@ impl<F: Files> Scan<F> {
             return Ok(End::Unknown);
         };
         let watermark = facts.watermark;
-        if watermark.segment == 0
+        if facts.last_at_watermark.index == 0
             || watermark.segment != facts.segment_last
             || self.read_end > watermark
         {
@@ -304,11 +305,8 @@ impl<F: Files> Scan<F> {
         };
 
         // Zeros that begin before the watermark are damage, and may have replaced later batches.
-        let mut from = watermark.offset.saturating_sub(EDGE_BYTES);
-        if self.read_end.segment == watermark.segment {
-            from = from.max(self.read_end.offset);
-        }
-        let mut edge = vec![0; (watermark.offset - from) as usize];
+        let from = watermark.offset.saturating_sub(EDGE_BYTES);
+        let mut edge = [0; EDGE_BYTES as usize];
         read_full(&segment.file, &mut edge, from.into())
             .map_err(|source| Failure::new("read the segment", &segment.path, source))?;
 

@@ -205,9 +205,8 @@ const STAGES: [Stage; 3] = [
                 "doc",
                 "fuzz",
                 "examples",
-                "search",
             ],
-            &["simulator", "sim", "bugs", "spec", "replay"],
+            &["simulator", "sim", "bugs", "spec", "replay", "search"],
         ],
     },
 ];

@@ -24,11 +24,12 @@ fn one_far_behind() -> (TestCluster, u8) {
     (cluster, away)
 }
 
-/// Fills the store.
+/// Fills the store with values that a transfer cannot compress.
 fn write(cluster: &TestCluster, prefix: &str) {
     let mut shell = cluster.patient_shell();
-    let value = "v".repeat(VALUE_BYTES);
+    let mut random = Rng::with_seed(1);
     for key in 0..VALUES {
+        let value: String = (0..VALUE_BYTES).map(|_| random.alphanumeric()).collect();
         put(&mut shell, &format!("{prefix}-{key}"), &value);
     }
 }

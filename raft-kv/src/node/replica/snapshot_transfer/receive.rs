@@ -59,7 +59,7 @@ impl Receiving {
     fn not_received(&self, NotFound { block, silent }: NotFound) -> NotReceived {
         let part = match self.stage {
             Stage::File => format!("its block at byte {}", block.major),
-            Stage::Items => format!("its key of revision {}", block.major),
+            Stage::Items => format!("a key that was written at revision {}", block.major),
         };
         NotReceived {
             why: format!("no node has sent a readable copy of {part}"),
