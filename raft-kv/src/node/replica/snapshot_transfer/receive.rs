@@ -31,6 +31,15 @@ pub(in super::super) struct Receiving {
     written: u64,
     /// When the snapshot was last announced, or blocks were written, in ticks since the start.
     active_at: u64,
+    replay: Replay,
+}
+
+/// How far this node has applied its own log.
+#[derive(Clone, Copy, Debug)]
+struct Replay {
+    applied: Index,
+    /// When `applied` last rose, in ticks since the start.
+    advanced_at: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +65,12 @@ pub(in super::super) struct NotReceived {
 }
 
 impl Receiving {
+    /// Whether these blocks complete the file.
+    fn is_end_of_file(&self, blocks: &[Block]) -> bool {
+        let ends_file = |last: &Block| last.id.major + u64::from(last.id.minor) == self.file.bytes;
+        self.stage == Stage::File && blocks.last().is_some_and(ends_file)
+    }
+
     fn not_received(&self, NotFound { block, silent }: NotFound) -> NotReceived {
         let part = match self.stage {
             Stage::File => format!("its block at byte {}", block.major),
@@ -121,6 +136,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             self.end_receiving();
         }
 
+        let replay = Replay {
+            applied: self.applied,
+            advanced_at: self.ticks,
+        };
         let snapshots = &mut self.snapshots;
         let receiving = snapshots.receiving.get_or_insert_with(|| {
             snapshots.transfers_received += 1;
@@ -135,6 +154,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 writing: None,
                 written: 0,
                 active_at: 0,
+                replay,
             }
         });
 
@@ -150,6 +170,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     pub(in super::super) fn poll_receiving(&mut self) {
         let patience = self.timeouts(PATIENCE_TIMEOUTS);
         let commit = self.raft().map_or(Index::ZERO, Raft::commit);
+        let is_replaying = self.is_replaying(commit);
         let Some(receiving) = &self.snapshots.receiving else {
             return;
         };
@@ -165,6 +186,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
 
         let blocks: Vec<Block> = receiving.download.arrived().collect();
+        // The end of the file decides which items are fetched. The log may still bring many.
+        if is_replaying && receiving.is_end_of_file(&blocks) {
+            return;
+        }
         if !blocks.is_empty() {
             return self.write_received(blocks);
         }
@@ -181,6 +206,23 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         }
     }
 
+    /// Whether a store has committed entries left to apply, and has applied one within an election
+    /// timeout. A replay that is stuck must not delay the snapshot.
+    fn is_replaying(&mut self, commit: Index) -> bool {
+        let timeout = self.timeouts(1);
+        let Some(Receiving { replay, .. }) = &mut self.snapshots.receiving else {
+            return false;
+        };
+
+        if self.applied > replay.applied {
+            replay.applied = self.applied;
+            replay.advanced_at = self.ticks;
+        }
+        self.applied < commit
+            && self.ticks < replay.advanced_at + timeout
+            && self.machine.store_mut().is_some()
+    }
+
     fn write_received(&mut self, blocks: Vec<Block>) {
         let Some(receiving) = &mut self.snapshots.receiving else {
             return;
@@ -190,9 +232,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let file = receiving.file;
         let received = match receiving.stage {
             Stage::File => {
-                let ends_file =
-                    |block: &Block| block.id.major + u64::from(block.id.minor) == file.bytes;
-                let is_last = blocks.last().is_some_and(ends_file);
+                let is_last = receiving.is_end_of_file(&blocks);
                 let store = self.machine.store_mut().filter(|_| is_last);
                 Received::File {
                     cluster: self.identity.cluster,
