@@ -406,6 +406,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     std::fs::write(&segment, &content).unwrap();
     let rest = recover(&[one], &home.path().join("rest.snap"), false).unwrap();
     assert!(rest.backup.last < recovered.backup.last);
-    assert!(rest.candidates[0].last.is_none() && !rest.is_complete());
+    assert_eq!(rest.candidates[0].last, Some(recovered.backup.last));
+    assert!(rest.unapplied.is_some() && !rest.is_complete());
     assert!(std::fs::read(&segment).unwrap() == content);
 }
