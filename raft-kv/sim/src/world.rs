@@ -216,6 +216,15 @@ impl<A: App> World<A> {
         Ok(())
     }
 
+    /// Ends the rest of the clients. An idle one has no timer, so each is woken.
+    pub(crate) fn resume_clients(&mut self) {
+        self.app.set_resting(false);
+        for client in 0..self.setup.clients() {
+            self.events
+                .schedule_in(Time::ZERO, Event::Client { client });
+        }
+    }
+
     fn handle(&mut self, event: Event) -> Checked {
         // A suspended process must not run, but its events must not be lost either.
         if self.defer_if_suspended(&event) {

@@ -65,7 +65,7 @@ impl<A: App> World<A> {
 
         // The nodes stop in the middle of their work, with different logs.
         if pattern == Pattern::Anywhere {
-            self.app.set_resting(false);
+            self.resume_clients();
             self.run_until(self.now() + Duration::from_millis(rng.u64(0..2000)))?;
             self.app.set_resting(true);
         }
@@ -97,7 +97,7 @@ impl<A: App> World<A> {
     /// Lets the clients work, and runs until this number of their operations have succeeded.
     pub(super) fn run_clients(&mut self, operations: u64) -> Checked {
         let goal = self.app.acknowledged() + operations;
-        self.app.set_resting(false);
+        self.resume_clients();
 
         let patience = self.setup.tuning.election_timeout * 60;
         self.wait_for(patience, "L2 requests succeed", |world| {

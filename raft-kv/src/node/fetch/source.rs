@@ -140,8 +140,14 @@ impl Source {
     /// Ends the wait for all its requests if a response is overdue. Returns their blocks.
     pub(super) fn expire(&mut self, config: &FetchConfig, now: u64) -> Option<Vec<RequestedBlock>> {
         let since = self.waits_since(self.awaited().next()?);
-        let usual = SLOWDOWN_MAX * self.response_ticks.unwrap_or(0);
-        let timeout = usual.max(config.timeout_ticks) << self.timeouts.min(DOUBLINGS_MAX);
+        let timeout = if self.timeouts == 0 {
+            let usual = SLOWDOWN_MAX * self.response_ticks.unwrap_or(0);
+            usual.max(config.timeout_ticks)
+        } else {
+            // A member drops its response while it opens the connection, and closes one that is
+            // idle. So a repetition must come before that, however slow the member was.
+            config.timeout_ticks << self.timeouts.min(DOUBLINGS_MAX)
+        };
         if now - since < timeout {
             return None;
         }
@@ -160,5 +166,44 @@ impl Source {
     /// A member responds in order, so a request first waits for the responses before it.
     fn waits_since(&self, request: &OpenRequest) -> u64 {
         request.sent_at.max(self.responded_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Incarnation, NodeId};
+
+    use super::*;
+
+    fn request(number: u64, sent_at: u64) -> OpenRequest {
+        OpenRequest {
+            id: FetchRequestId { boot: 1, number },
+            blocks: Vec::new(),
+            sent_at,
+            is_overdue: false,
+        }
+    }
+
+    #[test]
+    fn a_slow_response_does_not_delay_later_repetitions() {
+        let config = FetchConfig::new(10);
+        let member = MemberId {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+        };
+        let mut source = Source::new(member, 1);
+        source.add_request(request(0, 0));
+        source.take_request(request(0, 0).id, 300);
+
+        let mut now = 300;
+        source.add_request(request(1, now));
+        now += SLOWDOWN_MAX * 300;
+        assert!(source.expire(&config, now).is_some());
+
+        for number in 2..10 {
+            source.add_request(request(number, now));
+            now += config.timeout_ticks << DOUBLINGS_MAX;
+            assert!(source.expire(&config, now).is_some());
+        }
     }
 }
