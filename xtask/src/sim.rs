@@ -9,7 +9,7 @@ use clap::Args;
 use crate::{bugs, cargo, ci};
 
 /// How many seeds CI runs.
-const CI_SEEDS: u64 = 120;
+const CI_SEEDS: u64 = 160;
 
 /// Optimize our crates, because simulations are long. The dependencies stay as they are for the
 /// programs of a cluster, so that cargo need not compile them again.
