@@ -111,8 +111,9 @@ async fn the_status_says_that_audit_records_were_lost() {
     arguments.extend(["--audit-log".into(), file.to_str().unwrap().into()]);
     arguments.push("--audit-keys".into());
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let node = Node::start(&arguments);
-    node.says("role=\"leader\"");
+    let _node = Node::start(&arguments);
+    // Otherwise, this record could create the file again before the directory takes its place.
+    records(&file, "become leader");
 
     fs::remove_file(&file).unwrap();
     fs::create_dir(&file).unwrap();

@@ -144,8 +144,7 @@ impl Source {
             let usual = SLOWDOWN_MAX * self.response_ticks.unwrap_or(0);
             usual.max(config.timeout_ticks)
         } else {
-            // A member drops its response while it opens the connection, and closes one that is
-            // idle. So a repetition must come before that, however slow the member was.
+            // One slow response, as after a pause of the process, must not delay every repetition.
             config.timeout_ticks << self.timeouts.min(DOUBLINGS_MAX)
         };
         if now - since < timeout {
