@@ -70,7 +70,7 @@ impl<A: App> World<A> {
         let Some((leader, voters)) = self.running_voters().filter(|_| is_wanted) else {
             return Ok(());
         };
-        self.app.set_resting(false);
+        self.resume_clients();
         // The leader may be the successor of a slow one, and then it might have to stay.
         if let Some(process) = &mut self.hosts[leader].process {
             let _ = process.replica.transfer_leadership(None);

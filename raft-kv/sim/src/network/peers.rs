@@ -21,6 +21,8 @@ pub(crate) struct PeerLink {
     pub(crate) link: Option<LinkId>,
     pub(crate) open: bool,
     pause: Duration,
+    /// The frames that wait until a connection for blocks is open.
+    queued: Vec<NodeFrame>,
 }
 
 impl PeerLink {
@@ -30,6 +32,7 @@ impl PeerLink {
             link: None,
             open: false,
             pause,
+            queued: Vec::new(),
         }
     }
 }
@@ -154,6 +157,7 @@ impl<A: App> World<A> {
         };
         peer.link = None;
         peer.open = false;
+        peer.queued.clear();
         let full = peer.pause;
         peer.pause = (full * 2).min(most);
         // Random, so that the nodes do not retry in step.
@@ -170,29 +174,36 @@ impl<A: App> World<A> {
 
     pub(crate) fn peer_open(&mut self, host: usize, link: LinkId) {
         let least = self.net_config().backoff.min;
-        if let Some(process) = &mut self.hosts[host].process {
-            for peer in process.peers.values_mut() {
-                if peer.link == Some(link) {
-                    peer.open = true;
-                    peer.pause = least;
-                }
-            }
+        let Some(process) = &mut self.hosts[host].process else {
+            return;
+        };
+        let mut peers = process.peers.iter_mut();
+        let Some((&channel, peer)) = peers.find(|(_, peer)| peer.link == Some(link)) else {
+            return;
+        };
+        peer.open = true;
+        peer.pause = least;
+
+        for frame in std::mem::take(&mut peer.queued) {
+            self.send_frame(host, channel, frame);
         }
     }
 
-    /// Sends a frame to another node, or drops it if there is no connection.
-    pub(crate) fn send_frame(&mut self, host: usize, channel: Channel, (kind, body): NodeFrame) {
-        let Some(process) = &self.hosts[host].process else {
+    /// Sends a frame to another node. Without a connection, a message is dropped. A response with
+    /// blocks waits for the attempt to connect, because that attempt begins with the first one.
+    pub(crate) fn send_frame(&mut self, host: usize, channel: Channel, frame: NodeFrame) {
+        let process = self.hosts[host].process.as_mut();
+        let Some(peer) = process.and_then(|process| process.peers.get_mut(&channel)) else {
             return;
         };
-        let Some(link) = process
-            .peers
-            .get(&channel)
-            .filter(|peer| peer.open)
-            .and_then(|peer| peer.link)
-        else {
+        let Some(link) = peer.link.filter(|_| peer.open) else {
+            if channel.bulk {
+                peer.queued.push(frame);
+            }
             return;
         };
+
+        let (kind, body) = frame;
         if let Some(connection) = self.connection(link, Side::Dialer) {
             // A connection that has just closed drops the frame.
             let _ = connection.send(kind, 0, &body.into());
