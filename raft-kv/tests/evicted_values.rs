@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -70,14 +71,14 @@ async fn filled(count: u64) -> (Nodes, Client) {
     (nodes, client)
 }
 
-/// The data file that contains a value, and the offset in it.
-fn file_with(dir: &Path, value: &[u8]) -> Option<(PathBuf, usize)> {
+/// The data files that contain a value, and the offset in each.
+fn files_with(dir: &Path, value: &[u8]) -> impl Iterator<Item = (PathBuf, usize)> {
     let files = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path());
-    let mut files = files
+    let files = files
         .filter(|file| file.to_string_lossy().contains("/data-") && file.extension().is_none());
-    files.find_map(|file| {
+    files.filter_map(|file| {
         let at = fs::read(&file)
             .ok()?
             .windows(value.len())
@@ -86,7 +87,26 @@ fn file_with(dir: &Path, value: &[u8]) -> Option<(PathBuf, usize)> {
     })
 }
 
-/// Damages the value of a key, and returns its file.
+fn file_with(dir: &Path, value: &[u8]) -> Option<(PathBuf, usize)> {
+    files_with(dir, value).next()
+}
+
+/// Damages each copy of the value of a key, and returns their files. The node may be running.
+fn damage_copies(dir: &Path, number: u8) -> Vec<PathBuf> {
+    let value = value(number);
+    let mut damaged = Vec::new();
+    for (path, at) in files_with(dir, &value) {
+        // A running node may have removed the file as garbage.
+        let Ok(file) = fs::File::options().write(true).open(&path) else {
+            continue;
+        };
+        file.write_all_at(&[value[9] ^ 1], at as u64 + 9).unwrap();
+        damaged.push(path);
+    }
+    damaged
+}
+
+/// Damages the value of a key on a node that has stopped, and returns its file.
 fn damage(dir: &Path, number: u8) -> PathBuf {
     let (file, at) = file_with(dir, &value(number)).unwrap();
     let mut bytes = fs::read(&file).unwrap();
@@ -320,6 +340,14 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
         ..evicting(config)
     };
     nodes.start_all(with_long_log).await;
+    // If node 3 were behind, it would get a snapshot, and would never need the value.
+    client.put("other", "before").await.unwrap();
+    let third = client_of(&nodes.cluster[&3]);
+    until(async || {
+        let found = third.get("other").stale().await;
+        found.is_ok_and(|found| found.kv.is_some_and(|kv| kv.value == "before"))
+    })
+    .await;
     nodes.stop(3).await;
     let swapped = client.put(key(0), "small").if_value(value(0)).await;
     client.compact(swapped.unwrap().revision).await.unwrap();
@@ -327,12 +355,10 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
     let revision = client.put("other", "").await.unwrap().revision;
     client.compact(revision).await.unwrap();
     evict(&client).await;
-    for dir in (1..=3).map(|id| nodes.config(id).data_dir) {
-        // The others may have removed it as garbage.
-        if file_with(&dir, &value(0)).is_some() {
-            damage(&dir, 0);
-        }
+    for id in [1, 2] {
+        damage_copies(&nodes.config(id).data_dir, 0);
     }
+    assert!(!damage_copies(&nodes.config(3).data_dir, 0).is_empty());
     let config = with_long_log(nodes.config(3));
     let exit = soon(Server::start(config.clone()).await.unwrap().ended()).await;
     assert!(
