@@ -183,9 +183,10 @@ impl Failure {
 
     /// Prints the failure on standard error and, with `-o json`, on standard output too.
     pub(crate) fn print(&self, output: &mut Output) -> io::Result<()> {
-        let printed = match output.is_json() && !self.is_answered {
-            true => output.json(&self.json()),
-            false => Ok(()),
+        let printed = if output.is_json() && !self.is_answered {
+            output.json(&self.json())
+        } else {
+            Ok(())
         };
         // Print the results of the command before the error. If that fails, the error still
         // matters.
@@ -226,11 +227,12 @@ impl From<io::Error> for Failure {
 impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Failure {
         let failure = Failure::usage(error.to_string());
-        match failure.message.to_lowercase().contains("permission denied") {
-            true => failure.hint(
+        if failure.message.to_lowercase().contains("permission denied") {
+            failure.hint(
                 "the files belong to another user, such as root; for the daily backup: chown -R raft-kv: /etc/raft-kv/admin",
-            ),
-            false => failure,
+            )
+        } else {
+            failure
         }
     }
 }
@@ -449,8 +451,10 @@ fn has_answered(state: &EndpointState) -> bool {
 
 /// What to do if no endpoint has answered. It depends on how the attempts to reach them ended.
 pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>) -> &'static str {
-    let (mut is_silent, mut is_connecting) = (false, false);
-    let (mut is_unknown, mut has_tls_problem) = (false, false);
+    let mut is_silent = false;
+    let mut is_connecting = false;
+    let mut is_unknown = false;
+    let mut has_tls_problem = false;
     let mut is_other_cluster = false;
     for state in states {
         match state {

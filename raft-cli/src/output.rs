@@ -90,9 +90,10 @@ impl Output {
             if number > 0 {
                 self.raw(b"\t")?;
             }
-            match self.is_terminal {
-                true => self.raw(escape(field).as_bytes())?,
-                false => self.raw(field)?,
+            if self.is_terminal {
+                self.raw(escape(field).as_bytes())?;
+            } else {
+                self.raw(field)?;
             }
         }
         self.raw(b"\n")
@@ -107,9 +108,10 @@ impl Output {
 
     /// Writes a result: as a line of text, or with `-o json` as a JSON value.
     pub(crate) fn result(&mut self, text: impl fmt::Display, json: &Value) -> io::Result<()> {
-        match self.is_json() {
-            true => self.json(json),
-            false => self.line(text),
+        if self.is_json() {
+            self.json(json)
+        } else {
+            self.line(text)
         }
     }
 
@@ -150,9 +152,10 @@ pub(crate) fn printable(text: &str) -> String {
 pub(crate) fn quote(word: impl AsRef<OsStr>) -> String {
     let word = word.as_ref().to_string_lossy();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.into_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
+    if !word.is_empty() && word.chars().all(is_plain) {
+        word.into_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }
 
@@ -200,9 +203,12 @@ pub(crate) fn table(heading: &[&str], numeric: &[&str], rows: &[Vec<String>]) ->
     let mut text = String::new();
     for row in std::iter::once(&heading_row).chain(rows) {
         let columns = row.iter().zip(&widths).zip(heading);
-        let cells = columns.map(|((cell, &width), name)| match numeric.contains(name) {
-            true => format!("{cell:>width$}"),
-            false => format!("{cell:<width$}"),
+        let cells = columns.map(|((cell, &width), name)| {
+            if numeric.contains(name) {
+                format!("{cell:>width$}")
+            } else {
+                format!("{cell:<width$}")
+            }
         });
         text.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
         text.push('\n');

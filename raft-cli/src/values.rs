@@ -16,9 +16,12 @@ use crate::output::DisplayKey;
 /// Parses a key or the name of a lock. It must not be empty, because that is usually a mistake: the
 /// variable of a script is not set.
 pub(crate) fn name() -> impl TypedValueParser<Value = OsString> {
-    OsStringValueParser::new().try_map(|name| match name.is_empty() {
-        true => Err("must not be empty"),
-        false => Ok(name),
+    OsStringValueParser::new().try_map(|name| {
+        if name.is_empty() {
+            Err("must not be empty")
+        } else {
+            Ok(name)
+        }
     })
 }
 
@@ -106,7 +109,8 @@ pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
 pub(crate) fn key_range(from: Bytes, to: Option<Bytes>) -> Result<KeyRange, Failure> {
     match &to {
         Some(to) if *to <= from => {
-            let (from, to) = (DisplayKey(&from), DisplayKey(to));
+            let from = DisplayKey(&from);
+            let to = DisplayKey(to);
             Err(Failure::usage(format!(
                 "there are no keys from {from} up to {to}: the end must be after the start"
             )))

@@ -282,7 +282,8 @@ fn bench_and_commands_with_a_lock_use_the_certificates() {
     let added = cli(&[&admin[..], &["user", "add", "batch"]].concat());
     added.exits(0);
     let token = cli(&[&admin[..], &["user", "token", "batch"]].concat());
-    let (valid, invalid) = (home.join("valid"), home.join("invalid"));
+    let valid = home.join("valid");
+    let invalid = home.join("invalid");
     fs::write(&valid, token.out).unwrap();
     fs::write(&invalid, format!("rkv_batch_{}", "x".repeat(43))).unwrap();
     for file in [&valid, &invalid] {

@@ -57,7 +57,8 @@ fn put_and_get() {
 #[cfg(target_os = "linux")]
 fn keys_and_values_do_not_control_the_terminal() {
     let world = World::new(1);
-    let (key, value) = ("job/\x1b[2J\n", "\x1b]0;a\x07\tb\nc\u{9b}m");
+    let key = "job/\x1b[2J\n";
+    let value = "\x1b]0;a\x07\tb\nc\u{9b}m";
     world.cli(&["put", key, value]).ok("OK 2\n");
     let script = [
         "ls",

@@ -277,7 +277,8 @@ fn a_watch_prints_every_event_while_nodes_restart() {
         world.cli(&["delete", "a"]).ok("1\n");
         assert_eq!(watch.next(), format!("{revision}\tput\ta\tx\n"));
         assert_eq!(watch.next(), format!("{}\tdelete\ta\n", revision + 1));
-        let (runtime, cluster) = (&world.runtime, &mut world.cluster);
+        let runtime = &world.runtime;
+        let cluster = &mut world.cluster;
         runtime.block_on(cluster.restart(node));
     }
 
@@ -419,9 +420,10 @@ fn everything_that_waits_ends_when_the_cluster_is_replaced() {
     world.cluster.replace();
     for (arguments, process) in waiting {
         let ended = process.wait_with_output().unwrap();
-        let status = match arguments.contains("--") && arguments.contains("true") {
-            true => 125,
-            false => 6,
+        let status = if arguments.contains("--") && arguments.contains("true") {
+            125
+        } else {
+            6
         };
         let error = String::from_utf8(ended.stderr).unwrap();
         assert_eq!(ended.status.code(), Some(status), "{arguments}: {error}");

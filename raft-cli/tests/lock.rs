@@ -199,7 +199,8 @@ fn without_a_command_the_lock_is_held_until_a_signal() {
     let printed: Value = serde_json::from_str(&held.line()).unwrap();
     let leader = queued(&world, "boss").remove(0);
     let key = format!("boss/{:x}", leader.lease);
-    let (token, lease) = (leader.create_revision, format!("{:x}", leader.lease));
+    let token = leader.create_revision;
+    let lease = format!("{:x}", leader.lease);
     assert_eq!(
         printed,
         json!({"name": "boss", "value": "me", "key": key, "token": token, "lease": lease})

@@ -37,7 +37,10 @@ async fn process() {
     };
     let mut parts = config.split('|');
     let mut next = || parts.next().unwrap();
-    let (id, dir, listen, cluster) = (next().parse().unwrap(), next(), next(), next());
+    let id = next().parse().unwrap();
+    let dir = next();
+    let listen = next();
+    let cluster = next();
     let initial = cluster.split(',').filter_map(|node| node.split_once('='));
     let config = match cluster {
         "" => NodeConfig::joining(id, dir, listen),

@@ -33,7 +33,8 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
     };
     let mut raft = Raft::bootstrap(Config::new(42), identity, members.expect("three voters"))
         .expect("valid settings");
-    let (mut log, mut applied) = (Vec::<Entry>::new(), Vec::new());
+    let mut log = Vec::<Entry>::new();
+    let mut applied = Vec::new();
     let mut waiting: BTreeMap<ProposalId, Sender<Outcome>> = BTreeMap::new();
     let mut tick_at = Instant::now();
     loop {

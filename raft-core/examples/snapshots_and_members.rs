@@ -214,7 +214,8 @@ fn member(node: u64) -> MemberId {
 fn config() -> Config {
     let mut config = Config::new(7);
     let policy = config.snapshots.insert(SnapshotPolicy::new());
-    (policy.entries_max, policy.retained_entries) = (10, 3);
+    policy.entries_max = 10;
+    policy.retained_entries = 3;
     config
 }
 

@@ -127,7 +127,8 @@ fn start(node: u64, disk: &Arc<Mutex<Disk>>, network: &Network) -> thread::JoinH
         .lock()
         .expect("network")
         .insert(NodeId(node), outbox);
-    let (disk, network) = (Arc::clone(disk), Arc::clone(network));
+    let disk = Arc::clone(disk);
+    let network = Arc::clone(network);
     thread::spawn(move || run(node, &disk, &inbox, &network))
 }
 

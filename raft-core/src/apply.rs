@@ -160,9 +160,10 @@ impl Raft {
             .collect();
         // After an empty answer, the next fetch waits. Otherwise a driver that cannot read would be
         // asked in an endless loop.
-        let retry_at = match valid.is_empty() {
-            true => self.now + u64::from(self.config.heartbeat_ticks),
-            false => self.now,
+        let retry_at = if valid.is_empty() {
+            self.now + u64::from(self.config.heartbeat_ticks)
+        } else {
+            self.now
         };
         match purpose {
             Purpose::Apply => {

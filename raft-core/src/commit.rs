@@ -53,7 +53,8 @@ impl Raft {
 
     /// Reports the proposals that have been committed.
     fn report_outcomes(&mut self) {
-        let (boot, commit) = (self.identity.boot, self.commit);
+        let boot = self.identity.boot;
+        let commit = self.commit;
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };

@@ -67,7 +67,8 @@ impl Entries {
     #[must_use]
     pub fn skip(mut self, count: usize) -> Self {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let (start, end) = (self.part.start(), self.part.end());
+        let start = self.part.start();
+        let end = self.part.end();
         self.part = Part::new(end.min(start.saturating_add(count)), end);
         self
     }
@@ -76,7 +77,8 @@ impl Entries {
     #[must_use]
     pub fn take(mut self, count: usize) -> Self {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let (start, end) = (self.part.start(), self.part.end());
+        let start = self.part.start();
+        let end = self.part.end();
         self.part = Part::new(start, end.min(start.saturating_add(count)));
         self
     }

@@ -124,7 +124,8 @@ impl Raft {
         // The leader may be unable to confirm reads, without a change of the role.
         let late = self.forwarded.take_late(self.now);
         self.fail_reads(late);
-        let (now, number) = (self.now, self.last_number + 1);
+        let now = self.now;
+        let number = self.last_number + 1;
         // The leader may have to finish one heartbeat round before it can start one for this
         // request.
         let retry_ticks = 2 * u64::from(self.config.heartbeat_ticks);

@@ -138,7 +138,8 @@ fn check_apply(before: &Checked, raft: &Raft) {
 
 #[inline]
 fn check_step(before: &Checked, raft: &Raft) {
-    let (base, last) = (raft.log.base(), raft.log.last());
+    let base = raft.log.base();
+    let last = raft.log.last();
     assert!(
         // Terms only increase (paper §5.1).
         raft.term >= before.term,
@@ -318,7 +319,8 @@ fn check_leader_state(raft: &Raft) {
 
 #[inline(never)]
 fn check_peers(raft: &Raft, leadership: &Leadership) {
-    let (me, last) = (raft.me().node, raft.log.last());
+    let me = raft.me().node;
+    let last = raft.log.last();
     let known = |(id, _): (MemberId, _)| {
         id.node == me || (leadership.peers.get(&id.node)).is_some_and(|p| p.member == id)
     };

@@ -97,7 +97,8 @@ impl LogCache {
         let Some(first) = entries.first() else {
             return;
         };
-        let (first, bytes) = (first.id.index, bytes_of(&entries));
+        let first = first.id.index;
+        let bytes = bytes_of(&entries);
         self.bytes += bytes;
         self.chunks.push_back(Chunk {
             first,

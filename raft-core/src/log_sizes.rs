@@ -81,7 +81,8 @@ mod tests {
         ) {
             let mut sizes = LogSizes::after(Index(begin));
             let mut list: Vec<usize> = Vec::new();
-            let (mut asked_at, mut job_max) = (Index(begin), 0);
+            let mut asked_at = Index(begin);
+            let mut job_max = 0;
             for (nth, job) in jobs.iter().enumerate() {
                 list.extend(job);
                 let bytes = job.iter().sum();

@@ -277,7 +277,8 @@ impl Raft {
         let next = next.map_err(ChangeError::Membership)?;
         // Replaced voters never answer. If the others are no majority of the old voters, the joint
         // membership could never be committed.
-        let (remaining, replaced) = (next.outgoing().len(), next.replaced().len());
+        let remaining = next.outgoing().len();
+        let replaced = next.replaced().len();
         if remaining < quorum::majority(remaining + replaced) && replaced > 0 {
             return Err(ChangeError::ReplacesMajority);
         }
@@ -333,7 +334,9 @@ impl Raft {
     /// Updates the leader's data about its peers to the membership in force. Nodes that have left
     /// it receive nothing more (`removed_members.rs`).
     pub(crate) fn adopt_membership(&mut self) {
-        let (me, now, last) = (self.me(), self.now, self.log.last().index);
+        let me = self.me();
+        let now = self.now;
+        let last = self.log.last().index;
         let membership = self.memberships.current();
         let Role::Leader(leadership) = &mut self.role else {
             return;
@@ -365,7 +368,8 @@ impl Raft {
 
     /// Takes the next step of a membership change, when the commit index has advanced.
     pub(crate) fn continue_change(&mut self) {
-        let (commit, boot) = (self.commit, self.identity.boot);
+        let commit = self.commit;
+        let boot = self.identity.boot;
         let at = self.memberships.current_at();
         let joint = self.membership().is_joint();
         let Role::Leader(leadership) = &mut self.role else {

@@ -64,7 +64,8 @@ impl Raft {
     // Not inlined: this is rare, and its caller runs all the time.
     #[inline(never)]
     fn note_catching_up(&mut self) {
-        let (now, last) = (self.now, self.log.last().index);
+        let now = self.now;
+        let last = self.log.last().index;
         let timeout = u64::from(self.config.election_timeout_ticks);
         let Role::Leader(leadership) = &mut self.role else {
             return;

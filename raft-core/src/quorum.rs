@@ -58,7 +58,8 @@ pub(crate) fn reached(membership: &Membership, value: impl Fn(NodeId) -> u64) ->
 
 /// The value that two of three have reached: the middle one.
 fn of_three([a, b, c]: [u64; 3]) -> Option<u64> {
-    let (low, high) = (a.min(b), a.max(b));
+    let low = a.min(b);
+    let high = a.max(b);
     let ascending = [low.min(c), high.min(low.max(c)), high.max(c)];
     ascending.get(3 - majority(3)).copied()
 }
@@ -144,7 +145,9 @@ mod tests {
 
         let joint = membership(&[1, 2], &[3, 4], &[]);
         let votes = |answers: [Option<bool>; 4]| tally(&joint, |node| answers[node.0 as usize - 1]);
-        let (y, n, o) = (Some(true), Some(false), None);
+        let y = Some(true);
+        let n = Some(false);
+        let o = None;
         assert_eq!(votes([y, y, y, y]), Tally::Won);
         assert_eq!(votes([y, y, y, n]), Tally::Lost);
         assert_eq!(votes([y, y, o, o]), Tally::Open);
@@ -167,7 +170,8 @@ mod tests {
             let old: Vec<u64> = outgoing.iter().copied().chain(gone.iter().map(|_| 8)).collect();
             let halves: Vec<&Vec<u64>> = [&voters, &old].into_iter().filter(|h| !h.is_empty()).collect();
             let of = |n: u64| n as usize - 1;
-            let (mut values, mut answers) = (values, answers);
+            let mut values = values;
+            let mut answers = answers;
             values.push(0);
             answers.push(None);
 

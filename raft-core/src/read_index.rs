@@ -105,7 +105,8 @@ impl Reads {
     /// remote reads, which are complete now.
     pub(crate) fn confirm(&mut self, number: u64) -> Option<(Index, Vec<(MemberId, RequestId)>)> {
         let round = self.round.take_if(|round| round.number <= number)?;
-        let (mut local, mut remote) = (Vec::new(), Vec::new());
+        let mut local = Vec::new();
+        let mut remote = Vec::new();
         for (_, origin) in round.reads {
             match origin {
                 ReadOrigin::Local(number) => local.push(number),
@@ -184,7 +185,8 @@ impl Raft {
     /// Fails the reads that would otherwise wait forever. A majority that answers heartbeats may
     /// still be unable to commit, and this node's state machine may hang.
     pub(crate) fn fail_late_reads(&mut self) {
-        let (now, applied) = (self.now, self.apply.applied);
+        let now = self.now;
+        let applied = self.apply.applied;
         let timeout_ticks = u64::from(self.config.election_timeout_ticks);
         let Some(leadership) = self.leadership() else {
             return;
@@ -212,7 +214,8 @@ impl Raft {
         // Each voter's answer shows that it had not elected another leader when it received the
         // heartbeat.
         let confirmed = quorum::reached(self.membership(), round);
-        let (boot, applied) = (self.identity.boot, self.apply.applied);
+        let boot = self.identity.boot;
+        let applied = self.apply.applied;
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };

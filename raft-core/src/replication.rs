@@ -62,7 +62,8 @@ impl Raft {
         let heartbeat_at = self.now + u64::from(self.config.heartbeat_ticks);
         let sent_commit = self.commit_to_send();
         // The read index must not be older than the reads that it confirms.
-        let (commit, starts_reads) = (self.commit, self.wants_read_round());
+        let commit = self.commit;
+        let starts_reads = self.wants_read_round();
         let reads_until = self.now + u64::from(self.config.election_timeout_ticks);
         let Some(leadership) = self.leadership() else {
             return;
@@ -99,7 +100,9 @@ impl Raft {
         unusable: bool,
         delays: Delays,
     ) {
-        let (now, base, last) = (self.now, self.log.base().index, self.log.last().index);
+        let now = self.now;
+        let base = self.log.base().index;
+        let last = self.log.last().index;
         let newest = self.last_number;
         let Role::Leader(leadership) = &mut self.role else {
             return;
@@ -131,7 +134,9 @@ impl Raft {
         id: RequestId,
         result: AppendResult,
     ) {
-        let (now, base, last) = (self.now, self.log.base().index, self.log.last().index);
+        let now = self.now;
+        let base = self.log.base().index;
+        let last = self.log.last().index;
         let newest = self.last_number;
         let Role::Leader(leadership) = &mut self.role else {
             return;
@@ -277,7 +282,8 @@ impl Raft {
         let number = self.next_number();
         let last = entries.last().map_or(prev.index, |entry| entry.id.index);
         let now = self.now;
-        let (commit, sent_commit) = (self.commit, self.commit_to_send());
+        let commit = self.commit;
+        let sent_commit = self.commit_to_send();
         let Some(leadership) = self.leadership() else {
             return;
         };
@@ -303,9 +309,10 @@ impl Raft {
     /// They may ignore a removed node as soon as they know that its removal is committed. But a
     /// leader that leaves still has to transfer its leadership. So its successor tells them.
     fn commit_to_send(&self) -> Index {
-        match self.membership().contains(self.me()) {
-            true => self.commit,
-            false => (self.commit).min(self.memberships.current_at().index.previous()),
+        if self.membership().contains(self.me()) {
+            self.commit
+        } else {
+            (self.commit).min(self.memberships.current_at().index.previous())
         }
     }
 

@@ -110,7 +110,8 @@ mod tests {
         /// Compares it with the map of the standard library.
         #[test]
         fn behaves_like_a_btree_map(steps in prop::collection::vec((0u8..3, 0u8..8, any::<u8>()), 0..60)) {
-            let (mut small, mut map) = (SmallMap::default(), BTreeMap::new());
+            let mut small = SmallMap::default();
+            let mut map = BTreeMap::new();
             for (what, key, value) in steps {
                 match what {
                     0 => prop_assert_eq!(small.insert(key, value), map.insert(key, value)),

@@ -42,7 +42,8 @@ pub struct Snapshot {
 impl Snapshot {
     /// Whether the fields are consistent, and the membership has voters.
     pub(crate) fn is_valid(&self) -> bool {
-        let (last, at) = (self.last, self.membership_at);
+        let last = self.last;
+        let at = self.membership_at;
         let before = at.index < last.index && at.term <= last.term;
         (before || at == last) && !self.membership.voters().is_empty()
     }
@@ -117,7 +118,8 @@ impl Snapshots {
 
     /// Allows the next attempt at once, because the cause of the failure is gone.
     pub(crate) fn retry_at_once(&mut self) {
-        (self.failed, self.retry_at) = (0, 0);
+        self.failed = 0;
+        self.retry_at = 0;
     }
 
     /// Whether a snapshot is about to replace the state machine. Nothing is applied until then.
@@ -142,7 +144,8 @@ impl Raft {
     /// The limits of the policy on entries and bytes, if a snapshot could begin now.
     #[inline]
     fn snapshot_interval(&self) -> Option<(u64, usize)> {
-        let (policy, snapshots) = (self.config.snapshots.as_ref()?, &self.snapshots);
+        let policy = self.config.snapshots.as_ref()?;
+        let snapshots = &self.snapshots;
         let factor = snapshots.interval_factor.max(1);
         let may_begin = snapshots.taking.is_none()
             && !snapshots.replaces_state()
@@ -162,7 +165,8 @@ impl Raft {
     /// prefer the same round indexes, wherever their last snapshots were.
     pub(crate) fn snapshot_point(&self, entries: &[Entry], bytes: usize) -> Option<(usize, usize)> {
         let (entries_max, bytes_max) = self.snapshot_interval()?;
-        let (before, last) = (self.snapshots.bytes_since, entries.last()?.id.index.0);
+        let before = self.snapshots.bytes_since;
+        let last = entries.last()?.id.index.0;
         // Fast path: most batches are far from a point.
         if last % entries_max >= entries.len() as u64 && before + bytes < bytes_max / 2 {
             return None;
@@ -254,7 +258,8 @@ impl Raft {
 
     pub(crate) fn on_snapshot_taken(&mut self, last: LogId) -> Result<(), CompletionError> {
         let (snapshot, bytes) = self.end_taking(last)?;
-        (self.snapshots.failed, self.snapshots.is_wanted) = (0, false);
+        self.snapshots.failed = 0;
+        self.snapshots.is_wanted = false;
         // A newer snapshot has arrived from the leader in the meantime. This one replaces nothing.
         if last.index < self.snapshots.newest {
             return Ok(());
@@ -438,7 +443,8 @@ impl Raft {
         if id.boot != self.identity.boot {
             return;
         }
-        let (now, newest) = (self.now, self.last_number);
+        let now = self.now;
+        let newest = self.last_number;
         // Without leadership, the transfer does not matter any more.
         let Role::Leader(leadership) = &mut self.role else {
             return;

@@ -116,7 +116,8 @@ pub struct PeerStatus {
 
 impl Raft {
     fn member_role(&self) -> Option<MemberRole> {
-        let (me, membership) = (self.me(), self.membership());
+        let me = self.me();
+        let membership = self.membership();
         // Another member may have told this node that it was removed, before its own log shows it.
         if !self.may_be_member() || !membership.contains(me) {
             return None;

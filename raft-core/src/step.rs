@@ -46,7 +46,8 @@ impl Raft {
         // All checks have passed. Only from here on may the state change.
         self.remember_sender(envelope.from, sender);
 
-        let (from, term) = (envelope.from.member, envelope.term);
+        let from = envelope.from.member;
+        let term = envelope.term;
         match &mut envelope.message {
             &mut Message::PreVoteRequest { id, last } => {
                 // The candidate may have missed its removal.
@@ -122,7 +123,8 @@ impl Raft {
     /// Rejects a message that contradicts what this node knows: a second leader in a term, a
     /// different committed entry, or a response to something that was never requested or sent.
     fn check_claims(&self, envelope: &Envelope, sender: SenderKind) -> Result<(), Rejected> {
-        let (from, term) = (envelope.from.member, envelope.term);
+        let from = envelope.from.member;
+        let term = envelope.term;
         match &envelope.message {
             // These claim nothing about the log or the leader.
             Message::PreVoteRequest { .. }

@@ -182,7 +182,8 @@ impl Raft {
     /// Asks the target to start an election, as soon as it has the whole log. Otherwise it might
     /// lose.
     pub(crate) fn flush_transfer(&mut self) {
-        let (last, now) = (self.log.last().index, self.now);
+        let last = self.log.last().index;
+        let now = self.now;
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
@@ -195,7 +196,8 @@ impl Raft {
             return;
         }
         transfer.requested_at = Some(now);
-        let (to, leaving) = (transfer.to, transfer.leaving);
+        let to = transfer.to;
+        let leaving = transfer.leaving;
         self.send_timeout_now(to);
         // A leader without a vote has nothing to wait for. Its followers will find the new leader.
         if leaving {
@@ -307,7 +309,8 @@ impl Raft {
             .transfer
             .filter(|transfer| transfer.requested_at.is_none())
         {
-            let (to, why) = (transfer.to, AbortReason::SteppedDown);
+            let to = transfer.to;
+            let why = AbortReason::SteppedDown;
             self.outbox
                 .push(Effect::Event(Event::TransferAborted { to, why }));
         }

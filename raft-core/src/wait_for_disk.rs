@@ -169,13 +169,11 @@ mod tests {
     use alloc::vec::Vec;
 
     fn envelope(number: u64) -> Envelope {
-        let (member, boot) = (
-            MemberId {
-                node: NodeId(1),
-                incarnation: Incarnation(1),
-            },
-            Boot(1),
-        );
+        let member = MemberId {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+        };
+        let boot = Boot(1);
         Envelope {
             cluster: ClusterId([1; 16]),
             from: Sender { member, boot },

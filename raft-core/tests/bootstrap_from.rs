@@ -24,7 +24,8 @@ fn founder(node: u64, nodes: &[u64]) -> Raft {
 
 /// Returns the node's writes and messages.
 fn drain(raft: &mut Raft) -> (Vec<PersistJob>, Vec<Envelope>) {
-    let (mut jobs, mut sent) = (Vec::new(), Vec::new());
+    let mut jobs = Vec::new();
+    let mut sent = Vec::new();
     while let Some(effect) = raft.next_effect() {
         match effect {
             Effect::Persist(job) => jobs.push(job),

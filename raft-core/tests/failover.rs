@@ -132,7 +132,8 @@ fn ticks_with_slow_disks(seed: u64) -> u64 {
             disks.insert(node, SlowDisk::default());
         }
     }
-    let (died_at, mut rng) = (network.now, Rng::new(seed));
+    let died_at = network.now;
+    let mut rng = Rng::new(seed);
     let commits =
         |raft: &Raft| raft.term() > term && raft.term_at(raft.commit()) == Some(raft.term());
     while !disks

@@ -412,18 +412,21 @@ impl Script {
         let mut args = command.consume_args();
         let kind = args.next_pos().ok_or("what kind?")?;
         let mut number = |key: &str, or: u64| args.take_key(key).map_or(Ok(or), parse::<u64>);
-        let (from, to, term) = (number("from", 0)?, number("to", 0)?, number("term", 0)?);
-        let (incarnation, boot) = (number("incarnation", from)?, number("boot", 1)?);
+        let from = number("from", 0)?;
+        let to = number("to", 0)?;
+        let term = number("term", 0)?;
+        let incarnation = number("incarnation", from)?;
+        let boot = number("boot", 1)?;
         let members = number("members", 3)?;
-        let (commit, match_index, id) = (
-            number("commit", 0)?,
-            number("match_index", 0)?,
-            number("id", 1)?,
-        );
+        let commit = number("commit", 0)?;
+        let match_index = number("match_index", 0)?;
+        let id = number("id", 1)?;
         let granted = args.take_key("granted").is_none_or(|text| text != "no");
         let transfer = args.take_key("transfer").is_some_and(|text| text == "yes");
         let mut entry_id = |key: &str| args.take_key(key).map_or(Ok(LogId::ZERO), log_id);
-        let (last, prev, hint) = (entry_id("last")?, entry_id("prev")?, entry_id("hint")?);
+        let last = entry_id("last")?;
+        let prev = entry_id("prev")?;
+        let hint = entry_id("hint")?;
         let entries: Vec<Entry> = args
             .take_key("entries")
             .map(|list| {
@@ -434,9 +437,10 @@ impl Script {
             .transpose()?
             .unwrap_or_default();
         args.reject_next()?;
-        let asker = match kind.ends_with("response") || kind == "not-a-member" {
-            true => self.cluster().nodes[&to].boot,
-            false => boot,
+        let asker = if kind.ends_with("response") || kind == "not-a-member" {
+            self.cluster().nodes[&to].boot
+        } else {
+            boot
         };
         let id = RequestId {
             boot: Boot(asker),
@@ -549,9 +553,10 @@ impl Script {
         let index = parse(args.take_key("index").ok_or("which entry?")?)?;
         args.reject_next()?;
         let disk = self.cluster().node(from).disk.clone();
-        Ok(match self.cluster().repair(id, &disk, index) {
-            true => String::new(),
-            false => format!("n{id} does not take it\n"),
+        Ok(if self.cluster().repair(id, &disk, index) {
+            String::new()
+        } else {
+            format!("n{id} does not take it\n")
         })
     }
 

@@ -83,7 +83,8 @@ fn elected() -> Vec<Input> {
 
 /// Inputs in which both other voters say that the node was removed.
 fn removed() -> Vec<Input> {
-    let (id, at) = (request(1), LogId::new(5, 1));
+    let id = request(1);
+    let at = LogId::new(5, 1);
     let says = |voter| Input::Hear(voter, 0, Message::NotAMember { id, at });
     // They answer its requests for votes.
     let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];

@@ -73,7 +73,8 @@ fn grow(raft: &mut Raft, entries: u64) -> i64 {
 /// Only this thread is measured, because the test harness has others. F-O8.
 #[test]
 fn memory_does_not_grow_with_the_log() {
-    let (mut small, mut large) = (None, None);
+    let mut small = None;
+    let mut large = None;
     let small_bytes = measure(|| small = Some(recovered(10_000))).bytes_current;
     let large_bytes = measure(|| large = Some(recovered(10_000_000))).bytes_current;
     println!("10,000 entries: {small_bytes} bytes; 10,000,000 entries: {large_bytes} bytes");

@@ -155,7 +155,8 @@ fn overtaking_is_no_loss() {
         network.elect();
         network.steps(100);
         let leader = network.leader();
-        (network.jitter, network.sent) = (4, seed << 20);
+        network.jitter = 4;
+        network.sent = seed << 20;
         for i in 0..100 {
             let value = format!("v{i}");
             network.cluster.propose(leader, &[&value]).unwrap();

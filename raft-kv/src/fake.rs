@@ -142,9 +142,12 @@ impl FakeCluster {
         let shared = self.shared.clone();
         let cluster = move || ClusterId(lock(&shared).cluster);
         let ours = cluster.clone();
-        let admit = move |client: &Hello| match ours().may_equal(&client.identity.cluster) {
-            true => Ok(()),
-            false => Err(Refusal::WrongCluster { ours: ours() }),
+        let admit = move |client: &Hello| {
+            if ours().may_equal(&client.identity.cluster) {
+                Ok(())
+            } else {
+                Err(Refusal::WrongCluster { ours: ours() })
+            }
         };
         let identity = move || Identity {
             cluster: cluster(),
@@ -509,10 +512,7 @@ impl FakeState {
             standby: false,
             match_index: if leads { applied } else { 0 },
             // For a silent member, longer than the election timeout below.
-            silent_ms: leads.then_some(match self.is_cut_off(id) {
-                true => 12_345,
-                false => 1,
-            }),
+            silent_ms: leads.then_some(if self.is_cut_off(id) { 12_345 } else { 1 }),
         };
         NodeStatus {
             id: node,

@@ -266,7 +266,8 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
         assert!(!matches!(told, Ok(Ok(_))), "{told:?}");
     }
     // The owner of the data can see it as soon as there is a leader.
-    let (admin, web) = (at_node("admin"), at_node("web"));
+    let admin = at_node("admin");
+    let web = at_node("web");
     for id in others {
         nodes.again(id, early(nodes.config(id))).await;
     }
@@ -344,12 +345,14 @@ async fn the_certificate_of_a_removed_node_is_refused() {
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     admin.put("a", "1").await.unwrap();
     let leader = admin.leader().await.unwrap().node;
-    let (removed, other) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    let removed = 1 + leader % 3;
+    let other = 1 + (leader + 1) % 3;
     let certificate = nodes.certificates(&format!("node-{removed}"));
     let stolen = nodes.client(Some(certificate.clone()));
     assert_eq!(stolen.get("a").await.unwrap().kv.unwrap().value, "1");
     let pages = async |id: u64| {
-        let (certificate, address) = (certificate.clone(), nodes.cluster[&id].clone());
+        let certificate = certificate.clone();
+        let address = nodes.cluster[&id].clone();
         let asked = spawn_blocking(move || tls::metrics_status(&certificate, &address));
         asked.await.unwrap()
     };
@@ -511,7 +514,8 @@ async fn closing_ends_connections_without_tls() {
     soon(short.get("/secret")).await.unwrap_err();
     let range = b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
         Content-Length: 14\r\n\r\n{\"key\":\"AA==\"}";
-    let (at, range) = (address.clone(), range.as_slice());
+    let at = address.clone();
+    let range = range.as_slice();
     let asked = tokio::task::spawn_blocking(move || http::ask_raw(&at, range));
     let answer = soon(asked).await.unwrap();
     assert!(!answer.starts_with("HTTP/1.1 200"), "{answer}");
@@ -535,7 +539,8 @@ async fn a_removed_user_does_not_see_the_status_pages() {
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     soon(admin.put("/a", "1")).await.unwrap();
     let status = async |user: &str| {
-        let (certificate, address) = (nodes.ca.user(user), nodes.cluster[&1].clone());
+        let certificate = nodes.ca.user(user);
+        let address = nodes.cluster[&1].clone();
         let asked = spawn_blocking(move || tls::metrics_status(&certificate, &address));
         soon(asked).await.unwrap()
     };
@@ -593,9 +598,10 @@ async fn a_client_does_not_send_its_token_without_tls() {
 fn has_text(dir: &Path, text: &str) -> bool {
     fs::read_dir(dir).unwrap().any(|entry| {
         let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => has_text(&path, text),
-            false => contains(&fs::read(path).unwrap(), text),
+        if path.is_dir() {
+            has_text(&path, text)
+        } else {
+            contains(&fs::read(path).unwrap(), text)
         }
     })
 }
@@ -612,7 +618,8 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 async fn a_token_is_never_written_down() {
     let home = tempfile::tempdir().unwrap();
     let ca = Authority::new(home.path());
-    let (data, log) = (home.path().join("data"), home.path().join("log"));
+    let data = home.path().join("data");
+    let log = home.path().join("log");
     let port = free_ports::port();
     let mut command = binary::command();
     command

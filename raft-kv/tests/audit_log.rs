@@ -38,7 +38,8 @@ fn records(file: &Path, end: &str) -> Vec<Value> {
 async fn the_audit_log_says_who_has_changed_what() {
     let home = tempfile::tempdir().unwrap();
     let ca = Authority::new(&home.path().join("certs"));
-    let (certificate, port) = (ca.node(1), port());
+    let certificate = ca.node(1);
+    let port = port();
     let file = home.path().join("audit.jsonl");
     let mut arguments = alone(&home.path().join("data"), port);
     arguments.extend(["--tls-dir".into(), certificate.to_str().unwrap().into()]);
@@ -54,7 +55,8 @@ async fn the_audit_log_says_who_has_changed_what() {
         };
         Client::connect([format!("127.0.0.1:{port}")], options).unwrap()
     };
-    let (admin, web) = (connect("admin"), connect("web"));
+    let admin = connect("admin");
+    let web = connect("web");
 
     change(&admin, |access| {
         let app = user(&[(Rights::ReadWrite, "app/")]);
@@ -106,7 +108,8 @@ async fn the_audit_log_says_who_has_changed_what() {
 #[tokio::test]
 async fn the_status_says_that_audit_records_were_lost() {
     let home = tempfile::tempdir().unwrap();
-    let (file, port) = (home.path().join("audit.jsonl"), port());
+    let file = home.path().join("audit.jsonl");
+    let port = port();
     let mut arguments = alone(&home.path().join("data"), port);
     arguments.extend(["--audit-log".into(), file.to_str().unwrap().into()]);
     arguments.push("--audit-keys".into());

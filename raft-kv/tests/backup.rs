@@ -241,7 +241,8 @@ fn save_to(path: &Path) -> Result<Backup, BackupWriteError> {
 #[test]
 fn a_backup_can_be_written_to_a_pipe_or_device() {
     let home = tempfile::tempdir().unwrap();
-    let (pipe, null) = (home.path().join("pipe"), home.path().join("null"));
+    let pipe = home.path().join("pipe");
+    let null = home.path().join("null");
     let make = |arguments: &[&str]| {
         let mut mknod = std::process::Command::new("mknod");
         mknod.args(arguments).status().unwrap().success()
@@ -271,7 +272,8 @@ fn a_backup_can_be_written_to_a_pipe_or_device() {
 #[test]
 fn a_backup_replaces_the_target_of_a_link_and_not_the_link() {
     let home = tempfile::tempdir().unwrap();
-    let (old, link) = (home.path().join("old.snap"), home.path().join("link"));
+    let old = home.path().join("old.snap");
+    let link = home.path().join("link");
     std::os::unix::fs::symlink("old.snap", &link).unwrap();
     // The target of the link does not exist yet.
     assert!(matches!(
@@ -334,7 +336,8 @@ async fn cluster_of_one(dir: &Path) -> (Server, Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     let home = tempfile::tempdir().unwrap();
-    let (one, two) = (home.path().join("one"), home.path().join("two"));
+    let one = home.path().join("one");
+    let two = home.path().join("two");
     for dir in [&one, &two] {
         let (server, client) = cluster_of_one(dir).await;
         client.put("a", "1").await.unwrap();

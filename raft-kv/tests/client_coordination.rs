@@ -59,7 +59,8 @@ async fn a_watch_continues_while_nodes_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_survives_a_change_of_leader_and_is_granted_in_order() {
     let mut nodes = Nodes::start(3).await;
-    let (client, other) = (nodes.client(), nodes.client());
+    let client = nodes.client();
+    let other = nodes.client();
     let held = client.lock("l").ttl(Duration::from_secs(20)).value("first");
     let held = soon(held.acquire()).await.unwrap();
     let waits = tokio::spawn(other.lock("l").ttl(Duration::from_secs(20)).acquire());

@@ -70,7 +70,8 @@ async fn a_scheduled_job_runs_once_each_time() {
         let runs = Arc::new(AtomicU64::new(0));
         let machines: Vec<_> = (0..5)
             .map(|_| {
-                let (client, runs) = (nodes.client(), runs.clone());
+                let client = nodes.client();
+                let runs = runs.clone();
                 tokio::spawn(async move {
                     let work = async |token: u64| {
                         assert!(token > 0);

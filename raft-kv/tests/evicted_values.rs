@@ -78,7 +78,7 @@ fn files_with(dir: &Path, value: &[u8]) -> impl Iterator<Item = (PathBuf, usize)
         .map(|entry| entry.unwrap().path());
     let files = files
         .filter(|file| file.to_string_lossy().contains("/data-") && file.extension().is_none());
-    files.filter_map(|file| {
+    files.filter_map(move |file| {
         let at = fs::read(&file)
             .ok()?
             .windows(value.len())

@@ -41,7 +41,8 @@ impl StateMachine for Lines {
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        let (count, last) = (self.count, self.last.clone());
+        let count = self.count;
+        let last = self.last.clone();
         StateSnapshot::new(move |out| {
             out.write_all(&count.to_le_bytes())?;
             last.iter().try_for_each(|line| {
@@ -198,7 +199,8 @@ fn spoil(dir: &Path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             file => file.unwrap(),
         };
-        let (middle, mut byte) = (file.metadata().unwrap().len() / 2, [0]);
+        let middle = file.metadata().unwrap().len() / 2;
+        let mut byte = [0];
         file.read_exact_at(&mut byte, middle).unwrap();
         file.write_all_at(&[byte[0] ^ 1], middle).unwrap();
     }

@@ -25,7 +25,8 @@ struct Counter {
 
 impl Counter {
     fn supporting(version_max: u16) -> Self {
-        let (total, version) = (0, 1);
+        let total = 0;
+        let version = 1;
         Self {
             total,
             version,

@@ -117,7 +117,8 @@ mod v2 {
     }
 
     pub(super) fn transfer(amount: i64) -> Command {
-        let (from, to) = ("ann".into(), "bob".into());
+        let from = "ann".into();
+        let to = "bob".into();
         Command::Transfer { from, to, amount }
     }
 }
@@ -476,9 +477,10 @@ async fn members_are_added_moved_replaced_and_removed() {
     sees(&third, |view| view.members.contains(&address)).await;
 
     // On a busy machine, there may have been an election.
-    let (id, next) = match fourth.watch_cluster().borrow().is_leader {
-        true => (3, &third),
-        false => (4, &fourth),
+    let (id, next) = if fourth.watch_cluster().borrow().is_leader {
+        (3, &third)
+    } else {
+        (4, &fourth)
     };
     first.transfer_leadership(Some(0)).await.unwrap_err();
     assert_eq!(first.transfer_leadership(Some(id)).await, Ok(id));

@@ -198,7 +198,8 @@ fn the_data_directory_becomes_private() {
 #[test]
 fn an_error_about_the_files_of_another_user_has_a_hint() {
     let home = tempfile::tempdir().unwrap();
-    let (program, dir) = (home.path().join("raft-kv"), home.path().join("data"));
+    let program = home.path().join("raft-kv");
+    let dir = home.path().join("data");
     fs::copy(env!("CARGO_BIN_EXE_raft-kv"), &program).unwrap();
     fs::create_dir(&dir).unwrap();
     let chmod = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
@@ -457,7 +458,8 @@ fn a_node_stops_on_a_signal_or_when_its_input_closes_and_restarts() {
 #[test]
 fn a_member_list_that_differs_from_the_membership_is_logged() {
     let home = tempfile::tempdir().unwrap();
-    let (old, new) = (port(), port());
+    let old = port();
+    let new = port();
     let node = start(&alone(home.path(), old));
     node.says("role=\"leader\"");
     drop(node);

@@ -267,7 +267,8 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
     };
     nodes.run(joining.clone()).await;
     client.admin(add(2, &address, false, false)).await.unwrap();
-    let (id, standby) = (2, true);
+    let id = 2;
+    let standby = true;
     let flag = Admin::SetStandby { id, standby };
     client.admin(flag).await.unwrap();
     nodes.stop(2).await;
@@ -475,11 +476,13 @@ struct FoundedOnLocalhost {
 
 impl FoundedOnLocalhost {
     async fn start(advertise: Option<String>) -> Self {
-        let (one, two) = (port(), port());
+        let one = port();
+        let two = port();
         let mut nodes = Nodes::new(0);
         nodes.cluster.insert(1, format!("localhost:{one}"));
         nodes.again(1).await;
-        let (one, two) = (format!("127.0.0.2:{one}"), format!("127.0.0.2:{two}"));
+        let one = format!("127.0.0.2:{one}");
+        let two = format!("127.0.0.2:{two}");
         let first = NodeConfig {
             listen: one.clone(),
             advertise,
@@ -520,7 +523,9 @@ async fn a_cluster_bootstrapped_on_localhost_can_add_a_second_node() {
 async fn a_leader_reports_that_a_new_node_cannot_reach_it() {
     let nowhere = Some("127.0.0.1:1".to_owned());
     let mut cluster = FoundedOnLocalhost::start(nowhere).await;
-    let (client, one, two) = (&cluster.client, &cluster.one, &cluster.two);
+    let client = &cluster.client;
+    let one = &cluster.one;
+    let two = &cluster.two;
     let command = "`raft-cli member update 1 HOST:PORT`";
     until_it_says(client, one, |error| error.contains(command)).await;
     until_it_says(client, two, |error| error.contains("cannot reach node 1")).await;

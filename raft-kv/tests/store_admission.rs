@@ -8,8 +8,10 @@ use raft_kv::store::{validate_command, validate_query};
 
 #[test]
 fn admission_accepts_only_valid_commands() {
-    let (key, value) = ("k".repeat(KEY_BYTES_MAX), "v".repeat(VALUE_BYTES_MAX));
-    let (long_key, long_value) = (key.clone() + "k", value.clone() + "v");
+    let key = "k".repeat(KEY_BYTES_MAX);
+    let value = "v".repeat(VALUE_BYTES_MAX);
+    let long_key = key.clone() + "k";
+    let long_value = value.clone() + "v";
     let check = |operation| validate_command(&command(1, 2, 1, operation));
     let absent = |key| Condition::absent(bytes(key));
     let is = |value| Condition::value(bytes("k"), bytes(value));

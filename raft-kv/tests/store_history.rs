@@ -43,7 +43,8 @@ fn no_backup_has_a_value_that_was_replaced_at_the_compacted_revision() {
         // The session of the client keeps its last reply.
         let mut store = client.store().clone();
         let has_value = |store: &Sessions<Store>| {
-            let (mut full, mut incremental) = (Vec::new(), Vec::new());
+            let mut full = Vec::new();
+            let mut incremental = Vec::new();
             store.backup().write_to(&mut full).unwrap();
             store
                 .backup()

@@ -64,7 +64,8 @@ fn the_keys_of_a_lease_are_listed_in_parts() {
     for key in ["a", "b", "c"] {
         client.put_on(key, lease);
     }
-    let (mut after, mut all) = (Bytes::new(), Vec::new());
+    let mut after = Bytes::new();
+    let mut all = Vec::new();
     loop {
         // Enough for two keys.
         let part = client.store().lease(lease, &after, 40).unwrap();
@@ -203,7 +204,9 @@ fn the_store_chooses_no_lease_that_a_client_has_chosen() {
 /// The commands of the leader's clock are in the log after a client has granted the id again.
 #[test]
 fn a_lease_outlives_what_was_proposed_for_an_earlier_one_with_its_id() {
-    let (lease, ttl_ms, leading) = (777, 600_000, Some(Term(1)));
+    let lease = 777;
+    let ttl_ms = 600_000;
+    let leading = Some(Term(1));
     let mut store = Store::new(Settings::default());
     let grant = Operation::Grant(Grant { ttl_ms, lease });
     store.execute(Index(1), &grant);

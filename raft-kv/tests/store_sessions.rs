@@ -142,7 +142,8 @@ fn commands_of_a_closed_session_are_not_applied() {
 #[test]
 fn sessions_are_independent() {
     let mut machine = Machine::new(Settings::default());
-    let (one, two) = (machine.register(), machine.register());
+    let one = machine.register();
+    let two = machine.register();
     machine.apply(&command(one, 1, 1, put("a", "1")));
     let reply = machine.apply(&command(two, 1, 1, put("a", "2")));
     assert!(matches!(
@@ -286,7 +287,8 @@ fn the_memory_of_replies_is_limited_and_only_large_sessions_lose_them() {
     let mut machine = Machine::with_sessions(settings);
     let register =
         |machine: &mut Machine| -> Vec<SessionId> { (0..40).map(|_| machine.register()).collect() };
-    let (light, heavy) = (register(&mut machine), register(&mut machine));
+    let light = register(&mut machine);
+    let heavy = register(&mut machine);
     let set = |machine: &mut Machine, session, sequence, first| {
         machine.apply(&command(
             session,
@@ -329,7 +331,8 @@ fn a_session_shrinks_when_it_acknowledges_replies() {
         ..SessionSettings::default()
     };
     let mut machine = Machine::with_sessions(settings);
-    let (good, other) = (machine.register(), machine.register());
+    let good = machine.register();
+    let other = machine.register();
     let large = || put("k", &"v".repeat(9000));
     machine.apply(&command(good, 1, 1, large()));
     machine.apply(&command(good, 2, 1, large()));

@@ -379,7 +379,8 @@ fn impossible_states_are_refused_with_a_reason() {
 #[test]
 fn a_snapshot_contains_each_item_once() {
     let bytes = write(&small());
-    let (first, second) = (&bytes[KEYS..KEYS + 45], &bytes[KEYS + 45..KEYS + 96]);
+    let first = &bytes[KEYS..KEYS + 45];
+    let second = &bytes[KEYS + 45..KEYS + 96];
     let swapped = [&bytes[..KEYS], second, first, &bytes[KEYS + 96..]].concat();
     assert!(refusal(&swapped).contains("key 2, byte 243: the keys do not ascend"));
 }
@@ -398,7 +399,8 @@ fn snapshots_of_newer_releases_are_reported_as_such() {
         assert!(error.to_string().contains("start raft-kv"));
     }
     let mut named = bytes.clone();
-    (named[1], named[4]) = (5, 2);
+    named[1] = 5;
+    named[4] = 2;
     named.splice(8..8, *b"9.8.7");
     for version in [1, 2] {
         named[0] = version;

@@ -300,7 +300,8 @@ async fn strangers_do_not_block_the_pages() {
     use std::process::Stdio;
 
     let nodes = Nodes::start(|config| config).await;
-    let (certificate, address) = (nodes.ca.user("web"), nodes.cluster[&1].clone());
+    let certificate = nodes.ca.user("web");
+    let address = nodes.cluster[&1].clone();
     let asked = tokio::task::spawn_blocking(move || {
         let strangers = (0..70).map(|_| {
             let mut openssl = Command::new("openssl")
@@ -464,7 +465,8 @@ async fn a_node_that_is_no_member_keeps_no_member_out() {
 async fn connect_all(count: usize, dial: &Dial, address: &str) -> Vec<Link> {
     let mut connecting = JoinSet::new();
     for _ in 0..count {
-        let (dial, address) = (dial.clone(), address.to_owned());
+        let dial = dial.clone();
+        let address = address.to_owned();
         connecting.spawn(async move {
             loop {
                 match dial.connect(&address).await {
@@ -510,7 +512,8 @@ fn an_open_address_needs_certificates_or_consent() {
     let home = tempfile::tempdir().unwrap();
     let data = home.path().join("data");
     let certificates = Authority::new(home.path()).node(1);
-    let (data_dir, tls_dir) = (data.to_str().unwrap(), certificates.to_str().unwrap());
+    let data_dir = data.to_str().unwrap();
+    let tls_dir = certificates.to_str().unwrap();
     let serve = ["serve", "--id", "1", "--join", "--data-dir", data_dir];
     let with = |more: &[&'static str]| [&serve[..], more].concat();
     let open = with(&["--listen", "0.0.0.0:0"]);
@@ -629,10 +632,8 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
     let client = processes.client();
     client.put("a", "1").await.unwrap();
     let leader = client.leader().await.unwrap();
-    let (address, term) = (
-        processes.address(leader.node),
-        client.status(&leader.address),
-    );
+    let address = processes.address(leader.node);
+    let term = client.status(&leader.address);
     let term = term.await.unwrap().term;
     let before = processes.memory_bytes(leader.node, "VmRSS");
     let mut idle = Vec::new();

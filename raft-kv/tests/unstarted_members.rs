@@ -161,7 +161,8 @@ async fn a_member_is_not_bound_over_a_connection_to_a_removed_node() {
 
     drop(listener);
     until(async || TcpStream::connect(&address).await.is_err()).await;
-    let (id, force) = (2, false);
+    let id = 2;
+    let force = false;
     change(&client, Admin::RemoveMember { id, force }).await;
     change(&client, add(2, &address, false)).await;
 
@@ -216,7 +217,8 @@ fn a_node_that_hears_of_a_cluster_without_it_waits_to_be_added() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_commands_change_nothing() {
     let (mut nodes, client) = Nodes::working(1).await;
-    let (first, second) = (plan_node(&mut nodes, 2), plan_node(&mut nodes, 3));
+    let first = plan_node(&mut nodes, 2);
+    let second = plan_node(&mut nodes, 3);
     let id = 2;
     let update = Admin::UpdateMember {
         id,

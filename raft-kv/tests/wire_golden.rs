@@ -15,10 +15,8 @@ fn hex(bytes: &[u8]) -> String {
 fn every_encoding_has_its_golden_bytes() {
     let mut changed = Vec::new();
     for (name, value, golden) in samples() {
-        let (found, golden) = (
-            hex(&join(&value.encode())),
-            golden.replace(char::is_whitespace, ""),
-        );
+        let found = hex(&join(&value.encode()));
+        let golden = golden.replace(char::is_whitespace, "");
         if found != golden {
             changed.push(format!("{name}: {found}, was {golden}"));
         }

@@ -55,7 +55,8 @@ fn membership() -> impl Strategy<Value = Membership> {
                 .into_iter()
                 .map(|(node, (incarnation, context, priority, promote))| {
                     let mut member = Member::new(Incarnation(incarnation), context.into());
-                    (member.priority, member.promote) = (priority, promote);
+                    member.priority = priority;
+                    member.promote = promote;
                     (NodeId(node), member)
                 });
         let mut parts = MembershipParts {
@@ -405,7 +406,8 @@ proptest! {
         membership in membership(),
         current in membership(),
     ) {
-        let (node, incarnation) = (from.node.0, from.incarnation.0);
+        let node = from.node.0;
+        let incarnation = from.incarnation.0;
         let hello = BootstrapMessage::Hello(Hello {
             from,
             initial_members,

@@ -90,8 +90,11 @@ mod tests {
         }
         let counters = counters.load();
         let mut expected = [0; SYNC_TIMES];
-        (expected[0], expected[1], expected[3]) = (2, 2, 1);
-        (expected[13], expected[14]) = (1, 2);
+        expected[0] = 2;
+        expected[1] = 2;
+        expected[3] = 1;
+        expected[13] = 1;
+        expected[14] = 2;
         assert_eq!((counters.sync_times, counters.syncs), (expected, 8));
     }
 }

@@ -141,7 +141,8 @@ impl SegmentHeader {
 
     /// The identity of the log in a header block, if the block is valid.
     pub(crate) fn identity(block: &[u8]) -> Option<Vec<u8>> {
-        let (header, fields) = (Self::decode(block).ok()?, Fields(block));
+        let header = Self::decode(block).ok()?;
+        let fields = Fields(block);
         let identity = fields.bytes(52, fields.u32(48)? as usize)?;
         (identity_crc(identity) == header.identity_crc).then(|| identity.to_vec())
     }
@@ -461,7 +462,8 @@ impl Checkpoint {
             RecordId { index: 0, term: 0 } if mark.iter().all(|&byte| byte == 0) => None,
             RecordId { index, term } => Some(decode_mark(index, term, mark)?),
         };
-        let (base, last) = (record_id(0)?, record_id(16)?);
+        let base = record_id(0)?;
+        let last = record_id(16)?;
         // Compacted entries are the start of the log: their last index and term are not higher than
         // those of the log's last entry.
         let ordered = base == last || (base.index < last.index && base.term <= last.term);

@@ -272,9 +272,10 @@ impl Staged {
         let mut content = *content;
         // The caller only allows a replacement. `mark` has decided whether it is necessary.
         if content.record_type == RecordType::Snapshot {
-            content.kind = match self.replaces_log_at(offset as u32) {
-                true => MARK_REPLACES,
-                false => MARK_KEEPS,
+            content.kind = if self.replaces_log_at(offset as u32) {
+                MARK_REPLACES
+            } else {
+                MARK_KEEPS
             };
         }
         content
@@ -414,7 +415,8 @@ impl Staged {
         content: &Content<'_>,
         offset: u32,
     ) -> Result<(), InvalidBatch> {
-        let (at, term) = (content.index, content.term);
+        let at = content.index;
+        let term = content.term;
         let id = decode_mark(at, term, content.payload)
             .ok_or(InvalidBatch::SnapshotForeign { index: at })?;
         // Never go back: the files of older snapshots are removed when a newer one is marked.
@@ -497,7 +499,8 @@ impl Staged {
 
     fn replace_log(&mut self, base: RecordId) {
         self.base = base;
-        (self.last, self.last_term) = (base.index, base.term);
+        self.last = base.index;
+        self.last_term = base.term;
         self.keep_to = 0;
         self.continues = false;
         self.term_starts.clear();
@@ -517,10 +520,13 @@ mod tests {
         let mut index = Index::default();
         // Segment and offset of each entry, and the number of truncations before it.
         let mut entries: Vec<(u64, u32, u32)> = Vec::new();
-        let (mut segment, mut offset, mut truncations) = (1, 512, 0);
+        let mut segment = 1;
+        let mut offset = 512;
+        let mut truncations = 0;
         for nth in 0..5 * POINTS_MAX as u32 {
             if offset > 1 << 29 {
-                (segment, offset) = (segment + 1, 512);
+                segment += 1;
+                offset = 512;
             }
             let mut staged = Staged::new(&index, false);
             if nth % 100 == 99 {

@@ -280,7 +280,8 @@ impl<F: Files> Log<F> {
         self.poison_on_error(confirmed)?;
         self.write_watermark(Ending::Idle)?;
         self.rotate(0)?;
-        (self.retired_below, self.is_watermark_current) = (self.active.header.number, false);
+        self.retired_below = self.active.header.number;
+        self.is_watermark_current = false;
         // Without records, there is nothing to compact.
         self.release_segments()?;
         Ok(self.last_index())
@@ -486,7 +487,8 @@ impl<F: Files> Log<F> {
     /// the two, the next opening does not use the segment.
     fn activate(&mut self, segment: Arc<Segment<F>>) -> Result<(), WriteError> {
         let number = segment.header.number;
-        let (end, chain) = (self.end, self.chain);
+        let end = self.end;
+        let chain = self.chain;
         // Copied under the lock and written without it, so that readers do not wait for the disk.
         let body = {
             let view = self.shared.view();
@@ -547,7 +549,8 @@ impl<F: Files> Log<F> {
         // With the zeros after the batch, which take less than two pages.
         self.buf
             .reserve(batch.bytes() as usize + 2 * PAGE_BYTES as usize);
-        let (salt, start) = (self.active.salt, self.end);
+        let salt = self.active.salt;
+        let start = self.end;
         // The watermark says that everything before this batch is durable.
         let mut encoder = Encoder {
             buf: &mut self.buf,

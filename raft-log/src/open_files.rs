@@ -112,9 +112,10 @@ impl<F: Files> OpenFiles<F> {
             open.first = open.first.max(first);
             let all = std::mem::take(&mut open.segments);
             for segment in all {
-                let list = match segment.header.number < first {
-                    true => &mut closed,
-                    false => &mut open.segments,
+                let list = if segment.header.number < first {
+                    &mut closed
+                } else {
+                    &mut open.segments
                 };
                 list.push_back(segment);
             }

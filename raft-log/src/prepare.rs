@@ -74,7 +74,8 @@ impl<F: Files> Preparer<F> {
     pub(crate) fn start_thread(&mut self) {
         let (orders, inbox) = channel::<Order>();
         let (outbox, results) = channel();
-        let (segment_dir, size) = (self.segment_dir.clone(), self.size);
+        let segment_dir = self.segment_dir.clone();
+        let size = self.size;
         let stop = Arc::clone(&self.stop);
         let work = move || {
             // Ends when the `Preparer` is dropped, because that closes the channel.

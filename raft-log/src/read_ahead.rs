@@ -27,7 +27,8 @@ impl ReadAhead {
         // Cannot fail, because the receiver still exists.
         let _ = numbers.send(first);
         let stop = Arc::new(AtomicBool::new(false));
-        let (segment_dir, stopped) = (segment_dir.clone(), Arc::clone(&stop));
+        let segment_dir = segment_dir.clone();
+        let stopped = Arc::clone(&stop);
         let work = move || {
             let mut buf = vec![0; READ_BYTES];
             for number in inbox {

@@ -186,7 +186,8 @@ impl<F: Files> Reader<F> {
     /// cannot mix old and new records.
     fn locate(&self, from: u64, bytes_max: usize) -> Result<Vec<Extent>, ReadError> {
         let view = self.shared.view();
-        let (first, last) = (view.index.first(), view.index.last);
+        let first = view.index.first();
+        let last = view.index.last;
         if from < first {
             return Err(ReadError::Compacted { index: from, first });
         }
@@ -269,7 +270,8 @@ impl<F: Files> Reader<F> {
     /// place now.
     fn compacted(&self, segment: &SegmentInfo, index: u64) -> Option<ReadError> {
         let view = self.shared.view();
-        let (first, number) = (view.index.first(), segment.header.number);
+        let first = view.index.first();
+        let number = segment.header.number;
         if index < first {
             return Some(ReadError::Compacted { index, first });
         }

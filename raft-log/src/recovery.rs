@@ -153,7 +153,8 @@ pub(crate) fn recover<F: Files>(
             let tail = read_tail(&mut window, end, stopped, &segment.header).map_err(failed)?;
             scan.judge_tail(&segment, stopped, &tail)?;
             if is_written_but_invalid(&mut window, end, stopped, &segment.header).map_err(failed)? {
-                let (next, damage) = (Some(scan.state.index.last + 1), Damage::LastBatch);
+                let next = Some(scan.state.index.last + 1);
+                let damage = Damage::LastBatch;
                 return Err(OpenError::corrupt(
                     &segment.path,
                     stopped.into(),
@@ -185,7 +186,8 @@ fn check_base<F: Files>(
     let file = segment_dir
         .dir
         .join(crate::segment::segment_name(facts.segment_first));
-    let (from, to) = (stated.index + 1, found.index);
+    let from = stated.index + 1;
+    let to = found.index;
     if found.index != stated.index {
         let damage = Damage::EntriesMissing { from, to };
         return Err(OpenError::corrupt(&file, 0, Some(from), damage));
@@ -437,7 +439,8 @@ pub(crate) fn read_tail<F: Files>(
     stopped: u32,
     header: &SegmentHeader,
 ) -> std::io::Result<Tail> {
-    let (size, cleared_to) = (header.size, cleared_to(end, header));
+    let size = header.size;
+    let cleared_to = cleared_to(end, header);
     let mut tail = Tail {
         watermark: Position::default(),
         records: 0,
@@ -475,9 +478,10 @@ pub(crate) fn read_tail<F: Files>(
 
 /// Where the zeros end that followed a batch that ends at `end`, before the next one was written.
 fn cleared_to(end: u32, header: &SegmentHeader) -> u32 {
-    match header.recycled {
-        true => terminator_end(end, header.size),
-        false => header.size,
+    if header.recycled {
+        terminator_end(end, header.size)
+    } else {
+        header.size
     }
 }
 

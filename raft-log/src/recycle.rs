@@ -33,9 +33,10 @@ impl SpareSegments {
     pub(crate) fn keep(&mut self, released: Vec<(u64, bool)>, is_disk_full: bool) -> Vec<u64> {
         // The previous compaction sets the limit, so a log that has grown once returns its space.
         // The factor allows for compactions at uneven intervals.
-        let limit = match is_disk_full {
-            true => SPARES_MIN,
-            false => (2 * self.last_released).clamp(SPARES_MIN, SPARES_MAX),
+        let limit = if is_disk_full {
+            SPARES_MIN
+        } else {
+            (2 * self.last_released).clamp(SPARES_MIN, SPARES_MAX)
         };
         if !released.is_empty() {
             self.last_released = released.len();

@@ -153,7 +153,8 @@ impl<F: Files> Salvage<F> {
         let id = snapshot::newest_valid(&read_only, dir, snapshots)?;
         let mut scan = Scan::new(id, superblock);
         scan.segments(&segment_dir, &numbers)?;
-        let (end, fallback) = (scan.end(&segment_dir, &numbers)?, scan.fallback());
+        let end = scan.end(&segment_dir, &numbers)?;
+        let fallback = scan.fallback();
         let recovered = scan.into_recovered();
         let index = &recovered.index;
         let kept = RecordId {
@@ -162,7 +163,8 @@ impl<F: Files> Salvage<F> {
         };
         // Skip one boot number, because a lost copy of the superblock may have recorded it.
         let recovery = describe(&recovered, recovered.boot + 2, false, false);
-        let (bytes, view) = (recovered.bytes(), recovered.into_view());
+        let bytes = recovered.bytes();
+        let view = recovered.into_view();
         let shared = Shared::new(OpenFiles::new(segment_dir), dir.to_path_buf(), view);
         let snapshot = id.map(|id| snapshot::open(&read_only, dir, &id));
         Ok(Salvage {

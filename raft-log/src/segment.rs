@@ -274,7 +274,8 @@ impl<F: Files> SegmentDir<F> {
         let header =
             header.ok_or_else(|| OpenError::corrupt(&path, 0, None, Damage::SegmentHeader))?;
 
-        let (expected, found) = (u64::from(header.size), file.len().map_err(failed)?);
+        let expected = u64::from(header.size);
+        let found = file.len().map_err(failed)?;
         // The header of an incomplete copy is valid, but the end of the file is missing.
         if expected != found && self.salvage_boot.is_none() {
             let damage = Damage::SegmentLength { expected, found };
@@ -355,7 +356,8 @@ impl<F: Files> SegmentDir<F> {
         let later = boot + 1..=NUMBER_MAX.min(boot + EPOCH_DISTANCE_MAX);
         let guesses = earlier.chain(later).map(guess);
 
-        let (mut bytes, mut tried) = (vec![0; WINDOW_BYTES + RECORD_HEADER_BYTES], 0);
+        let mut bytes = vec![0; WINDOW_BYTES + RECORD_HEADER_BYTES];
+        let mut tried = 0;
         for start in (HEADER_BYTES..size).step_by(WINDOW_BYTES) {
             let filled = read_full(file, &mut bytes, start.into())?;
             let places = (bytes.get(..filled).unwrap_or_default()).windows(RECORD_HEADER_BYTES);

@@ -89,7 +89,8 @@ impl SuperblockFacts {
             if identity_bytes > IDENTITY_BYTES_MAX || fallback_bytes > FALLBACK_BYTES_MAX {
                 return None;
             }
-            let (first, last) = (number(32)?, number(40)?);
+            let first = number(32)?;
+            let last = number(40)?;
             let watermark = Position {
                 segment: number(48)?,
                 offset: fields.u32(56)?,
@@ -243,10 +244,13 @@ impl<F: Files> Superblock<F> {
         };
         self.file
             .write_all_at(&facts.encode(), offset)
-            .and_then(|()| match self.one_copy {
-                // Damage may have shortened the file. Then its new length must be durable too.
-                true => self.file.sync_all(),
-                false => self.file.sync_data(),
+            .and_then(|()| {
+                if self.one_copy {
+                    // Damage may have shortened the file. Then its new length must be durable too.
+                    self.file.sync_all()
+                } else {
+                    self.file.sync_data()
+                }
             })
             .map_err(|source| Failure::new("write the superblock", &self.path, source))
     }

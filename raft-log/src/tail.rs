@@ -74,10 +74,8 @@ fn clear<F: Files>(segment: &Segment<F>, from: u64) -> io::Result<()> {
         // Parts end at multiples of their length, so that whole pages are written.
         let len = buf.len() as u64 - offset % buf.len() as u64;
         let len = len.min(size - offset) as usize;
-        let (part, zeros) = (
-            buf.get_mut(..len).unwrap_or_default(),
-            zeros.get(..len).unwrap_or_default(),
-        );
+        let part = buf.get_mut(..len).unwrap_or_default();
+        let zeros = zeros.get(..len).unwrap_or_default();
         if read_full(&segment.file, part, offset)? < len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

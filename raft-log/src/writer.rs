@@ -260,7 +260,8 @@ impl<F: Files> Writer<F> {
             options.queue_bytes_max,
         ));
         // Taken now, because the thread will own the log.
-        let (reader, snapshots) = (log.reader(), log.snapshots());
+        let reader = log.reader();
+        let snapshots = log.snapshots();
         let worker = Worker {
             log,
             queue: Arc::clone(&queue),

@@ -133,7 +133,8 @@ fn a_truncation_alone_and_an_append_later() {
             .iter()
             .map(|read| (read.index, read.term, &*read.payload))
             .collect();
-        let (old, new) = (&b"old"[..], &b"new"[..]);
+        let old = &b"old"[..];
+        let new = &b"new"[..];
         assert_eq!(read, [(1, 1, old), (2, 1, old), (3, 2, new), (4, 2, new)]);
         drop(log);
         log = Log::open(dir.path(), options()).unwrap().0;

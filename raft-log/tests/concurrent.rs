@@ -148,7 +148,8 @@ fn readers_see_what_was_acknowledged() {
     let reads: u64 = std::thread::scope(|scope| {
         let readers: Vec<_> = [11, 12, 13]
             .map(|seed| {
-                let (reader, history) = (log.reader(), &history);
+                let reader = log.reader();
+                let history = &history;
                 scope.spawn(move || read(&reader, history, seed))
             })
             .into();

@@ -87,7 +87,10 @@ fn every_target_is_listed() {
 /// If all inputs failed at the same early check, the corpus would be useless.
 #[test]
 fn the_corpus_goes_deep() {
-    let (mut sound, mut trimmed, mut damaged, mut entries) = (0, 0, 0, 0);
+    let mut sound = 0;
+    let mut trimmed = 0;
+    let mut damaged = 0;
+    let mut entries = 0;
     for (_, bytes) in corpus("directory") {
         let disk = hostile::image(&bytes);
         let Ok(inspection) = Inspection::open_with(disk, hostile::dir()) else {

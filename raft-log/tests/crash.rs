@@ -282,7 +282,8 @@ fn random_workloads_4_and_5() {
 #[test]
 fn a_torn_record_rewritten_byte_for_byte() {
     let two = |second| vec![Step::Commit(vec![append(700), append(second)])];
-    let (mut torn, mut cases) = (0, 0);
+    let mut torn = 0;
+    let mut cases = 0;
     let mut seen = HashSet::new();
     for operation in 1.. {
         let (disk, calm) = build(&options(), &[Step::Commit(vec![append(100)])], false);

@@ -82,7 +82,8 @@ fn check(disk: &SimDisk, sizes: &[usize]) -> Result<(), String> {
         Err(error @ OpenError::Corrupt { .. }) => return Err(error.to_string()),
         opened => opened.unwrap(),
     };
-    let (last, acknowledged) = (log.last_index(), sizes.len() as u64);
+    let last = log.last_index();
+    let acknowledged = sizes.len() as u64;
     if !(acknowledged..=acknowledged + 1).contains(&last) {
         return Err(format!(
             "{acknowledged} were acknowledged, {last} are there"

@@ -60,7 +60,8 @@ impl Subject {
         let [active] = &active[..] else {
             panic!("the last step changed {active:?}")
         };
-        let (old, new) = (bytes_of(&before, active), bytes_of(&disk, active));
+        let old = bytes_of(&before, active);
+        let new = bytes_of(&disk, active);
         let start = (0..new.len()).find(|&at| old[at] != new[at]).unwrap();
         let end = (0..new.len()).rfind(|&at| old[at] != new[at]).unwrap() + 1;
         Subject {
@@ -289,7 +290,8 @@ fn files_gone_and_swapped(subject: &Subject, tally: &mut Tally) {
         }
         for two in &subject.files[..nth] {
             let disk = subject.disk.fork();
-            let (first, second) = (bytes_of(&disk, one), bytes_of(&disk, two));
+            let first = bytes_of(&disk, one);
+            let second = bytes_of(&disk, two);
             disk.rot(one, |bytes| *bytes = second);
             disk.rot(two, |bytes| *bytes = first);
             let verdict = tally.judge("a swap", subject, &disk, &[one, two], 0..usize::MAX);
@@ -464,7 +466,8 @@ fn damage_at_random(subject: &Subject, seed: u64, tally: &mut Tally) -> Option<V
         1 => rng.usize(..8192),
         _ => rng.usize(..bytes_of(&subject.disk, file).len()),
     };
-    let (bytes, page) = (bytes_of(&subject.disk, file), at / 4096 * 4096);
+    let bytes = bytes_of(&subject.disk, file);
+    let page = at / 4096 * 4096;
     let (what, at, new) = match rng.u8(..5) {
         0 => ("a flipped bit", at, vec![bytes[at] ^ 1 << rng.u8(..8)]),
         1 => ("a sector of zeros", at / 512 * 512, vec![0; 512]),
@@ -480,7 +483,8 @@ fn damage_at_random(subject: &Subject, seed: u64, tally: &mut Tally) -> Option<V
         }
     };
     let at = at..at + new.len();
-    let (crashed, end) = (!subject.history.closed, subject.end);
+    let crashed = !subject.history.closed;
+    let end = subject.end;
     if crashed && *file == subject.active && at.start <= subject.last_batch.start && at.end >= end {
         return None;
     }
@@ -500,7 +504,8 @@ fn random_damage_to_large_files() {
     let cases = std::env::var("RAFT_CASES").map_or(50, |cases| cases.parse().unwrap());
     for close in [true, false] {
         let options = segments_of(2 << 20);
-        let (subject, mut tally) = (Subject::new(&large(), close, options), Tally::default());
+        let subject = Subject::new(&large(), close, options);
+        let mut tally = Tally::default();
         for seed in 0..cases {
             damage_at_random(&subject, seed, &mut tally);
         }

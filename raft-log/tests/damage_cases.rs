@@ -129,7 +129,9 @@ fn damage_at_the_end_looks_like_an_incomplete_write() {
             Err(error) => panic!("{error}"),
         }
     };
-    let (crashed, updated, closed) = ((false, false), (true, false), (false, true));
+    let crashed = (false, false);
+    let updated = (true, false);
+    let closed = (false, true);
     assert_eq!(zeroed(written(crashed), 4, None), Ok(3), "the last batch");
     assert_eq!(zeroed(written(crashed), 2, None), Ok(1), "three batches");
     assert_eq!(

@@ -171,7 +171,8 @@ fn a_full_disk_is_no_failure() {
 #[test]
 fn a_batch_with_use_reserve() {
     let (disk, mut log) = full_log();
-    let (payload, mut index) = ([5; 100], log.last_index() + 1);
+    let payload = [5; 100];
+    let mut index = log.last_index() + 1;
     let mut asked = 0;
     loop {
         let plain = log.commit(Batch::new().append(record(index, &payload)));

@@ -93,7 +93,8 @@ fn reading_and_writing<F: Files>(files: &F, dir: &Path) {
 }
 
 fn opening<F: Files>(files: &F, dir: &Path) {
-    let (path, missing) = (dir.join("opened"), dir.join("missing"));
+    let path = dir.join("opened");
+    let missing = dir.join("missing");
     assert_missing(files.open(&missing));
     assert_missing(files.open_read(&missing));
     let first = create(files, &path, b"bytes");
@@ -105,7 +106,8 @@ fn opening<F: Files>(files: &F, dir: &Path) {
 }
 
 fn renaming_and_removing<F: Files>(files: &F, dir: &Path) {
-    let (from, to) = (dir.join("from"), dir.join("to"));
+    let from = dir.join("from");
+    let to = dir.join("to");
     let file = create(files, &from, b"moved");
     create(files, &to, b"replaced");
     files.rename(&from, &to).unwrap();

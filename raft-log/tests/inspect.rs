@@ -55,7 +55,8 @@ fn verify_agrees_with_opening_after_every_crash() {
             if Inspection::open_with(disk.clone(), &dir()).is_err() {
                 continue;
             }
-            let (verified, opened) = (verify(&disk), result_of(&try_open(&disk)));
+            let verified = verify(&disk);
+            let opened = result_of(&try_open(&disk));
             assert_eq!(verified, opened, "crash at operation {operation}, {keep:?}");
             trims += u32::from(opened.is_ok_and(|recovery| recovery.trimmed.is_some()));
         }
@@ -83,7 +84,8 @@ fn verify_reads_and_describes_a_sound_log() {
         (verified.recovery.boot, verified.end),
         (4, verified.durable)
     );
-    let (first, last) = (verified.recovery.first_index, verified.recovery.last_index);
+    let first = verified.recovery.first_index;
+    let last = verified.recovery.last_index;
     assert!(first > 1 && last > first);
     for index in first..=last {
         assert_eq!(verified.reader.read(index, 0).unwrap()[0].index, index);

@@ -101,7 +101,8 @@ fn a_misdirected_write_is_found_or_harmless() {
     let dry = SimDisk::new();
     dry.record();
     workload(&dry).unwrap();
-    let (mut cases, mut found) = (0, 0);
+    let mut cases = 0;
+    let mut found = 0;
     for moment in dry.recorded() {
         let Some((Operation::Write, _)) = moment.last_operation() else {
             continue;
@@ -143,7 +144,8 @@ fn a_misdirected_read_returns_no_wrong_record() {
     read_all(&log);
     let reads = probe.reads() - before;
     drop(log);
-    let (mut cases, mut found) = (0, 0);
+    let mut cases = 0;
+    let mut found = 0;
     for read in 1..=reads {
         for (file, offset) in places(&disk) {
             let what = format!(
@@ -182,7 +184,9 @@ fn a_misdirected_read_returns_no_wrong_record() {
 fn a_lying_sync_loses_no_batch_in_the_middle() {
     let dry = SimDisk::new();
     workload(&dry).unwrap();
-    let (mut cases, mut found, mut shorter) = (0, 0, 0);
+    let mut cases = 0;
+    let mut found = 0;
+    let mut shorter = 0;
     for lie in 1..=dry.operations() {
         for later in 1..12 {
             let disk = SimDisk::new();

@@ -44,7 +44,8 @@ fn a_compacted_file_becomes_the_next_segment() {
         6,
         "in use, ready, and twice two spare"
     );
-    let (first, last) = (log.first_index(), log.last_index());
+    let first = log.first_index();
+    let last = log.last_index();
     drop(log);
     let (log, recovery) = recover(&disk);
     assert_eq!((recovery.first_index, recovery.last_index), (first, last));

@@ -67,7 +67,9 @@ impl Written {
             let kept = self.terms.len().saturating_sub(rng.usize(..4));
             self.terms.truncate(kept.max(covered));
         }
-        let (first, term, fallback) = (self.last().index + 1, self.term, self.fallback());
+        let first = self.last().index + 1;
+        let term = self.term;
+        let fallback = self.fallback();
         let mut batch = Batch::new();
         if new_term || rng.bool() {
             self.metadata = format!("term {term}, {}", rng.u32(..)).into();
@@ -191,7 +193,9 @@ fn contents(disk: &SimDisk) -> BTreeMap<PathBuf, Vec<u8>> {
 #[test]
 fn random_damage_is_described_truthfully_and_repaired() {
     let cases = std::env::var("RAFT_CASES").map_or(400, |cases| cases.parse().unwrap());
-    let (mut whole, mut shorter, mut unknown) = (0, 0, 0);
+    let mut whole = 0;
+    let mut shorter = 0;
+    let mut unknown = 0;
     for seed in 0..cases {
         println!("seed {seed}");
         let mut rng = Rng::with_seed(seed);
@@ -523,7 +527,8 @@ fn two_damaged_copies_of_a_snapshot_complete_each_other() {
         repair(salvage(&disk).unwrap()).unwrap();
         Remains::scan(disk, &dir()).unwrap()
     });
-    let (log, id) = (open(&SimDisk::new()), copies[0].snapshots()[0]);
+    let log = open(&SimDisk::new());
+    let id = copies[0].snapshots()[0];
     let mut receiver = log.snapshots().receive(id).unwrap();
     let copies = copies.map(|it| it.open_snapshot(RecordId { index: 7, term: 1 }));
     let mut used = Vec::new();

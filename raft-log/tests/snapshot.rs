@@ -520,7 +520,8 @@ fn temporary_files_go() {
         three.write_all(&[3; 3000]).unwrap();
     }
     drop(three);
-    let (one, two) = (one.finish().unwrap(), two.finish().unwrap());
+    let one = one.finish().unwrap();
+    let two = two.finish().unwrap();
     assert_eq!(one, two);
     assert_eq!(snapshot_files(&disk).len(), 1);
     log.commit(Batch::new().snapshot(&one)).unwrap();

@@ -337,7 +337,8 @@ proptest! {
         // Proptest would need most of the time to generate each byte.
         let mut payload = vec![0; payload_bytes];
         fastrand::Rng::with_seed(seed).fill(&mut payload);
-        let (log, other) = (open(&SimDisk::new()), open(&SimDisk::new()));
+        let log = open(&SimDisk::new());
+        let other = open(&SimDisk::new());
         let mut sizes = chunks.iter().copied().cycle();
         let mut writer = log.snapshots().create(3, 2).unwrap();
         let mut rest = &payload[..];

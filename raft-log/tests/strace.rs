@@ -396,7 +396,8 @@ fn nothing_is_acknowledged_before_it_is_synced() {
     // Files with unsynced bytes, and whether their length is unsynced too.
     let mut dirty: BTreeMap<String, bool> = BTreeMap::new();
     let mut names_dirty = false;
-    let (mut acknowledged, mut segments_begun) = (0, 0);
+    let mut acknowledged = 0;
+    let mut segments_begun = 0;
     for call in &run.calls {
         let (name, _) = call.split_once('(').unwrap_or((call, ""));
         let file = target(call).to_owned();
@@ -434,7 +435,8 @@ fn nothing_is_acknowledged_before_it_is_synced() {
             }
             "rename" | "renameat" | "renameat2" => {
                 let mut names = call.split('"').filter(|part| part.starts_with('/'));
-                let (from, to) = (names.next().unwrap(), names.next().unwrap());
+                let from = names.next().unwrap();
+                let to = names.next().unwrap();
                 if let Some(length) = dirty.remove(from) {
                     dirty.insert(to.to_owned(), length);
                 }

@@ -19,11 +19,9 @@ fn updating_the_watermark_writes_only_the_superblock() {
     let mut log = open(&disk);
     assert!(!log.is_watermark_current());
     append(&mut log, 10).unwrap();
-    let (before, operations, syncs) = (
-        content(&disk, &segment(1)),
-        disk.operations(),
-        log.counters().syncs,
-    );
+    let before = content(&disk, &segment(1));
+    let operations = disk.operations();
+    let syncs = log.counters().syncs;
     log.update_watermark().unwrap();
     assert!(log.is_watermark_current());
     log.update_watermark().unwrap();
@@ -94,7 +92,8 @@ fn an_incomplete_write_after_the_watermark_is_trimmed() {
     log.update_watermark().unwrap();
     disk.fail(disk.operations() + 2, Fault::PowerLoss);
     append(&mut log, 1500).unwrap_err();
-    let (mut trimmed, mut clean) = (0, 0);
+    let mut trimmed = 0;
+    let mut clean = 0;
     for (keep, disk) in after_power_losses(&disk, 8, 1) {
         let (log, recovery) = recover(&disk);
         let all = log.last_index() == 2;

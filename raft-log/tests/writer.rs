@@ -41,7 +41,8 @@ fn group_commit_reports_every_job_once() {
         (1..=500).for_each(|job| writer.submit(batch(job, 100)).unwrap());
         writer.close().unwrap();
     });
-    let (mut last, mut commits) = (0, 0);
+    let mut last = 0;
+    let mut commits = 0;
     while let Ok(Completion::Durable(commit)) = told.recv() {
         assert_eq!(commit.job, last + commit.batches);
         assert_eq!(commit.batches, commit.records);

@@ -209,7 +209,8 @@ fn an_idle_writer_reports_when_there_is_space() {
         // They partly fill the second segment. There is no space for a third.
         let jobs = 12;
         (1..=jobs).for_each(|job| writer.submit(entry(job)).unwrap());
-        let (mut durable, mut space) = (0, Space::Ready);
+        let mut durable = 0;
+        let mut space = Space::Ready;
         while (durable, space) != (jobs, Space::Full) {
             match tell.recv_timeout(Duration::from_secs(60)).unwrap() {
                 Completion::Durable(commit) => (durable, space) = (commit.job, commit.space),

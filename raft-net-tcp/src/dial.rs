@@ -99,7 +99,8 @@ impl Dial {
         let Some(runtime) = &self.handshakes else {
             return self.attempt_here(address).await;
         };
-        let (dial, to) = (self.clone(), address.to_owned());
+        let dial = self.clone();
+        let to = address.to_owned();
         // The task ends when this future is dropped.
         let mut attempts = JoinSet::new();
         attempts.spawn_on(async move { dial.attempt_here(&to).await }, runtime);

@@ -182,7 +182,8 @@ pub(crate) fn spawn(
         },
         hello,
     };
-    let (who, role) = (link.hello.identity, link.hello.role);
+    let who = link.hello.identity;
+    let role = link.hello.role;
     debug!(%remote, %role, %who, version, "connected");
     tokio::spawn(async move {
         let mut replaced = pin!(replaced);

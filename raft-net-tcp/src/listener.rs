@@ -443,7 +443,8 @@ fn decide(
         task.connection().refuse(refusal.clone());
         return Err(CloseReason::Refused(refusal));
     }
-    let (connection, policy) = (task.connection(), &acceptor.policy);
+    let connection = task.connection();
+    let policy = &acceptor.policy;
     let mut slot = None;
     let admit = |hello: &Hello| {
         // First, because a node that is refused must not end the connection of another process.

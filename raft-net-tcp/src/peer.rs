@@ -226,7 +226,8 @@ impl Task {
             };
             let error = match attempt {
                 Ok((task, info)) => {
-                    let (since, remote) = (Instant::now(), info.remote);
+                    let since = Instant::now();
+                    let remote = info.remote;
                     let reason = self.connected(task, info).await;
                     // After a short connection, the pauses continue to grow. Otherwise a node that
                     // accepts and then refuses would be tried without end.
@@ -247,7 +248,9 @@ impl Task {
     /// Uses a connection until it is closed, or must be replaced by one to another address.
     async fn connected(&mut self, mut task: ConnectionTask, info: PeerInfo) -> CloseReason {
         let info = Arc::new(info);
-        let (remote, version, role) = (info.remote, info.version, self.dial.role);
+        let remote = info.remote;
+        let version = info.version;
+        let role = self.dial.role;
         let who = info.hello.identity;
         if self.log.connected(Instant::now()) {
             info!(%remote, %role, %who, version, "peer connected");
@@ -310,7 +313,8 @@ impl Task {
     fn failed(&mut self, address: &str, error: PeerError) {
         // The frames are outdated. The caller's protocol sends newer ones.
         self.queue.clear();
-        let (role, expected) = (self.dial.role, self.dial.expected_node);
+        let role = self.dial.role;
+        let expected = self.dial.expected_node;
         if self.queue.is_closed() || is_local(&error) {
             debug!(address, %role, expected, %error, "peer disconnected on purpose");
             // A deliberate disconnect is not an outage.

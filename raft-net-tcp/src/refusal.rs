@@ -203,7 +203,8 @@ impl Refusal {
         Some(match code {
             0 => Refusal::Finished,
             1 => {
-                let (min, max) = (body.try_get_u16_le().ok()?, body.try_get_u16_le().ok()?);
+                let min = body.try_get_u16_le().ok()?;
+                let max = body.try_get_u16_le().ok()?;
                 Refusal::Version {
                     ours: Versions { min, max },
                 }
@@ -214,7 +215,8 @@ impl Refusal {
                 Refusal::WrongCluster { ours }
             }
             3 => {
-                let (expected, actual) = (body.try_get_u64_le().ok()?, body.try_get_u64_le().ok()?);
+                let expected = body.try_get_u64_le().ok()?;
+                let actual = body.try_get_u64_le().ok()?;
                 Refusal::WrongNode { expected, actual }
             }
             4 => Refusal::StaleBoot {

@@ -214,9 +214,10 @@ impl fmt::Debug for Certificate {
 
 impl fmt::Display for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.names.is_empty() {
-            true => f.write_str("no name"),
-            false => f.write_str(&self.names.join(", ")),
+        if self.names.is_empty() {
+            f.write_str("no name")
+        } else {
+            f.write_str(&self.names.join(", "))
         }
     }
 }

@@ -58,9 +58,12 @@ impl Turns {
             }
             // The handshake wakes this task when it can continue.
             let mut is_woken = false;
-            poll_fn(|_| match std::mem::replace(&mut is_woken, true) {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+            poll_fn(|_| {
+                if std::mem::replace(&mut is_woken, true) {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
             })
             .await;
         }

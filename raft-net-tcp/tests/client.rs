@@ -44,10 +44,8 @@ async fn pipelining() {
 async fn answers_out_of_order() {
     let (client, mut link) = connected(Config::default()).await;
     tokio::spawn(async move {
-        let (first, second) = (
-            link.receiver.recv().await.unwrap(),
-            link.receiver.recv().await.unwrap(),
-        );
+        let first = link.receiver.recv().await.unwrap();
+        let second = link.receiver.recv().await.unwrap();
         for frame in [second, first] {
             link.sender
                 .try_send(2, frame.request_id, frame.body)

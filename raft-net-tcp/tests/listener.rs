@@ -28,10 +28,8 @@ async fn frames_go_both_ways_in_order() {
         far.sender.try_send(4, id, format!("far {id}")).unwrap();
     }
     for id in 0..1000 {
-        let (at_far, at_near) = (
-            soon(far.receiver.recv()).await.unwrap(),
-            soon(near.receiver.recv()).await.unwrap(),
-        );
+        let at_far = soon(far.receiver.recv()).await.unwrap();
+        let at_near = soon(near.receiver.recv()).await.unwrap();
         assert_eq!(
             (at_far.kind, at_far.request_id, at_far.body),
             (3, id, format!("near {id}").into())
@@ -71,7 +69,8 @@ async fn backpressure_reaches_the_sender() {
     let (near, mut far) = pair(&mut listener, Role::Client).await;
     let sent = Arc::new(AtomicU64::new(0));
     let sending = tokio::spawn({
-        let (sender, sent) = (near.sender.clone(), sent.clone());
+        let sender = near.sender.clone();
+        let sent = sent.clone();
         async move {
             for id in 0..2000u64 {
                 sender.send(1, id, vec![0; 50_000]).await.unwrap();
@@ -109,7 +108,8 @@ async fn many_frames_are_received_as_few_batches() {
     for id in 0..10_000 {
         near.sender.try_send(1, id, vec![1; 300]).unwrap();
     }
-    let (mut frames, mut batches) = (0, 0);
+    let mut frames = 0;
+    let mut batches = 0;
     while frames < 10_000 {
         frames += soon(far.receiver.recv_many()).await.unwrap().len();
         batches += 1;
@@ -394,7 +394,8 @@ async fn a_slow_handshake_delays_no_connection() {
         .enable_all()
         .build()
         .unwrap();
-    let ((begun, begins), (release, go_on)) = (mpsc::channel(), mpsc::channel());
+    let (begun, begins) = mpsc::channel();
+    let (release, go_on) = mpsc::channel();
     let transport = Arc::new(Blocks {
         begun,
         go_on: Mutex::new(go_on),

@@ -73,7 +73,8 @@ fn handshake(
     local: &Local,
     policy: impl FnOnce(&Hello) -> Result<(), Refusal>,
 ) -> (Connection, Connection) {
-    let (mut dialer, mut acceptor) = (dialer(), Connection::accept(Arc::new(config), START));
+    let mut dialer = dialer();
+    let mut acceptor = Connection::accept(Arc::new(config), START);
     pass(&mut dialer, &mut acceptor);
     acceptor.admit(local, policy, START);
     pass(&mut acceptor, &mut dialer);
@@ -102,7 +103,8 @@ fn acceptor_after(frame: &[u8]) -> Connection {
 /// implementation computed them. If this test fails, the protocol changed.
 #[test]
 fn golden_bytes() {
-    let (mut dialer, mut acceptor) = (dialer(), acceptor());
+    let mut dialer = dialer();
+    let mut acceptor = acceptor();
     let hello = out(&mut dialer, START);
     assert_eq!(
         hex(&hello),
@@ -145,7 +147,8 @@ fn golden_bytes() {
 
 #[test]
 fn each_side_learns_who_the_other_is() {
-    let (mut dialer, mut acceptor) = (dialer(), acceptor());
+    let mut dialer = dialer();
+    let mut acceptor = acceptor();
     pass(&mut dialer, &mut acceptor);
     let Some(Event::Hello(hello)) = acceptor.next_event() else {
         panic!("no hello")
@@ -198,7 +201,8 @@ fn the_wrong_node_is_refused_by_either_side() {
 
     // The acceptor answers although it is the wrong node, because it was not told which one is
     // expected.
-    let (mut blind, mut three) = (dialer(), acceptor());
+    let mut blind = dialer();
+    let mut three = acceptor();
     let mut anyone = Connection::dial(Arc::default(), Role::Peer, &local(1), None, START);
     pass(&mut anyone, &mut three);
     three.admit(&local(3), |_| Ok(()), START);

@@ -103,10 +103,8 @@ async fn another_node_at_the_address() {
 
 #[tokio::test]
 async fn a_peer_that_moves_is_followed() {
-    let (mut old, mut new) = (
-        listen(1, Config::default()).await,
-        listen(1, Config::default()).await,
-    );
+    let mut old = listen(1, Config::default()).await;
+    let mut new = listen(1, Config::default()).await;
     let peer = spawn(address(&old), 1);
     let mut before = soon(old.accept()).await;
     status(&peer, connected).await;
@@ -124,7 +122,8 @@ async fn a_peer_that_moves_is_followed() {
 /// If a node is not at its first address, the peer tries the others.
 #[tokio::test]
 async fn a_peer_is_tried_at_other_addresses() {
-    let (first, third) = (free_address().await, listen(3, Config::default()).await);
+    let first = free_address().await;
+    let third = listen(3, Config::default()).await;
     let mut other = listen(2, Config::default()).await;
     let peer = spawn(first, 2);
     let others = vec![address(&third), address(&other)];

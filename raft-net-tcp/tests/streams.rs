@@ -44,7 +44,8 @@ proptest! {
         let (mut sender, mut receiver) = pair();
         for &(kind, id, bytes) in &frames {
             let whole = bytes::Bytes::from(body(id, bytes));
-            let (a, b) = (whole.slice(..bytes / 3), whole.slice(bytes / 3..));
+            let a = whole.slice(..bytes / 3);
+            let b = whole.slice(bytes / 3..);
             sender.send(kind, id, &Body::from([a, b])).unwrap();
         }
         let stream = out(&mut sender, START);

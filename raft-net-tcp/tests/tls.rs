@@ -188,7 +188,8 @@ async fn an_impostor_is_refused_and_both_sides_say_why() {
     let (home, other_home) = (home(), home());
     let ca = Authority::new(home.path());
     let other_ca = Authority::new(other_home.path());
-    let (node_1, web) = (node(ca.node(1), 1), client(ca.user("web")));
+    let node_1 = node(ca.node(1), 1);
+    let web = client(ca.user("web"));
 
     let (accepted, connected) = both(&node_1, &web, Some(2)).await;
     for error in [accepted.unwrap_err(), connected.unwrap_err()] {
@@ -213,7 +214,8 @@ async fn an_impostor_is_refused_and_both_sides_say_why() {
 #[tokio::test]
 async fn a_removed_ca_is_refused_by_every_protocol() {
     let (home, old_home) = (home(), home());
-    let (ca, old) = (Authority::new(home.path()), Authority::new(old_home.path()));
+    let ca = Authority::new(home.path());
+    let old = Authority::new(old_home.path());
     let dir = ca.node(1);
     replace(&dir.join("ca.crt"), &(ca.pem() + &old.pem()));
     let tls = node(&dir, 1);
@@ -302,7 +304,8 @@ async fn long_chains_are_refused_by_both_sides() {
             page.stream.shutdown().await.unwrap();
         }
     });
-    let (web, server) = (ca.user("web"), ca.node(2));
+    let web = ca.user("web");
+    let server = ca.node(2);
     let client = client(ca.user("other"));
     for dir in [&web, &server] {
         let file = dir.join("tls.crt");
@@ -389,7 +392,8 @@ async fn connections_without_tls_are_refused_in_words() {
 async fn a_cluster_can_change_to_tls() {
     let (home, other_home) = (home(), home());
     let ca = Authority::new(home.path());
-    let (dir, other) = (ca.node(1), Authority::new(other_home.path()).node(1));
+    let dir = ca.node(1);
+    let other = Authority::new(other_home.path()).node(1);
     let migrates = migrating(ca.node(9), 9);
     let peer = || dial_node(Role::Peer, 1);
 
@@ -463,7 +467,8 @@ async fn new_certificates_are_loaded_only_if_they_fit() {
 #[tokio::test]
 async fn a_peer_connects_again_after_a_ca_was_removed() {
     let (home, old_home) = (home(), home());
-    let (ca, old) = (Authority::new(home.path()), Authority::new(old_home.path()));
+    let ca = Authority::new(home.path());
+    let old = Authority::new(old_home.path());
     let dir = ca.node(9);
     replace(&dir.join("ca.crt"), &(ca.pem() + &old.pem()));
     let tls = node(&dir, 9);
@@ -573,7 +578,8 @@ async fn a_killed_process_ends_the_connection() {
     let mut listener = listen(node(ca.node(1), 1)).await;
     // Closes the connection without the last words of TLS, as the kernel does for a dead process.
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, target) = (proxy.local_addr().unwrap(), listener.local_addr());
+    let address = proxy.local_addr().unwrap();
+    let target = listener.local_addr();
     let (kill, killed) = tokio::sync::oneshot::channel::<()>();
     tokio::spawn(async move {
         let (mut near, _) = proxy.accept().await.unwrap();

@@ -132,7 +132,8 @@ impl Server {
         postgresql: &Path,
         store: &[String],
     ) -> Result<Server> {
-        let (folder_text, bin) = (folder.display(), postgresql.display());
+        let folder_text = folder.display();
+        let bin = postgresql.display();
         // A server that was killed may have a log that `pg_rewind` cannot repair. Then Patroni has
         // to copy the whole server again.
         let config = format!(
@@ -244,7 +245,8 @@ impl Monitor {
             looks: Arc::default(),
             ended: Arc::default(),
         };
-        let (found, looks) = (monitor.found.clone(), monitor.looks.clone());
+        let found = monitor.found.clone();
+        let looks = monitor.looks.clone();
         let ended = monitor.ended.clone();
         thread::spawn(move || {
             while !ended.load(Ordering::Relaxed) {
@@ -370,7 +372,8 @@ impl Test {
     }
 
     fn switch_over(&self, from: usize) -> Result<()> {
-        let (old, new) = (self.server(from), self.server(1 - from));
+        let old = self.server(from);
+        let new = self.server(1 - from);
         let begun = Instant::now();
         let status = Command::new("patronictl")
             .arg("-c")

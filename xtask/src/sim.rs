@@ -95,7 +95,8 @@ pub(crate) fn replay() -> Result<()> {
     let mut build = cargo::command(&["test", "--no-run", "--tests"]);
     let [plain_program] = cargo::executables(build.args(ci::TESTED), ["raft-kv-sim"])?;
     let hashes = |program: &Path| printed(Command::new(program).args(["--hashes", "--seeds", "2"]));
-    let (optimized, again) = (hashes(&program)?, hashes(&program)?);
+    let optimized = hashes(&program)?;
+    let again = hashes(&program)?;
     let plain = hashes(&plain_program)?;
     ensure!(
         optimized == again && optimized == plain,

@@ -60,9 +60,10 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     if key.is_empty() && !args.all {
         return Err(Failure::usage("a key must not be empty"));
     }
-    let keys = match args.prefix || args.all {
-        true => KeyRange::Prefix(key.clone()),
-        false => KeyRange::Key(key.clone()),
+    let keys = if args.prefix || args.all {
+        KeyRange::Prefix(key.clone())
+    } else {
+        KeyRange::Key(key.clone())
     };
     let conditions = Conditions {
         revision: args.if_rev,

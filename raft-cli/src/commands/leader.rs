@@ -80,7 +80,8 @@ fn print(context: &mut Context, overview: &Overview) -> Outcome {
     let Some(leader) = overview.leader() else {
         return Ok(());
     };
-    let (id, term) = (leader.id, leader.term);
+    let id = leader.id;
+    let term = leader.term;
     let known = leader.members.iter().find(|member| member.id == id);
     // A leader that was just removed is not in its own membership.
     let asked = overview.members.iter().find(|member| member.id == Some(id));
@@ -114,11 +115,10 @@ fn no_leader(overview: &Overview) -> Failure {
     let answers = overview.members.iter();
     let answers = answers.map(|member| format!("{}: {}", member.address, answer(member)));
     let answers = answers.collect::<Vec<_>>().join("; ");
-    let hint = match overview.forming().next().is_some() && overview.voters().is_none() {
-        true => FORMING_HINT,
-        false => {
-            "start enough members for a majority and check their network; see `raft-cli status`"
-        }
+    let hint = if overview.forming().next().is_some() && overview.voters().is_none() {
+        FORMING_HINT
+    } else {
+        "start enough members for a majority and check their network; see `raft-cli status`"
     };
     let message = format!("{} ({answers})", overview.no_leader());
     Failure::new(Exit::Unavailable, message).hint(hint)

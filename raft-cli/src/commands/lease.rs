@@ -147,11 +147,15 @@ fn renewal_failed(id: LeaseId, error: LeaseError) -> Failure {
 
 async fn revoke(context: &mut Context, id: LeaseId) -> Outcome {
     let revoked = context.client().revoke(id).await;
-    let revoked = revoked.map_err(|error| match is_no_such_lease(&error) {
-        true => not_found(id),
-        false => error.into(),
+    let revoked = revoked.map_err(|error| {
+        if is_no_such_lease(&error) {
+            not_found(id)
+        } else {
+            error.into()
+        }
     })?;
-    let (count, revision) = (revoked.count, revoked.revision);
+    let count = revoked.count;
+    let revision = revoked.revision;
     let json = json!({ "lease": format_lease_id(id), "ended": count, "revision": revision });
     Ok(context.output.result(count, &json)?)
 }

@@ -123,9 +123,10 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
 
             // A voter that lost its disk becomes a voter again, also without --voter.
             let promotable = |member: &MemberStatus| member.id == id && member.promotable;
-            match voter || members.iter().any(promotable) {
-                true => wait_for_promotion(context, id, changed, members).await,
-                false => print(context, Some(changed), &members),
+            if voter || members.iter().any(promotable) {
+                wait_for_promotion(context, id, changed, members).await
+            } else {
+                print(context, Some(changed), &members)
             }
         }
         MemberCommand::Promote { id } => {
@@ -254,9 +255,10 @@ fn errors_of(overview: &Overview, nodes: [u64; 2]) -> String {
         .filter(|status| nodes.contains(&status.id) && !status.error.is_empty())
         .map(|status| format!("node {}: {}", status.id, status.error))
         .collect();
-    match errors.is_empty() {
-        true => String::new(),
-        false => format!(" ({})", errors.join("; ")),
+    if errors.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", errors.join("; "))
     }
 }
 

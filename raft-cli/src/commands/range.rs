@@ -73,7 +73,8 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
     };
     let mut limit = args.limit;
     let mut listed: Vec<Value> = Vec::new();
-    let (mut count, mut revision) = (None, 0);
+    let mut count = None;
+    let mut revision = 0;
     let more = loop {
         // Each request gets the full time, because the output may go to a slow reader such as a
         // pager.

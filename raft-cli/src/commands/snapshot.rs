@@ -196,7 +196,8 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
         checksum,
         state_hash,
     } = *summary;
-    let (state_hash, checksum) = (format!("{state_hash:016x}"), format!("{checksum:08x}"));
+    let state_hash = format!("{state_hash:016x}");
+    let checksum = format!("{checksum:08x}");
     if context.output.is_json() {
         context.output.json(&json!({
             "cluster": cluster.to_string(),
@@ -248,9 +249,10 @@ impl From<BackupError> for Failure {
 
 impl From<BackupWriteError> for Failure {
     fn from(error: BackupWriteError) -> Failure {
-        let exit = match error.is_misnamed() {
-            true => Exit::Usage,
-            false => Exit::Other,
+        let exit = if error.is_misnamed() {
+            Exit::Usage
+        } else {
+            Exit::Other
         };
         Failure::new(exit, error.to_string())
     }

@@ -59,9 +59,10 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
         if !args.watch {
             // One answer is enough, because it shows what is wrong with the others.
             let any_answer = overview.members.iter().any(|member| member.status.is_ok());
-            return match any_answer {
-                true => Ok(()),
-                false => Err(no_answer(&overview).answered()),
+            return if any_answer {
+                Ok(())
+            } else {
+                Err(no_answer(&overview).answered())
             };
         }
         // Waiting for this cluster is of no use any more.
@@ -101,9 +102,10 @@ fn overview_json(overview: &Overview) -> Value {
 
 /// A table of the members, and the problems below it. Unless `wide`, it fits [`WIDTH`].
 fn render(overview: &Overview, wide: bool) -> String {
-    let heading = match wide {
-        true => &COLUMNS[..],
-        false => &NARROW_COLUMNS[..],
+    let heading = if wide {
+        &COLUMNS[..]
+    } else {
+        &NARROW_COLUMNS[..]
     };
     let row = |member| {
         let cells = heading.iter().map(|name| overview.cell(member, name));
@@ -162,7 +164,8 @@ fn wrap(line: &str) -> String {
         in_command ^= c == '`';
         c == ' ' && !in_command
     });
-    let (mut text, mut column) = (String::new(), 0);
+    let mut text = String::new();
+    let mut column = 0;
     for word in words {
         let length = word.chars().count();
         if column > 0 && column + 1 + length > WIDTH {

@@ -112,9 +112,10 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
                 let roles = user.roles.iter().map(|role| format!("role {role}"));
                 let grants = user.grants.iter().map(KeyGrant::to_string);
                 let left: Vec<String> = grants.chain(roles).collect();
-                Ok(match left.is_empty() {
-                    true => format!("user {name} still has: nothing"),
-                    false => format!("user {name} still has: {}", left.join("  ")),
+                Ok(if left.is_empty() {
+                    format!("user {name} still has: nothing")
+                } else {
+                    format!("user {name} still has: {}", left.join("  "))
                 })
             };
             update(context, change).await
@@ -264,9 +265,10 @@ async fn list(context: &mut Context) -> Outcome {
             }
         };
         let roles: Vec<&str> = user.roles.iter().map(String::as_str).collect();
-        let grants = match name == ADMIN || user.roles.contains(ROOT) {
-            true => "everything".to_owned(),
-            false => or_dash(format_grants(&user.grants)),
+        let grants = if name == ADMIN || user.roles.contains(ROOT) {
+            "everything".to_owned()
+        } else {
+            or_dash(format_grants(&user.grants))
         };
         vec![
             name.clone(),

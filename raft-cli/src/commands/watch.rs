@@ -167,9 +167,10 @@ impl OutageReporter {
             };
             // Only changes are reported, and not each check.
             if is_reachable != std::mem::replace(&mut self.is_reachable, is_reachable) {
-                let note = match is_reachable {
-                    true => "the cluster answers again",
-                    false => "the cluster does not answer; waiting for it",
+                let note = if is_reachable {
+                    "the cluster answers again"
+                } else {
+                    "the cluster does not answer; waiting for it"
                 };
                 let _ = writeln!(io::stderr(), "note: {note}");
             }

@@ -101,7 +101,8 @@ pub fn explore(
     // States that were found and not visited yet, by the number of crashes and repeated messages.
     // The lowest number comes first.
     let mut waiting = vec![VecDeque::from([(start, 0, 0_u32)])];
-    let (mut transitions, mut depth) = (0, 0);
+    let mut transitions = 0;
+    let mut depth = 0;
     let mut looked_at = 0_usize;
     let mut told = Instant::now();
     let mut broken = world.check(&start).err().map(|why| (why, 0, None));
@@ -178,7 +179,8 @@ fn path(
     while let Some(&at) = way.last().filter(|&&at| at != 0) {
         way.push(seen.from[at as usize]);
     }
-    let (mut before, mut lines) = (start, Vec::new());
+    let mut before = start;
+    let mut lines = Vec::new();
     for &at in way.iter().rev().skip(1) {
         let print = seen.prints[at as usize];
         let (action, after) = step_to(world, &before, print).expect("it was found by one");

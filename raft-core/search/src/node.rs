@@ -63,16 +63,18 @@ impl Disk {
     fn damage(&mut self, kept: usize, knows_end: bool) {
         let last = self.log.last().map_or(LogId::ZERO, |entry| entry.id);
         self.log.truncate(kept);
-        let (state, fallback) = (self.hard_state, self.hard_state.fallback());
+        let state = self.hard_state;
+        let fallback = self.hard_state.fallback();
         // The real fallback skips many terms. Skipping none is enough, and needs fewer states.
         let term = fallback.term.min(state.term.next());
-        self.hard_state = match knows_end {
-            true => state.after_damage(last),
-            false => HardState {
+        self.hard_state = if knows_end {
+            state.after_damage(last)
+        } else {
+            HardState {
                 term,
                 claim: fallback.claim.map(|claim| LogId { term, ..claim }),
                 ..fallback
-            },
+            }
         };
     }
 }
@@ -415,7 +417,8 @@ impl Effects {
 
     /// Checks that the disk contains the term, the vote and the entries that a message reports.
     fn check_sent(&mut self, node: &Node, envelope: &Envelope) {
-        let (id, state) = (node.member().node, node.disk.hard_state);
+        let id = node.member().node;
+        let state = node.disk.hard_state;
         self.expect(state.term >= envelope.term, || {
             format!("n{id} speaks in a term that is not on its disk")
         });
@@ -462,7 +465,8 @@ impl Effects {
     /// Checks that the term on disk never decreases, and that the vote does not change within a
     /// term.
     fn check_disk(&mut self, before: &Node, after: &Node, input: &Input) {
-        let (old, new) = (before.disk.hard_state, after.disk.hard_state);
+        let old = before.disk.hard_state;
+        let new = after.disk.hard_state;
         let kept = old.voted_for.is_none() || old.voted_for == new.voted_for;
         let id = before.member().node;
         self.expect(
@@ -488,7 +492,8 @@ impl Effects {
         if !matches!(envelope.message, Message::PreVoteRequest { .. }) {
             return;
         }
-        let (before, after) = (before.raft.status(), after.raft.status());
+        let before = before.raft.status();
+        let after = after.raft.status();
         self.expect(
             (before.term, before.voted_for) == (after.term, after.voted_for),
             || {

@@ -129,7 +129,8 @@ impl History {
     /// entries never change and are on a majority of disks.
     pub fn note_node(&mut self, at: usize, nodes: &[&Facts], base: &Membership) -> Checked {
         let node = nodes[at];
-        let (me, term) = (node.status.identity.member, node.status.term.0);
+        let me = node.status.identity.member;
+        let term = node.status.term.0;
         if node.leads() {
             match self.leaders.iter().find(|(led, _)| *led == term) {
                 Some(&(_, leader)) => check(leader == me, || {
@@ -164,7 +165,8 @@ impl History {
     /// change, committed entries must also be on a majority of disks.
     pub fn check_all(&self, nodes: &[&Facts], base: &Membership) -> Checked {
         for node in nodes.iter().filter(|node| node.leads()) {
-            let (me, term) = (node.status.identity.member, node.status.term.0);
+            let me = node.status.identity.member;
+            let term = node.status.term.0;
             let all = self.committed.iter().enumerate();
             let mut before = all.filter(|(_, (_, committed_in))| *committed_in < term);
             if let Some((at, _)) = before.find(|&(at, (mark, _))| node.log.get(at) != Some(mark)) {

@@ -316,7 +316,8 @@ impl World {
     /// Finishes a state. If there are too many messages, every possible selection of them is lost.
     fn seal(&mut self, mut draft: Draft) -> Vec<State> {
         self.settle(&mut draft);
-        let (count, most) = (draft.messages.len(), self.bounds.messages);
+        let count = draft.messages.len();
+        let most = self.bounds.messages;
         if count <= most {
             return vec![self.state(draft)];
         }
@@ -392,7 +393,8 @@ impl World {
         }
         self.messages.number(envelope, |envelope| {
             let mut envelope = envelope.clone();
-            let (from, to) = (envelope.from, envelope.to.node.0 as usize - 1);
+            let from = envelope.from;
+            let to = envelope.to.node.0 as usize - 1;
             let (asker, id) = envelope.request();
             let id = *id;
             MessageFacts {

@@ -82,7 +82,8 @@ impl Envelope {
     /// The member that sent the request, and the request's id. For a response, this is the request
     /// that it answers.
     pub fn request(&mut self) -> (MemberId, &mut RequestId) {
-        let (from, to) = (self.from.member, self.to);
+        let from = self.from.member;
+        let to = self.to;
         match &mut self.message {
             Message::PreVoteRequest { id, .. }
             | Message::VoteRequest { id, .. }

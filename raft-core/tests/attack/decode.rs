@@ -52,12 +52,13 @@ impl Source<'_> {
         let nodes = (1..=5).filter(|node| set >> (node - 1) & 1 == 1);
         let voters: Vec<NodeId> = nodes.map(NodeId).collect();
         let outgoing = self.byte();
-        let half: Vec<NodeId> = match outgoing < 128 {
-            true => Vec::new(),
-            false => (1..=5)
+        let half: Vec<NodeId> = if outgoing < 128 {
+            Vec::new()
+        } else {
+            (1..=5)
                 .filter(|node| outgoing >> (node - 1) & 1 == 1)
                 .map(NodeId)
-                .collect(),
+                .collect()
         };
         let demoted = half.iter().filter(|node| !voters.contains(node));
         let demoted = demoted.take(self.below(3).into()).copied().collect();
@@ -243,7 +244,8 @@ impl Source<'_> {
             4 => Input::Tick(u32::MAX),
             5..=6 => Input::Receive(self.envelope()),
             7..=10 => {
-                let (node, ahead) = (2 + self.below(2), self.below(4) / 3);
+                let node = 2 + self.below(2);
+                let ahead = self.below(4) / 3;
                 Input::Hear(node.into(), ahead.into(), self.message())
             }
             11 => Input::Propose(self.below(4).into(), self.byte().into()),

@@ -302,9 +302,10 @@ impl Victim {
             }
             Input::Taken(taken) => {
                 if let Some(last) = self.taking.take() {
-                    let answer = match taken {
-                        true => self.raft.snapshot_taken(last),
-                        false => self.raft.snapshot_failed(last),
+                    let answer = if taken {
+                        self.raft.snapshot_taken(last)
+                    } else {
+                        self.raft.snapshot_failed(last)
                     };
                     answer.expect("asked for");
                 }

@@ -375,7 +375,8 @@ fn decides(membership: &Membership, holds: impl Fn(MemberId) -> bool) -> bool {
 
 /// I11: any majority of a membership overlaps with any majority of the next one.
 fn check_neighbours(before: &Membership, next: &Membership) {
-    let (a, b) = (halves(before), halves(next));
+    let a = halves(before);
+    let b = halves(next);
     let good = match (a.as_slice(), b.as_slice()) {
         ([old], [new]) => old == new,
         ([old], [_, outgoing]) => old == outgoing,

@@ -68,9 +68,10 @@ impl Disk {
     /// See [`Cluster::damage`](super::Cluster::damage).
     pub fn damage(&mut self, kept: u64, knows_end: bool) {
         let last = self.log.last().map_or(self.base, |entry| entry.id);
-        self.hard_state = match knows_end {
-            true => self.hard_state.after_damage(last),
-            false => self.hard_state.fallback(),
+        self.hard_state = if knows_end {
+            self.hard_state.after_damage(last)
+        } else {
+            self.hard_state.fallback()
         };
         if self
             .snapshot

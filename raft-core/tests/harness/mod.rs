@@ -243,7 +243,8 @@ impl Cluster {
     pub fn join(&mut self, id: u64, incarnation: u64) {
         assert!(!self.nodes.contains_key(&id), "n{id} exists; wipe it first");
         let mut node = Node::new(id, Disk::default());
-        (node.incarnation, node.boot) = (incarnation, 1);
+        node.incarnation = incarnation;
+        node.boot = 1;
         node.raft = Some(Raft::join(self.config.clone(), node.identity()).unwrap());
         self.nodes.insert(id, node);
         self.drain(id);
@@ -321,7 +322,8 @@ impl Cluster {
     pub fn damage(&mut self, id: u64, kept: u64, knows_end: bool) {
         let node = self.node(id);
         assert!(node.raft.is_none(), "n{id} is up");
-        let (member, before) = (node.member(), node.disk.clone());
+        let member = node.member();
+        let before = node.disk.clone();
         node.disk.damage(kept, knows_end);
         self.checker.damaged.push((member, before));
     }
@@ -421,7 +423,8 @@ impl Cluster {
 
     /// Delivers a message, or loses it if the link is cut.
     pub fn deliver(&mut self, envelope: Envelope) {
-        let (from, to) = (envelope.from.member.node.0, envelope.to.node.0);
+        let from = envelope.from.member.node.0;
+        let to = envelope.to.node.0;
         if self.cut.contains(&(from, to))
             || self.nodes.get(&to).is_none_or(|node| node.raft.is_none())
         {
@@ -436,7 +439,8 @@ impl Cluster {
         };
         // The complete file is stored first. It is deleted again if the core does not record the
         // snapshot.
-        let (id, last) = (*id, snapshot.last);
+        let id = *id;
+        let last = snapshot.last;
         let content = self.cargo.get(&(from, id)).cloned();
         let known = self.nodes[&to].disk.files.contains_key(&last);
         if let (false, Some(content)) = (known, content) {
@@ -496,9 +500,10 @@ impl Cluster {
                     node.disk.files.insert(snapshot.last, content);
                 }
                 let raft = node.raft.as_mut().unwrap();
-                match done {
-                    true => raft.snapshot_taken(snapshot.last).unwrap(),
-                    false => raft.snapshot_failed(snapshot.last).unwrap(),
+                if done {
+                    raft.snapshot_taken(snapshot.last).unwrap();
+                } else {
+                    raft.snapshot_failed(snapshot.last).unwrap();
                 }
             }
             Some(Chore::Install(snapshot, content)) => {
@@ -565,8 +570,8 @@ impl Cluster {
                 Effect::Persist(job) => {
                     node.jobs.push_back(job);
                     if !node.hold {
-                        let (job, raft) =
-                            (node.jobs.pop_front().unwrap(), node.raft.as_mut().unwrap());
+                        let job = node.jobs.pop_front().unwrap();
+                        let raft = node.raft.as_mut().unwrap();
                         node.disk.write(&job);
                         raft.persisted(job.id).unwrap();
                     }

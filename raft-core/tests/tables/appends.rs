@@ -109,9 +109,10 @@ fn every_append_to_every_log() {
                 let conflicts = agree < log.len() && agree < leader.len();
                 let refused = !has_prev || conflicts && (agree as u64) < commit;
                 let grows = conflicts || leader.len() > log.len();
-                let expected = match !refused && grows {
-                    true => [&log[..agree], &leader[agree..]].concat(),
-                    false => log.clone(),
+                let expected = if !refused && grows {
+                    [&log[..agree], &leader[agree..]].concat()
+                } else {
+                    log.clone()
                 };
                 assert_eq!(
                     terms_on_disk(&cluster, 1),
@@ -153,7 +154,8 @@ fn hints_skip_whole_terms() {
         probe
             .into_iter()
             .for_each(|envelope| cluster.deliver(envelope));
-        let (hint, prev) = (LogId::new(hint.0, hint.1), last_of(&leader).index);
+        let hint = LogId::new(hint.0, hint.1);
+        let prev = last_of(&leader).index;
         assert_eq!(
             answer(&cluster),
             AppendResult::Conflict {

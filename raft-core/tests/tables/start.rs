@@ -171,8 +171,11 @@ fn a_snapshot_that_cannot_be_is_not_recovered() {
         (nobody, last, refused),
     ] {
         let raft = recovered(|disk| {
-            (disk.hard_state.term, disk.hard_state.commit) = (Term(3), last.index);
-            (disk.base, disk.last, disk.applied) = (last, last.index, last.index);
+            disk.hard_state.term = Term(3);
+            disk.hard_state.commit = last.index;
+            disk.base = last;
+            disk.last = last.index;
+            disk.applied = last.index;
             disk.snapshot = Some(Snapshot {
                 last,
                 membership,

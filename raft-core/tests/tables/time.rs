@@ -51,7 +51,8 @@ fn timeouts_are_spread_over_t_to_2t() {
     let mut same = 0;
     for seed in 0..2000 {
         let mut raft = fresh(seed, 1);
-        let (first, second) = (timeout(&mut raft), timeout(&mut raft));
+        let first = timeout(&mut raft);
+        let second = timeout(&mut raft);
         same += u32::from(first == second);
         for ticks in [first, second] {
             *counts.entry(ticks).or_default() += 1;
@@ -125,7 +126,8 @@ fn follower_with_a_read(late: u32) -> Raft {
 
 /// The number of ticks until its read ends, and until it campaigns.
 fn ends_and_campaigns(mut raft: Raft, sleep: impl Fn(&Raft) -> u32) -> (u32, u32) {
-    let (mut ticks, mut ended) = (0, None);
+    let mut ticks = 0;
+    let mut ended = None;
     loop {
         let slept = sleep(&raft);
         raft.tick(slept);

@@ -31,7 +31,8 @@ fn every_outcome_of_one_round() {
             cluster.save(1, 1);
             let id = vote_request(&cluster, 1);
             cluster.net.clear();
-            let (mut yes, mut no) = (1, 0);
+            let mut yes = 1;
+            let mut no = 0;
             for voter in 2..=voters {
                 let granted = match code / 3_u32.pow(voter - 2) % 3 {
                     0 => continue,
@@ -80,7 +81,8 @@ fn every_log_asks_every_other() {
     let term = 9;
     for voter in logs(3, 3) {
         for candidate in logs(3, 3) {
-            let (has, last) = (last_of(&voter), last_of(&candidate));
+            let has = last_of(&voter);
+            let last = last_of(&candidate);
             let mut cluster =
                 Cluster::scripted(config(), &[voter.clone(), Vec::new(), Vec::new()], &[]);
             let id = RequestId {

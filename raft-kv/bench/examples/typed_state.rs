@@ -75,7 +75,8 @@ where
     let done = Arc::new(AtomicU64::new(0));
     let callers: Vec<_> = (0..CALLERS)
         .map(|_| {
-            let (call, done) = (call.clone(), done.clone());
+            let call = call.clone();
+            let done = done.clone();
             tokio::spawn(async move {
                 while call(1 << 40).await.is_ok() {
                     done.fetch_add(1, Ordering::Relaxed);

@@ -79,7 +79,8 @@ fn arrive(cluster: &Cluster<'_>, leader: usize, keys: &Arc<Keys>) -> Result<Dura
 /// Returns how long it took until each new client had an answer.
 async fn connect_all(cluster: &Cluster<'_>, leader: usize, keys: &Arc<Keys>) -> Result<Duration> {
     let begun = Instant::now();
-    let (mut arriving, mut arrived) = (Arriving::new(), Vec::new());
+    let mut arriving = Arriving::new();
+    let mut arrived = Vec::new();
     for number in 0..ARRIVALS {
         if arriving.len() == ARRIVING_MAX {
             arrived.extend(next(&mut arriving).await?);

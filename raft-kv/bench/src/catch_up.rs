@@ -41,7 +41,8 @@ async fn rates(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<Keys>) -> Result
     let without = rate(&load, run.time).await;
     let behind = cluster.applied(leader).await?.saturating_sub(before);
     cluster.start_node(follower)?;
-    let (begun, answered) = (Instant::now(), load.answered());
+    let begun = Instant::now();
+    let answered = load.answered();
     loop {
         ensure!(begun.elapsed() < GIVE_UP, "the follower does not catch up");
         sleep(Duration::from_millis(20)).await;
@@ -71,7 +72,8 @@ async fn rates(run: &Run, cluster: &mut Cluster<'_>, keys: &Arc<Keys>) -> Result
 
 /// The operations per second during this time.
 pub(crate) async fn rate(load: &Load, time: Duration) -> f64 {
-    let (begun, answered) = (Instant::now(), load.answered());
+    let begun = Instant::now();
+    let answered = load.answered();
     sleep(time).await;
     (load.answered() - answered) as f64 / begun.elapsed().as_secs_f64()
 }

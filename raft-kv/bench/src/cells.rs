@@ -138,7 +138,8 @@ async fn cell(
     load.start_measuring();
     sleep(run.time).await;
     let results = load.finish().await;
-    let (stops, after) = (stops.end(), costs(cluster).await?);
+    let stops = stops.end();
+    let after = costs(cluster).await?;
     if op != Op::Get {
         read_back(&backends[0], keys).await?;
     }

@@ -306,9 +306,10 @@ impl Cluster<'_> {
     /// Opens a connection. Our client finds the leader itself. The client of etcd stays with this
     /// node.
     pub(crate) async fn connect_to(&self, node: usize, timeout: Duration) -> Result<Backend> {
-        match self.side == Side::Etcd || (self.side == Side::RaftKv && self.run.etcd_api) {
-            true => Backend::etcd(&self.endpoint(node), timeout).await,
-            false => Backend::raft_kv(&self.endpoints(), self.options(timeout)),
+        if self.side == Side::Etcd || (self.side == Side::RaftKv && self.run.etcd_api) {
+            Backend::etcd(&self.endpoint(node), timeout).await
+        } else {
+            Backend::raft_kv(&self.endpoints(), self.options(timeout))
         }
     }
 

@@ -189,7 +189,8 @@ async fn open_loop(backends: Vec<Backend>, writers: Arc<Writers>) {
         if writers.stop.load(Ordering::Relaxed) {
             break;
         }
-        let (mut backend, writers) = (backend.clone(), writers.clone());
+        let mut backend = backend.clone();
+        let writers = writers.clone();
         puts.spawn(async move {
             if writers.keys.put(&mut backend, key).await.is_ok() {
                 writers.acknowledged();

@@ -77,7 +77,8 @@ fn repeat(
     time: Duration,
     operations: Vec<impl FnMut(u64) -> io::Result<()> + Send + 'static>,
 ) -> Result<Sample> {
-    let (stops, begun) = (Stops::watch(), Instant::now());
+    let stops = Stops::watch();
+    let begun = Instant::now();
     let mut threads = Vec::new();
     for mut operation in operations {
         threads.push(thread::spawn(move || -> io::Result<Histogram<u64>> {
@@ -112,16 +113,20 @@ impl Stops {
         let (running, ended) = mpsc::channel();
         let thread = thread::spawn(move || {
             let begun = Instant::now();
-            let (mut last, mut waited) = (begun, waited_for_processor());
-            let (mut count, mut longest) = (0, Duration::ZERO);
+            let mut last = begun;
+            let mut waited = waited_for_processor();
+            let mut count = 0;
+            let mut longest = Duration::ZERO;
             while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
-                let (now, waited_now) = (Instant::now(), waited_for_processor());
+                let now = Instant::now();
+                let waited_now = waited_for_processor();
                 let stop = (now - last).saturating_sub(TICK + waited_now.saturating_sub(waited));
                 if stop >= STOP_MIN {
                     count += 1;
                     longest = longest.max(stop);
                 }
-                (last, waited) = (now, waited_now);
+                last = now;
+                waited = waited_now;
             }
             let rate = f64::from(count) / begun.elapsed().as_secs_f64();
             let longest = longest.as_secs_f64() * 1e6;

@@ -79,7 +79,8 @@ impl Process {
 
     /// Suspends the process for nine tenths of each period, as a quota of Linux would.
     pub(crate) fn throttle(&self, period: Duration) -> Result<Throttle> {
-        let (pid, (keep, dropped)) = (self.id()?, mpsc::channel());
+        let pid = self.id()?;
+        let (keep, dropped) = mpsc::channel();
         std::thread::spawn(move || {
             while dropped.recv_timeout(period / 10) == Err(RecvTimeoutError::Timeout) {
                 // This fails only if the process has ended.

@@ -108,9 +108,10 @@ fn op(text: &str) -> Result<Op> {
 
 impl Run {
     fn other_side(&self) -> Option<Side> {
-        match self.against.as_deref()? == Path::new("tls") {
-            true => Some(Side::Tls),
-            false => Some(Side::Etcd),
+        if self.against.as_deref()? == Path::new("tls") {
+            Some(Side::Tls)
+        } else {
+            Some(Side::Etcd)
         }
     }
 

@@ -42,7 +42,8 @@ impl Table {
         eprintln!("{progress}");
         let known = self.rows.iter().position(|row| row.name == name);
         let row = known.unwrap_or_else(|| {
-            let (name, sides) = (name.to_owned(), Default::default());
+            let name = name.to_owned();
+            let sides = Default::default();
             self.rows.push(Row { name, sides });
             self.rows.len() - 1
         });

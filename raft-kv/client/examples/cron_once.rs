@@ -67,9 +67,10 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         println!("the report of minute {minute} is written, with token {token}");
         tokio::time::sleep(Duration::from_secs(3)).await;
     });
-    match ran.await? {
-        true => println!("done"),
-        false => println!("another did it"),
+    if ran.await? {
+        println!("done");
+    } else {
+        println!("another did it");
     }
     client.close().await;
     Ok(())

@@ -160,7 +160,8 @@ impl BackupStream {
 
     async fn fetch(&self) -> Result<BackupChunk, BackupFailure> {
         let deadline = Instant::now() + self.silence;
-        let (address, received) = (self.address.clone(), self.received);
+        let address = self.address.clone();
+        let received = self.received;
         loop {
             // Always the same node, because only this one has the backup.
             let ask = Ask::Backup {

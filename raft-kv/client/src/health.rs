@@ -73,9 +73,10 @@ impl Overview {
             .collect();
         let Some((voters, reached)) = self.voters() else {
             // Nodes that still form their cluster say what they wait for.
-            let failure = match forming.is_empty() {
-                true => self.no_answer(),
-                false => format!("the cluster is not formed yet: {}", forming.join("; ")),
+            let failure = if forming.is_empty() {
+                self.no_answer()
+            } else {
+                format!("the cluster is not formed yet: {}", forming.join("; "))
             };
             return Health {
                 failures: vec![failure],
@@ -220,9 +221,10 @@ impl Overview {
             return start_service(address);
         }
         let uses_tls = |status: &NodeStatus| status.certificate_days.is_some();
-        let tls = match self.answered().any(uses_tls) {
-            true => " --tls-dir DIR",
-            false => "",
+        let tls = if self.answered().any(uses_tls) {
+            " --tls-dir DIR"
+        } else {
+            ""
         };
         let address = shell_word(address);
         format!("raft-kv serve --id {id} --listen {address} --data-dir DIR{options}{tls}")
@@ -433,10 +435,11 @@ fn start_service(address: &str) -> String {
 /// An address as a word of a shell command. It may come from a node that is not to be trusted.
 pub fn shell_word(address: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_=,".contains(c);
-    match address.chars().all(is_plain) {
-        true => address.to_owned(),
+    if address.chars().all(is_plain) {
+        address.to_owned()
+    } else {
         // In the shell, a quote within the word ends it, is quoted itself, and begins it again.
-        false => format!("'{}'", address.replace('\'', r"'\''")),
+        format!("'{}'", address.replace('\'', r"'\''"))
     }
 }
 
@@ -577,7 +580,9 @@ mod tests {
         let mut overview = healthy();
         status(&mut overview, 3).incarnation = 99;
         let seen = &mut status(&mut overview, 1).members[2];
-        (seen.voter, seen.standby, seen.silent_ms) = (false, true, None);
+        seen.voter = false;
+        seen.standby = true;
+        seen.silent_ms = None;
         let command = "raft-cli member add 3 n3:1 --standby";
         assert_eq!(problems(&overview)[0].1, command);
     }
@@ -632,7 +637,8 @@ mod tests {
 
         let mut overview = healthy();
         let leader = status(&mut overview, 1);
-        (leader.state_bytes, leader.state_max) = (10, 10);
+        leader.state_bytes = 10;
+        leader.state_max = 10;
         let summary = overview.health().summary();
         assert!(summary.contains("raise --state-max"), "{summary}");
     }
@@ -642,7 +648,8 @@ mod tests {
         let mut overview = healthy();
         for (id, newest) in [(1, 1), (2, 2), (3, 1)] {
             let status = status(&mut overview, id);
-            (status.cluster_version, status.cluster_version_max) = (1, newest);
+            status.cluster_version = 1;
+            status.cluster_version_max = newest;
         }
         let note = "cluster version 1 is in force, and not 2: upgrade nodes 1, 3";
         assert_eq!(overview.notes(), [note]);

@@ -376,7 +376,8 @@ impl ClientIo {
 
     /// Passes received responses to the machine. Returns whether to keep the connection.
     fn on_frames(&self, connection: ConnectionId, frames: impl Iterator<Item = Frame>) -> bool {
-        let (mut responses, mut wrong) = (Vec::with_capacity(RESPONSES_MAX), None);
+        let mut responses = Vec::with_capacity(RESPONSES_MAX);
+        let mut wrong = None;
         // Decoded before the state is locked, so that callers do not wait for it.
         for frame in frames {
             match response(frame) {

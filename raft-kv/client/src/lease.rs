@@ -151,7 +151,9 @@ impl Lease {
         &self,
         condition: impl Future<Output = ()> + Send + 'static,
     ) -> JoinSet<()> {
-        let (client, id, clock) = (self.client.clone(), self.id, self.clock.clone());
+        let client = self.client.clone();
+        let id = self.id;
+        let clock = self.clock.clone();
         let mut task = JoinSet::new();
         task.spawn(async move {
             condition.await;
@@ -200,9 +202,10 @@ struct LeaseState {
 
 impl LeaseState {
     fn remaining(&self) -> Duration {
-        match self.ended {
-            true => Duration::ZERO,
-            false => self.until.saturating_sub(boottime()),
+        if self.ended {
+            Duration::ZERO
+        } else {
+            self.until.saturating_sub(boottime())
         }
     }
 }
@@ -223,9 +226,10 @@ impl LeaseClock {
         let mut lives = false;
         self.0.send_modify(|state| {
             lives = !state.remaining().is_zero();
-            match lives {
-                true => state.until = state.until.max(until),
-                false => state.ended = true,
+            if lives {
+                state.until = state.until.max(until);
+            } else {
+                state.ended = true;
             }
         });
         lives

@@ -177,7 +177,8 @@ impl Acquire {
         // The caller's deadline is for the first requests. It does not limit how long the client
         // waits for the lock, or holds it.
         let lasting = self.client.lasting();
-        let (mut request_client, mut previous_lease) = (&self.client, None);
+        let mut request_client = &self.client;
+        let mut previous_lease = None;
         loop {
             let in_time = match deadline {
                 Some(deadline) => request_client.until(deadline.min(request_client.deadline())),
@@ -202,7 +203,8 @@ impl Acquire {
                 }
                 AttemptError::Outage { lease, .. } => {
                     // Queue again. The caller's deadline was only for the first requests.
-                    (request_client, previous_lease) = (&lasting, Some(lease));
+                    request_client = &lasting;
+                    previous_lease = Some(lease);
                 }
                 AttemptError::Failed(error) => return Err(error),
             }
@@ -286,7 +288,8 @@ impl Attempt<'_> {
             Err(error) => error,
         };
         // Read now, because the next step ends the lease.
-        let (id, expired) = (lease.id(), lease.is_expired());
+        let id = lease.id();
+        let expired = lease.is_expired();
         // Ending the lease deletes the client's key, which removes it from the queue.
         let unanswered = lease.give_up(GIVE_UP_MAX).await;
         // A client that lost its place because it could not renew its lease queues again.
@@ -351,7 +354,8 @@ impl Attempt<'_> {
         let (_, reply) = write(self.request_client, Operation::Transaction(enter)).await?;
         let place = QueuePosition::entered(&reply, name, lease.id()).ok_or(LockError::Lost)?;
         *entered = true;
-        let (own, mut before) = (place.own, place.before);
+        let own = place.own;
+        let mut before = place.before;
         let token = own.create_revision;
         // Started now, because the key can also be deleted while the client waits.
         let guard = lease.lost_when(key_lost(self.client.clone(), own.clone()));
@@ -383,9 +387,10 @@ impl Attempt<'_> {
         }
         // The clock is read after the answer. The client held the lock at the time of the answer,
         // so it holds the lock for as long as the lease lives.
-        match lease.is_lost() {
-            true => Err(LockError::Lost),
-            false => Ok((token, guard)),
+        if lease.is_lost() {
+            Err(LockError::Lost)
+        } else {
+            Ok((token, guard))
         }
     }
 

@@ -65,16 +65,15 @@ impl Range {
 
     /// Returns only keys that were created between these revisions. 0 for no bound.
     pub fn created(mut self, min: Revision, max: Revision) -> Range {
-        (
-            self.query.min_create_revision,
-            self.query.max_create_revision,
-        ) = (min, max);
+        self.query.min_create_revision = min;
+        self.query.max_create_revision = max;
         self
     }
 
     /// Returns only keys that were last changed between these revisions. 0 for no bound.
     pub fn modified(mut self, min: Revision, max: Revision) -> Range {
-        (self.query.min_mod_revision, self.query.max_mod_revision) = (min, max);
+        self.query.min_mod_revision = min;
+        self.query.max_mod_revision = max;
         self
     }
 

@@ -376,7 +376,8 @@ fn merge(answers: Vec<(String, Result<NodeStatus, EndpointState>)>) -> Vec<Membe
             .find(|k| id.map_or(k.address == address, |id| k.id == id))
             .cloned()
     };
-    let (mut members, mut silent) = (Vec::<Member>::new(), Vec::<Member>::new());
+    let mut members = Vec::<Member>::new();
+    let mut silent = Vec::<Member>::new();
     for (address, status) in &answers {
         if let Ok(impostor) = status
             && is_impostor(impostor)

@@ -210,7 +210,8 @@ fn forget_revisions_after(newest: Revision, steps: &mut [StepReply]) {
             }
         };
         for kv in found.iter_mut().filter(|kv| kv.mod_revision > newest) {
-            (kv.create_revision, kv.mod_revision) = (0, 0);
+            kv.create_revision = 0;
+            kv.mod_revision = 0;
         }
     }
 }

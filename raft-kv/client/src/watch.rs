@@ -176,10 +176,7 @@ impl Watch {
                 // Only the last change of a message can continue in the next one.
                 let complete = !(self.changes.is_empty() && self.unfinished);
                 // A later watch starts after this revision, so it must not skip the rest.
-                self.seen = match complete {
-                    true => change.revision,
-                    false => self.seen,
-                };
+                self.seen = if complete { change.revision } else { self.seen };
                 return Ok(Update {
                     revision: change.revision,
                     events: change.events,

@@ -156,10 +156,8 @@ fn main() {
         .find(|report| report.violation.is_some())
         .expect("the bug shows");
     let smaller = shrink(found, 200, |setup| run_workload(setup, wrong));
-    let (setup, violation) = (
-        &smaller.setup,
-        smaller.violation.as_ref().expect("it still fails"),
-    );
+    let setup = &smaller.setup;
+    let violation = smaller.violation.as_ref().expect("it still fails");
     println!(
         "the bug shows with seed {}: {} nodes, {} clients, {:.1} s, {} faults",
         setup.seed,

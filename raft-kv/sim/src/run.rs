@@ -157,10 +157,13 @@ impl<A: App> World<A> {
         let is_settled = |process: &Process<A>| {
             let archive = process.replica.history().archive();
             let memory = A::store(&process.replica.machine().inner).map(Store::history);
-            memory.is_none_or(|memory| match may_be_lost {
-                // A removed node has no leader, and asks nobody.
-                true => !archive.is_fetching(memory) || !process.replica.view().hears_leader,
-                false => archive.oldest(memory) == memory.compacted(),
+            memory.is_none_or(|memory| {
+                if may_be_lost {
+                    // A removed node has no leader, and asks nobody.
+                    !archive.is_fetching(memory) || !process.replica.view().hears_leader
+                } else {
+                    archive.oldest(memory) == memory.compacted()
+                }
             })
         };
         // A node that has asked in vain during the faults pauses for a long time.
@@ -206,9 +209,10 @@ impl<A: App> World<A> {
         // While a member is missing, an upgrade cannot complete. Commands that need it fail at
         // their time limit, and delay the others of their clients.
         let upgrade_waits = self.setup.faults.has(Fault::Upgrade) && self.is_member_missing(&core);
-        let patience = match upgrade_waits {
-            true => timeout * 20 + ENDS_WITHIN,
-            false => timeout * 20,
+        let patience = if upgrade_waits {
+            timeout * 20 + ENDS_WITHIN
+        } else {
+            timeout * 20
         };
         self.wait_for(patience, "L2 requests succeed", |world| {
             world.app.acknowledged() >= acknowledged + 10

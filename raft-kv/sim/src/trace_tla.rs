@@ -123,9 +123,10 @@ impl<'a> Lines<'a> {
             }
             _ => false,
         };
-        let found = match has_data {
-            true => self.names.state(state),
-            false => EMPTY.into(),
+        let found = if has_data {
+            self.names.state(state)
+        } else {
+            EMPTY.into()
         };
         self.push(record, "Restarts", &found);
     }
@@ -137,7 +138,8 @@ impl<'a> Lines<'a> {
             let fields = format!("{}, <<>>", self.names.state(state));
             return self.push(record, "Changes", &fields);
         };
-        let (term, role) = (old.hard_state.term, old.role);
+        let term = old.hard_state.term;
+        let role = old.role;
         // A leader steps down in a line of its own, because it may send messages just before.
         if role == RoleName::Leader && state.role != role && state.hard_state.term == term {
             let leading = NodeState {
@@ -162,7 +164,8 @@ impl<'a> Lines<'a> {
         let state = self.names.state(new);
         let is_same = state == self.names.state(old);
         let fields = format!("{state}, <<{}>>", self.appended(old, new));
-        let (term, line) = (old.hard_state.term, self.lines.len());
+        let term = old.hard_state.term;
+        let line = self.lines.len();
         match message.map(|message| self.names.message(message)) {
             None if is_same => return,
             None => self.push(record, "Changes", &fields),
@@ -264,7 +267,9 @@ impl Names {
         };
         let vote = state.hard_state.voted_for;
         let vote = vote.map_or_else(|| "None".into(), |vote| self.member(vote).to_string());
-        let (term, last, commit) = (state.hard_state.term, id(state.last), state.commit);
+        let term = state.hard_state.term;
+        let last = id(state.last);
+        let commit = state.commit;
         let members = self.membership(&state.membership);
         format!("State(\"{role}\", {term}, {vote}, {last}, {commit}, {members})")
     }
@@ -296,7 +301,8 @@ impl Names {
                 ..
             } => {
                 let entries: Vec<_> = entries.iter().map(|entry| self.entry(entry)).collect();
-                let (prev, entries) = (id(*prev), entries.join(", "));
+                let prev = id(*prev);
+                let entries = entries.join(", ");
                 format!("AppendOf({from}, {prev}, <<{entries}>>, {commit})")
             }
             Message::HeartbeatRequest { commit, .. } => format!("HeartbeatOf({from}, {commit})"),

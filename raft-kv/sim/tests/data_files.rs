@@ -162,7 +162,8 @@ impl Node {
         let mut data = DataFiles::open(disk.clone(), dir(), Incarnation(1))?;
         data.config = CONFIG;
         data.recover()?;
-        let (mut store, file) = (empty(), log.snapshot().map(snapshot_file));
+        let mut store = empty();
+        let file = log.snapshot().map(snapshot_file);
         if let Some(file) = file {
             snapshot::restore(&log.snapshots(), &data, file, &mut store, &|| false)?;
         }
@@ -209,7 +210,8 @@ impl Node {
 
     fn checkpoint_with(&mut self, garbage: Garbage) -> Option<SnapshotFile> {
         self.applied += 1;
-        let (head, image) = (Box::new(head(self.applied)), self.store.snapshot());
+        let head = Box::new(head(self.applied));
+        let image = self.store.snapshot();
         match self.run(WorkerJob::Take {
             head,
             image,
@@ -379,10 +381,13 @@ fn busy_node(rng: &mut Rng) -> Node {
 fn results_do_not_depend_on_checkpoints_restarts_and_evictions() {
     for seed in 0..5 {
         println!("seed {seed}");
-        let (mut rng, mut node, mut expected) = (Rng::with_seed(seed), Node::new(), empty());
+        let mut rng = Rng::with_seed(seed);
+        let mut node = Node::new();
+        let mut expected = empty();
         for round in 0..40 {
             for _ in 0..rng.usize(0..20) {
-                let (operation, index) = (random_operation(&mut rng), Index(node.applied + 1));
+                let operation = random_operation(&mut rng);
+                let index = Index(node.applied + 1);
                 let command = command(operation.clone());
                 while let Some(item) = node.store.evicted_for(&command).first() {
                     item.load_value().unwrap();
@@ -436,7 +441,8 @@ fn a_checkpoint_survives_a_power_loss_at_every_operation() {
         for operation in 1.. {
             let mut node = busy_node(&mut Rng::with_seed(3));
             let old = Node::start(node.copy_of_disk()).unwrap().store;
-            let (new, files) = (copy_of(&node.store), node.data_files());
+            let new = copy_of(&node.store);
+            let files = node.data_files();
             let at = node.disk.operations() + operation;
             node.disk.fail(at, Fault::PowerLoss);
             let is_recorded = node.checkpoint().is_some();
@@ -456,7 +462,8 @@ fn a_checkpoint_survives_a_power_loss_at_every_operation() {
 
 #[test]
 fn a_checkpoint_writes_only_new_items_and_garbage_stays_limited() {
-    let (mut node, mut rng) = (Node::new(), Rng::with_seed(1));
+    let mut node = Node::new();
+    let mut rng = Rng::with_seed(1);
     node.apply((0..200).map(|key| put(key, 1000)));
     node.checkpoint().unwrap();
     let (_, whole) = node.data.catalog.size();
@@ -464,7 +471,8 @@ fn a_checkpoint_writes_only_new_items_and_garbage_stays_limited() {
     assert!(node.checkpoint().unwrap().bytes < 6000 + TRAILER_BYTES);
     assert!(node.data.catalog.size().1 < whole + 1200);
 
-    let (mut written, mut seen) = (0, node.data_files());
+    let mut written = 0;
+    let mut seen = node.data_files();
     for _ in 0..200 {
         node.apply((0..6).map(|_| put(rng.usize(0..200), 1000)));
         node.checkpoint().unwrap();
@@ -490,10 +498,8 @@ fn a_checkpoint_writes_only_new_items_and_garbage_stays_limited() {
         revision: node.store.revision() - 1,
         ..all()
     };
-    let (copy, (_, evicted)) = (
-        node.store.clone(),
-        without_evicted(|fetch| node.store.query_with(&before, usize::MAX, fetch)),
-    );
+    let copy = node.store.clone();
+    let (_, evicted) = without_evicted(|fetch| node.store.query_with(&before, usize::MAX, fetch));
     assert_eq!(evicted.len(), 200);
     node.apply([put(1, 1), put(1, 1), put(1, 1)]);
     node.checkpoint().unwrap();
@@ -567,7 +573,8 @@ fn only_the_newest_large_values_stay_in_memory() {
 
 #[test]
 fn a_follower_receives_only_the_items_that_it_lacks() {
-    let (mut leader, mut follower) = (Node::new(), Node::new());
+    let mut leader = Node::new();
+    let mut follower = Node::new();
     for node in [&mut leader, &mut follower] {
         node.apply((0..200).map(|key| put(key, 1000)));
         node.checkpoint().unwrap();
@@ -611,8 +618,9 @@ fn a_transfer_reports_a_full_disk_and_continues_later() {
 
 #[test]
 fn another_node_continues_a_transfer_with_a_newer_checkpoint() {
-    let (mut rng, mut leaders, mut follower) =
-        (Rng::with_seed(2), [Node::new(), Node::new()], Node::new());
+    let mut rng = Rng::with_seed(2);
+    let mut leaders = [Node::new(), Node::new()];
+    let mut follower = Node::new();
     for leader in &mut leaders {
         leader.apply((0..100).map(|key| put(key, 1000)));
     }
@@ -709,12 +717,11 @@ fn a_transfer_of_an_older_checkpoint_keeps_newer_items() {
 
 #[test]
 fn garbage_collection_on_both_sides_does_not_disturb_a_transfer() {
-    let (mut leader, mut follower) = (
-        busy_node(&mut Rng::with_seed(4)),
-        busy_node(&mut Rng::with_seed(4)),
-    );
+    let mut leader = busy_node(&mut Rng::with_seed(4));
+    let mut follower = busy_node(&mut Rng::with_seed(4));
     leader.apply((20..100).map(|key| put(key, 700)));
-    let (file, expected) = (leader.checkpoint().unwrap(), copy_of(&leader.store));
+    let file = leader.checkpoint().unwrap();
+    let expected = copy_of(&leader.store);
     let (_, is_installed) = follower.fetch(&mut leader, file, usize::MAX, |follower, leader| {
         leader.apply((0..100).map(|key| put(key, 600)));
         leader.checkpoint().unwrap();
@@ -809,7 +816,8 @@ fn a_snapshot_that_is_taken_again_keeps_its_form() {
     // From now on, the node prefers checkpoints.
     let mut node = node.restart(Keep::All).unwrap();
     node.data.config = small;
-    let (snapshots, disk) = (node.log.snapshots(), node.disk.clone());
+    let snapshots = node.log.snapshots();
+    let disk = node.disk.clone();
     node.worker = Worker::new(snapshots, node.data.clone(), disk, dir());
 
     let taken = node.run(WorkerJob::Take {

@@ -104,7 +104,8 @@ fn all_keys_at_every_revision_equal_a_plain_map() {
                 );
             }
             for _ in 0..10 {
-                let (keys, from) = (random_range(rng), compacted + rng.u64(0..100));
+                let keys = random_range(rng);
+                let from = compacted + rng.u64(0..100);
                 let changes = joined(node.watch(keys.clone(), from).unwrap());
                 assert_eq!(changes, cluster.expected_changes(&keys, from), "{seed}");
             }
@@ -173,7 +174,8 @@ fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
 #[test]
 fn commands_go_on_while_a_checkpoint_waits_for_the_history_until_they_fill_the_memory() {
     let mut node = LoneReplica::start(10, |config| {
-        (config.data.file_bytes, config.data.value_memory) = (100, 0);
+        config.data.file_bytes = 100;
+        config.data.value_memory = 0;
         config.history.unsaved_bytes_max = 50_000;
     });
     node.write_during(1..=40);
@@ -186,7 +188,8 @@ fn commands_go_on_while_a_checkpoint_waits_for_the_history_until_they_fill_the_m
 #[test]
 fn a_failed_read_is_never_a_wrong_answer_and_costs_no_file() {
     let mut cluster = Cluster::with_puts(1, SMALL, 30);
-    let (query, mut failures) = (at(7, all()), 0);
+    let query = at(7, all());
+    let mut failures = 0;
     let expected = cluster.expected_changes(&all(), 1);
     for nth in 0..200 {
         cluster.nodes[0].restart();
@@ -208,7 +211,8 @@ fn a_failed_read_is_never_a_wrong_answer_and_costs_no_file() {
 fn a_read_of_a_removed_file_fails() {
     let mut cluster = Cluster::with_puts(1, SMALL, 30);
     let node = &cluster.nodes[0];
-    let (store, archive) = (node.store.clone(), node.keeper.archive().clone());
+    let store = node.store.clone();
+    let archive = node.keeper.archive().clone();
     cluster.apply(&Operation::Compact(Compact { revision: 31 }));
     cluster.settle();
     assert!(cluster.nodes[0].disk.files().is_empty());
@@ -499,7 +503,8 @@ fn sorted_reads_of_old_revisions_have_limits() {
 #[test]
 fn a_watch_that_was_replaced_during_a_read_gets_nothing_of_it() {
     let cluster = Cluster::with_puts(1, SMALL, 30);
-    let (store, archive) = (&cluster.nodes[0].store, cluster.nodes[0].keeper.archive());
+    let store = &cluster.nodes[0].store;
+    let archive = cluster.nodes[0].keeper.archive();
     let mut watchers = Watchers::default();
     let begin = |watchers: &mut Watchers<u8>, keys| {
         let watch = Watch {
@@ -539,10 +544,8 @@ fn reads_and_quiet_watches_do_not_walk_all_changes() {
         }
     }
     let node = &cluster.nodes[0];
-    let (files, bytes) = (
-        node.disk.files().len() as u64,
-        node.keeper.archive().bytes(),
-    );
+    let files = node.disk.files().len() as u64;
+    let bytes = node.keeper.archive().bytes();
     assert!(
         files >= 5 && bytes < count * 256 * 9 / 4,
         "{files}, {bytes}"

@@ -42,7 +42,8 @@ fn with_different_files(nodes: usize) -> Cluster {
 #[test]
 fn damage_to_any_byte_is_an_error_until_another_member_has_repaired_it() {
     let mut cluster = Cluster::with_puts(2, SMALL, 12);
-    let (sound, query) = (cluster.nodes[0].disk.fork(), at(1, all()));
+    let sound = cluster.nodes[0].disk.fork();
+    let query = at(1, all());
     let file = sound.files().remove(0);
     let expected = cluster.expected_changes(&all(), 1);
     for byte in 0..sound.content(&file).unwrap().len() {

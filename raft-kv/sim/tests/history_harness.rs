@@ -196,7 +196,8 @@ impl Node {
 
 /// Joins the parts of revisions, as a client does.
 pub(crate) fn joined(replies: Vec<WatchReply>) -> Vec<Change> {
-    let (mut all, mut is_open) = (Vec::<Change>::new(), false);
+    let mut all = Vec::<Change>::new();
+    let mut is_open = false;
     for reply in replies {
         let WatchReply::Changes {
             changes,

@@ -128,7 +128,9 @@ fn every_bug_is_found() {
         Bug::AppliedTwice,
         Bug::WrongKey,
     ] {
-        let (mut shown, mut found, mut inconclusive) = (0, 0, 0);
+        let mut shown = 0;
+        let mut found = 0;
+        let mut inconclusive = 0;
         each_kind(|seed, asks| {
             let (history, times) = run(&mut Random::new(seed), &plan(400), asks, bug);
             let verdict = kv::check(&history, BUDGET);

@@ -175,9 +175,10 @@ fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (History, u
         let grant = matches!(operation.input, Input::Write(Operation::Grant(_)));
         grant && operation.output().is_none()
     });
-    match unanswered {
-        true => run(seed + 1000, clients, unknown_percent, bug),
-        false => (history, shown),
+    if unanswered {
+        run(seed + 1000, clients, unknown_percent, bug)
+    } else {
+        (history, shown)
     }
 }
 
@@ -193,7 +194,8 @@ fn histories_of_the_real_store_are_linearizable() {
 #[test]
 fn every_bug_is_found() {
     for bug in [Bug::HalfATransaction, Bug::IgnoresTokens] {
-        let (mut shows, mut found) = (0, 0);
+        let mut shows = 0;
+        let mut found = 0;
         for seed in 0..30 {
             let (history, shown) = run(seed, 5, 3, bug);
             let verdict = kv::check(&history, BUDGET);
@@ -248,16 +250,16 @@ fn an_order_that_contradicts_the_times_is_refused() {
     };
     let mut store = RealStore::new();
     let mut history = History::new();
-    let (one, other) = (put("1"), put("2"));
-    let (first, second) = (store.apply(&one), store.apply(&other));
+    let one = put("1");
+    let other = put("2");
+    let first = store.apply(&one);
+    let second = store.apply(&other);
     let late = history.invoke(1, one, 20);
     history.complete(late, first, 30);
     let early = history.invoke(2, other, 0);
     history.complete(early, second, 10);
-    let (late, early) = (
-        history.operation(late).unwrap(),
-        history.operation(early).unwrap(),
-    );
+    let late = history.operation(late).unwrap();
+    let early = history.operation(early).unwrap();
     let violation = check_order(&StoreModel::default(), &[late, early]).unwrap_err();
     assert!(
         violation.reason.contains("started only at 20"),

@@ -84,7 +84,8 @@ fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
         for b in a..states.len() {
             for c in b..states.len() {
                 let nodes = [&states[a], &states[b], &states[c]];
-                let (all, logs) = (combined(&nodes), readable_logs(&nodes));
+                let all = combined(&nodes);
+                let logs = readable_logs(&nodes);
                 let route = |own| all.best_route(&own).as_ref().map(terms_of);
 
                 let found = route(OwnLog::EMPTY).unwrap_or_default();
@@ -124,7 +125,9 @@ fn a_snapshot_is_used_only_where_the_entries_continue_it() {
         let route = combined(&[&node]).best_route(&OwnLog::EMPTY).unwrap();
         (route.snapshot.map(|file| file.last), route.ends)
     };
-    let (second, third, fourth) = (LogId::new(2, 1), LogId::new(3, 2), LogId::new(4, 2));
+    let second = LogId::new(2, 1);
+    let third = LogId::new(3, 2);
+    let fourth = LogId::new(4, 2);
     assert_eq!(
         route(&[(2, 1), (3, 2)], 0b1110),
         (Some(third), vec![fourth])

@@ -116,7 +116,9 @@ fn no_acknowledged_write_is_lost_whichever_disk_operation_fails() {
         .map(|(node, host)| (*node, host.disk.operations()))
         .collect();
 
-    let (mut runs, mut struck, mut least) = (0_u64, 0_u64, usize::MAX);
+    let mut runs = 0_u64;
+    let mut struck = 0_u64;
+    let mut least = usize::MAX;
     for &(node, count) in &operations {
         for operation in 1..=count {
             let coin = Keep::Random(operation);

@@ -46,7 +46,8 @@ impl ValueFile for File {
 
 fn evict(store: &Store, file: File) {
     let item = store.checkpoint_items().next().unwrap();
-    let (file, offset) = (Arc::new(file), 0);
+    let file = Arc::new(file);
+    let offset = 0;
     item.set_value_address(ValueAddress { file, offset });
     item.evict_value();
 }
@@ -218,7 +219,8 @@ impl Node {
     }
 
     fn receive_in(&mut self, term: Term, message: impl FnOnce(RequestId) -> Message) {
-        let (boot, number) = (Boot(1), self.replica.ticks() + 1);
+        let boot = Boot(1);
+        let number = self.replica.ticks() + 1;
         self.replica.receive(Envelope {
             cluster: self.replica.identity().cluster,
             from: Sender {
@@ -351,7 +353,8 @@ fn the_history_gives_way_to_a_snapshot_that_finds_no_space() {
     let (file, _) = snapshot(RECEIVED, &node.membership);
     let failed = |is_full| {
         let why = "it cannot be written".into();
-        let (run, written) = (1, Written::Failed { why, is_full });
+        let run = 1;
+        let written = Written::Failed { why, is_full };
         WorkerResult::Written { file, run, written }
     };
     let opened = WorkerResult::History(HistoryResult::Opened(Ok(Vec::new())));

@@ -64,7 +64,8 @@ fn member(world: &World, node: u64) -> MemberId {
 fn same_state(world: &World, nodes: &[u64]) {
     world.check();
     for &node in nodes {
-        let (one, other) = (world.replica(node), world.replica(nodes[0]));
+        let one = world.replica(node);
+        let other = world.replica(nodes[0]);
         assert_eq!(one.machine(), other.machine(), "node {node}");
         assert!(!one.machine().0.is_empty());
     }

@@ -117,7 +117,8 @@ fn time_in_which_the_leader_takes_no_requests_hardly_counts() {
     world.pace = Duration::from_millis(1);
     world.write(leader, WRITES_MAX);
     world.run(1);
-    let (before, mut rounds) = (passed_ms(&world), 0);
+    let before = passed_ms(&world);
+    let mut rounds = 0;
     while !world.replica(leader).takes_requests() {
         world.run(1);
         assert_eq!(passed_ms(&world), before);

@@ -112,7 +112,8 @@ fn restart(world: &mut World, nodes: &[u64]) {
 #[test]
 fn a_dead_voter_and_a_standby_swap_roles_in_one_change() {
     let mut world = cluster(3, 1);
-    let (dead, before) = (world.replica(3).identity().member, status(&world).last);
+    let dead = world.replica(3).identity().member;
+    let before = status(&world).last;
     world.crash(3);
     stays(
         &mut world,

@@ -64,7 +64,8 @@ fn messages(to: &Status, term: Term) -> Vec<Message> {
         index: to.last.index.next(),
         term,
     };
-    let (commit, match_index) = (next.index, to.last.index);
+    let commit = next.index;
+    let match_index = to.last.index;
     let of_stranger = Membership::of_voters([(stranger(4), Bytes::from("host4:1"))]).unwrap();
     let entry = |payload| Entry { id: next, payload };
     let vote = |transfer| Message::VoteRequest {
@@ -414,10 +415,8 @@ fn a_node_that_was_away_votes_for_a_candidate_that_was_added_again() {
 #[test]
 fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
     let mut world = without_node_4(false);
-    let (status, member) = (
-        world.replica(1).status().unwrap(),
-        world.replica(2).identity().member,
-    );
+    let status = world.replica(1).status().unwrap();
+    let member = world.replica(2).identity().member;
     let start = Start {
         member: status.identity.member,
         boot: Boot(9),

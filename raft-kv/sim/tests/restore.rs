@@ -249,7 +249,9 @@ fn a_restored_node_bootstraps_after_a_power_loss_at_any_operation() {
         "{restore_operations} of {}",
         forks.len()
     );
-    let (mut unfinished, mut empty, mut bootstrapped) = (0, 0, 0);
+    let mut unfinished = 0;
+    let mut empty = 0;
+    let mut bootstrapped = 0;
     for (operation, fork) in forks.iter().enumerate() {
         for keep in [Keep::Nothing, Keep::All, Keep::Random(operation as u64)] {
             let disk = fork.fork();

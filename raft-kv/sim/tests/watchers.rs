@@ -478,7 +478,8 @@ fn an_idle_watcher_can_always_resume_from_its_last_progress() {
     });
     world.watch(1, key("quiet"), 0);
     world.poll();
-    let (mut progress, mut sent) = (world.store.revision(), 0);
+    let mut progress = world.store.revision();
+    let mut sent = 0;
     for _ in 0..2000 {
         world.put("loud", 1);
         world.now_ms += bounds().progress_every_ms / 100;
@@ -487,7 +488,8 @@ fn an_idle_watcher_can_always_resume_from_its_last_progress() {
                 panic!("{notification:?}");
             };
             world.watchers.taken(1, notification.bytes);
-            (progress, sent) = (revision, sent + 1);
+            progress = revision;
+            sent += 1;
         }
         assert!(
             progress >= world.store.oldest_revision(),

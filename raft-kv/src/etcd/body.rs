@@ -108,7 +108,8 @@ impl Requests {
         timeout(ARRIVAL_MAX, arrival)
             .await
             .map_err(|_| TIMED_OUT)??;
-        let (format, check) = (self.format.clone(), self.check);
+        let format = self.format.clone();
+        let check = self.check;
         let mut received = std::mem::take(&mut self.received);
         let is_large = received.len() > LARGE_BYTES;
         let mut decode = move || {
@@ -160,7 +161,8 @@ impl Requests {
             let is_idle = self.received.iter().all(u8::is_ascii_whitespace);
             if is_idle || self.is_ended {
                 // The stream may stay open for months, so it must not hold memory for its requests.
-                (self.received, self.held) = (BytesMut::new(), None);
+                self.received = BytesMut::new();
+                self.held = None;
             }
             if self.is_ended {
                 return Ok(None);
@@ -206,9 +208,10 @@ impl Requests {
         let mut part = Some(self.body.frame().await);
         while let Some(frame) = part {
             self.add(frame).await?;
-            part = match self.is_ended || self.received.len() >= STREAM_MESSAGE_BYTES_MAX {
-                true => None,
-                false => self.arrived().await,
+            part = if self.is_ended || self.received.len() >= STREAM_MESSAGE_BYTES_MAX {
+                None
+            } else {
+                self.arrived().await
             };
         }
         Ok(())
@@ -531,14 +534,15 @@ impl Format {
                 rest.write(&mut part, DOCUMENT_PART_BYTES);
                 // The message holds the memory of the answer.
                 let held = (message, slot);
-                match rest.is_complete() {
-                    true => Body::whole(Bytes::from_owner(Held(part.into(), held))),
-                    false => Body::from(Content::Document {
+                if rest.is_complete() {
+                    Body::whole(Bytes::from_owner(Held(part.into(), held)))
+                } else {
+                    Body::from(Content::Document {
                         part,
                         rest,
                         unread: None,
                         _held: held,
-                    }),
+                    })
                 }
             }
             (Self::Json(method), Ok((Messages::Parts { first, rest }, slot))) => {

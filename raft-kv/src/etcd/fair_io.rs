@@ -99,9 +99,10 @@ impl Groups {
             let left = self.capacity.available_permits();
             let is_fair = |user: String| is_fair(user.as_bytes(), connections, left);
             // The number of connections without a proof is limited elsewhere.
-            return match user.is_none_or(is_fair) {
-                true => Ok(Some(Group(group))),
-                false => Err(TOO_MANY_REQUESTS),
+            return if user.is_none_or(is_fair) {
+                Ok(Some(Group(group)))
+            } else {
+                Err(TOO_MANY_REQUESTS)
             };
         }
         by_user.retain(|_, group| group.strong_count() > 0);
@@ -205,9 +206,10 @@ impl<S: AsyncBufRead + Unpin> AsyncRead for FairIo<S> {
             }
         }
         ready!(this.poll_turn(cx));
-        let bytes_max = match this.is_proven.load(Ordering::Relaxed) {
-            true => READ_BYTES_MAX,
-            false => UNPROVEN_BYTES_MAX,
+        let bytes_max = if this.is_proven.load(Ordering::Relaxed) {
+            READ_BYTES_MAX
+        } else {
+            UNPROVEN_BYTES_MAX
         };
         let arrived = ready!(Pin::new(&mut this.stream).poll_fill_buf(cx))?;
         let bytes = arrived.len().min(buffer.remaining()).min(bytes_max);
@@ -278,7 +280,8 @@ mod tests {
         for flooding in [None, Some("eve")] {
             let reads = Arc::<AtomicUsize>::default();
             for _ in 0..64 {
-                let (mut connection, reads) = (connection(flooding), reads.clone());
+                let mut connection = connection(flooding);
+                let reads = reads.clone();
                 tokio::spawn(async move {
                     while connection.read_u8().await.is_ok() {
                         reads.fetch_add(1, Ordering::Relaxed);

@@ -77,9 +77,10 @@ impl<'de> Visitor<'de> for Object<'_> {
             fields.next_value_seed(FieldValue {
                 number: field.number(),
                 kind: &field.kind(),
-                form: match field.is_list() {
-                    true => Form::List,
-                    false => Form::Single,
+                form: if field.is_list() {
+                    Form::List
+                } else {
+                    Form::Single
                 },
                 out: self.out,
             })?;
@@ -233,7 +234,8 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
         if self.form != Form::List {
             return self.wrong();
         }
-        let (number, kind) = (self.number, self.kind);
+        let number = self.number;
+        let kind = self.kind;
         loop {
             let element = FieldValue {
                 number,

@@ -87,7 +87,8 @@ pub(super) async fn keep_alive(
     mut requests: Requests,
     replies: Replies,
 ) -> Result<(), Status> {
-    let (mut waiting, mut renewals) = (VecDeque::new(), JoinSet::new());
+    let mut waiting = VecDeque::new();
+    let mut renewals = JoinSet::new();
     let mut is_ended = false;
     loop {
         while renewals.len() < RENEWALS_OF_STREAM
@@ -139,7 +140,9 @@ pub(super) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
     let lease = request.id.cast_unsigned();
-    let (mut keys, mut bytes, mut permit) = (Vec::new(), 0, None);
+    let mut keys = Vec::new();
+    let mut bytes = 0;
+    let mut permit = None;
     loop {
         let after = keys.last().cloned().unwrap_or_default();
         let query = LeaseRequest::Info { lease, after };

@@ -110,9 +110,10 @@ impl Login {
                 user: user.to_owned().into(),
                 ..Caller::default()
             };
-            return match (self.admits)(&caller) {
-                true => Ok(Identity::User(user.to_owned())),
-                false => Err(denied(PERMISSION_DENIED)),
+            return if (self.admits)(&caller) {
+                Ok(Identity::User(user.to_owned()))
+            } else {
+                Err(denied(PERMISSION_DENIED))
             };
         };
         let text = token.to_str().unwrap_or_default();
@@ -250,9 +251,10 @@ pub(super) async fn authenticate(
     };
     let Some(token) = token else {
         // After `AUTH_NOT_ENABLED`, clients continue without a token.
-        return Err(match (login.is_closed)() {
-            true => AUTH_FAILED,
-            false => AUTH_NOT_ENABLED,
+        return Err(if (login.is_closed)() {
+            AUTH_FAILED
+        } else {
+            AUTH_NOT_ENABLED
         });
     };
     // The leader knows a new password before this node does.
@@ -315,7 +317,9 @@ mod tests {
 
     /// A login that knows one token, and counts the clients that it makes.
     fn login(known: &Token, takes_plain: &Arc<AtomicBool>, made: &Arc<AtomicUsize>) -> Login {
-        let (known, takes_plain, made) = (known.clone(), takes_plain.clone(), made.clone());
+        let known = known.clone();
+        let takes_plain = takes_plain.clone();
+        let made = made.clone();
         Login {
             knows_host: Box::new(|_, _| Ok(())),
             may_lack_users: Box::new(|| false),
@@ -334,14 +338,16 @@ mod tests {
     #[tokio::test]
     async fn only_proven_users_get_clients() {
         let token = Token::generate("web").unwrap();
-        let (takes_plain, made) = (Arc::default(), Arc::default());
+        let takes_plain = Arc::default();
+        let made = Arc::default();
         let clients = Clients::new(login(&token, &takes_plain, &made)).unwrap();
         let connection = |tls| {
             let security = Security {
                 tls,
                 certificate: None,
             };
-            let (closing, group) = (watch::channel(()).1, GroupSlot::default());
+            let closing = watch::channel(()).1;
+            let group = GroupSlot::default();
             ClientConnection::new(security, closing, Arc::default(), group)
         };
         let identify_by = |name, tls, token: &str| {

@@ -137,7 +137,8 @@ pub(super) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
         // There is no alarm to raise or disarm, but the response still needs a header.
         (_, None) => (call.now().await?, BTreeSet::new()),
         (_, Some(kind)) => {
-            let (member, is_raised) = (request.member_id, action == AlarmAction::Activate);
+            let member = request.member_id;
+            let is_raised = action == AlarmAction::Activate;
             let alarm = Alarm { member, kind };
             let set = Operation::SetAlarm(SetAlarm { alarm, is_raised });
             let (header, CommandReply::AlarmSet { changed }) = write(&call.client, set).await?

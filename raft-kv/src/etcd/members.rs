@@ -26,9 +26,10 @@ pub(super) async fn list(
 
     // A membership that was in force before the call must be in the answer, so this node has to
     // apply its entry first.
-    let applied_min = match request.linearizable {
-        true => call.now().await?.applied,
-        false => 0,
+    let applied_min = if request.linearizable {
+        call.now().await?.applied
+    } else {
+        0
     };
     let (header, status) = status_when(&call.client, |now| now.applied >= applied_min).await?;
     Ok(response(&call, &header, &status.members))
@@ -88,7 +89,8 @@ pub(super) async fn update(
     call: Call,
     request: MemberUpdateRequest,
 ) -> Result<MemberListResponse, Status> {
-    let (id, address) = (request.id, address(&request.peer_ur_ls)?);
+    let id = request.id;
+    let address = address(&request.peer_ur_ls)?;
     let (header, before) = current(&call).await?;
     find(&before, id)?;
     if (before.iter()).any(|other| other.address == address && other.id != id) {

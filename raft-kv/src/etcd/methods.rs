@@ -95,9 +95,12 @@ async fn dispatch_lease(call: Call, name: &str, requests: Requests) -> Result<Me
 }
 
 async fn dispatch_members(call: Call, name: &str, requests: Requests) -> Result<Messages, Status> {
-    let queue = |list: &MemberListRequest| match list.linearizable {
-        true => Queue::Cluster,
-        false => Queue::Node,
+    let queue = |list: &MemberListRequest| {
+        if list.linearizable {
+            Queue::Cluster
+        } else {
+            Queue::Node
+        }
     };
     match name {
         "MemberList" => queued(queue, call, requests, members::list).await,

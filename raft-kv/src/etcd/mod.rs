@@ -325,7 +325,8 @@ impl FrontEnd {
         head: &Parts,
         connection: &ClientConnection,
     ) -> Result<Admitted, Response<Body>> {
-        let (path, headers) = (head.uri.path(), &head.headers);
+        let path = head.uri.path();
+        let headers = &head.headers;
         // Browsers add these headers to every POST of a page, and other programs do not. Refusing
         // them keeps web pages from writing to a local store.
         let from = headers.get("sec-fetch-site");
@@ -591,7 +592,8 @@ where
     A: IntoMessages,
     F: Future<Output = Result<A, Status>>,
 {
-    let (front_end, response_capacity) = (call.front_end.clone(), call.response_capacity.clone());
+    let front_end = call.front_end.clone();
+    let response_capacity = call.response_capacity.clone();
     let request = requests.only().await?;
     let (_permit, _share) = match queue(&request) {
         Queue::Cluster => (call.permit(&front_end.permits).await?, None),

@@ -34,9 +34,11 @@ pub(super) async fn new_token(
     if password.is_empty() {
         return Ok(None);
     }
-    let (user, turn) = (user.to_owned(), turn(call).await?);
+    let user = user.to_owned();
+    let turn = turn(call).await?;
     let derived = spawn_blocking(move || {
-        let (_turn, mut salt) = (turn, [0; 16]);
+        let _turn = turn;
+        let mut salt = [0; 16];
         let random = File::open("/dev/urandom");
         random.ok()?.read_exact(&mut salt).ok()?;
         let salt = u128::from_le_bytes(salt);
@@ -61,7 +63,8 @@ pub(super) async fn check(
     // While access is closed, only admins may read the salt. The sender learns nothing of it.
     let known = call.as_admin()?.access().await?;
     let checked = spawn_blocking(move || {
-        let (_turn, access) = (turn, known.access().ok()?);
+        let _turn = turn;
+        let access = known.access().ok()?;
         let mut tokens = access
             .users
             .get(&user)
@@ -93,7 +96,8 @@ impl FrontEnd {
 
         // Also without a password, so that the time does not tell which users exist.
         let salt = (self.clients.login().password_salt)(user).unwrap_or_default();
-        let (user, password) = (user.to_owned(), password.to_owned());
+        let user = user.to_owned();
+        let password = password.to_owned();
         let turn = timeout(TIMEOUT, self.passwords.wait(connection.remote));
         let turn = turn.await.ok()??;
         let derived = spawn_blocking(move || {
@@ -145,7 +149,8 @@ async fn turn(call: &Call) -> Result<OwnedSemaphorePermit, Status> {
 fn derive(user: &str, password: &str, salt: u128) -> Option<Token> {
     let (memory, passes, lanes) = COST;
     let cost = Params::new(memory, passes, lanes, None).ok()?;
-    let (mut hash, salt) = ([0; _], salt.to_le_bytes());
+    let mut hash = [0; _];
+    let salt = salt.to_le_bytes();
     let blocks = vec![Block::default(); cost.block_count()];
     Argon2::new(Algorithm::Argon2id, Version::V0x13, cost)
         .hash_password_into_with_memory(password.as_bytes(), &salt, &mut hash, blocks)

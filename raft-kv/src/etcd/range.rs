@@ -56,9 +56,10 @@ pub(super) enum Source {
 
 impl Source {
     fn of(request: &RangeRequest) -> Self {
-        match request.serializable {
-            true => Self::Stale,
-            false => Self::Leader,
+        if request.serializable {
+            Self::Stale
+        } else {
+            Self::Leader
         }
     }
 
@@ -156,7 +157,8 @@ impl Parts {
         match left {
             Some(left) if kvs.len() as u64 > left => {
                 kvs.truncate(usize::try_from(left).unwrap_or(usize::MAX));
-                (self.rest, self.more) = (None, true);
+                self.rest = None;
+                self.more = true;
             }
             // With a filter, only another key that passes it shows that there are more.
             Some(left) if kvs.len() as u64 == left && !is_filtered => {
@@ -202,7 +204,9 @@ impl Parts {
 
     /// Begins again, at the same revision.
     fn rewind(&mut self) {
-        (self.rest, self.returned, self.more) = (Some(self.query.keys.clone()), 0, false);
+        self.rest = Some(self.query.keys.clone());
+        self.returned = 0;
+        self.more = false;
     }
 
     /// The answer with these keys, when all parts are read.
@@ -215,7 +219,8 @@ impl Parts {
 
 /// Answers `Range`.
 pub(super) async fn range(call: Call, request: RangeRequest) -> Result<Messages, Status> {
-    let (call, source) = (call.unhurried(), Source::of(&request));
+    let call = call.unhurried();
+    let source = Source::of(&request);
     let query = query(request)?;
     let answer = match query.sort_by {
         SortBy::Key => by_store(&call, &query, source).await?,
@@ -269,7 +274,8 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
 
 /// Answers `RangeStream`. Only the last message has the header and the count.
 pub(super) async fn range_stream(call: Call, request: RangeRequest) -> Result<Messages, Status> {
-    let (call, source) = (call.unhurried(), Source::of(&request));
+    let call = call.unhurried();
+    let source = Source::of(&request);
     let is_in_default_order = matches!(
         (request.sort_order(), request.sort_target()),
         (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key)
@@ -381,7 +387,9 @@ pub(super) async fn read_all(
         ..query.clone()
     };
     let mut parts = Parts::new(unsorted, source);
-    let (mut kvs, mut bytes, mut turn) = (Vec::new(), 0, None);
+    let mut kvs = Vec::new();
+    let mut bytes = 0;
+    let mut turn = None;
     let failed = |error| interrupted(error, query.revision == 0);
     while let Some(part) = parts.next(call).await.map_err(failed)? {
         bytes += size(&part);
@@ -423,9 +431,12 @@ async fn by_store(
 fn sort(found: &mut QueryReply, query: &Query) {
     let kvs = &mut found.kvs;
     // The sort is stable, so equal fields keep the order of the keys.
-    kvs.sort_by(|a, b| match query.reverse {
-        true => order(b, a, query.sort_by),
-        false => order(a, b, query.sort_by),
+    kvs.sort_by(|a, b| {
+        if query.reverse {
+            order(b, a, query.sort_by)
+        } else {
+            order(a, b, query.sort_by)
+        }
     });
     found.more = query.limit != 0 && kvs.len() as u64 > query.limit;
     if found.more {
@@ -450,9 +461,10 @@ fn order(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
 /// A compaction can overtake a read of the newest revision. Clients of etcd do not expect that, but
 /// they repeat a read after this error.
 pub(super) fn interrupted(error: Status, is_now: bool) -> Status {
-    match is_now && error == COMPACTED {
-        true => COMPACTED_MEANWHILE,
-        false => error,
+    if is_now && error == COMPACTED {
+        COMPACTED_MEANWHILE
+    } else {
+        error
     }
 }
 

@@ -49,7 +49,8 @@ impl Drop for QueuedKey {
         if self.is_kept {
             return;
         }
-        let (client, leaving) = (self.client.clone(), self.delete());
+        let client = self.client.clone();
+        let leaving = self.delete();
         // If this fails, the key is deleted when its lease ends.
         tokio::spawn(async move { write(&client, leaving).await.map(drop) });
     }

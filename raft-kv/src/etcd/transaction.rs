@@ -37,7 +37,8 @@ const PARTS_MAX: usize = 4096;
 /// Checks the number of comparisons and steps in an encoded transaction. An empty one has 2 bytes
 /// there, and needs 128 when it is decoded.
 pub(super) fn check_size(transaction: &[u8]) -> Result<(), Status> {
-    let (mut transactions, mut parts) = (vec![transaction], 0);
+    let mut transactions = vec![transaction];
+    let mut parts = 0;
     while let Some(mut transaction) = transactions.pop() {
         while let Some((_, mut part)) = next_field(&mut transaction) {
             parts += 1;
@@ -161,9 +162,10 @@ async fn txn_then_read(
     let before = reply.revision - u64::from(has_changed);
     let mut reads = Vec::new();
     collect_reads(&transaction, reply.succeeded, &mut reply.steps, &mut reads);
-    let too_large = match has_changed {
-        true => APPLIED_WITHOUT_READS,
-        false => READ_TOO_LARGE,
+    let too_large = if has_changed {
+        APPLIED_WITHOUT_READS
+    } else {
+        READ_TOO_LARGE
     };
     let mut bytes = 0;
     for (query, found) in reads.into_iter().filter(|(query, _)| comes_later(query)) {
@@ -413,7 +415,8 @@ fn count_only(transaction: &mut Transaction, is_replaced: &impl Fn(&Query) -> bo
     {
         match step {
             Step::Get(query) if is_replaced(query) => {
-                (query.count_only, query.revision) = (true, 0);
+                query.count_only = true;
+                query.revision = 0;
             }
             Step::Transaction(nested) => count_only(nested, is_replaced),
             _ => {}
@@ -428,9 +431,10 @@ fn collect_reads<'a>(
     replies: &'a mut [StepReply],
     reads: &mut Vec<(&'a Query, &'a mut QueryReply)>,
 ) {
-    let branch = match succeeded {
-        true => &transaction.then,
-        false => &transaction.otherwise,
+    let branch = if succeeded {
+        &transaction.then
+    } else {
+        &transaction.otherwise
     };
     for (step, reply) in branch.iter().zip(replies) {
         match (step, reply) {

@@ -133,9 +133,10 @@ pub(super) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed
     check_name(&name).map_err(Status::invalid)?;
     check_not_admin(&name)?;
 
-    let token = match request.options.is_some_and(|it| it.no_password) {
-        true => None,
-        false => password::new_token(&call, &name, request.password).await?,
+    let token = if request.options.is_some_and(|it| it.no_password) {
+        None
+    } else {
+        password::new_token(&call, &name, request.password).await?
     };
     change(&call, |access| {
         if access.users.contains_key(&name) {
@@ -186,7 +187,8 @@ pub(super) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -
 }
 
 pub(super) async fn change_password(call: Call, request: AuthUserChangePasswordRequest) -> Changed {
-    let (name, password) = (request.name, request.password);
+    let name = request.name;
+    let password = request.password;
     check_not_admin(&name)?;
 
     let unchanged = password::check(&call, name.clone(), password.clone()).await?;

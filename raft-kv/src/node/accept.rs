@@ -86,7 +86,8 @@ async fn accept(
     loop {
         let mut link = listener.accept().await;
         let open = connections.open(&link);
-        let (security, sender) = (security.clone(), link.sender.clone());
+        let security = security.clone();
+        let sender = link.sender.clone();
         match link.hello.role {
             Role::Client => {
                 link.security = security.of_client(link.security);
@@ -341,9 +342,10 @@ impl Connections {
     /// The counter for bytes received from a node.
     fn received_from(&self, node: u64) -> Arc<AtomicU64> {
         let mut received = self.received();
-        match received.len() < NODES_MAX {
-            true => received.entry(node).or_default().clone(),
-            false => received.get(&node).cloned().unwrap_or_default(),
+        if received.len() < NODES_MAX {
+            received.entry(node).or_default().clone()
+        } else {
+            received.get(&node).cloned().unwrap_or_default()
         }
     }
 

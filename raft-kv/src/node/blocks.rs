@@ -290,7 +290,8 @@ impl BlockFile {
             _ => error,
         })?;
         let read = || {
-            let (mut bytes, mut filled) = (vec![0; (end - start) as usize], 0);
+            let mut bytes = vec![0; (end - start) as usize];
+            let mut filled = 0;
             while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {
                 match file.read_at(rest, start + filled as u64)? {
                     0 => return Err(ErrorKind::UnexpectedEof.into()),
@@ -381,7 +382,8 @@ impl BlockFile {
         let wrong = || self.damaged("a block cannot be decompressed");
         let (rest, lengths) = content.split_last_chunk::<8>().ok_or_else(wrong)?;
         let mut lengths = &lengths[..];
-        let (length, compressed) = (lengths.get_u32_le() as usize, lengths.get_u32_le() as usize);
+        let length = lengths.get_u32_le() as usize;
+        let compressed = lengths.get_u32_le() as usize;
         if compressed == 0 && length == rest.len() {
             content.truncate(length);
             return Ok(content);

@@ -49,7 +49,9 @@ impl DiskUse {
     /// The space in use, and the free space. If the disk does not answer in time, the result of the
     /// last measurement.
     pub(crate) async fn space(&self) -> DiskSpace {
-        let (dir, last, idle) = (self.dir.clone(), self.last.clone(), self.idle.clone());
+        let dir = self.dir.clone();
+        let last = self.last.clone();
+        let idle = self.idle.clone();
         let measure = || async move {
             // Only one measurement at a time. If the disk hangs, threads must not pile up.
             if let Ok(running) = idle.try_acquire_owned() {

@@ -540,7 +540,8 @@ impl<M: StateMachine> NodeHandle<M> {
         id: u64,
         address: impl Into<String>,
     ) -> Result<Vec<MemberStatus>, NodeError> {
-        let (address, voter) = (address.into(), true);
+        let address = address.into();
+        let voter = true;
         let add = Admin::AddMember {
             id,
             address,
@@ -569,7 +570,8 @@ impl<M: StateMachine> NodeHandle<M> {
         id: u64,
         address: impl Into<String>,
     ) -> Result<Vec<MemberStatus>, NodeError> {
-        let (address, force) = (address.into(), false);
+        let address = address.into();
+        let force = false;
         let update = Admin::UpdateMember { id, address, force };
         self.change_members(update).await
     }

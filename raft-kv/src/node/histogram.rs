@@ -54,7 +54,8 @@ impl Histogram {
     /// 99 % took no longer than this. It is the end of a range: the true value may be half of it.
     pub(crate) fn p99(&self) -> Option<Duration> {
         let all: u64 = self.counts.iter().sum();
-        let (mut count, mut end) = (0, self.first);
+        let mut count = 0;
+        let mut end = self.first;
         for more in &self.counts {
             count += more;
             if count > 0 && count * 100 >= all * 99 {
@@ -77,8 +78,11 @@ mod tests {
             times.record(Duration::from_micros(micros));
         }
         let mut counts = vec![0; RANGES];
-        (counts[0], counts[1], counts[4]) = (2, 2, 1);
-        (counts[15], counts[16]) = (1, 1);
+        counts[0] = 2;
+        counts[1] = 2;
+        counts[4] = 1;
+        counts[15] = 1;
+        counts[16] = 1;
         let total = Duration::from_micros(6_554_803);
         assert_eq!(
             times.histogram(),

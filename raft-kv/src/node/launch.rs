@@ -243,7 +243,9 @@ async fn open_directory(
     if nowhere && disk::is_new(&config.data_dir)? {
         return Err(NodeConfigError::NoCluster.into());
     }
-    let (dir, id, segment_bytes) = (config.data_dir.clone(), config.id, config.segment_bytes);
+    let dir = config.data_dir.clone();
+    let id = config.id;
+    let segment_bytes = config.segment_bytes;
     let data = DataConfig::new(config.value_memory);
     // Loading a large state takes long, and must not block the tasks of the runtime.
     let opened = tokio::task::spawn_blocking(move || {
@@ -348,7 +350,8 @@ fn serve_http(
     liveness: &Arc<Liveness>,
     inbox: &Inbox,
 ) -> Result<oneshot::Receiver<Infallible>, StartError> {
-    let (local, members) = (inbox.local.clone(), config.cluster.clone());
+    let local = inbox.local.clone();
+    let members = config.cluster.clone();
     let site = Site::new(
         config,
         Members::new(local_addr, members, Box::new(clients.connector())),
@@ -374,7 +377,8 @@ fn etcd(config: &NodeConfig, dialer: &Dialer, clients: &LocalClients) -> http::E
     let own = clients.address.clone();
     let others = config.cluster.iter().filter(|(id, _)| **id != config.id);
     let endpoints = std::iter::once(own).chain(others.map(|(_, address)| address.clone()));
-    let (handshake, security) = (dialer.handshake.clone(), clients.security.clone());
+    let handshake = dialer.handshake.clone();
+    let security = clients.security.clone();
     http::Etcd::new(
         config,
         endpoints.collect(),

@@ -53,7 +53,8 @@ impl MarkerFile {
         }
         self.is_set.store(is_set, Ordering::Relaxed);
 
-        let (marker, disk) = (self.clone(), disk.clone());
+        let marker = self.clone();
+        let disk = disk.clone();
         spawn_blocking(move || {
             let path = marker.path.lock().unwrap_or_else(PoisonError::into_inner);
             // There may be several of these calls, and the last one sees the last state.

@@ -45,7 +45,8 @@ fn read_halves<F: Files>(files: &F, dir: &Path) -> io::Result<[Option<(Index, Me
     let file = files.open_read(&dir.join(NAME))?;
     let half_bytes = file.len()?.min(FILE_BYTES_MAX) / 2;
     Ok([0, half_bytes].map(|offset| {
-        let (mut half, mut filled) = (vec![0; half_bytes as usize], 0);
+        let mut half = vec![0; half_bytes as usize];
+        let mut filled = 0;
         while let Some(rest) = half.get_mut(filled..).filter(|rest| !rest.is_empty()) {
             let read = file.read_at(rest, offset + filled as u64);
             filled += read.ok().filter(|read| *read > 0)?;
@@ -58,7 +59,8 @@ fn decode(mut half: Bytes) -> Option<(Index, Membership)> {
     if half.try_get_u32_le().ok()? != crc32c::crc32c(&half) {
         return None;
     }
-    let (at, length) = (half.try_get_u64_le().ok()?, half.try_get_u32_le().ok()?);
+    let at = half.try_get_u64_le().ok()?;
+    let length = half.try_get_u32_le().ok()?;
     let kind = half.try_get_u8().ok()?;
     half.truncate(length as usize);
     match wire::decode_payload(kind, half).ok()? {

@@ -460,13 +460,14 @@ impl Peers {
     /// Describes a member that returned with a new data directory.
     pub(crate) fn describe_wiped(&self, node: NodeId, is_standby: bool) -> String {
         let address = self.addresses.get(&node).map_or("HOST:PORT", |at| at);
-        match is_standby {
-            true => format!(
+        if is_standby {
+            format!(
                 "standby {node} has a new data directory; once it runs with --join, the leader adds it again after --replace-after, unless replacements are paused"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "node {node} has a new data directory, so its votes are ignored; once it runs with --join, add it: `raft-cli member add {node} {address}`"
-            ),
+            )
         }
     }
 }

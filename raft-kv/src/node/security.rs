@@ -217,12 +217,13 @@ impl NodeSecurity {
     /// How the connection of a client is secured. The certificate of a node that is not a member
     /// proves nothing.
     pub(crate) fn of_client(&self, security: Security) -> Security {
-        match is_other_node(&self.members.borrow(), &security) {
-            true => Security {
+        if is_other_node(&self.members.borrow(), &security) {
+            Security {
                 certificate: None,
                 ..security
-            },
-            false => security,
+            }
+        } else {
+            security
         }
     }
 
@@ -383,9 +384,12 @@ impl NodeSecurity {
         let unused = failure.map(|failure| format!("{CERTIFICATES_UNUSED}: {}", failure.why));
         let closed = self.is_closed();
         let migrates = self.files.as_ref().filter(|_| self.allows_plain);
-        let migrates = migrates.map(|files| match closed {
-            true => MIGRATES_IN_VAIN.to_owned(),
-            false => migration(plain, files.last_plain()),
+        let migrates = migrates.map(|files| {
+            if closed {
+                MIGRATES_IN_VAIN.to_owned()
+            } else {
+                migration(plain, files.last_plain())
+            }
         });
         let unusable = self.unusable();
         // If the certificate has ended already, `unusable` says so.
@@ -444,9 +448,10 @@ pub(crate) fn check_exposure(
 ) -> Result<(), NodeConfigError> {
     let allowed = config.tls_dir.is_some() || config.insecure;
     // `::ffff:127.0.0.1` is a loopback address, too.
-    match allowed || address.ip().to_canonical().is_loopback() {
-        true => Ok(()),
-        false => Err(NodeConfigError::Exposed(address)),
+    if allowed || address.ip().to_canonical().is_loopback() {
+        Ok(())
+    } else {
+        Err(NodeConfigError::Exposed(address))
     }
 }
 

@@ -55,10 +55,7 @@ pub fn header(view: &View, store: Option<&Store>) -> Header {
 
 /// Whether access is open or closed, in a word.
 pub(crate) fn access_state(rules: &Rules) -> &'static str {
-    match rules.is_closed() {
-        true => "closed",
-        false => "open",
-    }
+    if rules.is_closed() { "closed" } else { "open" }
 }
 
 /// The status of a node, without the parts for its state machine and its data directory.

@@ -74,7 +74,8 @@ impl Call {
 
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (thread, path) = (self.thread_name(), self.path.display());
+        let thread = self.thread_name();
+        let path = self.path.display();
         write!(f, "thread {thread} waits to {} {path}", self.verb)
     }
 }
@@ -278,7 +279,8 @@ mod tests {
 
     #[test]
     fn many_short_calls_are_no_long_wait() {
-        let (files, path) = (WatchedFiles::default(), Path::new("file"));
+        let files = WatchedFiles::default();
+        let path = Path::new("file");
         for _ in 0..10 {
             let waits = files.watch("read", path, || files.advance(7, |_| true));
             assert_eq!((waits.oldest.unwrap().ticks, waits.held_ticks), (7, 7));
@@ -300,7 +302,8 @@ mod tests {
     /// F-L8.
     #[test]
     fn a_failed_sync_is_final() {
-        let (files, dir) = (WatchedFiles::default(), tempfile::tempdir().unwrap());
+        let files = WatchedFiles::default();
+        let dir = tempfile::tempdir().unwrap();
         let file = files.create(&dir.path().join("file")).unwrap();
         files.sync_dir(&dir.path().join("missing")).unwrap_err();
         file.sync_all().unwrap();
@@ -315,7 +318,8 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_removed_is_a_failure() {
-        let (files, dir) = (WatchedFiles::default(), tempfile::tempdir().unwrap());
+        let files = WatchedFiles::default();
+        let dir = tempfile::tempdir().unwrap();
         files.remove(&dir.path().join("missing")).unwrap_err();
         assert_eq!(files.take_failure(), None);
         files.remove(dir.path()).unwrap_err();

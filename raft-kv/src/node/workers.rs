@@ -267,7 +267,8 @@ impl Workers {
             let (tasks, to_do) = mpsc::channel();
             let node = node.clone();
             let worker = Worker::new(node.snapshots, node.data, node.files, dir);
-            let (answers, stopping) = (answers.clone(), stopping.clone());
+            let answers = answers.clone();
+            let stopping = stopping.clone();
             threads.push(spawn_thread(name, answers.clone(), move || {
                 // Taking a snapshot can wait, but requests cannot.
                 if low_priority {

@@ -67,7 +67,8 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
 pub fn assert_convertible<Old: State, New: State>(
     commands: impl IntoIterator<Item = Old::Command>,
 ) {
-    let (mut old, mut new) = (Old::default(), New::default());
+    let mut old = Old::default();
+    let mut new = New::default();
     let check = |old: &Old, new: &New, number: u64| {
         let old = OldState {
             version: Old::VERSION,

@@ -51,9 +51,10 @@ impl Store {
         }
         if let Operation::SetAlarm(SetAlarm { alarm, is_raised }) = operation {
             let user = String::from_utf8_lossy(user);
-            let action = match is_raised {
-                true => "raise alarm",
-                false => "disarm alarm",
+            let action = if *is_raised {
+                "raise alarm"
+            } else {
+                "disarm alarm"
             };
             info!(target: AUDIT, %user, action, kind = ?alarm.kind, index = index.0);
         }
@@ -65,14 +66,17 @@ impl Store {
 
     /// Records the keys that the newest revision has changed.
     fn audit_keys(&self, index: Index, user: &[u8], operation: &Operation) {
-        let (user, command) = (String::from_utf8_lossy(user), operation.name());
-        let (revision, index) = (self.revision, index.0);
+        let user = String::from_utf8_lossy(user);
+        let command = operation.name();
+        let revision = self.revision;
+        let index = index.0;
         let Some((_, changes)) = self.history.at(revision) else {
             return;
         };
         // One line for all keys, because a single command could otherwise flood the audit log.
         if changes.len() > KEYS_MAX {
-            let (keys, count) = (operation.keys(), changes.len());
+            let keys = operation.keys();
+            let count = changes.len();
             let keys = keys.map(|keys| keys.to_string());
             debug!(target: AUDIT, %user, action = "change keys", keys, count, command, revision, index);
             return;
@@ -94,9 +98,10 @@ impl Store {
 fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange<'a>> {
     let mut changes = Vec::new();
     if before.closed != after.closed {
-        let action = match after.closed {
-            true => "close access",
-            false => "open access",
+        let action = if after.closed {
+            "close access"
+        } else {
+            "open access"
         };
         changes.push((action, "", String::new()));
     }

@@ -85,7 +85,9 @@ mod tests {
         /// Compares the queue with a `VecDeque`. Clones must not change.
         #[test]
         fn it_behaves_like_a_vec_deque(steps in prop::collection::vec((0..600usize, 0..600usize, any::<bool>()), 1..8)) {
-            let (mut queue, mut plain, mut next) = (CowQueue::default(), VecDeque::new(), 0);
+            let mut queue = CowQueue::default();
+            let mut plain = VecDeque::new();
+            let mut next = 0;
             let mut clones = Vec::new();
             for (pushed, popped, cloned) in steps {
                 for _ in 0..pushed {

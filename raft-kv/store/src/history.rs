@@ -83,9 +83,12 @@ impl KeyChange {
 
     /// The change as a watcher receives it. Without `want_previous`, the previous value is empty.
     pub fn event(&self, want_previous: bool, fetch: Fetch<'_>) -> Option<Event> {
-        let before = self.before.as_ref().map(|item| match want_previous {
-            true => item.to_key_value(fetch),
-            false => item.without_value(),
+        let before = self.before.as_ref().map(|item| {
+            if want_previous {
+                item.to_key_value(fetch)
+            } else {
+                item.without_value()
+            }
         });
         Some(match &self.after {
             Some(after) => Event::Put {
@@ -416,7 +419,8 @@ impl History {
 
     /// Checks that a revision can be read.
     pub(super) fn check(&self, revision: Revision) -> Result<(), RevisionError> {
-        let (oldest, newest) = (self.oldest(), self.newest());
+        let oldest = self.oldest();
+        let newest = self.newest();
         match revision {
             _ if revision < oldest => Err(RevisionError::Compacted { oldest }),
             _ if revision > newest => Err(RevisionError::Future { newest }),
@@ -473,7 +477,8 @@ impl History {
             next: from,
             ..FoundChanges::default()
         };
-        let (mut bytes, mut scanned) = (0, 0);
+        let mut bytes = 0;
+        let mut scanned = 0;
         for changes in self.starting_at(from) {
             // Checked between revisions, because each is returned as a whole.
             let is_large = found.next > from && changes.events.len() > scanned_max;

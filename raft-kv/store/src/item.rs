@@ -171,9 +171,10 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
     put(&numbers.mod_revision.to_le_bytes());
     put(&(lengths | flag).to_le_bytes());
     for number in small {
-        match wide {
-            true => put(&number.to_le_bytes()),
-            false => put(&(number as u32).to_le_bytes()),
+        if wide {
+            put(&number.to_le_bytes());
+        } else {
+            put(&(number as u32).to_le_bytes());
         }
     }
     if wide {
@@ -193,7 +194,8 @@ impl Item {
         if value.len() < LARGE_VALUE_BYTES {
             return Self(Parts::One(layout(hash, key, value, owner, numbers)));
         }
-        let (memory, disk) = (Some(Bytes::copy_from_slice(value)), None);
+        let memory = Some(Bytes::copy_from_slice(value));
+        let disk = None;
         let value = LargeValue::new(value.len(), hash, Copies { memory, disk });
         Self::with_large_value(value, key, owner, numbers)
     }
@@ -215,7 +217,8 @@ impl Item {
         owner: &[u8],
         numbers: Metadata,
     ) -> Self {
-        let (memory, disk) = (None, Some(address));
+        let memory = None;
+        let disk = Some(address);
         let value = LargeValue::new(
             digest.length,
             ItemHash(digest.hash),
@@ -311,9 +314,10 @@ impl Item {
     pub fn id(&self) -> ItemId {
         ItemId {
             revision: self.long(MOD_REVISION_AT),
-            step: match self.is_wide() {
-                true => self.short(SMALL_AT + 3 * 8),
-                false => 0,
+            step: if self.is_wide() {
+                self.short(SMALL_AT + 3 * 8)
+            } else {
+                0
             },
         }
     }
@@ -368,9 +372,10 @@ impl Item {
         let ValueAddress { file, offset } = address.ok_or(io::ErrorKind::NotFound)?;
         let value = file.read_value(offset, large.length)?;
         // The checksums of the file cannot show that the address is wrong.
-        match hash_of(self.key(), &value).0 == large.hash.0 {
-            true => Ok(value),
-            false => Err(file.reject_value("a value does not match its hash")),
+        if hash_of(self.key(), &value).0 == large.hash.0 {
+            Ok(value)
+        } else {
+            Err(file.reject_value("a value does not match its hash"))
         }
     }
 
@@ -394,7 +399,8 @@ impl Item {
         };
         let is_equal = self.value_digest() == copy.value_digest();
         if is_equal {
-            let (memory, disk) = (Some(value), None);
+            let memory = Some(value);
+            let disk = None;
             let before = std::mem::replace(&mut *large.copies(), Copies { memory, disk });
             // This may close a file, so it happens without the lock.
             drop(before);
@@ -454,9 +460,12 @@ impl Item {
     /// The revisions, the version and the lease.
     pub fn metadata(&self) -> Metadata {
         let wide = self.is_wide();
-        let small = |nth: usize| match wide {
-            true => self.long(SMALL_AT + 8 * nth),
-            false => self.short(SMALL_AT + 4 * nth).into(),
+        let small = |nth: usize| {
+            if wide {
+                self.long(SMALL_AT + 8 * nth)
+            } else {
+                self.short(SMALL_AT + 4 * nth).into()
+            }
         };
         let ItemId {
             revision: mod_revision,

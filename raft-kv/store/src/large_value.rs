@@ -159,7 +159,8 @@ pub fn without_evicted<T>(read: impl FnOnce(Fetch<'_>) -> T) -> (T, Vec<Item>) {
 /// # Errors
 /// A value cannot be read. [`io::ErrorKind::OutOfMemory`] if the values exceed `bytes_max`.
 pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(Fetch<'_>) -> T) -> io::Result<T> {
-    let (mut bytes, mut failure) = (0_usize, None);
+    let mut bytes = 0_usize;
+    let mut failure = None;
     let result = read(&mut |item| {
         bytes = bytes.saturating_add(item.value_len());
         let value = match failure.take() {

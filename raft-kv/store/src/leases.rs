@@ -107,7 +107,8 @@ impl<'a> LeaseKeys<'a> {
 
     /// The keys that are not lower than `first`, in ascending order.
     pub(super) fn from(self, first: &[u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        let (from, to) = (bound(first, self.lease), end_of(self.lease));
+        let from = bound(first, self.lease);
+        let to = end_of(self.lease);
         let keys = self.all.range(from.into(), to.map(Bytes::from));
         keys.filter_map(|key| key.get(size_of::<LeaseId>()..))
     }

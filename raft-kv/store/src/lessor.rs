@@ -316,7 +316,8 @@ impl Lessor {
     /// How often to record the remaining time of a lease. A change of the leader may extend it by a
     /// minute or a tenth. This is half of that, because many leases take a while.
     fn checkpoint_every(&self, ttl_ms: u64) -> Option<u64> {
-        let (least, most) = (self.long_ttl_ms / 10, self.long_ttl_ms.saturating_mul(2));
+        let least = self.long_ttl_ms / 10;
+        let most = self.long_ttl_ms.saturating_mul(2);
         (ttl_ms >= self.long_ttl_ms).then(|| (ttl_ms / 20).clamp(least, most))
     }
 

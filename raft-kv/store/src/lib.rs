@@ -256,9 +256,10 @@ impl StateMachine for Store {
 
     fn admits(&self, user: &[u8], compares: bool) -> bool {
         // It lets every node hash its whole state, which may take long.
-        let need = match compares {
-            true => Need::Admin,
-            false => Need::KnownUser,
+        let need = if compares {
+            Need::Admin
+        } else {
+            Need::KnownUser
         };
         self.authorize(user, |check| check(need)).is_ok()
     }
@@ -437,10 +438,8 @@ impl Store {
         let operation = operation_of(command);
         let fetch_values =
             |operation: Operation| without_evicted(|fetch| operation.fetch_values(self, fetch)).1;
-        let (mut items, mut seen) = (
-            operation.map(fetch_values).unwrap_or_default(),
-            BTreeSet::new(),
-        );
+        let mut items = operation.map(fetch_values).unwrap_or_default();
+        let mut seen = BTreeSet::new();
         items.retain(|item| seen.insert(item.id()));
         items
     }
@@ -453,7 +452,8 @@ impl Store {
     /// The first of these keys whose value is lost, and which the command in a log entry may read.
     /// Both branches of a transaction count, because earlier commands may decide which one runs.
     pub fn lost_value_for(&self, command: &Bytes, keys: &BTreeSet<Bytes>) -> Option<LostValue> {
-        let (operation, mut lost) = (operation_of(command)?, None);
+        let operation = operation_of(command)?;
+        let mut lost = None;
         // A command needs the right to read every value that it may read.
         let _ = need::of_operation(&operation, &mut |need| {
             if let (Need::Read(read), None) = (need, &lost) {

@@ -111,9 +111,10 @@ pub fn at_most(what: &str, bytes: usize, max: usize) -> Result<(), RequestError>
 
 /// Checks a number of things.
 pub(super) fn count_at_most(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
-    match count <= max {
-        true => Ok(()),
-        false => invalid(&format!("{count} {what}; at most {max} are allowed")),
+    if count <= max {
+        Ok(())
+    } else {
+        invalid(&format!("{count} {what}; at most {max} are allowed"))
     }
 }
 

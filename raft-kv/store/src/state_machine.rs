@@ -188,15 +188,14 @@ impl StateSnapshot {
     /// Creates it from a function that writes the state. If the function returns an error, the node
     /// logs it and takes another snapshot later.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> Self {
-        let (write, store) = (Box::new(write), None);
+        let write = Box::new(write);
+        let store = None;
         Self { write, store }
     }
 
     pub(crate) fn of_store(store: Store) -> Self {
-        let (write, store) = (
-            Box::new(|_: &mut dyn io::Write| Ok(())),
-            Some(Box::new(store)),
-        );
+        let write = Box::new(|_: &mut dyn io::Write| Ok(()));
+        let store = Some(Box::new(store));
         Self { write, store }
     }
 

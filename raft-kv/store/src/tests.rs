@@ -113,7 +113,8 @@ proptest! {
                 6..8 => Operation::Grant(Grant::new(5000)),
                 8..14 => Operation::Put(Put { lease, ..put(first, value_bytes) }, vec![]),
                 14..17 => {
-                    let (keep_value, keep_lease) = (kind == 14, kind > 14);
+                    let keep_value = kind == 14;
+                    let keep_lease = kind > 14;
                     let kept = Put { lease, keep_value, keep_lease, ..put(first, value_bytes) };
                     Operation::Put(kept, vec![])
                 }

@@ -259,7 +259,8 @@ async fn clients_get_a_lock_in_order_and_tokens_increase() {
     let first = client.lock("l").value("me").await.unwrap();
     let (send, mut got) = tokio::sync::mpsc::unbounded_channel();
     for number in 1..=4 {
-        let (client, send) = (client.clone(), send.clone());
+        let client = client.clone();
+        let send = send.clone();
         tokio::spawn(async move {
             let lock = client.lock("l").await.unwrap();
             send.send((number, lock)).unwrap();
@@ -272,13 +273,15 @@ async fn clients_get_a_lock_in_order_and_tokens_increase() {
     );
     assert!(got.try_recv().is_err(), "it is held");
     client.put("a", "1").if_lock(&first).await.unwrap();
-    let (mut before, mut condition) = (first.token(), first.condition());
+    let mut before = first.token();
+    let mut condition = first.condition();
     assert!(first.release().await.unwrap());
     for number in 1..=4 {
         let (who, lock) = soon(got.recv()).await.unwrap();
         assert_eq!(who, number);
         assert!(lock.token() > before && !lock.is_lost());
-        (before, condition) = (lock.token(), lock.condition());
+        before = lock.token();
+        condition = lock.condition();
         client.put("a", "2").if_lock(&lock).await.unwrap();
         match number {
             // A dropped lock is released too.
@@ -614,7 +617,8 @@ async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {
     let before = cluster.requests(1);
     let mut contenders = Vec::new();
     for number in 0..CONTENDERS {
-        let (acquire, send) = (acquire(), send.clone());
+        let acquire = acquire();
+        let send = send.clone();
         contenders.push(tokio::spawn(async move {
             let lock = acquire.await.unwrap();
             send.send((number, lock)).unwrap();

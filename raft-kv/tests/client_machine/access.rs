@@ -33,7 +33,8 @@ fn a_stale_read_that_a_follower_refuses_goes_to_the_leader() {
 #[test]
 fn requests_end_soon_if_every_node_refuses_the_user() {
     let mut script = Script::new(&["a:1", "b:1"]);
-    let (put, get) = (script.put(60_000), script.get(60_000));
+    let put = script.put(60_000);
+    let get = script.get(60_000);
     let nodes = [script.up("a:1"), script.up("b:1")];
     let is_status = |r: &Request| matches!(r, Request::Status);
     for round in 0..20 {

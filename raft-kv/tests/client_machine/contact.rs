@@ -148,7 +148,8 @@ impl Nodes {
 #[test]
 fn an_idle_client_follows_members_that_move_repeatedly() {
     for first in 0..3 {
-        let (mut nodes, mut script) = (Nodes::new(), Script::new(&["a:1", "b:1", "c:1"]));
+        let mut nodes = Nodes::new();
+        let mut script = Script::new(&["a:1", "b:1", "c:1"]);
         nodes.assert_served(&mut script);
         for node in 0..9 {
             nodes.relocate(&mut script, (first + node) % 3);
@@ -160,7 +161,8 @@ fn an_idle_client_follows_members_that_move_repeatedly() {
 /// Known fault F-C15.
 #[test]
 fn a_watch_continues_at_members_that_the_client_discovered() {
-    let (mut nodes, mut script) = (Nodes::new(), Script::new(&["a:1"]));
+    let mut nodes = Nodes::new();
+    let mut script = Script::new(&["a:1"]);
     let watch = Watch {
         keys: KeyRange::Prefix(Bytes::new()),
         from: 1,
@@ -177,7 +179,8 @@ fn a_watch_continues_at_members_that_the_client_discovered() {
 /// Known fault F-C15.
 #[test]
 fn a_busy_client_follows_members_and_forgets_old_addresses() {
-    let (mut nodes, mut script) = (Nodes::new(), Script::new(&["a:1"]));
+    let mut nodes = Nodes::new();
+    let mut script = Script::new(&["a:1"]);
     nodes.assert_served(&mut script);
     for _ in 0..200 {
         nodes.relocate(&mut script, nodes.leader);
@@ -198,7 +201,8 @@ fn addresses_of_another_cluster_are_ignored() {
 
 #[test]
 fn an_idle_client_connects_rarely() {
-    let (mut nodes, mut script) = (Nodes::new(), Script::new(&["a:1"]));
+    let mut nodes = Nodes::new();
+    let mut script = Script::new(&["a:1"]);
     nodes.assert_served(&mut script);
     nodes.attempts = 0;
     nodes.pass(&mut script, 3_600_000);

@@ -224,7 +224,8 @@ fn a_paused_watch_continues_on_the_same_node() {
     };
     let mut script = Script::with(config, &["a:1", "b:1"]);
     let key = script.watch(1);
-    let (a, _b) = (script.up("a:1"), script.up("b:1"));
+    let a = script.up("a:1");
+    let _b = script.up("b:1");
     for revision in 1..5 {
         let (id, from) = script.begun(a);
         assert_eq!(from, revision);
@@ -438,7 +439,8 @@ struct Teller {
 /// Returns the next message: some complete revisions, and maybe a part of the next one.
 fn next_message(teller: &mut Teller, draw: &mut impl FnMut(u64) -> u64) -> Option<Reply> {
     let mut room = 1 + draw(8);
-    let (mut parts, mut unfinished) = (Vec::new(), false);
+    let mut parts = Vec::new();
+    let mut unfinished = false;
     while room > 0 && teller.revision <= LAST {
         let to = events_of(teller.revision).min(teller.told + room);
         room -= to - teller.told;
@@ -447,7 +449,8 @@ fn next_message(teller: &mut Teller, draw: &mut impl FnMut(u64) -> u64) -> Optio
         if unfinished {
             teller.told = to;
         } else {
-            (teller.revision, teller.told) = (teller.revision + 1, 0);
+            teller.revision = teller.revision + 1;
+            teller.told = 0;
         }
     }
     let reply = WatchReply::Changes {
@@ -469,7 +472,9 @@ fn run_with_random_faults(seed: u64) {
     let mut script = Script::with(config, &["a:1", "b:1", "c:1"]);
     let key = script.watch(1);
     let mut tellers: BTreeMap<u64, Teller> = BTreeMap::new();
-    let (mut seen, mut ahead, mut open) = (Vec::new(), 0, None);
+    let mut seen = Vec::new();
+    let mut ahead = 0;
+    let mut open = None;
     let wanted: Vec<String> = (1..=LAST)
         .flat_map(|revision| (0..events_of(revision)).map(move |n| format!("{revision}/{n}")))
         .collect();

@@ -40,7 +40,8 @@ pub(crate) fn apply(damage: &Damage, bytes: &mut Vec<u8>) {
             bytes.splice(at..at, more.iter().copied());
         }
         Damage::Remove(from, to) => {
-            let (from, to) = (from.index(bytes.len()), to.index(bytes.len()));
+            let from = from.index(bytes.len());
+            let to = to.index(bytes.len());
             bytes.drain(from.min(to)..from.max(to));
         }
     }

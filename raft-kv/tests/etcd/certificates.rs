@@ -39,10 +39,8 @@ async fn requests_over_tls_need_a_certificate() {
     spawn_blocking(move || {
         let [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"].map(|name| certificates.join(name));
         assert!(fs::exists(&ca).unwrap());
-        let (put, list) = (
-            format!("{url}/kv/put"),
-            format!("{url}/cluster/member/list"),
-        );
+        let put = format!("{url}/kv/put");
+        let list = format!("{url}/cluster/member/list");
         let body = json!({ "key": b64("a") });
         let refused = post(&put, &[&ca], &body);
         assert_eq!(refused["code"], 3, "{refused}");

@@ -27,9 +27,10 @@ impl Etcd {
         stream.read_to_string(&mut answer).unwrap();
         let (head, body) = answer.split_once("\r\n\r\n").expect(&answer);
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        let body = match head.to_lowercase().contains("transfer-encoding: chunked") {
-            true => join_chunks(body),
-            false => body.to_owned(),
+        let body = if head.to_lowercase().contains("transfer-encoding: chunked") {
+            join_chunks(body)
+        } else {
+            body.to_owned()
         };
         (status, body)
     }
@@ -133,7 +134,8 @@ impl Stream {
     /// This number of events, from as many messages as needed. All events of a revision must come
     /// in one message.
     pub(crate) fn events(&mut self, count: usize) -> Vec<Value> {
-        let (mut events, mut last) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut last = 0;
         while events.len() < count {
             let message = self.next();
             let found = message["result"]["events"].as_array().expect("events");

@@ -27,7 +27,8 @@ async fn the_commands_of_the_document_print_what_it_says() {
     let output = spawn_blocking(move || shell.output().unwrap())
         .await
         .unwrap();
-    let (printed, errors) = (output.stdout, String::from_utf8_lossy(&output.stderr));
+    let printed = output.stdout;
+    let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(
         String::from_utf8_lossy(&printed),
         block("## Try it", "text"),

@@ -146,7 +146,8 @@ fn frame(message: &impl Message) -> Bytes {
 async fn requests_streams_and_errors_work_over_grpc() {
     let (_nodes, etcd) = alone().await;
     let mut grpc = Grpc::connect(&etcd.address).await;
-    let (kv, key) = ("etcdserverpb.KV", Bytes::from_static(b"a"));
+    let kv = "etcdserverpb.KV";
+    let key = Bytes::from_static(b"a");
     let create = WatchCreateRequest {
         key: key.clone(),
         ..WatchCreateRequest::default()
@@ -253,7 +254,9 @@ async fn lists_of_any_size_show_one_revision() {
         assert_eq!(merged.header, None, "only the last message has a header");
         let mut part = range_response.unwrap();
         merged.kvs.append(&mut part.kvs);
-        (merged.header, merged.count, merged.more) = (part.header, part.count, part.more);
+        merged.header = part.header;
+        merged.count = part.count;
+        merged.more = part.more;
     }
     check(merged);
 
@@ -414,7 +417,8 @@ async fn unread_lists_block_no_write() {
     let reader = Grpc::connect(&etcd.address).await;
     let mut lists = JoinSet::new();
     for _ in 0..500 {
-        let (mut reader, all) = (Grpc(reader.0.clone()), all.clone());
+        let mut reader = Grpc(reader.0.clone());
+        let all = all.clone();
         lists.spawn(async move { reader.begin("etcdserverpb.KV/Range", &all).await });
     }
     let unread = crate::nodes::soon(lists.join_all()).await;
@@ -527,7 +531,8 @@ async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
     while put("50m").await.1 != "etcdserver: too many requests" {}
 
     let headers = [("grpc-timeout", "30S")];
-    let (method, request) = ("etcdserverpb.Maintenance/Status", StatusRequest::default());
+    let method = "etcdserverpb.Maintenance/Status";
+    let request = StatusRequest::default();
     let status: StatusResponse = grpc.one(method, &headers, &request).await.unwrap();
     assert!(status.raft_term > 0);
     let range = RangeRequest {

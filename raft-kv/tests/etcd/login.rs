@@ -73,7 +73,8 @@ impl Curl {
 
     /// Logs in with a password. None if that is refused.
     fn login(&self, ca: &Path, name: &str, password: &str) -> Option<Self> {
-        let (nobody, body) = (self.with_token(ca, None), with_password(name, password));
+        let nobody = self.with_token(ca, None);
+        let body = with_password(name, password);
         let answer = block_in_place(|| nobody.post("auth/authenticate", &body));
         Some(self.with_token(ca, Some(answer["token"].as_str()?)))
     }
@@ -130,7 +131,8 @@ async fn users_may_do_only_what_is_granted() {
     let web = curl.certified(&nodes.ca.user("web"));
     let [unknown, removed] =
         ["unknown", "removed"].map(|name| curl.certified(&nodes.ca.user(name)));
-    let (key, nothing) = (json!({ "key": b64("/web/a") }), json!({}));
+    let key = json!({ "key": b64("/web/a") });
+    let nothing = json!({});
 
     block_in_place(|| {
         let login = |password: &str| {
@@ -341,7 +343,8 @@ async fn a_setup_script_for_etcd_works_and_can_be_repeated() {
     soon(client.confirm()).await.unwrap();
     let admin = curl.certified(&nodes.ca.user("admin"));
     let ca = nodes.ca.user("admin").join("ca.crt");
-    let (name, role) = ("winnerDev_1@example.com", "app:read_only");
+    let name = "winnerDev_1@example.com";
+    let role = "app:read_only";
     let read = |key| json!({ "name": role, "perm": { "permType": "READ", "key": b64(key) } });
 
     let once = [
@@ -468,7 +471,8 @@ async fn a_move_logs_in_over_tls() {
         let output = block_in_place(|| command.envs(variables.iter().copied()).output().unwrap());
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    let (certificate, key) = (admin.join("tls.crt"), admin.join("tls.key"));
+    let certificate = admin.join("tls.crt");
+    let key = admin.join("tls.key");
     let certified = [
         ("ETCDCTL_CERT", certificate.as_ref()),
         ("ETCDCTL_KEY", key.as_ref()),

@@ -35,7 +35,8 @@ async fn members_are_added_promoted_moved_and_removed() {
         assert_eq!(number(&added["member"]["ID"]), id);
         assert_eq!(added["member"]["isLearner"], true);
     }
-    let (seven, eight) = (json!({ "ID": 7 }), json!({ "ID": 8 }));
+    let seven = json!({ "ID": 7 });
+    let eight = json!({ "ID": 8 });
     nodes.stop(8).await;
     block_in_place(|| {
         let refused = |path, body| error(&etcd, &format!("cluster/member/{path}"), body);
@@ -139,7 +140,8 @@ async fn nodes_have_the_same_hash_at_a_revision() {
         assert_eq!(hashes[0], hashes[1]);
         hashes[0]
     };
-    let (old, new) = (hashes(2).await, hashes(0).await);
+    let old = hashes(2).await;
+    let new = hashes(0).await;
     assert_eq!((old.1, new.1), (2, 3));
     assert_ne!(old.0, new.0);
     client.put("other", "v").await.unwrap();

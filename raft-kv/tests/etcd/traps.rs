@@ -218,7 +218,8 @@ async fn progress_does_not_overtake_events() {
     block_in_place(|| {
         let mut watch = etcd.watch(key("a"));
         watch.next();
-        let (mut progress, mut events) = (0, 0);
+        let mut progress = 0;
+        let mut events = 0;
         for _ in 0..1000 {
             etcd.put("a", "1");
             watch.send(&json!({ "progress_request": {} }));
@@ -296,7 +297,8 @@ async fn large_answers_are_complete() {
         let read = etcd.ok("kv/range", all.clone());
         assert_eq!(read["kvs"].as_array().map(Vec::len), Some(3000));
         let mut sorted = all.clone();
-        (sorted["sort_target"], sorted["sort_order"]) = ("MOD".into(), "DESCEND".into());
+        sorted["sort_target"] = "MOD".into();
+        sorted["sort_order"] = "DESCEND".into();
         sorted["limit"] = 2500.into();
         let sorted = etcd.ok("kv/range", sorted);
         assert_eq!(sorted["kvs"].as_array().map(Vec::len), Some(2500));
@@ -382,7 +384,9 @@ async fn a_change_of_the_leader_repeats_no_write_and_ends_no_lease() {
     let lease = block_in_place(|| etcd.ok("lease/grant", json!({ "TTL": ttl.as_secs() })));
     let lease = lease["ID"].clone();
     let started = Instant::now();
-    let (mut version, mut stopped, mut renewed) = (0, false, started);
+    let mut version = 0;
+    let mut stopped = false;
+    let mut renewed = started;
     while version < 500 || started.elapsed() < 2 * ttl {
         block_in_place(|| {
             let put = json!({ "key": b64("a"), "lease": lease, "prev_kv": true });
@@ -457,7 +461,8 @@ async fn a_lock_outlives_a_second_request_for_it() {
         let lease = etcd.ok("lease/grant", json!({ "TTL": "60" }))["ID"].clone();
         let lock = json!({ "name": b64("demo"), "lease": lease });
         let key = etcd.ok("lock/lock", lock.clone())["key"].clone();
-        let (body, host) = (lock.to_string(), "Host: localhost\r\nContent-Length");
+        let body = lock.to_string();
+        let host = "Host: localhost\r\nContent-Length";
         let request = format!(
             "POST /v3/lock/lock HTTP/1.1\r\n{host}: {}\r\n\r\n{body}",
             body.len()

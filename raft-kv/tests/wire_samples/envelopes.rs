@@ -270,7 +270,8 @@ pub(super) fn fullness_and_reads() -> Vec<Sample> {
 }
 
 pub(super) fn pings() -> Vec<Sample> {
-    let (boot, sent_ms) = (3, 300);
+    let boot = 3;
+    let sent_ms = 300;
     let ping = wire::PingMessage::Ping { boot, sent_ms };
     let pong = wire::PingMessage::Pong {
         boot,

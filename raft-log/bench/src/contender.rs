@@ -348,7 +348,8 @@ impl Peer {
     fn write(&mut self, entries: usize, sync: bool) -> Result<()> {
         let used = &mut self.entries[..entries];
         for (entry, index) in used.iter_mut().zip(self.next..) {
-            (entry.index, entry.term) = (index, 1);
+            entry.index = index;
+            entry.term = 1;
             entry.data = self.contents.shared(index);
         }
         self.batch.add_entries::<Entries>(GROUP, used)?;

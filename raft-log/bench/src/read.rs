@@ -24,7 +24,8 @@ const TAIL: u64 = 1024;
 /// Fills both logs and measures them.
 pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
     let contents = Contents::new();
-    let (ours, peers) = (dir.join("read-ours"), dir.join("read-raft-engine"));
+    let ours = dir.join("read-ours");
+    let peers = dir.join("read-raft-engine");
     let count = arguments.open_mib * (1 << 20) / (ENTRY_BYTES as u64 + 48);
     eprintln!("filling two logs of {} MiB", arguments.open_mib);
     fill(&ours, &contents, count)?;
@@ -69,7 +70,8 @@ fn append(log: &mut Log, contents: &Contents, count: u64) -> Result<()> {
 /// log can open faster.
 fn scan(dir: &Path) -> Result<u64> {
     let mut buf = vec![0; 1 << 20];
-    let (mut bytes, mut crc) = (0, 0);
+    let mut bytes = 0;
+    let mut crc = 0;
     for entry in std::fs::read_dir(dir)? {
         let file = File::open(entry?.path())?;
         let mut offset = 0;

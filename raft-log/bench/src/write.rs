@@ -48,7 +48,8 @@ pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
             for turn in 0..contenders.len() {
                 // Another program begins in each round.
                 let who = (turn + round) % contenders.len();
-                let (contender, samples) = (&mut contenders[who], &mut samples[who]);
+                let contender = &mut contenders[who];
+                let samples = &mut samples[who];
                 contender.run(entries, arguments.time() / 10)?;
                 let sample = judge(contender.run(entries, arguments.time())?);
                 samples.push(sample);

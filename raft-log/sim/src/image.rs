@@ -41,7 +41,8 @@ impl Inode {
 
 /// Writes bytes, and extends the content if necessary.
 pub(super) fn overwrite(image: &mut Arc<Vec<u8>>, bytes: &[u8], offset: u64) {
-    let (start, end) = (offset as usize, offset as usize + bytes.len());
+    let start = offset as usize;
+    let end = offset as usize + bytes.len();
     let image = Arc::make_mut(image);
     if image.len() < end {
         image.resize(end, 0);

@@ -301,7 +301,8 @@ fn a_recorded_disk_equals_one_after_a_power_loss() {
         let losses = lost.power_losses(8, operation);
         assert_eq!(recorded.power_losses(8, operation), losses);
         for keep in losses {
-            let (one, other) = (recorded.fork(), lost.fork());
+            let one = recorded.fork();
+            let other = lost.fork();
             one.restart(keep);
             other.restart(keep);
             assert_eq!(

@@ -81,7 +81,9 @@ impl<F: Files> Inspection<F> {
             .snapshot
             .map(|id| snapshot::open(&self.files, &self.dir, &id))
             .transpose()?;
-        let (bytes, end, durable) = (recovered.bytes(), recovered.end, recovered.durable);
+        let bytes = recovered.bytes();
+        let end = recovered.end;
+        let durable = recovered.durable;
         let shared = Shared::new(
             OpenFiles::new(segment_dir),
             self.dir.clone(),

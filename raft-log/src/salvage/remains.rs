@@ -125,7 +125,8 @@ impl<F: Files> Remains<F> {
         let segment = self.segment_dir.open_unchecked(number, &header)?;
         self.headers.insert(number, header);
 
-        let (mut window, mut offset) = (segment.window(), HEADER_BYTES);
+        let mut window = segment.window();
+        let mut offset = HEADER_BYTES;
         let mut tail = Tail::default();
         while let Some((at, header)) = next_record(&mut window, offset)? {
             offset = at + header.span() as u32;
@@ -343,7 +344,8 @@ fn add(chunks: &mut Vec<Chunk>, entry: Chunk) {
                 && chunk.run.last + 1 == entry.run.first
                 && entry.bytes.start - chunk.bytes.start < CHUNK_BYTES =>
         {
-            (chunk.run.last, chunk.bytes.end) = (entry.run.last, entry.bytes.end);
+            chunk.run.last = entry.run.last;
+            chunk.bytes.end = entry.bytes.end;
         }
         _ => chunks.push(entry),
     }
@@ -443,7 +445,8 @@ impl SnapshotCopies {
 }
 
 fn id_in_footer(file: &impl FileHandle, RecordId { index, term }: RecordId) -> Option<SnapshotId> {
-    let (bytes, mut footer) = (file.len().ok()?, [0; FOOTER_BYTES]);
+    let bytes = file.len().ok()?;
+    let mut footer = [0; FOOTER_BYTES];
     read_full(file, &mut footer, bytes.checked_sub(FOOTER_BYTES as u64)?).ok()?;
     let checksum = Footer::decode(&footer)?.checksum;
     let id = SnapshotId {

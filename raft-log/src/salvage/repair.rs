@@ -82,7 +82,8 @@ impl<F: Files> Salvage<F> {
         drop(self.lock);
         self.lock = Arc::new(lock(&self.files, &self.dir)?);
 
-        let (files, dir) = (&self.files, self.dir.as_path());
+        let files = &self.files;
+        let dir = self.dir.as_path();
         let segment_dir = SegmentDir {
             epoch: self.recovery.boot,
             payload_max: options.record_bytes_max,

@@ -161,7 +161,8 @@ impl<F: Files> Scan<F> {
     }
 
     fn note_gap(&mut self) {
-        (self.knows_last, self.knows_metadata) = (false, false);
+        self.knows_last = false;
+        self.knows_metadata = false;
         // A reader has to skip the gap, like truncated entries.
         self.entries.after_truncation = true;
     }
@@ -200,7 +201,8 @@ impl<F: Files> Scan<F> {
                     return None;
                 };
                 self.continue_after(checkpoint.last);
-                (self.metadata, self.knows_metadata) = (checkpoint.metadata, true);
+                self.metadata = checkpoint.metadata;
+                self.knows_metadata = true;
                 self.boot = self.boot.max(checkpoint.boot);
                 return checkpoint.snapshot;
             }
@@ -354,9 +356,10 @@ impl<F: Files> Scan<F> {
         // use.
         if self.current_facts().is_none() {
             let next = end.segment + 1;
-            let prepared = match numbers.last() == Some(&next) {
-                true => open(segment_dir, next)?,
-                false => None,
+            let prepared = if numbers.last() == Some(&next) {
+                open(segment_dir, next)?
+            } else {
+                None
             };
             if !prepared.map_or(Ok(false), |prepared| ends_at(&prepared, HEADER_BYTES))? {
                 return Ok(End::Unknown);
@@ -378,15 +381,15 @@ impl<F: Files> Scan<F> {
         let newest = order(&self.entries);
         // Entries that were truncated since must not make the log look complete.
         let is_lower = |earlier: &Index| order(earlier) <= newest;
-        let mut index = match self.continues_snapshot(&self.entries) {
-            true => self.entries,
-            false => self
-                .earlier_entries
+        let mut index = if self.continues_snapshot(&self.entries) {
+            self.entries
+        } else {
+            self.earlier_entries
                 .filter(is_lower)
                 .unwrap_or_else(|| Index {
                     last: base.index,
                     ..Index::default()
-                }),
+                })
         };
         index.compact(base);
         index.snapshot = self.snapshot;

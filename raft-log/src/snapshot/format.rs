@@ -47,7 +47,8 @@ impl Header {
             if fields.0.get(32..)?.iter().any(|&byte| byte != 0) {
                 return None;
             }
-            let (index, term) = (fields.u64(16)?, fields.u64(24)?);
+            let index = fields.u64(16)?;
+            let term = fields.u64(24)?;
             is_valid_id(index, term).then_some(Header { index, term })
         };
         decode().ok_or(BadBlock::Damaged)
@@ -237,7 +238,8 @@ mod tests {
                 assert!(matches!(blocks, None | Some(1..=4)), "{file_bytes}");
                 continue;
             };
-            let (mut offset, mut payload) = (0, 0);
+            let mut offset = 0;
+            let mut payload = 0;
             while layout.unit_bytes(offset) > 0 {
                 let unit = layout.unit_bytes(offset) as u64;
                 if offset > 0 && offset < layout.footer() {

@@ -116,10 +116,8 @@ impl<F: Files> SnapshotReader<F> {
         offset: u64,
         length: usize,
     ) -> Result<Vec<u8>, SnapshotReadError> {
-        let (block, skipped) = (
-            offset / BLOCK_PAYLOAD_BYTES as u64,
-            (offset % BLOCK_PAYLOAD_BYTES as u64) as usize,
-        );
+        let block = offset / BLOCK_PAYLOAD_BYTES as u64;
+        let skipped = (offset % BLOCK_PAYLOAD_BYTES as u64) as usize;
         let mut blocks = vec![0; (skipped + length).div_ceil(BLOCK_PAYLOAD_BYTES) * BLOCK_BYTES];
         let start = HEADER_BYTES as u64 + block * BLOCK_BYTES as u64;
         let failed = |source| Failure::new("read the snapshot", &self.path, source);

@@ -160,7 +160,8 @@ pub(super) fn read_id_within<H: FileHandle>(
 ) -> Result<SnapshotId, SnapshotReadError> {
     let failed = |source| Failure::new("read the snapshot", path, source);
     let layout = layout(path, bytes)?;
-    let (mut header, mut footer) = ([0; HEADER_BYTES], [0; FOOTER_BYTES]);
+    let mut header = [0; HEADER_BYTES];
+    let mut footer = [0; FOOTER_BYTES];
     // If the file has become shorter, the zeros in the buffers fail the checks.
     read_full(file, &mut header, 0).map_err(failed)?;
     let Header { index, term } = read_header(path, &header)?;

@@ -167,7 +167,8 @@ impl<F: Files> SnapshotReceiver<F> {
     /// write has ended within a block.
     #[must_use]
     pub fn valid_bytes(&self, bytes: &[u8]) -> usize {
-        let (mut verifier, mut rest) = (self.verifier.clone(), bytes);
+        let mut verifier = self.verifier.clone();
+        let mut rest = bytes;
         while let Some((unit, after)) = rest.split_at_checked(verifier.unit_bytes())
             && self.unit.is_empty()
             && !unit.is_empty()
@@ -189,7 +190,8 @@ impl<F: Files> SnapshotReceiver<F> {
         while !bytes.is_empty() {
             let unit_bytes = self.verifier.unit_bytes();
             if unit_bytes == 0 {
-                let (expected, found) = (self.id.bytes, self.id.bytes + bytes.len() as u64);
+                let expected = self.id.bytes;
+                let found = self.id.bytes + bytes.len() as u64;
                 let what = SnapshotDamage::Length { expected, found };
                 return Err(damaged(&file, expected, what));
             }
@@ -227,7 +229,8 @@ impl<F: Files> SnapshotReceiver<F> {
     /// [`SnapshotReceiveError`], also if bytes are missing.
     pub fn finish(mut self) -> Result<FinishedSnapshot, SnapshotReceiveError> {
         let file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
-        let (expected, found) = (self.id.bytes, self.received());
+        let expected = self.id.bytes;
+        let found = self.received();
         if found < expected {
             let what = SnapshotDamage::Length { expected, found };
             return Err(damaged(&file, found, what));

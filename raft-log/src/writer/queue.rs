@@ -58,7 +58,8 @@ pub(crate) enum Event {
 
 impl Queue {
     pub(crate) fn new(batches_max: usize, bytes_max: usize) -> Self {
-        let (filled, drained) = (Condvar::new(), Condvar::new());
+        let filled = Condvar::new();
+        let drained = Condvar::new();
         Queue {
             state: Mutex::default(),
             filled,

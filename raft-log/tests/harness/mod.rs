@@ -100,7 +100,8 @@ pub(crate) struct Entry {
 /// Short, because messages contain whole models: term, kind, length and first byte of the payload.
 impl std::fmt::Debug for Entry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (length, first) = (self.payload.len(), self.payload.first());
+        let length = self.payload.len();
+        let first = self.payload.first();
         write!(f, "{}/{} {length}*{first:?}", self.term, self.kind)
     }
 }
@@ -365,7 +366,8 @@ fn run_steps<F: Files>(
                 } else {
                     *ahead
                 };
-                let (index, term) = (next.last() + ahead, next.last_term() + 1);
+                let index = next.last() + ahead;
+                let term = next.last_term() + 1;
                 next.reset(index, term);
                 next.snapshot = Some(Snapshot::at(index, term));
                 let mut plan = next.commit(ops, salt * 7);
@@ -447,7 +449,8 @@ pub(crate) fn read_model<F: Files>(
     recovery: Option<&Recovery>,
 ) -> Result<Model, String> {
     let reader = log.reader();
-    let (first, last) = (log.first_index(), log.last_index());
+    let first = log.first_index();
+    let last = log.last_index();
     let mut model = Model {
         metadata: log.metadata().map(<[u8]>::to_vec),
         snapshot: read_snapshot(log)?,

@@ -177,7 +177,8 @@ impl<'a, F: Files> Sweep<'a, F> {
             self.check(&crash, &left, variant, None, &mut tally)?;
             return Ok(tally);
         }
-        let (at, again) = (case[2], case[3] as usize);
+        let at = case[2];
+        let again = case[3] as usize;
         let torn = self
             .recovery_crashes(&left, &mut tally)
             .remove(at as usize - 1);
@@ -287,7 +288,8 @@ impl<'a, F: Files> Sweep<'a, F> {
         nested: Option<(u64, usize, Keep)>,
         error: &str,
     ) -> String {
-        let (name, operation) = (self.name, crash.operation);
+        let name = self.name;
+        let operation = crash.operation;
         let keep = crash.losses[variant];
         let mut case = format!("{name}/{operation}/{variant}");
         let mut where_ = format!(

@@ -193,7 +193,8 @@ fn open(disk: &SimDisk) -> Result<(Log<SimDisk>, Recovery), String> {
 /// Reads everything, appends a record, and opens the log again.
 fn write_and_reopen(disk: &SimDisk, mut log: Log<SimDisk>, recovery: &Recovery) {
     let read_all = |log: &Log<SimDisk>| {
-        let (reader, mut next) = (log.reader(), log.first_index());
+        let reader = log.reader();
+        let mut next = log.first_index();
         let mut read = Vec::new();
         while next <= log.last_index() {
             let records = reader.read(next, 4096).expect("an opened log is readable");

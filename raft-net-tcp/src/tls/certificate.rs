@@ -173,7 +173,11 @@ fn unix_time(kind: u8, text: &[u8]) -> Option<u64> {
         (GENERALIZED_TIME, 14) => pair()? * 100 + pair()?,
         _ => return None,
     };
-    let (month, day, hour, minute, second) = (pair()?, pair()?, pair()?, pair()?, pair()?);
+    let month = pair()?;
+    let day = pair()?;
+    let hour = pair()?;
+    let minute = pair()?;
+    let second = pair()?;
     let is_valid = (1..=12).contains(&month)
         && (1..=31).contains(&day)
         && hour < 24

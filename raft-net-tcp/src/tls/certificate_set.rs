@@ -215,7 +215,8 @@ type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// Reads the certificate of this side and its key. None if neither file exists.
 fn chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
-    let (certificate, key) = (dir.join(CERTIFICATE), dir.join(KEY));
+    let certificate = dir.join(CERTIFICATE);
+    let key = dir.join(KEY);
     // If only one of them is missing, that is a mistake, and reading it reports an error.
     if !certificate.exists() && !key.exists() {
         return Ok(None);

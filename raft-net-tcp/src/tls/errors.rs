@@ -53,9 +53,10 @@ fn explain_certificate(error: &CertificateError) -> String {
             // They look like `DnsName("localhost")`.
             let names = presented.iter().filter_map(|name| name.split('"').nth(1));
             let names: Vec<&str> = names.collect();
-            let names = match names.is_empty() {
-                true => "no name".into(),
-                false => names.join(", "),
+            let names = if names.is_empty() {
+                "no name".into()
+            } else {
+                names.join(", ")
             };
             let expected = expected.to_str();
             format!("the certificate of the other side is for {names}, not for {expected}")

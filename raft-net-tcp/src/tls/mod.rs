@@ -230,11 +230,12 @@ impl Kind {
         // Only for this check, so it need not learn of removed CAs.
         let own = certificate(&own.certificate, watch::channel(0).1);
         // The other side asks for any node if it does not know the id.
-        match own.is_node(*id) && own.is_any_node() {
-            true => Ok(set),
-            false => Err(refused(format!(
+        if own.is_node(*id) && own.is_any_node() {
+            Ok(set)
+        } else {
+            Err(refused(format!(
                 "this certificate is for {own}, not for node {id}"
-            ))),
+            )))
         }
     }
 }

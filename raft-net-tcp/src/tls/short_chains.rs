@@ -19,10 +19,11 @@ pub(super) const INTERMEDIATES_MAX: usize = 3;
 pub(super) struct ShortChains<V: ?Sized>(pub(super) Arc<V>);
 
 fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
-    match intermediates.len() <= INTERMEDIATES_MAX {
-        true => Ok(()),
+    if intermediates.len() <= INTERMEDIATES_MAX {
+        Ok(())
+    } else {
         // No verifier of rustls returns this error.
-        false => Err(CertificateError::ApplicationVerificationFailure.into()),
+        Err(CertificateError::ApplicationVerificationFailure.into())
     }
 }
 

@@ -89,7 +89,8 @@ fn update(root: &Path, copy: &Path, bugs: &[Bug]) -> Result<()> {
     }
     let files = source_files(root)?;
     for file in &files {
-        let (from, to) = (root.join(file), copy.join(file));
+        let from = root.join(file);
+        let to = copy.join(file);
         let content = match changed.remove(file) {
             Some(text) => text.into_bytes(),
             None => fs::read(&from).with_context(|| format!("cannot read {file}"))?,

@@ -148,7 +148,8 @@ pub(super) fn planted(
             edits.entry(file).or_default().push((bug, right, wrong));
         }
     }
-    let (mut files, mut faults) = (BTreeMap::new(), Vec::new());
+    let mut files = BTreeMap::new();
+    let mut faults = Vec::new();
     for (file, edits) in edits {
         // A missing file contains no `right` code, which is reported below.
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();

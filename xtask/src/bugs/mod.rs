@@ -114,7 +114,8 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
         }
         checked
     });
-    let (mut missed, mut seeds) = (Vec::new(), BTreeMap::new());
+    let mut missed = Vec::new();
+    let mut seeds = BTreeMap::new();
     for (bug, outcome) in checked {
         match outcome {
             Ok(seed) => seeds.extend(seed.map(|seed| (bug.name.as_str(), seed))),
@@ -130,7 +131,8 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
         println!("   {name}: seed = {seed}");
     }
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
-    let (count, seconds) = (bugs.len(), begun.elapsed().as_secs());
+    let count = bugs.len();
+    let seconds = begun.elapsed().as_secs();
     println!("all {count} deliberate bugs were found, in {seconds} s");
     Ok(())
 }

@@ -100,7 +100,8 @@ impl Background {
             state.groups.push(Pid::from_child(&child));
             child
         };
-        let (group, output) = (Pid::from_child(&child), child.wait_with_output());
+        let group = Pid::from_child(&child);
+        let output = child.wait_with_output();
         self.state().groups.retain(|other| *other != group);
         output
     }

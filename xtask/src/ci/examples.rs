@@ -81,9 +81,12 @@ impl Project {
         );
         ensure!(!programs.is_empty(), "it has no example");
         // Some examples have only types.
-        let with_main = |program: &&str| match program.contains("fn main()") {
-            true => (*program).to_owned(),
-            false => format!("{program}\nfn main() {{}}\n"),
+        let with_main = |program: &&str| {
+            if program.contains("fn main()") {
+                (*program).to_owned()
+            } else {
+                format!("{program}\nfn main() {{}}\n")
+            }
         };
         Ok(Project {
             dependencies: dependencies

@@ -178,7 +178,8 @@ fn programs_compile_once() -> Result<()> {
         let line = |line: &str| line.trim_end_matches(" (*)").to_owned();
         anyhow::Ok(tree.lines().map(line).collect::<BTreeSet<String>>())
     };
-    let (alone, together) = (tree(&[])?, tree(&["--package", "xtask"])?);
+    let alone = tree(&[])?;
+    let together = tree(&["--package", "xtask"])?;
     let others: Vec<_> = alone.difference(&together).collect();
     ensure!(
         others.is_empty(),

@@ -137,7 +137,8 @@ fn words_of(identifier: &str) -> String {
 /// Splits a line into its code, without a comment, and its string literals. `in_string` says
 /// whether a literal continues on the next line.
 fn code_and_strings(line: &str, in_string: &mut bool) -> (String, String) {
-    let (mut code, mut found) = (String::new(), String::new());
+    let mut code = String::new();
+    let mut found = String::new();
     let mut characters = line.chars().peekable();
     while let Some(character) = characters.next() {
         match character {
@@ -218,7 +219,8 @@ mod tests {
 
     #[test]
     fn identifiers_are_checked_word_by_word() {
-        let (words, names) = (rules(GUIDE, WORDS).unwrap(), [("room".into(), "it".into())]);
+        let words = rules(GUIDE, WORDS).unwrap();
+        let names = [("room".into(), "it".into())];
         let text =
             "let room = take_the_lead();\nconst ROOM_MAX;\nenum BigRoom;\ntype Broom; // anew";
         let faults = name_faults(&words, &names, "src/my_room.rs", text);

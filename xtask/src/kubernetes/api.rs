@@ -121,7 +121,8 @@ impl Api {
 
     /// Lists the newest state of all objects, in pages. No page is repeated after an error.
     pub(super) fn list(&self, kind: &Kind) -> Result<List> {
-        let (mut objects, mut pages) = (Objects::new(), Vec::new());
+        let mut objects = Objects::new();
+        let mut pages = Vec::new();
         let mut token = String::new();
         loop {
             let begun = Instant::now();
@@ -152,7 +153,8 @@ impl Api {
         let query = format!("watch=true&timeoutSeconds=1&resourceVersion={revision}");
         let (response, _) = self.send(&format!("GET {}?{query}", kind.path), &[])?;
         let body = response.success()?;
-        let (mut frames, mut changes) = (body.as_slice(), Vec::new());
+        let mut frames = body.as_slice();
+        let mut changes = Vec::new();
         while let Some((length, rest)) = frames.split_first_chunk() {
             let split = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
             let (event, rest) = split.context("a watch ends within an event")?;

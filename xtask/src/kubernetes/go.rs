@@ -64,7 +64,8 @@ pub(super) fn run_storage_tests(module: &Path, server: &Path) -> Result<()> {
     let log = String::from_utf8_lossy(&log);
     let count = |start: &str| log.lines().filter(|line| line.starts_with(start)).count();
     // The results of subtests are indented.
-    let (passed, skipped) = (count("--- PASS: "), count("--- SKIP: "));
+    let passed = count("--- PASS: ");
+    let skipped = count("--- SKIP: ");
     println!(
         "{passed} passed, {} failed, {skipped} skipped",
         count("--- FAIL: ")
@@ -119,9 +120,10 @@ fn write_module(folder: &Path, copied: Option<&str>) -> Result<()> {
     let mut module = format!("module test\ngo 1.26.0\nrequire k8s.io/kubernetes v1.{RELEASE}\n");
     for line in fs::read_to_string(theirs)?.lines() {
         if let Some((library, _)) = line.trim().split_once(" => ./staging/") {
-            let source = match copied == Some(library) {
-                true => library.replace("k8s.io", "."),
-                false => format!("{library} v0.{RELEASE}"),
+            let source = if copied == Some(library) {
+                library.replace("k8s.io", ".")
+            } else {
+                format!("{library} v0.{RELEASE}")
             };
             module.push_str(&format!("replace {library} => {source}\n"));
         }
@@ -134,10 +136,12 @@ fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        match from.is_dir() {
-            true => copy_folder(&from, &to)?,
-            false => fs::write(to, fs::read(from)?)?,
+        let from = entry.path();
+        let to = to.join(entry.file_name());
+        if from.is_dir() {
+            copy_folder(&from, &to)?;
+        } else {
+            fs::write(to, fs::read(from)?)?;
         }
     }
     Ok(())

@@ -237,7 +237,8 @@ fn new_object() -> Object {
 /// Starts a write every 25 ms, until one has succeeded. A single write would not do: etcd leaves
 /// one that it has passed to a dead leader unanswered for seconds.
 pub(super) fn time_until_a_write_succeeds(api: &Api) -> Result<Duration> {
-    let (begun, pause) = (Instant::now(), OnceLock::new());
+    let begun = Instant::now();
+    let pause = OnceLock::new();
     thread::scope(|scope| {
         loop {
             scope.spawn(|| {

@@ -129,7 +129,9 @@ fn measure(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Re
     table.text("kube-apiserver", api.version()?);
 
     println!("{}: creating the objects", store.name);
-    let (empty, spent, begun) = (api.metrics()?, store.processor_time(), Instant::now());
+    let empty = api.metrics()?;
+    let spent = store.processor_time();
+    let begun = Instant::now();
     let mut load = Load::create(&api, arguments.machines.get(), arguments.pods.get())?;
     table.time("creating all objects", begun.elapsed());
     table.time(
@@ -140,7 +142,8 @@ fn measure(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Re
     table.store_latency("create", &empty, &filled);
 
     println!("{}: load for {} s", store.name, arguments.seconds);
-    let (spent, begun) = (store.processor_time(), Instant::now());
+    let spent = store.processor_time();
+    let begun = Instant::now();
     let faults = || kill_nodes(arguments, &mut store, &mut server, &api);
     let mut samples = load.run(arguments.churn.get(), faults)?;
     table.time("load", begun.elapsed());

@@ -124,7 +124,8 @@ impl Object {
 pub(super) fn compare(kind: &Kind, written: &Objects, found: &Objects) -> Result<()> {
     let mut names = written.keys().chain(found.keys());
     if let Some(name) = names.find(|name| written.get(*name) != found.get(*name)) {
-        let (written, found) = (written.get(name), found.get(name));
+        let written = written.get(name);
+        let found = found.get(name);
         bail!(
             "{} {name} should be {written:?}, but is {found:?}",
             kind.name
@@ -157,7 +158,8 @@ pub(super) fn fields(mut message: &[u8], number: u64) -> impl Iterator<Item = &[
     iter::from_fn(move || {
         loop {
             // Kubernetes has only two wire types: a number (0), and a length with bytes (2).
-            let (tag, length) = (varint(&mut message)?, varint(&mut message)?);
+            let tag = varint(&mut message)?;
+            let length = varint(&mut message)?;
             if tag & 7 == 2 {
                 let value = message.split_off(..usize::try_from(length).ok()?)?;
                 if tag >> 3 == number {

@@ -65,7 +65,8 @@ impl Process {
         let Some(status) = self.node.reap()? else {
             return Ok(());
         };
-        let (program, log) = (self.command.get_program().display(), self.log.display());
+        let program = self.command.get_program().display();
+        let log = self.log.display();
         let last = self.node.journal.last_line().unwrap_or_default();
         abort::on_error(Err(anyhow!(
             "{program} has ended ({status}), see {log}: {last}"
@@ -132,7 +133,8 @@ impl Store {
 
     /// Starts etcd with the settings of kubeadm.
     pub(super) fn etcd(program: &Path, certs: &Path) -> Result<Store> {
-        let (ports, peer_ports) = (free_ports(3)?, free_ports(3)?);
+        let ports = free_ports(3)?;
+        let peer_ports = free_ports(3)?;
         let cluster = numbered(&peer_ports, "https://127.0.0.1");
         Store::start_all("etcd", program, certs, &ports, |id, port| {
             let url = format!("https://127.0.0.1:{port}");

@@ -45,7 +45,8 @@ impl Table {
             times.sort();
             let last = times.len().saturating_sub(1);
             let at = |percent: usize| milliseconds(times.get((last * percent).div_ceil(100)));
-            let (what, values) = (format!("  {what}, p50 / p99 / max"), [50, 99, 100].map(at));
+            let what = format!("  {what}, p50 / p99 / max");
+            let values = [50, 99, 100].map(at);
             self.text(&what, format!("{} ms", values.join(" / ")));
         }
         self.text("  requests", samples.latencies.values().flatten().count());

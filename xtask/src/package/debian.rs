@@ -35,9 +35,10 @@ pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
         .folder
         .join(format!("raft-kv_{version}_{architecture}.deb"));
     // Compressing would take longer than the tests.
-    let compression: &[&str] = match release.is_test {
-        true => &["-Znone"],
-        false => &["-Zxz"],
+    let compression: &[&str] = if release.is_test {
+        &["-Znone"]
+    } else {
+        &["-Zxz"]
     };
     let mut build = Command::new("dpkg-deb");
     build

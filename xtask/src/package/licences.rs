@@ -43,7 +43,8 @@ pub(super) fn text() -> Result<String> {
             let value = package.get(name).and_then(Value::as_str);
             value.unwrap_or_default()
         };
-        let (name, version) = (field("name"), field("version"));
+        let name = field("name");
+        let version = field("version");
         // Our own crates have no source.
         if package.get("source").is_none_or(Value::is_null) || !used.contains(&(name, version)) {
             continue;

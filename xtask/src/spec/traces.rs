@@ -95,7 +95,8 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
         open_bugs.retain(|(bug, _)| !shown.contains(&format!("bug {bug}")));
         if wanted.is_subset(&shown) {
             let actions = wanted.iter().filter(|name| name.starts_with("action "));
-            let (actions, bugs) = (actions.count(), bugs.len());
+            let actions = actions.count();
+            let bugs = bugs.len();
             let altered = wanted.len() - actions - bugs;
             println!("   the traces use all {actions} actions");
             println!("   {altered} altered traces and {bugs} deliberate bugs were rejected");

@@ -51,8 +51,8 @@ impl Writers {
             // A shell keeps its connection. A new process for each write would take longer than the
             // write.
             let mut shell = client.with_timeout(WRITE_TIMEOUT).shell()?;
-            let (stop, acknowledged) =
-                (Arc::clone(&started.stop), Arc::clone(&started.acknowledged));
+            let stop = Arc::clone(&started.stop);
+            let acknowledged = Arc::clone(&started.acknowledged);
             let prefix = format!("{prefix}{number:02}-");
             started.threads.push(thread::spawn(move || {
                 let mut writes = Vec::new();

@@ -53,7 +53,8 @@ fn restore(cluster: &TestCluster, id: u8, file: &Path) -> CliOutput {
     let arguments = cluster.serve_arguments(id);
     let list = arguments.iter().position(|word| word == "--cluster");
     let list = &arguments[list.unwrap() + 1];
-    let (file, dir) = (file.to_str().unwrap(), cluster.data_dir(id));
+    let file = file.to_str().unwrap();
+    let dir = cluster.data_dir(id);
     let dir = dir.to_str().unwrap();
     let id = id.to_string();
     offline(&[
@@ -80,7 +81,8 @@ fn restore_all(cluster: &TestCluster, file: &Path) {
 fn a_backup_has_all_acknowledged_writes() {
     let mut cluster = started(3);
     let file = cluster.path("backup.snap");
-    let (acknowledged, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let acknowledged = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let writer = cluster.client().with_timeout(PATIENCE);
     let (before, saved) = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -226,7 +228,8 @@ fn damaged_and_missing_backups_are_refused(cluster: &TestCluster, file: &Path) {
 /// A node of the old cluster, at its old address, is not a member of the new one.
 fn an_old_node_is_refused(cluster: &mut TestCluster, aside: &Path) {
     cluster.kill(3);
-    let (new, own) = (cluster.path("new3"), cluster.data_dir(3));
+    let new = cluster.path("new3");
+    let own = cluster.data_dir(3);
     fs::rename(&own, &new).unwrap();
     fs::rename(aside.join("n3"), &own).unwrap();
     cluster.start(3).unwrap();
@@ -251,7 +254,8 @@ fn an_old_node_is_refused(cluster: &mut TestCluster, aside: &Path) {
 fn a_node_from_another_backup_is_reported() {
     let mut cluster = started(3);
     cluster.put("which", "first");
-    let (first, second) = (cluster.path("first.snap"), cluster.path("second.snap"));
+    let first = cluster.path("first.snap");
+    let second = cluster.path("second.snap");
     save(&cluster, &first);
     cluster.put("which", "second");
     save(&cluster, &second);

@@ -116,12 +116,14 @@ fn the_log_stays_within_its_limits() {
 #[test]
 fn a_stopped_follower_costs_the_leader_no_memory() {
     let mut cluster = three();
-    let (leader, still) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let still = cluster.follower();
     cluster.node(still).unwrap().pause().unwrap();
     let mut shell = cluster.patient_shell();
     let mut most = Most::default();
     // If the leader kept these for the stopped follower, it would exceed the limit.
-    let (count, bytes) = (640, 128 * KIB);
+    let count = 640;
+    let bytes = 128 * KIB;
     assert!(count * bytes > memory_bytes_max(bytes));
     write(&mut shell, count, bytes, || {
         most.look(&mut cluster, leader);
@@ -195,10 +197,12 @@ fn a_slow_disk_of_a_follower_slows_no_other_node() {
     let mut cluster = three();
     let slow = cluster.follower();
     restart_with_slow_disk(&mut cluster, slow, 500);
-    let (leader, term) = (cluster.leader(), cluster.term());
+    let leader = cluster.leader();
+    let term = cluster.term();
 
     let mut shell = cluster.patient_shell();
-    let (mut most, mut most_slow) = (Most::default(), Most::default());
+    let mut most = Most::default();
+    let mut most_slow = Most::default();
     let mut behind = 0;
     // All writes are acknowledged before the slow disk has completed more than a few syncs.
     write(&mut shell, 96, VALUE_BYTES, || {

@@ -48,11 +48,9 @@ fn an_older_copy_of_a_directory_is_refused() {
     cluster.put("before", "1");
     let original = cluster.follower();
     cluster.stop(original);
-    let (dir, old, beside) = (
-        cluster.data_dir(original),
-        cluster.path("old"),
-        cluster.path("beside"),
-    );
+    let dir = cluster.data_dir(original);
+    let old = cluster.path("old");
+    let beside = cluster.path("beside");
     copy(&dir, &old);
     copy(&dir, &beside);
     cluster.start(original).unwrap();
@@ -63,7 +61,8 @@ fn an_older_copy_of_a_directory_is_refused() {
     // completes the majority.
     let mut copied = start_beside(&cluster, original, &beside);
     wait_for_text(REFUSED, || Ok(copied.journal.lines().join("\n")));
-    let (leader, ids) = (cluster.leader(), cluster.ids());
+    let leader = cluster.leader();
+    let ids = cluster.ids();
     let other = ids.into_iter().find(|id| ![leader, original].contains(id));
     let other = other.unwrap();
     cluster.kill(other);

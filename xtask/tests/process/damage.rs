@@ -18,7 +18,8 @@ type Damage<'a> = &'a dyn Fn(&TestCluster, u8);
 
 /// Writes enough for a snapshot and several segments.
 fn fill(cluster: &TestCluster) {
-    let (mut shell, value) = (cluster.patient_shell(), "v".repeat(50 << 10));
+    let mut shell = cluster.patient_shell();
+    let value = "v".repeat(50 << 10);
     for key in 0..KEYS {
         put(&mut shell, &format!("key/{key}"), &value);
     }
@@ -99,7 +100,9 @@ fn all_nodes_heal_each_other_after_damage_to_every_file() {
         ("--value-memory", "1MiB"),
     ];
     let mut cluster = started_with(3, T, &flags);
-    let (mut shell, value, keys) = (cluster.patient_shell(), "v".repeat(10 << 10), 350);
+    let mut shell = cluster.patient_shell();
+    let value = "v".repeat(10 << 10);
+    let keys = 350;
     for key in 0..keys {
         put(&mut shell, &format!("key/{key}"), &format!("{key}{value}"));
     }

@@ -59,7 +59,8 @@ fn a_command_needs_the_token_and_the_origin() {
     let (port, token) = rest.split_once("/#").unwrap();
     let port = port.parse().unwrap();
     let nodes = cluster.nodes();
-    let (host, bearer) = (format!("127.0.0.1:{port}"), format!("Bearer {token}"));
+    let host = format!("127.0.0.1:{port}");
+    let bearer = format!("Bearer {token}");
     let origin = format!("http://{host}");
     let send = |host: &str, origin: &str, bearer: &str, command: &str| {
         let headers = [

@@ -142,13 +142,14 @@ impl Drop for EndsWhenDropped<'_> {
 /// The others request a large value many times, and read nothing.
 fn flood(endpoint: &str, number: u32, ends: &AtomicBool) {
     let reads = number.is_multiple_of(2);
-    let calls = match reads {
-        true => [
+    let calls = if reads {
+        [
             ("KV/Range", &b"\x0a\x05flood"[..]),
             ("KV/Put", b"\x0a\x05flood\x12\x01x"),
             ("Watch/Watch", b"\x0a\x07\x0a\x05flood"),
-        ],
-        false => [("KV/Range", &b"\x0a\x05large"[..]); 3],
+        ]
+    } else {
+        [("KV/Range", &b"\x0a\x05large"[..]); 3]
     };
     let mut socket = TcpStream::connect(endpoint).unwrap();
     let time = Some(Duration::from_millis(200));
@@ -178,9 +179,10 @@ fn flood(endpoint: &str, number: u32, ends: &AtomicBool) {
             }
         }
         is_sending = reads;
-        match is_sending {
-            true => while socket.read(&mut received).is_ok_and(|count| count > 0) {},
-            false => thread::sleep(Duration::from_millis(50)),
+        if is_sending {
+            while socket.read(&mut received).is_ok_and(|count| count > 0) {}
+        } else {
+            thread::sleep(Duration::from_millis(50))
         }
     }
 }
@@ -219,11 +221,13 @@ fn a_flood_of_requests_causes_no_election() {
             .map(|member| member["term"].clone())
             .collect()
     };
-    let (term, [memory, _]) = (terms(&cluster), peak_memory_bytes(&mut cluster, leader));
+    let term = terms(&cluster);
+    let [memory, _] = peak_memory_bytes(&mut cluster, leader);
     let ends = AtomicBool::new(false);
     thread::scope(|scope| {
         for number in 0..FLOOD.0 {
-            let (endpoint, ends) = (&endpoint, &ends);
+            let endpoint = &endpoint;
+            let ends = &ends;
             scope.spawn(move || flood(endpoint, number, ends));
         }
         let _flood = EndsWhenDropped(&ends);

@@ -84,7 +84,8 @@ struct Writer {
 
 impl Writer {
     fn write(&mut self, shell: &mut Shell) -> Value {
-        let (key, value) = (self.next, "v".repeat(VALUE_BYTES));
+        let key = self.next;
+        let value = "v".repeat(VALUE_BYTES);
         self.next += 1;
         // Few keys keep the state small. Each value has the number of its write.
         let answer = shell

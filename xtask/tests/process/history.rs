@@ -36,7 +36,8 @@ fn wait_for_output(cluster: &TestCluster, name: &str, text: &str) {
 fn quiet_watches_queued_locks_and_mirrors_go_on_after_a_snapshot() {
     let flags = [("--snapshot-bytes", "1MiB"), ("--segment-bytes", "1MiB")];
     let mut cluster = started_with(3, T, &flags);
-    let (leader, away) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let away = cluster.follower();
     let mut shell = cluster.patient_shell();
     let first = put(&mut shell, "quiet", "first")["revision"].to_string();
     let holder = etcdctl(&cluster, leader, "holder", &["lock", "--ttl=5", "job"]);

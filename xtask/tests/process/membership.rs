@@ -152,7 +152,8 @@ fn one_command_adds_a_wiped_node_again() {
 fn adding_a_voter_fails_until_it_votes() {
     let mut cluster = started(1);
     let id = cluster.add().unwrap();
-    let (name, address) = (id.to_string(), cluster.endpoint(id));
+    let name = id.to_string();
+    let address = cluster.endpoint(id);
     let mut client = cluster.client().with_timeout(PATIENCE);
     let added = client.run(&["member", "add", &name, &address]).unwrap();
     added.success().unwrap();

@@ -91,12 +91,14 @@ impl TestCluster {
     /// file may be deleted at the same time.
     pub(crate) fn directory_bytes(&self, id: u8) -> (u64, u64) {
         let dir = self.data_dir(id);
-        let (mut log, mut snapshots) = (0, 0);
+        let mut log = 0;
+        let mut snapshots = 0;
         for name in names(&dir) {
             let bytes = fs::metadata(dir.join(&name)).map_or(0, |metadata| metadata.len());
-            match name.contains(".snap") {
-                true => snapshots += bytes,
-                false => log += bytes,
+            if name.contains(".snap") {
+                snapshots += bytes
+            } else {
+                log += bytes
             }
         }
         (log, snapshots)

@@ -122,10 +122,7 @@ const CLOSED: &str = "closed: users may do only what their grants allow";
 const NO_USERS: &str = "no users are defined: if it were closed, only admin could do anything";
 
 fn state(access: &Access) -> &'static str {
-    match access.closed {
-        true => CLOSED,
-        false => OPEN,
-    }
+    if access.closed { CLOSED } else { OPEN }
 }
 
 /// Formats a time in one unit, rounded down.

@@ -162,9 +162,10 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         results,
     };
     let output = &mut context.output;
-    match output.is_json() {
-        true => output.json(&report.json())?,
-        false => output.text(report.text())?,
+    if output.is_json() {
+        output.json(&report.json())?;
+    } else {
+        output.text(report.text())?;
     }
     if let Some(failure) = report.failure() {
         return Err(failure.answered());
@@ -210,9 +211,10 @@ async fn measure(
     wait(warm_up, interrupted, |_| {}).await;
     load.start_measuring();
 
-    let bar = match io::stderr().is_terminal() {
-        true => ProgressBar::new(args.seconds * 10),
-        false => ProgressBar::hidden(),
+    let bar = if io::stderr().is_terminal() {
+        ProgressBar::new(args.seconds * 10)
+    } else {
+        ProgressBar::hidden()
     };
     if let Ok(style) = ProgressStyle::with_template("{bar:40} {msg}") {
         bar.set_style(style);

@@ -160,7 +160,8 @@ impl Report {
         for (low, count) in bars.iter().skip_while(|(_, count)| *count == 0) {
             let length = (count * WIDTH).div_ceil(highest);
             let bar = "#".repeat(usize::try_from(length).unwrap_or_default());
-            let (from, to) = (micros(*low), micros(low * 2));
+            let from = micros(*low);
+            let to = micros(low * 2);
             text += format!("  {from:>8} .. {to:<8} {count:>9} {bar}").trim_end();
             text.push('\n');
         }

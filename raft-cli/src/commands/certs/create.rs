@@ -67,7 +67,8 @@ pub(super) struct Ca {
 impl Ca {
     /// Reads the CA in `dir/ca`.
     pub(super) fn open(dir: &Path) -> Result<Ca, Failure> {
-        let (certificate_file, key_file) = (dir.join("ca/ca.crt"), dir.join("ca/ca.key"));
+        let certificate_file = dir.join("ca/ca.crt");
+        let key_file = dir.join("ca/ca.key");
         let pem = read_ca_file(&certificate_file)?;
         let wrong = |what| {
             let message = format!("{} {what}", key_file.display());
@@ -113,12 +114,13 @@ impl Ca {
         let mut names = vec![format!("{label}.{ANY_NODE}"), ANY_NODE.to_owned()];
         names.extend(LOCAL_HOSTS.map(str::to_owned));
         // Renewing a certificate must not take away the names under which the node is reached.
-        let hosts = match hosts.is_empty() && old.exists() {
-            true => show::read(&old)?
+        let hosts = if hosts.is_empty() && old.exists() {
+            show::read(&old)?
                 .first()
                 .map(show::hosts)
-                .unwrap_or_default(),
-            false => hosts.to_vec(),
+                .unwrap_or_default()
+        } else {
+            hosts.to_vec()
         };
         names.extend(hosts);
         // Nodes connect to each other, so each one is also a client.
@@ -225,9 +227,10 @@ fn read_ca_file(file: &Path) -> Result<String, Failure> {
         io::ErrorKind::NotFound => {
             let missing = format!("there is no {}", file.display());
             // The key of a CA is often kept elsewhere.
-            Failure::new(Exit::NotFound, missing).hint(match file.with_extension("crt").exists() {
-                true => "copy it back from where you keep it",
-                false => "`raft-cli certs ca` creates a CA; --dir names the directory that has it",
+            Failure::new(Exit::NotFound, missing).hint(if file.with_extension("crt").exists() {
+                "copy it back from where you keep it"
+            } else {
+                "`raft-cli certs ca` creates a CA; --dir names the directory that has it"
             })
         }
         _ => show::unreadable(file, &error),

@@ -174,9 +174,10 @@ fn user(name: &str) -> Result<String, &'static str> {
             "expected 1 to 63 letters from a to z, digits or hyphens; a user with another name needs `raft-cli user token`",
         );
     }
-    match name == "ca" || name.starts_with("node-") {
-        true => Err("the CA and the nodes use directories with such names"),
-        false => Ok(name.to_owned()),
+    if name == "ca" || name.starts_with("node-") {
+        Err("the CA and the nodes use directories with such names")
+    } else {
+        Ok(name.to_owned())
     }
 }
 
@@ -196,9 +197,10 @@ fn host(name: &str) -> Result<String, String> {
     {
         return Err("expected a host name or an IP address, without a port".to_owned());
     }
-    match name.ends_with("raft-kv.internal") {
-        true => Err("names that end in raft-kv.internal are reserved".to_owned()),
-        false => Ok(name),
+    if name.ends_with("raft-kv.internal") {
+        Err("names that end in raft-kv.internal are reserved".to_owned())
+    } else {
+        Ok(name)
     }
 }
 

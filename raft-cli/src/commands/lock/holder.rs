@@ -288,9 +288,10 @@ impl Holder {
             let gone = group.is_gone();
             let now = Moment::now();
             if gone || now >= give_up {
-                let reason = match now >= self.lock_end {
-                    true => EndReason::LockLost,
-                    false => EndReason::WatchdogKilled,
+                let reason = if now >= self.lock_end {
+                    EndReason::LockLost
+                } else {
+                    EndReason::WatchdogKilled
                 };
                 return End { reason, gone };
             }

@@ -79,9 +79,10 @@ impl LineBuffer {
     pub(super) fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.unread.extend_from_slice(bytes);
         let last = self.unread.rsplit(|&byte| byte == b'\n').next();
-        match last.is_some_and(|rest| rest.len() > LINE_BYTES_MAX) {
-            true => Err(io::Error::from(io::ErrorKind::InvalidData)),
-            false => Ok(()),
+        if last.is_some_and(|rest| rest.len() > LINE_BYTES_MAX) {
+            Err(io::Error::from(io::ErrorKind::InvalidData))
+        } else {
+            Ok(())
         }
     }
 
@@ -103,9 +104,10 @@ pub(super) fn send_with(socket: &UnixStream, line: &str, descriptor: impl AsFd) 
     let bytes = [IoSlice::new(line.as_bytes())];
     let sent = sendmsg(socket, &bytes, &mut control, SendFlags::empty())?;
     // A short line always fits the buffer of a new socket.
-    match sent == line.len() {
-        true => Ok(()),
-        false => Err(io::Error::from(io::ErrorKind::WriteZero)),
+    if sent == line.len() {
+        Ok(())
+    } else {
+        Err(io::Error::from(io::ErrorKind::WriteZero))
     }
 }
 

@@ -110,9 +110,10 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
             return Err(error.into());
         }
     };
-    let uses_lease = match done.succeeded {
-        true => uses_lease.0,
-        false => uses_lease.1,
+    let uses_lease = if done.succeeded {
+        uses_lease.0
+    } else {
+        uses_lease.1
     };
     match lease {
         // Only the branch that did not run would have used it.
@@ -164,10 +165,7 @@ fn print(context: &mut Context, done: &Transacted, lease: Option<Lease>) -> Outc
 }
 
 fn branch(succeeded: bool) -> &'static str {
-    match succeeded {
-        true => "then",
-        false => "else",
-    }
+    if succeeded { "then" } else { "else" }
 }
 
 /// Prints one line for each step, and one for each key in its result. The steps of a nested

@@ -53,7 +53,8 @@ impl World {
     fn is_dead_answer(&self, nodes: &[u32], number: u32) -> bool {
         let message = self.messages.facts(number);
         let to = &self.nodes.facts(nodes[message.to]).facts;
-        let (term, hearsay) = (to.status.term.0, self.hearsay());
+        let term = to.status.term.0;
+        let hearsay = self.hearsay();
         match message.kind {
             Kind::PreVote | Kind::Request => false,
             _ if message.request.0 == 0 || message.term < term => true,
@@ -74,8 +75,11 @@ impl World {
     /// the answer.
     fn is_idle(&mut self, nodes: &[u32], number: u32) -> bool {
         let message = self.messages.facts(number);
-        let (to, at, term) = (nodes[message.to], message.to, message.term);
-        let (refusal, envelope) = (message.refusal, self.messages.get(number));
+        let to = nodes[message.to];
+        let at = message.to;
+        let term = message.term;
+        let refusal = message.refusal;
+        let envelope = self.messages.get(number);
         let later = term > self.nodes.facts(to).facts.status.term.0;
         let key = (to, number | DELIVER);
         if !self.steps.contains_key(&key) {
@@ -88,7 +92,8 @@ impl World {
         if step.wrong.is_some() {
             return false;
         }
-        let (after, sent) = (step.node, step.sent.clone());
+        let after = step.node;
+        let sent = step.sent.clone();
         let facts = &self.nodes.facts(after).facts;
         // A later term can be heard at any time (`hearsay`). So it is no effect of this message
         // that the node takes over the term.

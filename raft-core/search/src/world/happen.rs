@@ -34,7 +34,8 @@ impl World {
     }
 
     fn actions_of(&self, state: &State, at: usize, count: usize, actions: &mut Vec<Action>) {
-        let (bounds, node) = (&self.bounds, self.facts(state, at));
+        let bounds = &self.bounds;
+        let node = self.facts(state, at);
         let history = self.history(state);
         if node.jobs > 0 {
             actions.push(Action::Persist(at));
@@ -171,7 +172,8 @@ impl World {
     /// incarnation.
     fn deliver(&mut self, draft: &mut Draft, message: u32) -> Result<bool, String> {
         let facts = self.messages.facts(message);
-        let (to, later) = (facts.to, facts.asks_for_vote.then_some(facts.term));
+        let to = facts.to;
+        let later = facts.asks_for_vote.then_some(facts.term);
         let receiver = &self.nodes.facts(draft.nodes[to]).facts;
         let deposed = receiver.leads() && later > Some(receiver.status.term.0);
         if self.reduced == Reduced::Yes && deposed {
@@ -208,7 +210,8 @@ impl World {
         for &message in &step.sent {
             draft.messages.push(message);
         }
-        let (numbers, reads) = (step.numbers.clone(), step.reads);
+        let numbers = step.numbers.clone();
+        let reads = step.reads;
         self.rename(draft, Some((at, &numbers)));
         let facts: Vec<&Facts> = (draft.nodes.iter())
             .map(|&node| &self.nodes.facts(node).facts)

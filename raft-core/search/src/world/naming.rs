@@ -66,12 +66,14 @@ impl World {
 
     fn rename_message(&mut self, naming: &Naming<'_>, message: u32) -> u32 {
         let facts = self.messages.facts(message);
-        let (mut boot, mut request) = (facts.boot, facts.request);
+        let mut boot = facts.boot;
+        let mut request = facts.request;
         if facts.from == naming.member {
             boot = naming.boot(boot);
         }
         if facts.asker == naming.member {
-            let (from, to) = (facts.from.node, self.members[facts.to].node);
+            let from = facts.from.node;
+            let to = self.members[facts.to].node;
             let peer = if facts.asker == facts.from { to } else { from };
             request = naming.request(request, Some(peer));
         }

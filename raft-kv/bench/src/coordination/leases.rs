@@ -55,7 +55,8 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Meas
     let there = lessors[0].count().await;
     let there = there.map_err(|failed| anyhow!("cannot list the leases: {}", failed.message))?;
     stop.send_replace(true);
-    let (mut alive, mut lost) = (0, 0);
+    let mut alive = 0;
+    let mut lost = 0;
     while let Some(ended) = holders.join_next().await {
         match ended.context("a holder ended")? {
             Ok(true) => alive += 1,
@@ -84,14 +85,15 @@ async fn hold(
     let mut lease = granted?;
     loop {
         tokio::select! {
-            renewed = lease.renewed() => match renewed {
-                true => held.renewed.fetch_add(1, Ordering::Relaxed),
-                false => return Ok(false),
-            },
-            _ = stopped.wait_for(|stopped| *stopped) => {
-                lease.leave();
-                return Ok(true);
-            }
-        };
+                    renewed = lease.renewed() => if renewed {
+        held.renewed.fetch_add(1, Ordering::Relaxed)
+        } else {
+        return Ok(false);
+        },
+                    _ = stopped.wait_for(|stopped| *stopped) => {
+                        lease.leave();
+                        return Ok(true);
+                    }
+                };
     }
 }

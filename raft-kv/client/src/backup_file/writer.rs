@@ -239,18 +239,20 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
         path.metadata()
     };
     let Ok(found) = found else {
-        return match path.is_symlink() {
-            true => Err(unfit("a link that leads nowhere")),
-            false => Ok(None),
+        return if path.is_symlink() {
+            Err(unfit("a link that leads nowhere"))
+        } else {
+            Ok(None)
         };
     };
     if found.is_dir() {
         return Err(BackupWriteError::Directory(path.to_path_buf()));
     }
     if !is_stream(&found) {
-        return match found.is_file() {
-            true => Ok(None),
-            false => Err(unfit("neither a file nor a pipe")),
+        return if found.is_file() {
+            Ok(None)
+        } else {
+            Err(unfit("neither a file nor a pipe"))
         };
     }
     // A socket cannot be opened by its path, and a file would be overwritten from its start.
@@ -263,9 +265,10 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
         what: "open it",
         source,
     })?;
-    match stream.is_terminal() {
-        true => Err(unfit("a terminal")),
-        false => Ok(Some(stream)),
+    if stream.is_terminal() {
+        Err(unfit("a terminal"))
+    } else {
+        Ok(Some(stream))
     }
 }
 

@@ -55,9 +55,12 @@ fn variable_of(command: &Command, option: &str) -> Option<String> {
 
 /// Removes the variables that `skips` selects from a command and its subcommands.
 fn without_variables(command: Command, skips: &dyn Fn(&OsStr) -> bool) -> Command {
-    let command = command.mut_args(|argument| match argument.get_env().is_some_and(skips) {
-        true => argument.env(Resettable::Reset),
-        false => argument,
+    let command = command.mut_args(|argument| {
+        if argument.get_env().is_some_and(skips) {
+            argument.env(Resettable::Reset)
+        } else {
+            argument
+        }
     });
     command.mut_subcommands(|command| without_variables(command, skips))
 }

@@ -463,7 +463,8 @@ impl Machine {
                 self.timers.pop_first();
                 continue;
             };
-            let (deadline, attempt) = (open.deadline, open.attempt);
+            let deadline = open.deadline;
+            let attempt = open.attempt;
             if now >= deadline {
                 let cause = self.deadline_cause(key);
                 self.note_maybe_applied(key, attempt.is_some());

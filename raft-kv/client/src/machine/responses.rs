@@ -192,7 +192,8 @@ impl Machine {
         let Some(open) = self.requests.get(&key) else {
             return;
         };
-        let (number, maybe_applied) = (open.number, open.maybe_applied);
+        let number = open.number;
+        let maybe_applied = open.maybe_applied;
         // Another write may have noticed this first, and then a new session may be open.
         if let (Session::Open(session), Some(number)) = (&self.session, number)
             && session.id() == number.session

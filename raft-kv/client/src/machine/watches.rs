@@ -141,7 +141,8 @@ impl OpenWatch {
         }
         // Nothing of this revision was received yet, so nothing is skipped.
         if change.revision > self.watch.from {
-            (self.received_events, self.events_to_skip) = (0, 0);
+            self.received_events = 0;
+            self.events_to_skip = 0;
         }
         let repeated = self.events_to_skip.min(change.events.len());
         change.events.drain(..repeated);
@@ -153,7 +154,8 @@ impl OpenWatch {
         } else {
             // The revision is complete, so the watch continues with the next one.
             self.watch.from = change.revision.saturating_add(1);
-            (self.received_events, self.events_to_skip) = (0, 0);
+            self.received_events = 0;
+            self.events_to_skip = 0;
         }
         !change.events.is_empty()
     }
@@ -537,7 +539,8 @@ impl Machine {
     /// Checks the endpoints that have watches, each at its time.
     pub(super) fn check_watches(&mut self, now: Time) {
         for index in 0..self.endpoints.len() {
-            let (every, known) = (self.config.watch_check, self.applied_max);
+            let every = self.config.watch_check;
+            let known = self.applied_max;
             let Some(endpoint) = self.endpoints.get_mut(index) else {
                 continue;
             };

@@ -98,7 +98,8 @@ impl<A: App> World<A> {
 
     /// Damages a file of a running node, which checks them after `time`.
     fn rot_while_running(&mut self, host: usize, time: Duration, rng: &mut Rng) {
-        let (disk, epoch) = (self.hosts[host].disk.clone(), self.hosts[host].epoch);
+        let disk = self.hosts[host].disk.clone();
+        let epoch = self.hosts[host].epoch;
         let is_checked = |file: &PathBuf| {
             file.ends_with(SUPERBLOCK)
                 || is_history(file)
@@ -151,7 +152,8 @@ impl<A: App> World<A> {
 
     /// Lets a running node check its files, again and again until it has replaced them.
     pub(super) fn check_files(&mut self, host: usize, epoch: u64) {
-        let (found, in_data_file) = (self.find_damage(host), self.has_damaged_data_file(host));
+        let found = self.find_damage(host);
+        let in_data_file = self.has_damaged_data_file(host);
         let Some(process) = self.process(host, epoch) else {
             return;
         };
@@ -228,9 +230,10 @@ impl<A: App> World<A> {
 
     /// Follows the claim on the disk of a node that has started.
     pub(crate) fn note_claim(&mut self, host: usize) {
-        let data = match self.checks.has_claim(host) {
-            true => Data::Claimed,
-            false => Data::Whole,
+        let data = if self.checks.has_claim(host) {
+            Data::Claimed
+        } else {
+            Data::Whole
         };
         if (std::mem::replace(&mut self.hosts[host].data, data), data)
             == (Data::Claimed, Data::Whole)
@@ -256,7 +259,8 @@ fn damage(disk: &SimDisk, file: &Path, how: u8, rng: &mut Rng) -> &'static str {
         disk.lose(file);
         return "is deleted";
     }
-    let (place, length) = (rng.u64(..), [1_usize, 8, 512, 4096][rng.usize(0..4)]);
+    let place = rng.u64(..);
+    let length = [1_usize, 8, 512, 4096][rng.usize(0..4)];
     // In a spare segment, it would matter only much later, when it cannot be foreseen.
     if how == 6 && file.extension().is_none_or(|it| it != "seg") {
         let bytes = disk.content(file).unwrap_or_default().len();

@@ -161,7 +161,8 @@ impl<A: App> World<A> {
         let snapshots = self.snapshots_of(hosts);
         self.record_fault(format!("node {} is cut off from all nodes", leader + 1));
         for host in (0..self.hosts.len()).filter(|host| *host != leader) {
-            let (a, b) = (Endpoint::Host(leader), Endpoint::Host(host));
+            let a = Endpoint::Host(leader);
+            let b = Endpoint::Host(host);
             self.net.cut.extend([(a, b), (b, a)]);
         }
 

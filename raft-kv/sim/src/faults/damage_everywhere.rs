@@ -192,7 +192,8 @@ impl<A: App> World<A> {
             };
             let is_explained = replica.not_found().is_some_and(|it| it.silent.is_empty());
             hold(raft.claim().is_none() || is_explained, HEALS, || {
-                let (node, next) = (host + 1, raft.last().index.next());
+                let node = host + 1;
+                let next = raft.last().index.next();
                 format!("node {node} lacks entry {next}: {:?}", replica.not_found())
             })?;
         }

@@ -41,7 +41,8 @@ impl<A: App> World<A> {
             let role = raft.status().member_role;
             (raft.term(), raft.leader(), raft.last(), raft.commit(), role)
         };
-        let (before, term) = (state(raft), raft.term().next());
+        let before = state(raft);
+        let term = raft.term().next();
         let message = message(raft.last(), term, to.boot, amount);
         replica.receive(Envelope {
             cluster: to.cluster,

@@ -217,9 +217,10 @@ impl Faults {
         }
         let drawn = Fault::ALL.into_iter().filter(|_| rng.bool());
         let set = drawn.fold(Self::NONE, Self::with);
-        match rng.bool() {
-            true => set,
-            false => set.without(Fault::Standby),
+        if rng.bool() {
+            set
+        } else {
+            set.without(Fault::Standby)
         }
     }
 }

@@ -62,7 +62,8 @@ impl<A: App> World<A> {
             one + 1,
             other + 1
         ));
-        let (one, other) = (Endpoint::Host(one), Endpoint::Host(other));
+        let one = Endpoint::Host(one);
+        let other = Endpoint::Host(other);
         self.net.cut.extend([(one, other), (other, one)]);
     }
 
@@ -83,7 +84,8 @@ impl<A: App> World<A> {
         };
         let known = now.member(member.node);
         let mut context = known.map_or_else(Default::default, |it| convert::context(&it.context));
-        (context.address, context.standby) = (address(host_of(member)), true);
+        context.address = address(host_of(member));
+        context.standby = true;
         let steps = vec![
             ChangeStep::add(member, context.encode(), MemberRole::Learner),
             ChangeStep::Context(member, context.encode()),
@@ -100,13 +102,15 @@ impl<A: App> World<A> {
             return Ok(());
         };
         self.hit(Mark::VoterReplaced);
-        let (old, new) = (status.membership.outgoing(), status.membership.voters());
+        let old = status.membership.outgoing();
+        let new = status.membership.voters();
         hold(
             old.len() == new.len(),
             "I26 a replacement keeps the number of voters",
             || format!("node {} changes the voters {old:?} to {new:?}", leader + 1),
         )?;
-        let (now, after) = (self.now(), self.replace_after());
+        let now = self.now();
+        let after = self.replace_after();
         // The nodes measure the times below with their own clocks, which may be wrong until the
         // faults end.
         if self.setup.faults.has(Fault::Clock) && now < self.setup.horizon + after * 4 {

@@ -65,7 +65,8 @@ fn what_is_packed_is_every_line_of_the_trace() {
     let mut written = Vec::new();
     trace_json::write(&REPORT.records, &mut written).unwrap();
     let text = String::from_utf8(written).unwrap();
-    let (mut step, mut time) = (data["about"]["first_step"].as_u64().unwrap(), 0);
+    let mut step = data["about"]["first_step"].as_u64().unwrap();
+    let mut time = 0;
     let mut states: BTreeMap<u64, Value> = BTreeMap::new();
     let mut packed = data["records"].as_array().unwrap().iter();
     for line in text.lines() {

@@ -29,7 +29,8 @@ impl Checks {
         // The snapshot has replaced these entries on the disk, so take them from the committed log.
         let covered = self.committed.iter().take(stored.base.index.0 as usize);
         let covered: Vec<EntryDigest> = covered.map(|known| known.digest).collect();
-        let (before, after) = (&self.images[host], DiskImage::of(covered, stored));
+        let before = &self.images[host];
+        let after = DiskImage::of(covered, stored);
         let last = stored.entries.last().map_or(stored.base, |entry| entry.id);
         let prefix = after.on_disk(last.index).map(|digest| digest.prefix);
         hold(prefix == self.prefixes.get(&last).copied(), NAME, || {
@@ -53,7 +54,8 @@ impl Checks {
         // Any number of the pending writes may have reached the disk, so one matching image is
         // enough.
         hold(before.after_crashes().iter().any(continues), NAME, || {
-            let (claimed, old) = (claimed(before), state(before));
+            let claimed = claimed(before);
+            let old = state(before);
             format!("node {node} had {claimed:?} with {old:?}, and has {last} with {new:?}")
         })?;
         self.on_vote(member, new)?;

@@ -386,7 +386,8 @@ impl Checks {
     pub(crate) fn on_step(&mut self, host: usize, raft: &Raft, applied: Index) -> Checked {
         let node = host + 1;
         let seen = &mut self.seen[host];
-        let (term, commit) = (raft.term(), raft.commit());
+        let term = raft.term();
+        let commit = raft.commit();
         let grows = term >= seen.term && commit >= seen.commit && applied >= seen.applied;
         hold(
             grows,

@@ -249,7 +249,8 @@ impl Kv {
         }
         // At the end of a run, only the open operations continue.
         if !resting {
-            let (open, machine) = (client.open.len(), &mut client.machine);
+            let open = client.open.len();
+            let machine = &mut client.machine;
             let mut requests = client.user.next_requests(now, open, sim.rng, machine);
             let governor = client.governor.as_mut();
             let change = governor.and_then(|governor| governor.next_request(now));

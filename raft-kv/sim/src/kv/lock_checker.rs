@@ -118,9 +118,10 @@ impl LockChecker<'_> {
                 hold(earlier.token < belief.token, NAME_TOKEN, || {
                     format!("{belief:?} and {earlier:?} have the same token")
                 })?;
-                let (first, second) = match earlier.from <= belief.from {
-                    true => (earlier, belief),
-                    false => (belief, earlier),
+                let (first, second) = if earlier.from <= belief.from {
+                    (earlier, belief)
+                } else {
+                    (belief, earlier)
                 };
                 let both = self.believes(first, second.from);
                 // The holder has released the lock, or another client has deleted the key (the
@@ -222,9 +223,10 @@ fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
     let (revision, mark) = changes.next()?;
     // Without its lease, the key still keeps its place in the queue.
     let has_place = |mark: Mark| mark == Mark::LockLeaseRemoved;
-    let gone = match has_place(mark) {
-        true => changes.find(|(_, mark)| !has_place(*mark)),
-        false => Some((revision, mark)),
+    let gone = if has_place(mark) {
+        changes.find(|(_, mark)| !has_place(*mark))
+    } else {
+        Some((revision, mark))
     };
     Some(Loss {
         revision,

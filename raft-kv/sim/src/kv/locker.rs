@@ -322,13 +322,12 @@ impl Locker {
                     let ttl = Duration::from_millis(*ttl_ms);
                     let held = HeldLease::new(*lease, ttl, self.pace, asked, now);
                     self.keep_at = asked + ttl / 3;
-                    match held.until() > now {
-                        true => {
-                            self.held = Some(held);
-                            self.stage = Stage::Leased;
-                        }
+                    if held.until() > now {
+                        self.held = Some(held);
+                        self.stage = Stage::Leased;
+                    } else {
                         // The answer came so late that the lease may have expired.
-                        false => self.former.push(held),
+                        self.former.push(held);
                     }
                 }
             }

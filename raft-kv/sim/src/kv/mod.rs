@@ -184,9 +184,10 @@ impl Kv {
 /// half of the runs, that is all of them.
 fn long_ttl_ms(setup: &Setup) -> u64 {
     let mut rng = stream(setup.seed, Purpose::Coordination, 1 << 18);
-    match rng.bool() {
-        true => TTL_MS_MIN,
-        false => Settings::default().long_ttl_ms,
+    if rng.bool() {
+        TTL_MS_MIN
+    } else {
+        Settings::default().long_ttl_ms
     }
 }
 
@@ -315,7 +316,8 @@ impl App for Kv {
         result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
     ) {
-        let (term, store) = (context.view.term, Some(&mut **context.machine));
+        let term = context.view.term;
+        let store = Some(&mut **context.machine);
         let body = response::read_store(term, store, context.archive, &user, &asking, result);
         let response = Response {
             header: header(context),

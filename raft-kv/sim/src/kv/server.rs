@@ -47,19 +47,20 @@ impl Watching {
     /// In half of the runs, the limits are small enough to be reached.
     pub(super) fn new(seed: u64, hosts: usize) -> Self {
         let mut rng = stream(seed, Purpose::Coordination, 1 << 16);
-        let bounds = match rng.bool() {
-            true => Bounds {
+        let bounds = if rng.bool() {
+            Bounds {
                 window_bytes: rng.u64(600..6000),
                 in_flight_bytes_max: rng.u64(3000..200_000),
                 chunk_bytes: rng.u64(200..3000),
                 message_bytes_max: rng.u64(200..1200),
                 work_max: rng.usize(20..400),
                 progress_every_ms: rng.u64(500..3000),
-            },
-            false => Bounds {
+            }
+        } else {
+            Bounds {
                 progress_every_ms: 3000,
                 ..Bounds::default()
-            },
+            }
         };
         Self {
             bounds,

@@ -46,10 +46,8 @@ fn check_keys(
         revision,
         ..Query::new(KeyRange::Prefix(Bytes::new()))
     };
-    let (found, then) = (
-        read_with_evicted(|fetch| archive.query(store, &query, usize::MAX, fetch)),
-        oracle.at_revision(revision),
-    );
+    let found = read_with_evicted(|fetch| archive.query(store, &query, usize::MAX, fetch));
+    let then = oracle.at_revision(revision);
     match (&found, then) {
         (Ok(reply), Some(then)) if !reply.more && then.answers(&query, reply) => Ok(()),
         _ => Err(format!(

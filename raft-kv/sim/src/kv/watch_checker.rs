@@ -140,9 +140,10 @@ impl WatchChecker<'_> {
         received.sort_by(|a, b| key(a).cmp(key(b)));
         let expected = self.expected(revision);
         self.next = revision + 1;
-        match self.oracle.are_events(revision, &received, &expected) {
-            true => Ok(()),
-            false => Err(format!("revision {revision} has the changes {expected:?}")),
+        if self.oracle.are_events(revision, &received, &expected) {
+            Ok(())
+        } else {
+            Err(format!("revision {revision} has the changes {expected:?}"))
         }
     }
 
@@ -153,9 +154,10 @@ impl WatchChecker<'_> {
     }
 
     fn is_made(&self, revision: Revision, at: Time) -> Result<(), String> {
-        match self.oracle.is_made(revision, at) {
-            true => Ok(()),
-            false => Err(format!("revision {revision} did not exist yet")),
+        if self.oracle.is_made(revision, at) {
+            Ok(())
+        } else {
+            Err(format!("revision {revision} did not exist yet"))
         }
     }
 

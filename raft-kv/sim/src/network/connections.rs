@@ -301,7 +301,8 @@ impl<A: App> World<A> {
             return Ok(());
         };
         let end = link.end_ref(side);
-        let (endpoint, remote) = (end.endpoint, end.remote.unwrap_or_default());
+        let endpoint = end.endpoint;
+        let remote = end.remote.unwrap_or_default();
         match (endpoint, self.role_of(id)) {
             (Endpoint::Stranger, _) => Ok(()),
             (Endpoint::Client(client), _) => {

@@ -102,7 +102,8 @@ impl<A: App> World<A> {
             return Ok(());
         };
         let endpoint = link.dialer.endpoint;
-        let (expected, role) = (link.expected, link.role);
+        let expected = link.expected;
+        let role = link.role;
         // The time limit came first.
         if !link.dialing {
             return Ok(());

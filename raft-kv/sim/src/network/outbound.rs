@@ -39,11 +39,9 @@ impl<A: App> World<A> {
     pub(crate) fn send_body(&mut self, host: usize, channel: Channel, frame: NodeFrame) {
         // Always drawn, so that a fault that is switched off does not change the other numbers.
         let net = &mut self.rngs.net;
-        let (lost, twice, late) = (
-            happens(net, self.loss),
-            happens(net, self.duplicate),
-            happens(net, self.reorder),
-        );
+        let lost = happens(net, self.loss);
+        let twice = happens(net, self.duplicate);
+        let late = happens(net, self.reorder);
         let delay = between(net, Duration::ZERO, self.setup.tuning.election_timeout / 4);
         if self.setup.faults.has(Fault::Replay)
             && happens(net, 20_000)

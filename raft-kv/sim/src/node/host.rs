@@ -145,7 +145,8 @@ impl<A: App> World<A> {
         if !self.repair(host)? {
             return Ok(());
         }
-        let (files, options) = (self.hosts[host].disk.clone(), self.log_options());
+        let files = self.hosts[host].disk.clone();
+        let options = self.log_options();
         let id = host as u64 + 1;
         let fresh = Incarnation(self.rngs.nodes.u64(1..));
         match disk::open_with(files, dir(), id, options, || fresh) {

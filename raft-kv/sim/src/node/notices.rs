@@ -22,7 +22,8 @@ impl<A: App> World<A> {
                 let led = std::mem::replace(&mut process.led, leads);
                 let deposed = led && !leads && process.replica.open_requests() > 0;
                 let member = process.replica.identity().member;
-                let (role, term) = (*role, *term);
+                let role = *role;
+                let term = *term;
                 if leads && !led {
                     self.checks.on_leader(host, member, term)?;
                     self.marks.hit(Mark::Election);

@@ -199,7 +199,8 @@ impl<A: App> World<A> {
         }
         process.round_scheduled = false;
         // Decided first, because the events below may change both.
-        let (takes_requests, leads) = (process.replica.takes_requests(), process.leads());
+        let takes_requests = process.replica.takes_requests();
+        let leads = process.leads();
         let disk = std::mem::take(&mut process.inbox.disk);
         let stop = std::mem::take(&mut process.inbox.stop);
         let heard = std::mem::take(&mut process.inbox.heard);
@@ -213,9 +214,10 @@ impl<A: App> World<A> {
         for message in heard {
             self.on_peer_message(host, message);
         }
-        let statuses = match takes_requests {
-            true => self.on_requests(host, leads)?,
-            false => Vec::new(),
+        let statuses = if takes_requests {
+            self.on_requests(host, leads)?
+        } else {
+            Vec::new()
         };
         if let Some(process) = self.process(host, epoch) {
             process.replica.advance(since_start);

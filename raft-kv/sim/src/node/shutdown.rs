@@ -97,9 +97,10 @@ impl<A: App> World<A> {
         self.hosts[host].closed = true;
         self.hit(Mark::Stopped);
         // When the faults have ended, all nodes have to continue.
-        let delay = match self.faults_active {
-            true => between(&mut self.rngs.nodes, Duration::ZERO, Duration::from_secs(2)),
-            false => Duration::ZERO,
+        let delay = if self.faults_active {
+            between(&mut self.rngs.nodes, Duration::ZERO, Duration::from_secs(2))
+        } else {
+            Duration::ZERO
         };
         self.start_in(host, delay);
         Ok(())

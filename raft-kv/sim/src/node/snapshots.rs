@@ -102,7 +102,8 @@ impl<A: App> World<A> {
         let Some(process) = machine.process.as_mut().filter(|_| !machine.damaged) else {
             return Ok(());
         };
-        let (keeper, store) = (process.replica.history(), &process.replica.machine().inner);
+        let keeper = process.replica.history();
+        let store = &process.replica.machine().inner;
         let Some(store) = A::store(store).filter(|_| keeper.bytes_max() == u64::MAX) else {
             return Ok(());
         };
@@ -123,16 +124,18 @@ impl<A: App> World<A> {
     /// Checks that a node stops for lack of items only if a fault has damaged its disk (I25).
     pub(crate) fn check_data_files(&self, host: usize, exit: &Exit) -> Checked {
         let lacks_items = matches!(exit, Exit::ValueLost(_) | Exit::Snapshot(_));
-        let (machine, why) = (&self.hosts[host], exit.to_string());
+        let machine = &self.hosts[host];
+        let why = exit.to_string();
         // After a downgrade, a received snapshot may be too new. The next start checks that.
         let is_too_new = why.contains("the cluster is at version");
         let has_cause = machine.damaged || lost_power(&why) || is_too_new;
-        match lacks_items && !has_cause && self.setup.tuning.has_large_values {
-            true => Err(Violation {
+        if lacks_items && !has_cause && self.setup.tuning.has_large_values {
+            Err(Violation {
                 invariant: "I25 the data files have all items of the snapshot",
                 what: format!("node {} stops: {exit}", host + 1),
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 

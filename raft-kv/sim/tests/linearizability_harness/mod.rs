@@ -188,16 +188,16 @@ pub(crate) fn mutated<I: Clone + PartialEq, O: Clone>(
         return original.clone();
     }
     let pick = |random: &mut Random| answered[random.below(answered.len() as u64) as usize];
-    let (one, other) = (pick(random), pick(random));
-    let (output, other_output) = (
-        operations[one].output().cloned(),
-        operations[other].output().cloned(),
-    );
+    let one = pick(random);
+    let other = pick(random);
+    let output = operations[one].output().cloned();
+    let other_output = operations[other].output().cloned();
     let (Some(output), Some(other_output)) = (output, other_output) else {
         return original.clone();
     };
     let fits = same_kind(&operations[one].input, &operations[other].input);
-    let (invoked, returned) = (operations[one].invoked, operations[one].returned().unwrap());
+    let invoked = operations[one].invoked;
+    let returned = operations[one].returned().unwrap();
     match random.below(4) {
         0 if fits => set_output(&mut operations[one], other_output),
         1 if fits => {

@@ -355,9 +355,10 @@ impl World {
         let start = Start {
             member,
             boot: Boot(recovery.boot),
-            origin: match host.joins {
-                true => Origin::Join,
-                false => Origin::Bootstrap(host.initial_members.clone()),
+            origin: if host.joins {
+                Origin::Join
+            } else {
+                Origin::Bootstrap(host.initial_members.clone())
             },
             disk,
         };

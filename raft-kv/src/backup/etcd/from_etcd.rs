@@ -102,7 +102,8 @@ async fn read_keys(
     keys_only: bool,
     mut each: impl FnMut(KeyValue) -> Result<(), MoveError>,
 ) -> Result<(), MoveError> {
-    let (mut from, mut limit) = (all_keys().key, PAGE_KEYS.0);
+    let mut from = all_keys().key;
+    let mut limit = PAGE_KEYS.0;
     loop {
         let request = RangeRequest {
             key: from,
@@ -128,9 +129,10 @@ async fn read_keys(
         };
         // The next possible key has an additional zero byte.
         from = [&last.key[..], &[0]].concat().into();
-        limit = match page.encoded_len() < PAGE_BYTES {
-            true => limit * 2,
-            false => limit / 4,
+        limit = if page.encoded_len() < PAGE_BYTES {
+            limit * 2
+        } else {
+            limit / 4
         };
         limit = limit.clamp(PAGE_KEYS.0, PAGE_KEYS.1);
     }
@@ -152,9 +154,10 @@ async fn check_unwritten(
     };
     let check = |kv: KeyValue| {
         unleased.remove(&kv.key[..]);
-        match kv.mod_revision > revision {
-            true => Err(written(kv.key)),
-            false => Ok(()),
+        if kv.mod_revision > revision {
+            Err(written(kv.key))
+        } else {
+            Ok(())
         }
     };
     read_keys(etcd, newest, true, check).await?;

@@ -47,7 +47,8 @@ pub async fn to_etcd(
     let (mut items, mut ungranted): (Vec<_>, _) =
         (store.items().collect(), store.leases(0).collect());
     items.sort_by_key(|item| item.metadata().create_revision);
-    let (mut rest, mut expired_keys) = (&items[..], 0);
+    let mut rest = &items[..];
+    let mut expired_keys = 0;
     while let Some(batch) = rest.split_off(..batch_length(rest)) {
         // Most large values are still in the file.
         let kvs = with_evicted(usize::MAX, |fetch| {

@@ -37,7 +37,8 @@ pub(super) struct Log<'a, F: Files> {
 
 /// Whether no log can contain both entries.
 fn contradicts(one: LogId, other: LogId) -> bool {
-    let (earlier, later) = (one.min(other), one.max(other));
+    let earlier = one.min(other);
+    let later = one.max(other);
     earlier.term < later.term && earlier.index >= later.index
 }
 

@@ -55,7 +55,8 @@ fn restored_text(
     restored: &Restored,
 ) -> io::Result<()> {
     recovery_report::summary(out, &restored.backup)?;
-    let (id, dir) = (options.id, options.data_dir.display());
+    let id = options.id;
+    let dir = options.data_dir.display();
     writeln!(
         out,
         "restored to {dir} for node {id} in incarnation {:016x}",
@@ -75,9 +76,10 @@ fn restored_text(
     )?;
     let address = options.cluster.get(&id).map_or("", String::as_str);
     // Without TLS, a node listens only on its own machine, and cannot authenticate users.
-    let tls = match is_local(address) && !restored.is_closed {
-        true => "",
-        false => " --tls-dir DIR",
+    let tls = if is_local(address) && !restored.is_closed {
+        ""
+    } else {
+        " --tls-dir DIR"
     };
     let start = format!("raft-kv serve --id {id} --listen {address} --data-dir {dir}{tls}");
     match options.cluster.len() {
@@ -133,9 +135,10 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
         }
     })?;
     // The reader of standard output expects only the backup.
-    let mut out: Box<dyn Write> = match to_stdout {
-        true => Box::new(io::stderr()),
-        false => Box::new(io::stdout()),
+    let mut out: Box<dyn Write> = if to_stdout {
+        Box::new(io::stderr())
+    } else {
+        Box::new(io::stdout())
     };
     let done = match flags.output {
         LogFormat::Json => writeln!(out, "{}", recovery_report::json(flags, &recovered)),

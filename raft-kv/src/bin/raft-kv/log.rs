@@ -27,7 +27,8 @@ const NO_LOG_HINT: &str = "give the --data-dir of a stopped node";
 
 /// Lists the entries of an intact log.
 pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
-    let (from, to) = (flags.from.unwrap_or(0), flags.to.unwrap_or(u64::MAX));
+    let from = flags.from.unwrap_or(0);
+    let to = flags.to.unwrap_or(u64::MAX);
     if from > to {
         let message = format!("--from {from} is higher than --to {to}: no entry is in this range");
         return Err(Failure::new(EXIT_USAGE, message));
@@ -37,10 +38,11 @@ pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
         Ok(verified) => verified,
         Err(error) => return unreadable(flags.output, &inspection, &flags.dir, &error),
     };
-    let owner = match is_foreign(&verified.identity) {
-        true => Owner::Other,
+    let owner = if is_foreign(&verified.identity) {
+        Owner::Other
+    } else {
         // A read error is ignored here, because the listing below reports it if it gets that far.
-        false => entries::owner(records(&verified, 0).map_while(Result::ok)),
+        entries::owner(records(&verified, 0).map_while(Result::ok))
     };
     let mut out = BufWriter::new(io::stdout().lock());
     for record in records(&verified, from) {
@@ -228,7 +230,8 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
     let identity = wire::decode_identity(verified.identity.clone().into())
         .map_err(|error| format!("the log is intact, but does not belong to a node: {error}"))?;
     let recovery = &verified.recovery;
-    let (snapshot, mut ids) = (verified.snapshot.take(), None);
+    let snapshot = verified.snapshot.take();
+    let mut ids = None;
     let head = |_| {
         let head;
         (head, ids) = wire::read_head_and_ids(&mut snapshot.ok_or(io::ErrorKind::NotFound)?)?;

@@ -194,7 +194,8 @@ fn wrong_usage(error: &clap::Error) -> Failure {
 /// The command on the command line, as far as its words are valid.
 fn command_given() -> String {
     let root = Cli::command();
-    let (mut path, mut command) = (root.get_name().to_owned(), &root);
+    let mut path = root.get_name().to_owned();
+    let mut command = &root;
     for word in std::env::args_os().skip(1) {
         let Some(next) = command.find_subcommand(&word) else {
             break;

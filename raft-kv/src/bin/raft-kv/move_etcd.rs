@@ -203,9 +203,10 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
         "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster\n"
     );
     // The reader of standard output expects only the backup.
-    let _ = match is_stdout(out) {
-        true => std::io::stderr().write_all(text.as_bytes()),
-        false => std::io::stdout().write_all(text.as_bytes()),
+    let _ = if is_stdout(out) {
+        std::io::stderr().write_all(text.as_bytes())
+    } else {
+        std::io::stdout().write_all(text.as_bytes())
     };
     Ok(())
 }
@@ -243,7 +244,8 @@ fn run(moving: impl Future<Output = Result<Moved, MoveError>>) -> Result<Moved, 
 }
 
 fn summary(moved: &Moved) -> String {
-    let (keys, leases) = (counted(moved.keys, "key"), counted(moved.leases, "lease"));
+    let keys = counted(moved.keys, "key");
+    let leases = counted(moved.leases, "lease");
     let mut text = format!(
         "copied {keys} and {leases} of revision {}\n",
         moved.revision

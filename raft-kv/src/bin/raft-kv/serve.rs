@@ -68,9 +68,10 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     // Without certificates, the signal keeps its effect, so that a terminal that closes ends the
     // node. A service has no terminal, and must survive `systemctl reload`.
     let reloads = settings.node.tls_dir.is_some() || std::env::var_os("NOTIFY_SOCKET").is_some();
-    let mut hangup = match reloads {
-        true => Some(signal(SignalKind::hangup()).map_err(unable)?),
-        false => None,
+    let mut hangup = if reloads {
+        Some(signal(SignalKind::hangup()).map_err(unable)?)
+    } else {
+        None
     };
     let stdin_ended = stdin_ended(settings.exit_with_stdin);
     tokio::pin!(stdin_ended);
@@ -82,7 +83,8 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     // The log is replayed and the port is open. Do not wait for a leader: systemd may start the
     // next node only after this one is ready.
     supervisor.notify("READY=1");
-    let (informed, node) = (supervisor.clone(), server.clone());
+    let informed = supervisor.clone();
+    let node = server.clone();
     let informer = tokio::spawn(async move { informed.inform(&node).await });
     let mut stopping = false;
     let mut signalled = false;
@@ -236,9 +238,10 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
             let message = format!("--audit-log: cannot open {}: {error}", path.display());
             Failure::new(EXIT_USAGE, message)
         })?;
-        let level = match settings.audit_keys {
-            true => LevelFilter::DEBUG,
-            false => LevelFilter::INFO,
+        let level = if settings.audit_keys {
+            LevelFilter::DEBUG
+        } else {
+            LevelFilter::INFO
         };
         let records = lines().with_writer(|| &audit_log::LINES).json();
         let records = records.flatten_event(true).with_level(false);

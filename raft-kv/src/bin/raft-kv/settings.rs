@@ -165,9 +165,10 @@ fn missing(flags: &Flags) -> Failure {
     let missing = needed.into_iter().filter(|(is_missing, _)| *is_missing);
     let missing: Vec<&str> = missing.map(|(_, what)| what).collect();
     // A command line that works on one machine.
-    let example = match flags.join {
-        true => "raft-kv serve --id 4 --data-dir data/4 --join --listen 127.0.0.1:7104",
-        false => "raft-kv serve --id 1 --data-dir data/1 --cluster 1=127.0.0.1:7101",
+    let example = if flags.join {
+        "raft-kv serve --id 4 --data-dir data/4 --join --listen 127.0.0.1:7104"
+    } else {
+        "raft-kv serve --id 1 --data-dir data/1 --cluster 1=127.0.0.1:7101"
     };
     Failure {
         hint: Some(example.into()),

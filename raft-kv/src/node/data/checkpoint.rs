@@ -118,7 +118,8 @@ impl<F: Files> DataFiles<F> {
         garbage: Garbage,
         form: Option<SnapshotForm>,
     ) -> io::Result<Option<Plan>> {
-        let (files, config) = (self.catalog.in_use(), self.config);
+        let files = self.catalog.in_use();
+        let config = self.config;
         // Once there are files, only checkpoints can remove them.
         let is_small = store.state_bytes() <= config.file_bytes.min(config.value_memory);
         if files.is_empty() && is_small && form != Some(SnapshotForm::Checkpoint) {
@@ -169,9 +170,12 @@ impl<F: Files> DataFiles<F> {
     ) -> io::Result<T> {
         let save = |items: &[Item]| {
             let written = self.write(items, is_cancelled);
-            written.map_err(|error| match is_damage(&error) {
-                true => self.on_lost_value(items, &error, is_cancelled),
-                false => error,
+            written.map_err(|error| {
+                if is_damage(&error) {
+                    self.on_lost_value(items, &error, is_cancelled)
+                } else {
+                    error
+                }
             })
         };
         // The copies come last, because the checkpoint needs its space more than they do.

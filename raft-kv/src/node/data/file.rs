@@ -68,7 +68,8 @@ impl<'a> Record<'a> {
     }
 
     pub(super) fn id(&self) -> ItemId {
-        let (revision, step) = (self.metadata().mod_revision, self.step);
+        let revision = self.metadata().mod_revision;
+        let step = self.step;
         ItemId { revision, step }
     }
 
@@ -253,8 +254,12 @@ pub(super) fn write<'a>(
     /// A damaged block of records costs its whole group, so a file has at least this many.
     const GROUPS_MIN: u64 = 64;
     let group_bytes_max = (items.iter().map(item_bytes).sum::<u64>() / GROUPS_MIN).max(1024);
-    let (mut blocks, mut offsets) = (Vec::new(), Vec::new());
-    let (mut records, mut large, mut group_bytes, mut before) = (Vec::new(), Vec::new(), 0, 0);
+    let mut blocks = Vec::new();
+    let mut offsets = Vec::new();
+    let mut records = Vec::new();
+    let mut large = Vec::new();
+    let mut group_bytes = 0;
+    let mut before = 0;
     for (count, item) in (1..).zip(items) {
         let small;
         let value = if let Some(ValueDigest { length, hash }) = item.value_digest() {
@@ -276,7 +281,8 @@ pub(super) fn write<'a>(
             for item in large.drain(..) {
                 offsets.push((item, out.block(&item.read_value()?)?.offset));
             }
-            (before, group_bytes) = (count, 0);
+            before = count;
+            group_bytes = 0;
             records.clear();
         }
     }

@@ -71,7 +71,8 @@ impl<F: Files> DataFiles<F> {
         let files = self.catalog.for_reading();
         let count_damaged = || files.iter().filter(|file| file.is_damaged()).count();
         loop {
-            let (mut found, damaged) = (vec![None; ids.len()], count_damaged());
+            let mut found = vec![None; ids.len()];
+            let damaged = count_damaged();
             find(&files, &ids, &mut found, true, is_cancelled)?;
             let marked = self.catalog.lists().marked.clone();
             let mut damaged_files = files.clone();

@@ -223,10 +223,11 @@ impl<F: Files> DataFiles<F> {
                 self.files.remove(&self.dir.join(name))?;
             }
         }
-        match names.is_empty() {
-            true => Ok(()),
+        if names.is_empty() {
+            Ok(())
+        } else {
             // The next checkpoint relies on them.
-            false => self.files.sync_dir(&self.dir),
+            self.files.sync_dir(&self.dir)
         }
     }
 

@@ -224,7 +224,8 @@ pub fn load<F: Files, S: ReplicaState>(
     loop {
         let opened = open_with(files.clone(), dir, id, options.clone(), || incarnation);
         let loaded = opened.and_then(|mut directory| {
-            (directory.data.config, directory.repaired) = (data, repairs > 0);
+            directory.data.config = data;
+            directory.repaired = repairs > 0;
             directory.damage.clone_from(&damaged_files);
             let loaded = restore(files, &directory, dir, machine)?;
 
@@ -349,7 +350,8 @@ pub(crate) fn open_as<F: Files>(
     let data = DataFiles::open(files, dir, identity.incarnation)
         .and_then(|data| data.recover().map(|()| data));
     let data = data.map_err(|source| data_failure("open the data files", dir, source))?;
-    let (reader, snapshots) = (log.reader(), log.snapshots());
+    let reader = log.reader();
+    let snapshots = log.snapshots();
     // The membership at a snapshot is in the head of its file, and not in the log.
     let disk = recovered(&recovery, &reader, |file| {
         snapshot::read_head(&snapshots, file)
@@ -418,10 +420,10 @@ pub fn restore<F: Files, S: ReplicaState>(
     machine: &mut S,
 ) -> Result<Option<LoadedState>, DirectoryError> {
     let Some(disk) = &directory.disk else {
-        return match directory.restored {
-            true => restored_state::load(files, dir, directory.data.config.value_memory, machine)
-                .map(Some),
-            false => Ok(None),
+        return if directory.restored {
+            restored_state::load(files, dir, directory.data.config.value_memory, machine).map(Some)
+        } else {
+            Ok(None)
         };
     };
     if directory.restored {
@@ -438,12 +440,14 @@ pub fn restore<F: Files, S: ReplicaState>(
         return Ok(None);
     };
     // Nothing can cancel this, because the node has not started yet.
-    let (snapshots, data) = (directory.log.snapshots(), &directory.data);
+    let snapshots = directory.log.snapshots();
+    let data = &directory.data;
     let Err(source) = snapshot::restore(&snapshots, data, *file, machine, &|| false) else {
         return Ok(None);
     };
     let error = snapshot_damage(&directory.log, dir).unwrap_or_else(|| {
-        let (dir, last) = (dir.to_path_buf(), file.last);
+        let dir = dir.to_path_buf();
+        let last = file.last;
         match source.kind() {
             // The file is sound, but it holds the state of another program.
             ErrorKind::Unsupported => DirectoryError::OtherState { dir, source },
@@ -548,9 +552,10 @@ impl OpenedDirectory {
 
     /// A failure to write or read the log. A lost directory is the better reason.
     fn failed<S>(&self, why: String) -> DiskEvent<S> {
-        match self.is_lost() {
-            true => DiskEvent::DirectoryLost(self.path.clone()),
-            false => DiskEvent::Failed(why),
+        if self.is_lost() {
+            DiskEvent::DirectoryLost(self.path.clone())
+        } else {
+            DiskEvent::Failed(why)
         }
     }
 }

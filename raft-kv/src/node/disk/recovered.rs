@@ -80,7 +80,8 @@ pub fn recovered<F: raft_log::Files>(
                 ));
             }
             if head.cluster != cluster {
-                let (stored, found) = (cluster, head.cluster);
+                let stored = cluster;
+                let found = head.cluster;
                 return Err(DiskError::SnapshotOfOtherCluster { stored, found });
             }
             Some((file, head))

@@ -117,7 +117,8 @@ pub(super) fn repair<F: Files>(
     options: Options,
     found: &Found,
 ) -> Result<(), DirectoryError> {
-    let (damage, is_missing) = (&found.what, found.is_missing);
+    let damage = &found.what;
+    let is_missing = found.is_missing;
     let refused = |why| DirectoryError::Damaged {
         dir: dir.to_path_buf(),
         damage: damage.clone(),
@@ -132,9 +133,10 @@ pub(super) fn repair<F: Files>(
             source,
         },
     };
-    let salvage = match found.is_in_data_files {
-        true => Salvage::open_without_snapshot(files, dir),
-        false => Salvage::open_with(files, dir),
+    let salvage = if found.is_in_data_files {
+        Salvage::open_without_snapshot(files, dir)
+    } else {
+        Salvage::open_with(files, dir)
     };
     let mut salvage = salvage.map_err(|source| failed(source, 0))?;
     let member = member(&salvage, dir, id)?;
@@ -143,7 +145,8 @@ pub(super) fn repair<F: Files>(
         cluster,
         hard_state,
     } = fallback.metadata;
-    let (kept, bytes) = (kept(&salvage), repair_bytes(&salvage));
+    let kept = kept(&salvage);
+    let bytes = repair_bytes(&salvage);
     // A script that omits a file does so on all nodes. After their repairs, none of them could
     // lead, and putting the file back would not help.
     if is_missing && hard_state.claim.is_some() {
@@ -248,11 +251,13 @@ pub(crate) fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Met
             None => return Ok(None),
         },
     };
-    let (state, kept) = (&mut metadata.hard_state, kept(salvage));
+    let state = &mut metadata.hard_state;
+    let kept = kept(salvage);
     state.claim.take_if(|claim| *claim <= kept);
     // A snapshot arrives before the term of its leader is stored.
     if kept.term > state.term {
-        (state.term, state.voted_for) = (kept.term, None);
+        state.term = kept.term;
+        state.voted_for = None;
     }
     Ok(Some(metadata))
 }

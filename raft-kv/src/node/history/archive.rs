@@ -89,9 +89,10 @@ impl Archive {
         let oldest = self.oldest(memory);
         // Revisions that the node wants but lacks are being fetched, so the client should try
         // again. If no member had them, they count as gone instead.
-        let expected = match oldest == self.missing_before {
-            true => oldest,
-            false => oldest.min(self.oldest_wanted(memory)),
+        let expected = if oldest == self.missing_before {
+            oldest
+        } else {
+            oldest.min(self.oldest_wanted(memory))
         };
         match revision {
             _ if revision >= oldest => Ok(()),
@@ -239,6 +240,7 @@ impl Archive {
             }
         }
         self.bytes = files.iter().map(|file| file.bytes).sum();
-        (self.files, self.spans) = (Arc::new(files), Arc::new(spans));
+        self.files = Arc::new(files);
+        self.spans = Arc::new(spans);
     }
 }

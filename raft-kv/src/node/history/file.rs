@@ -61,7 +61,8 @@ pub(super) fn name(cluster: ClusterId, Span { first, last }: Span) -> String {
 pub(super) fn span_of(cluster: ClusterId, found: &str) -> Option<Span> {
     let mut numbers = found.rsplit('-').map(|number| number.parse::<i64>().ok());
     let mut next = || u64::try_from(numbers.next()??).ok();
-    let (last, first) = (next()?, next()?);
+    let last = next()?;
+    let first = next()?;
     let span = Span { first, last };
     (first <= last && name(cluster, span) == found).then_some(span)
 }
@@ -242,7 +243,8 @@ pub(super) fn write<'a>(
         numbered.map(move |(nth, change)| (Position { revision, nth }, change, all))
     });
     for (position, change, all) in Item::prefetching(changes, |(_, change, _)| change.items()) {
-        let (before, after) = (change.before.as_ref(), change.after.as_ref());
+        let before = change.before.as_ref();
+        let after = change.after.as_ref();
         let old = before.map(Item::read_value).transpose()?;
         let new = after.map(Item::read_value).transpose()?;
 

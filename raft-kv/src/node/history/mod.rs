@@ -242,9 +242,10 @@ impl Keeper {
         self.compact(store.history());
         // One task at a time, because the result of a write decides where the next file starts.
         if self.pending.is_none() && self.retry_at_ms.is_none_or(|at| now_ms >= at) {
-            match self.is_open {
-                true => self.write(store.history()),
-                false => self.start(Pending::Open, HistoryTask::Open(cluster)),
+            if self.is_open {
+                self.write(store.history())
+            } else {
+                self.start(Pending::Open, HistoryTask::Open(cluster))
             }
         }
         self.release(store);
@@ -372,9 +373,10 @@ impl Keeper {
         };
         // Deletions add nothing to the memory, so they may wait however many they are.
         let waiting_bytes = memory.added(waiting, memory.replicated());
-        self.behind_since_ms = match waiting_bytes > self.config.unsaved_bytes_max / 8 {
-            true => self.behind_since_ms.or(Some(self.now_ms)),
-            false => None,
+        self.behind_since_ms = if waiting_bytes > self.config.unsaved_bytes_max / 8 {
+            self.behind_since_ms.or(Some(self.now_ms))
+        } else {
+            None
         };
         // This bounds the memory. The node fetches the dropped changes from other members later.
         if waiting_bytes > self.config.unsaved_bytes_max {
@@ -399,8 +401,10 @@ impl Keeper {
 
     /// Removes the files that are compacted or exceed the limit.
     fn remove_old(&mut self, memory: &History) {
-        let (wanted, bytes_max) = (self.archive.oldest_wanted(memory), self.bytes_max());
-        let (mut bytes, mut discarded) = (self.archive.bytes(), None);
+        let wanted = self.archive.oldest_wanted(memory);
+        let bytes_max = self.bytes_max();
+        let mut bytes = self.archive.bytes();
+        let mut discarded = None;
         let oldest = self.archive.files().first();
         // The files are sorted, so the oldest one tells whether any has to go. This avoids
         // rebuilding the list in every round.

@@ -44,13 +44,15 @@ impl Archive {
         // Revision 0 means the current state. The store answers it, and all revisions in memory,
         // without the files.
         if query.revision == 0 || query.revision >= memory.oldest() {
-            return match store.sorts_too_many(query) {
-                true => Err(sorts_too_many()),
-                false => Ok(store.query_with(query, reply_bytes_max, fetch)?),
+            return if store.sorts_too_many(query) {
+                Err(sorts_too_many())
+            } else {
+                Ok(store.query_with(query, reply_bytes_max, fetch)?)
             };
         }
         self.check(memory, query.revision)?;
-        let (first, last) = (query.revision + 1, memory.first() - 1);
+        let first = query.revision + 1;
+        let last = memory.first() - 1;
         let parts: Vec<Part<'_>> = self.parts(Span { first, last }).collect();
         // Start from the state after the last change in the files, and undo the changes back to the
         // revision of the query.
@@ -170,9 +172,10 @@ impl<'a> OldItems<'a> {
             if self.changed.is_empty() {
                 self.find_changed().map_err(read_failed)?;
             }
-            let next = match reverse {
-                true => self.changed.last_entry(),
-                false => self.changed.first_entry(),
+            let next = if reverse {
+                self.changed.last_entry()
+            } else {
+                self.changed.first_entry()
             };
             let Some(next) = next else {
                 // The files change none of the remaining keys, so the store's items are still
@@ -194,9 +197,10 @@ impl<'a> OldItems<'a> {
             self.loaded_bytes += key.len() + item.value_len();
             // A query that sorts or filters reads the whole range, so the size of the reply does
             // not bound its work.
-            return match self.query.looks_at_all() && self.loaded_bytes > SORTED_BYTES_MAX {
-                true => Err(sorts_too_many()),
-                false => Ok(Some(item)),
+            return if self.query.looks_at_all() && self.loaded_bytes > SORTED_BYTES_MAX {
+                Err(sorts_too_many())
+            } else {
+                Ok(Some(item))
             };
         }
     }
@@ -239,9 +243,10 @@ impl<'a> OldItems<'a> {
     /// The last key that `changed` has room for, if it is full.
     fn last_key(&self) -> Option<&Bytes> {
         let mut keys = self.changed.keys();
-        let last = match self.query.is_key_order_reversed() {
-            true => keys.next(),
-            false => keys.next_back(),
+        let last = if self.query.is_key_order_reversed() {
+            keys.next()
+        } else {
+            keys.next_back()
         };
         last.filter(|_| self.changed.len() == self.changed_max)
     }
@@ -274,9 +279,10 @@ impl<'a> OldItems<'a> {
             // Drop the key that is needed last. The next search starts after the kept keys, and
             // finds it again.
             if self.changed.len() > self.changed_max {
-                match self.query.is_key_order_reversed() {
-                    true => self.changed.pop_first(),
-                    false => self.changed.pop_last(),
+                if self.query.is_key_order_reversed() {
+                    self.changed.pop_first()
+                } else {
+                    self.changed.pop_last()
                 };
             }
         }

@@ -49,7 +49,9 @@ impl WatchRead {
             changes: Vec::new(),
             next: self.from,
         };
-        let (first, last, mut read) = (self.from.revision, self.last, 0);
+        let first = self.from.revision;
+        let last = self.last;
+        let mut read = 0;
         for (file, span) in self.archive.parts(Span { first, last }) {
             let blocks = self.blocks(file, chunk.next, &mut read)?;
             self.read(file, span, blocks, &mut chunk)?;
@@ -72,7 +74,8 @@ impl WatchRead {
         // `from` may be inside the last block that starts at or before it.
         let begun = table.records.partition_point(|(_, first)| *first <= from);
         let all = begun.saturating_sub(1)..table.records.len();
-        let (index, mut blocks) = (table.index_of(&self.keys), BTreeSet::new());
+        let index = table.index_of(&self.keys);
+        let mut blocks = BTreeSet::new();
         if index.len() > INDEX_BLOCKS_MAX {
             blocks.extend(all);
         } else {
@@ -134,9 +137,10 @@ impl WatchRead {
 
     /// Copies what the watcher needs of a record, and adds its size to `bytes`.
     fn change(&self, record: &Record<'_>, bytes: &mut u64) -> KeyChange {
-        let before = match self.want_previous {
-            true => record.before,
-            false => record.before.map(Value::without_value),
+        let before = if self.want_previous {
+            record.before
+        } else {
+            record.before.map(Value::without_value)
         };
         let to_item = |value: Value<'_>| value.to_item(record.key);
         let change = if record.position.revision == self.compacted {

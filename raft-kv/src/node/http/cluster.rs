@@ -174,13 +174,15 @@ impl Members {
             .collect();
         let options = format!(" --cluster {}", shell_word(&list.join(",")));
         let problem = |member: &Member| {
-            let (id, address) = (member.id?, shell_word(&member.address));
+            let id = member.id?;
+            let address = shell_word(&member.address);
             let (what, command) = match &member.status {
                 Err(_) => (
                     format!("node {id} does not answer"),
-                    match overview.is_store() {
-                        true => overview.start_command(id, &member.address, &options),
-                        false => format!("raft-cli --endpoints {address} status"),
+                    if overview.is_store() {
+                        overview.start_command(id, &member.address, &options)
+                    } else {
+                        format!("raft-cli --endpoints {address} status")
                     },
                 ),
                 // It was started with --join.

@@ -118,9 +118,12 @@ impl Etcd {
     }
 
     fn login(&self) -> Login {
-        let (handshake, endpoints) = (self.handshake.clone(), self.endpoints.clone());
+        let handshake = self.handshake.clone();
+        let endpoints = self.endpoints.clone();
         let security = || self.security.clone();
-        let (closed, plain, connect) = (security(), security(), self.connect.clone());
+        let closed = security();
+        let plain = security();
+        let connect = self.connect.clone();
         let hosts = KnownHosts {
             handshake: handshake.clone(),
             security: security(),
@@ -131,9 +134,12 @@ impl Etcd {
         // Functions, because the answers change while the node runs, and the etcd API does not know
         // the types of the node.
         Login {
-            knows_host: Box::new(move |target, headers| match hosts.knows(target, headers) {
-                true => Ok(()),
-                false => Err(UNKNOWN_HOST),
+            knows_host: Box::new(move |target, headers| {
+                if hosts.knows(target, headers) {
+                    Ok(())
+                } else {
+                    Err(UNKNOWN_HOST)
+                }
             }),
             may_lack_users: Box::new(move || starting.may_lack_users()),
             admits: Box::new(move |caller| users.admits(caller)),
@@ -214,10 +220,11 @@ pub(super) fn with_remote(
 
 /// Waits until a connection should end, because it may not be secure any more.
 async fn outdated(node: &NodeSecurity, security: &Security) {
-    match security.tls {
-        true => node.client_outdated(security).await,
+    if security.tls {
+        node.client_outdated(security).await
+    } else {
         // A new connection without TLS gets an error that says why it does not work.
-        false => node.closes().await,
+        node.closes().await
     }
 }
 

@@ -181,7 +181,8 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
         #[cfg(feature = "etcd")]
         if site.etcd.is_some() && etcd::is_start(connection.stream.buffer()) {
             let is_proven = Arc::new(AtomicBool::new(!is_stranger));
-            let (site, closing) = (site.clone(), closing.clone());
+            let site = site.clone();
+            let closing = closing.clone();
             let task = all.spawn(etcd::serve(connection, site, closing, is_proven.clone()));
             if is_stranger {
                 replaceable.add(task, is_proven);
@@ -190,9 +191,10 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
             continue;
         }
         // Strangers must not take the slots of those who may see the pages.
-        let slot = match is_stranger {
-            true => None,
-            false => slots.clone().try_acquire_owned().ok(),
+        let slot = if is_stranger {
+            None
+        } else {
+            slots.clone().try_acquire_owned().ok()
         };
         let is_replaceable = slot.is_none();
         let has_slot = !is_replaceable || is_stranger;

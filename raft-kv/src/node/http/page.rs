@@ -85,9 +85,10 @@ impl Verdict {
         if health.works() {
             let reserve = reserve(health.voters, health.reached);
             let is_well = report.problems.is_empty() && report.overview.notes().is_empty();
-            let (level, sign) = match is_well {
-                true => ("good", "●"),
-                false => ("warn", "▲"),
+            let (level, sign) = if is_well {
+                ("good", "●")
+            } else {
+                ("warn", "▲")
             };
             return verdict(level, sign, format!("Works: {summary}"), reserve);
         }
@@ -126,7 +127,8 @@ fn reserve(voters: usize, reached: usize) -> String {
 /// What is wrong with members, each with a command.
 fn findings(report: &ClusterReport) -> String {
     let finding = |problem: &MemberProblem| {
-        let (what, command) = (text(&problem.what), command(&problem.command));
+        let what = text(&problem.what);
+        let command = command(&problem.command);
         format!("<li><span>{what}</span> {command}</li>\n")
     };
     let findings: String = report.problems.iter().map(finding).collect();
@@ -152,9 +154,12 @@ fn list(class: &str, items: &str) -> String {
 }
 
 fn table(report: &ClusterReport) -> String {
-    let class = |column: &str| match NUMBER_COLUMNS.contains(&column) {
-        true => " class=\"number\"",
-        false => "",
+    let class = |column: &str| {
+        if NUMBER_COLUMNS.contains(&column) {
+            " class=\"number\""
+        } else {
+            ""
+        }
     };
     let heading = |column: &&str| format!("<th scope=\"col\"{}>{column}</th>", class(column));
     let headings: String = COLUMNS.iter().map(heading).collect();
@@ -162,7 +167,8 @@ fn table(report: &ClusterReport) -> String {
         let cell = |(position, column): (usize, &&str)| {
             let cell = report.overview.cell(member, column);
             // Cells contain addresses and messages from other nodes, so they are escaped.
-            let (cell, class) = (text(&with_separators(&cell)), class(column));
+            let cell = text(&with_separators(&cell));
+            let class = class(column);
             match position {
                 0 => format!("<th scope=\"row\"{class}>{cell}</th>"),
                 _ => format!("<td{class}>{cell}</td>"),
@@ -176,7 +182,8 @@ fn table(report: &ClusterReport) -> String {
         // Of a member that does not answer, only the first columns are known. The reason fills the
         // rest.
         let known: String = cells.take(KNOWN_COLUMNS).collect();
-        let (rest, why) = (COLUMNS.len() - KNOWN_COLUMNS, silence(report, member));
+        let rest = COLUMNS.len() - KNOWN_COLUMNS;
+        let why = silence(report, member);
         format!("<tr class=\"silent\">{known}<td colspan=\"{rest}\">{why}</td></tr>\n")
     };
     let rows: String = report.overview.members.iter().map(row).collect();
@@ -272,9 +279,10 @@ fn seen_leader(report: &ClusterReport, seen: &SeenLeader) -> String {
         ago,
         after,
     } = *seen;
-    let since = match ago < DAY {
-        true => time_of_day(report.time.saturating_sub(ago)),
-        false => format!("{} ago", duration(ago)),
+    let since = if ago < DAY {
+        time_of_day(report.time.saturating_sub(ago))
+    } else {
+        format!("{} ago", duration(ago))
     };
     let after = after.filter(|after| !after.is_zero());
     let after = after.map(|after| format!(", after {} without a leader", duration(after)));
@@ -338,7 +346,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 fn time_of_day(time: Duration) -> String {
     let seconds = time.as_secs() % DAY.as_secs();
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
     format!("{hours:02}:{minutes:02}:{:02}", seconds % 60)
 }
 
@@ -478,7 +487,8 @@ mod tests {
         for member in &mut report.overview.members {
             member.address = format!("{script}:1");
             if let Ok(status) = &mut member.status {
-                (status.version, status.role) = (script.into(), script.into());
+                status.version = script.into();
+                status.role = script.into();
                 status.error = format!("{script} `{script}`");
             }
         }

@@ -216,11 +216,10 @@ impl Site {
         if security.tls {
             let user = self.user(request, security);
             if !user.is_some_and(|user| !is_closed || may_monitor(user.as_bytes())) {
-                let why = match is_closed {
-                    false => {
-                        "give a valid certificate or token: only health checks work without one"
-                    }
-                    true => "access is closed: only the users admin and monitor may see this",
+                let why = if is_closed {
+                    "access is closed: only the users admin and monitor may see this"
+                } else {
+                    "give a valid certificate or token: only health checks work without one"
                 };
                 return Some((StatusCode::UNAUTHORIZED, why));
             }
@@ -262,9 +261,10 @@ impl Site {
 
     /// Whether a client needs a certificate, and has no valid one. It may have a token.
     pub(super) fn is_stranger(&self, security: &Security) -> bool {
-        match security.tls {
-            true => self.certified_user(security).is_none(),
-            false => self.node_security.is_closed(),
+        if security.tls {
+            self.certified_user(security).is_none()
+        } else {
+            self.node_security.is_closed()
         }
     }
 
@@ -422,7 +422,8 @@ pub(super) fn is_about_health(path: &str) -> bool {
 /// anywhere.
 pub(super) fn is_health_check(start: &[u8]) -> bool {
     let mut words = start.split(|&byte| matches!(byte, b' ' | b'?' | b'\r' | b'\n'));
-    let (method, path) = (words.next(), words.next());
+    let method = words.next();
+    let path = words.next();
     let path = path.and_then(|path| std::str::from_utf8(path).ok());
     matches!(method, Some(b"GET" | b"HEAD")) && path.is_some_and(is_about_health)
 }

@@ -74,7 +74,8 @@ impl Health {
                 });
                 self.leaders.truncate(LEADERS_MAX);
             }
-            (self.leader, self.leader_since) = (leader, now);
+            self.leader = leader;
+            self.leader_since = now;
         }
         self.committed = self.committed.max(committed);
         self.note_applied(applied, now);

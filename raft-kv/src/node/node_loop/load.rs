@@ -86,7 +86,8 @@ impl Load {
 
     /// How long a sync of the log has taken on average. None if there were only a few.
     pub(super) fn sync_time(&self) -> Option<Duration> {
-        let (first, last) = (self.samples.front()?, self.samples.back()?);
+        let first = self.samples.front()?;
+        let last = self.samples.back()?;
         let syncs = u32::try_from(last.syncs - first.syncs).ok()?;
         (syncs >= SYNCS_MIN).then(|| (last.sync_time - first.sync_time) / syncs)
     }
@@ -126,7 +127,8 @@ mod tests {
             ("unavailable", 1000),
             ("unknown", 9),
         ];
-        (of_writes.times.counts[0], of_writes.times.counts[3]) = (writes - slow, slow);
+        of_writes.times.counts[0] = writes - slow;
+        of_writes.times.counts[3] = slow;
         StoreMetrics {
             revision: 1,
             keys: 1,
@@ -142,7 +144,8 @@ mod tests {
 
     #[test]
     fn rates_are_those_of_the_last_five_seconds() {
-        let (mut load, log) = (Load::default(), Counters::default());
+        let mut load = Load::default();
+        let log = Counters::default();
         assert!(load.is_due(0));
         load.sample(0, &metrics(1_000, 1_000), &log);
         assert!(!load.is_due(99) && load.is_due(100));
@@ -166,7 +169,8 @@ mod tests {
         let mut load = Load::default();
         let mut after = |seconds: u64, syncs: u64, millis| {
             let mut log = Counters::default();
-            (log.sync_times[3], log.sync_time) = (syncs, Duration::from_millis(millis));
+            log.sync_times[3] = syncs;
+            log.sync_time = Duration::from_millis(millis);
             load.sample(seconds * 100, &metrics(0, 0), &log);
             load.sync_time()
         };

@@ -20,7 +20,8 @@ pub(super) fn notice(notice: &Notice) {
         }
         Notice::VersionRaised { version } => info!(version, "cluster version changed"),
         Notice::Replacing { voter, standby } => {
-            let (node, standby) = (voter.node.0, standby.node.0);
+            let node = voter.node.0;
+            let standby = standby.node.0;
             warn!("voter {node} is dead, so standby {standby} replaces it");
             info!(target: AUDIT, action = "replace voter", node, standby);
         }

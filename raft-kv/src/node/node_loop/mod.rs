@@ -407,7 +407,8 @@ impl NodeLoop {
     }
 
     fn next_action(&mut self) -> Option<Action<EntryReply, ClientWrite, ClientRead>> {
-        let (replica, started) = (&mut self.parts.replica, self.started);
+        let replica = &mut self.parts.replica;
+        let started = self.started;
         replica
             .next_action()
             .or_else(|| replica.next_deferred_action(|| started.elapsed()))

@@ -156,7 +156,8 @@ impl Problems {
         now_ticks: u64,
     ) {
         let Some((raft, claim)) = raft.and_then(|raft| Some((raft, raft.claim()?))) else {
-            (self.lost_entries, self.no_sender) = (None, None);
+            self.lost_entries = None;
+            self.no_sender = None;
             return;
         };
         let first = raft.last().index.next();

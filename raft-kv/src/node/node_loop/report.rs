@@ -39,7 +39,8 @@ impl NodeLoop {
         if self.parts.replica.is_forming() && self.parts.peers.is_refused_by_cluster() {
             self.parts.replica.on_refused_by_cluster();
         }
-        let (what_for, in_vain) = (self.parts.replica.waits_for(), self.waits_in_vain());
+        let what_for = self.parts.replica.waits_for();
+        let in_vain = self.waits_in_vain();
         self.problems.waits_for(what_for, in_vain, ticks);
         let unheard = self.unheard();
         self.problems.unheard(unheard);
@@ -76,7 +77,8 @@ impl NodeLoop {
         let now = self.parts.replica.ticks();
         if self.load.is_due(now) {
             self.parts.processor.watch_this_thread();
-            let (service, machine) = (&self.parts.service, self.parts.replica.machine());
+            let service = &self.parts.service;
+            let machine = self.parts.replica.machine();
             self.share_percent = service.share_percent(machine);
             let store = service.metrics(machine, self.share_percent);
             self.problems
@@ -93,10 +95,8 @@ impl NodeLoop {
     /// Shows the program that runs this node a new leader, its new address, or a new version.
     pub(super) fn update_view(&self) {
         let replica = &self.parts.replica;
-        let (version, is_leader) = (
-            replica.machine().version(),
-            replica.view().role == RoleName::Leader,
-        );
+        let version = replica.machine().version();
+        let is_leader = replica.view().role == RoleName::Leader;
         let leader = replica.leader();
         self.parts.view.send_if_modified(|view| {
             let known = view.leader.as_ref();
@@ -109,7 +109,8 @@ impl NodeLoop {
                 node,
                 address: address.to_owned(),
             });
-            (view.is_leader, view.version) = (is_leader, version);
+            view.is_leader = is_leader;
+            view.version = version;
             true
         });
     }
@@ -257,7 +258,8 @@ impl NodeLoop {
 
     fn history_metrics(&self) -> HistoryMetrics {
         let replica = &self.parts.replica;
-        let (keeper, store) = (replica.history(), replica.machine().store());
+        let keeper = replica.history();
+        let store = replica.machine().store();
         HistoryMetrics {
             bytes: keeper.archive().bytes(),
             bytes_max: keeper.bytes_max(),
@@ -357,7 +359,8 @@ impl NodeLoop {
         if self.silent_ticks < patience {
             return None;
         }
-        let (other, raft) = (self.reached_member()?.node, self.parts.replica.raft()?);
+        let other = self.reached_member()?.node;
+        let raft = self.parts.replica.raft()?;
         // A removed node receives no messages, so its silence is expected.
         raft.status().member_role?;
         let me = self.parts.replica.identity().member;

@@ -91,7 +91,8 @@ async fn gives_turns(requests: impl IntoIterator<Item = LoopRequest>) -> bool {
     let home = tempfile::tempdir().unwrap();
     let (_closing, closing) = watch::channel(false);
     let node = start(home.path(), closing).await;
-    let (inbox, local) = (&node.inbox.requests, node.inbox.local.clone());
+    let inbox = &node.inbox.requests;
+    let local = node.inbox.local.clone();
     // Until the node answers reads.
     loop {
         let (answer, is_answered) = oneshot::channel();

@@ -241,7 +241,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// the same or an earlier one.
     pub(super) fn on_membership_appended(&mut self) {
         if let Phase::Formed(member) = &self.phase {
-            let (learned, status) = (&mut self.learned_addresses, member.core.status());
+            let learned = &mut self.learned_addresses;
+            let status = member.core.status();
             if learned.at <= status.membership_at {
                 let is_new = |node| status.membership.member(node).is_none();
                 learned.addresses.retain(|node, _| is_new(*node));

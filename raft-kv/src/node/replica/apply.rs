@@ -92,7 +92,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Applies entries until the time is over, and answers the clients that wait for them. Returns
     /// the number of entries.
     fn apply_entries(&mut self, entries: &[Entry], is_over: impl Fn() -> bool) -> usize {
-        let (version, mut count) = (self.machine.version(), 0);
+        let version = self.machine.version();
+        let mut count = 0;
         self.prepare_entries();
         'time: for entries in entries.chunks(PREFETCHED) {
             let mut commands = entries.iter().filter_map(|entry| match &entry.payload {
@@ -153,7 +154,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 None
             }
         };
-        (self.applied, self.applied_term) = (at.index, at.term);
+        self.applied = at.index;
+        self.applied_term = at.term;
         // Only the node that has proposed the command has a waiter for it.
         if let (Some(waiter), Some(output)) = (self.writes.applied(at), output) {
             self.actions

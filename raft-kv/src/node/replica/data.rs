@@ -124,7 +124,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if !self.data.may_have_evicted {
             return true;
         }
-        let (mut items, mut left) = (store.evicted_for(command), LOADED_BYTES_MAX);
+        let mut items = store.evicted_for(command);
+        let mut left = LOADED_BYTES_MAX;
         let fit = items
             .iter()
             .take_while(|item| take(&mut left, item.value_len() as u64));
@@ -157,7 +158,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return;
         };
         let blocked = self.data.blocked.get_or_insert_default();
-        (blocked.why, blocked.retry_at) = (lost.why, Some(u64::MAX));
+        blocked.why = lost.why;
+        blocked.retry_at = Some(u64::MAX);
         self.fetch_values(lost.items);
     }
 
@@ -249,7 +251,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if self.data.unsaved_bytes.is_some() || self.ticks < self.data.collect_at {
             return;
         }
-        let (catalog, config) = (&self.data.catalog, self.config.data);
+        let catalog = &self.data.catalog;
+        let config = self.config.data;
         let store = self.machine.store_mut();
         if !store.is_some_and(|store| catalog.has_excess_garbage(store, config)) {
             return;
@@ -293,7 +296,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         self.poll_defragmentation();
         self.poll_retirement();
         let catalog = &self.data.catalog;
-        let (retired_at, damage) = (catalog.oldest_retirement(), catalog.damage());
+        let retired_at = catalog.oldest_retirement();
+        let damage = catalog.damage();
         // A checkpoint has replaced the file, so the value is no longer needed.
         if damage.is_none() {
             self.data.lost.clear();

@@ -221,9 +221,10 @@ impl<S: ReplicaState> WorkerResult<S> {
                 if let Some(finished) = finished {
                     // A restored cluster begins with a snapshot. The log holds no entries before
                     // it.
-                    let mark = match replica.is_restoring() {
-                        true => SnapshotMark::Installed(finished),
-                        false => SnapshotMark::Taken(finished),
+                    let mark = if replica.is_restoring() {
+                        SnapshotMark::Installed(finished)
+                    } else {
+                        SnapshotMark::Taken(finished)
                     };
                     replica.snapshots.unrecorded.insert(last, mark);
                 }

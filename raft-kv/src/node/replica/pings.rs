@@ -80,8 +80,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
                 answered_at_ms: pings.awake_ms,
                 ..Contact::default()
             });
-            let (boot, sent_ms) = (self.identity.boot.0, millis(self.ticks));
-            let (to, message) = (member.node, PingMessage::Ping { boot, sent_ms });
+            let boot = self.identity.boot.0;
+            let sent_ms = millis(self.ticks);
+            let to = member.node;
+            let message = PingMessage::Ping { boot, sent_ms };
             self.actions.push_back(Action::SendPing { to, message });
         }
     }

@@ -98,7 +98,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             if request.min_applied <= self.applied {
                 self.actions.push_back(Action::ReadReady(request.waiter));
             } else if self.reads.len() >= self.config.reads_max {
-                let (waiter, why) = (request.waiter, NotDone::Busy);
+                let waiter = request.waiter;
+                let why = NotDone::Busy;
                 self.actions.push_back(Action::ReadFailed { waiter, why });
             } else {
                 self.reads.wait(self.config.read_wait_ticks, request);

@@ -31,9 +31,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         // Otherwise, the others would first have to notice that their leader is gone.
         let transfers = leads && self.transfer_leadership(None).is_ok();
         // The core gives up a transfer after an election timeout.
-        let patience = match transfers {
-            true => GRACE.max(tick_times(self.election_timeout_ticks().into())),
-            false => GRACE,
+        let patience = if transfers {
+            GRACE.max(tick_times(self.election_timeout_ticks().into()))
+        } else {
+            GRACE
         };
         self.shutdown = Some(Shutdown {
             deadline: now + patience,

@@ -250,7 +250,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let before = std::mem::replace(&mut self.machine, machine);
         self.keep_history();
         self.data.forget_values();
-        (self.applied, self.applied_term) = (last.index, last.term);
+        self.applied = last.index;
+        self.applied_term = last.term;
         // The results of these commands are not known here.
         self.give_up_writes(last.index);
         let ready = self.reads.applied(self.applied);

@@ -84,11 +84,13 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             return;
         }
         let Some(status) = self.status() else { return };
-        let (me, membership) = (self.identity.member, &status.membership);
+        let me = self.identity.member;
+        let membership = &status.membership;
         let mut pinged: Vec<MemberId> = standbys(membership).collect();
-        match !pinged.is_empty() && membership.is_voter(me) {
-            true => pinged.extend(voters(membership).filter(|voter| *voter != me)),
-            false => pinged.clear(),
+        if !pinged.is_empty() && membership.is_voter(me) {
+            pinged.extend(voters(membership).filter(|voter| *voter != me))
+        } else {
+            pinged.clear()
         }
         self.send_pings(&pinged, status.last.index);
         if status.role != RoleName::Leader {
@@ -107,7 +109,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     fn observe(&mut self, status: &Status, pinged: &[MemberId]) {
-        let (now_ms, membership) = (self.pings.awake_ms, &status.membership);
+        let now_ms = self.pings.awake_ms;
+        let membership = &status.membership;
         let mut seen = std::mem::take(&mut self.observations);
         if seen.term != status.term {
             seen = Observations::default();
@@ -127,7 +130,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             });
             // Under load, a member never has the newest entries.
             if peer.match_index >= fitness.goal {
-                (fitness.goal, fitness.reached_goal_at_ms) = (status.commit, now_ms);
+                fitness.goal = status.commit;
+                fitness.reached_goal_at_ms = now_ms;
             }
             let silences = self.silences_of(peer.member, membership);
             let reached_by = silences.filter(|silent_ms| *silent_ms < limit_ms).count();
@@ -158,10 +162,12 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     /// What is left of the countdown, and for how long this leader has counted it.
     fn time_left(&self, status: &Status) -> (Countdown, u64) {
-        let (recorded, seen) = (countdown(&status.membership), &self.observations);
-        let counted_ms = match (seen.term, seen.countdown.0) == (status.term, recorded) {
-            true => self.pings.awake_ms - seen.countdown.1,
-            false => 0,
+        let recorded = countdown(&status.membership);
+        let seen = &self.observations;
+        let counted_ms = if (seen.term, seen.countdown.0) == (status.term, recorded) {
+            self.pings.awake_ms - seen.countdown.1
+        } else {
+            0
         };
         let left = Countdown {
             pause_ms: recorded.pause_ms.saturating_sub(counted_ms),
@@ -173,7 +179,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     /// The standby that may replace a silent voter now.
     fn successor(&self, status: &Status, silent: MemberId) -> Result<MemberId, Obstacle> {
-        let (membership, after_ms) = (&status.membership, self.replace_after_ms());
+        let membership = &status.membership;
+        let after_ms = self.replace_after_ms();
         let (left, _) = self.time_left(status);
         if left.pause_ms > 0 {
             return Err(Obstacle::Paused);
@@ -279,8 +286,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     /// Records what is left of the countdown, regularly and when one of its times ends.
     fn record_countdown(&mut self, status: &Status) {
-        let (recorded, (left, counted_ms)) =
-            (countdown(&status.membership), self.time_left(status));
+        let recorded = countdown(&status.membership);
+        let (left, counted_ms) = self.time_left(status);
         let times_ms = [recorded.pause_ms, recorded.wait_ms].into_iter();
         let shortest_ms = times_ms.filter(|time_ms| *time_ms > 0).min();
         if shortest_ms.is_none_or(|time_ms| counted_ms < time_ms.min(self.replace_after_ms())) {

@@ -141,9 +141,10 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
             }
         });
         let holds: Vec<String> = holds.collect();
-        Some(match holds.is_empty() {
-            true => "the upgrade is about to start".into(),
-            false => holds.join("; "),
+        Some(if holds.is_empty() {
+            "the upgrade is about to start".into()
+        } else {
+            holds.join("; ")
         })
     }
 
@@ -172,7 +173,8 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         if version <= self.machine.version() {
             return;
         }
-        let (command, core) = (self.machine.upgrade_command(version), self.raft_mut());
+        let command = self.machine.upgrade_command(version);
+        let core = self.raft_mut();
         if let (Some(command), Some(core)) = (command, core)
             && let Ok(ids) = core.propose(vec![command])
         {

@@ -330,11 +330,12 @@ pub enum MachineKind {
 
 impl MachineKind {
     pub(crate) fn of<M: StateMachine>(machine: &M) -> Self {
-        match (machine as &dyn Any).is::<Store>() {
-            true => Self::Store,
-            false => Self::Custom {
+        if (machine as &dyn Any).is::<Store>() {
+            Self::Store
+        } else {
+            Self::Custom {
                 validate: M::validate,
-            },
+            }
         }
     }
 

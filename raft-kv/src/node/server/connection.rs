@@ -84,9 +84,10 @@ impl Responder {
             mut permit,
             start,
         } = self;
-        let response = match permit.grow_to(content_bytes(&response)) {
-            true => response,
-            false => without_capacity(response),
+        let response = if permit.grow_to(content_bytes(&response)) {
+            response
+        } else {
+            without_capacity(response)
         };
         let _ = outgoing.send(Outgoing {
             request_id,
@@ -234,7 +235,8 @@ impl Connection {
         caller: Option<Caller>,
         outgoing: mpsc::UnboundedSender<Outgoing>,
     ) -> Option<Self> {
-        let (mut closing, mut rules) = (service.closing.clone(), service.rules.subscribe());
+        let mut closing = service.closing.clone();
+        let mut rules = service.rules.subscribe();
         // The access rules are unknown until the first round of the node loop.
         tokio::select! {
             _ = rules.wait_for(Option::is_some) => {}
@@ -466,7 +468,9 @@ impl Connection {
 
     /// Runs a command of an operator in a separate task, because it may take long.
     fn administer(&self, admin: Admin, responder: Responder) {
-        let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
+        let service = self.service.clone();
+        let inbox = self.inbox.clone();
+        let caller = self.caller();
         tokio::spawn(async move {
             // Each command depends on the members that the one before has left.
             let turn = service.operator.lock().await;
@@ -480,7 +484,9 @@ impl Connection {
     /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
     /// yet.
     fn back_up(&self, id: u64, offset: u64, base: u64, responder: Responder) {
-        let (service, inbox, caller) = (self.service.clone(), self.inbox.clone(), self.caller());
+        let service = self.service.clone();
+        let inbox = self.inbox.clone();
+        let caller = self.caller();
         tokio::spawn(async move {
             let chunk = service
                 .backups
@@ -550,7 +556,8 @@ pub(super) mod tests {
     fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
         let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), "eve".into());
         let (outgoing, mut responses) = mpsc::unbounded_channel();
-        let (header, value) = (Header::default(), Bytes::from(vec![0; 1 << 20]));
+        let header = Header::default();
+        let value = Bytes::from(vec![0; 1 << 20]);
         let ask = |response| {
             let responder = Responder {
                 request_id: 7,
@@ -637,9 +644,11 @@ pub(super) mod tests {
             permit: quota.try_take(0).unwrap(),
             start: None,
         };
-        let (streams, header) = (WatchStreams::new(Duration::from_secs(5)), Header::default());
+        let streams = WatchStreams::new(Duration::from_secs(5));
+        let header = Header::default();
         let watcher = streams.connect(header, outgoing.clone(), None, false);
-        let (handle, store) = (watcher.handle(), Store::new(Settings::default()));
+        let handle = watcher.handle();
+        let store = Store::new(Settings::default());
         let begin = |caller: &Caller| {
             let watch = Watch {
                 keys: KeyRange::Key("a".into()),

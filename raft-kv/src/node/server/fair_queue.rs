@@ -85,7 +85,9 @@ mod tests {
 
     #[test]
     fn a_user_with_much_work_delays_only_itself() {
-        let (eve, web, app) = ("eve".into(), "web".into(), "app".into());
+        let eve = "eve".into();
+        let web = "web".into();
+        let app = "app".into();
         let mut queue = FairQueue::default();
         let mut turns = Vec::new();
         let mut turn = |queue: &mut FairQueue<u64>| {

@@ -141,7 +141,8 @@ impl LocalNode for ForCaller {
         };
         let traffic = service.traffic.clone();
         let (outgoing, responses) = mpsc::unbounded_channel();
-        let (inbox, caller) = (self.clients.inbox.clone(), Some(self.caller.clone()));
+        let inbox = self.clients.inbox.clone();
+        let caller = Some(self.caller.clone());
         let served = async {
             if let Some(connection) = Connection::open(service, inbox, caller, outgoing).await {
                 connection.run(&mut requests).await;

@@ -64,7 +64,8 @@ impl LongReads {
         waiting.copies += 1;
         drop(waiting);
         let begun = Instant::now();
-        let (copy, archive) = (store.clone(), archive.clone());
+        let copy = store.clone();
+        let archive = archive.clone();
         // The node loop makes the copies, so they may take only a small share of its time.
         let next_copy = begun + begun.elapsed() * COPY_SHARE;
         let answering = Running(self.clone());
@@ -147,7 +148,8 @@ mod tests {
     #[tokio::test]
     async fn a_read_is_answered_from_a_copy_that_is_newer() {
         let (outgoing, mut answers) = mpsc::unbounded_channel();
-        let (reads, mut store) = (LongReads::default(), Store::new(Settings::default()));
+        let reads = LongReads::default();
+        let mut store = Store::new(Settings::default());
         let view = View {
             cluster: ClusterId([1; 16]),
             node: NodeId(1),

@@ -165,11 +165,15 @@ fn add(
     keeps: impl Fn(NodeId) -> bool,
 ) -> Planned {
     check_address_unused(now, member.node, address)?;
-    let role = |votes| match votes {
-        true => MemberRole::Promotable,
-        false => MemberRole::Learner,
+    let role = |votes| {
+        if votes {
+            MemberRole::Promotable
+        } else {
+            MemberRole::Learner
+        }
     };
-    let (voter, standby) = (new_role == NewRole::Voter, new_role == NewRole::Standby);
+    let voter = new_role == NewRole::Voter;
+    let standby = new_role == NewRole::Standby;
     let mut context = MemberContext {
         address: address.to_owned(),
         standby,
@@ -192,9 +196,10 @@ fn add(
                 member.node
             ));
         }
-        return match standby {
-            true => set_standby(now, member.node.0, true),
-            false => Ok(promotion(now, member, there).filter(|_| voter)),
+        return if standby {
+            set_standby(now, member.node.0, true)
+        } else {
+            Ok(promotion(now, member, there).filter(|_| voter))
         };
     }
     if standby {
@@ -455,7 +460,8 @@ mod tests {
     #[test]
     fn a_standby_stays_one_at_a_new_address_and_with_a_new_disk() {
         let context = |address: &str| {
-            let (address, standby) = (address.to_owned(), true);
+            let address = address.to_owned();
+            let standby = true;
             let context = MemberContext {
                 address,
                 standby,

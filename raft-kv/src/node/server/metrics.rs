@@ -219,7 +219,8 @@ mod tests {
     /// A client sends such a request again, so it was not refused.
     #[test]
     fn a_request_that_may_work_soon_counts_as_unavailable() {
-        let (traffic, at) = (Traffic::default(), Instant::now());
+        let traffic = Traffic::default();
+        let at = Instant::now();
         let response = PreparedResponse::Response(Response {
             header: Header::default(),
             body: Err(RequestError::NotNow("the rights have changed".into())),

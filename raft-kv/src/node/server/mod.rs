@@ -212,7 +212,8 @@ impl Service {
             };
             let was_closed = known.as_ref().is_some_and(|before| before.is_closed());
             if store.is_some() && rules.is_closed() != was_closed {
-                let (version, state) = (rules.version(), access_state(&rules));
+                let version = rules.version();
+                let state = access_state(&rules);
                 tracing::info!(version, "access is {state} now");
             }
             *known = Some(rules);
@@ -275,7 +276,8 @@ impl Service {
                 self.long_reads.add(pending);
             }
             (ClientRead::Client(pending), _) => {
-                let (view, machine) = (&context.view, &mut *context.machine);
+                let view = &context.view;
+                let machine = &mut *context.machine;
                 let (body, evicted) = pending.read(view.term, machine.store_mut(), context.archive);
                 let header = status::header(view, machine.store());
                 match body {
@@ -310,7 +312,8 @@ impl Service {
         inspection: &Inspection<'_, NodeMachine, ClientWrite, ClientRead>,
     ) {
         let machine = inspection.replica.machine();
-        let (store, disk_bytes) = (machine.store(), request.disk_bytes);
+        let store = machine.store();
+        let disk_bytes = request.disk_bytes;
         let (header, mut node) =
             status::of_machine(inspection, machine, store, disk_bytes, self.state_max);
         let has_caught_up = self.observed().has_caught_up;
@@ -379,10 +382,13 @@ impl Service {
     /// Whether a client may send requests now: its user is known, and its token is valid.
     pub(super) fn admits(&self, caller: &Caller) -> bool {
         let rules = self.rules.borrow().clone();
-        rules.is_some_and(|rules| match self.has_caught_up.load(Ordering::Relaxed) {
-            true => rules.knows(caller),
-            // This node may not know a new user yet.
-            false => rules.admit(caller).is_ok(),
+        rules.is_some_and(|rules| {
+            if self.has_caught_up.load(Ordering::Relaxed) {
+                rules.knows(caller)
+            } else {
+                // This node may not know a new user yet.
+                rules.admit(caller).is_ok()
+            }
         })
     }
 

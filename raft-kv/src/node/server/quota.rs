@@ -71,9 +71,10 @@ struct InProgress {
 
 impl OfUser {
     fn new(user: Bytes) -> Self {
-        let requests_max = match has_limited_share(&user) {
-            true => USER_REQUESTS_MAX,
-            false => Semaphore::MAX_PERMITS,
+        let requests_max = if has_limited_share(&user) {
+            USER_REQUESTS_MAX
+        } else {
+            Semaphore::MAX_PERMITS
         };
         Self {
             connections: 0,
@@ -159,7 +160,8 @@ impl ConnectionQuota {
         let of_user = of_user.or_insert_with(|| OfUser::new(user.clone()));
         let has_slot = is_fair(&user, of_user.connections, left);
         of_user.connections += 1;
-        let (own, requests) = (of_user.in_progress.clone(), of_user.requests.clone());
+        let own = of_user.in_progress.clone();
+        let requests = of_user.requests.clone();
         drop(users);
         Self {
             capacity: Arc::new(Semaphore::new(CONNECTION_BYTES_MAX as usize)),
@@ -331,7 +333,8 @@ mod tests {
     #[test]
     fn permits_grow_while_there_is_capacity() {
         let common = quota(512 * 100, 10);
-        let (eve, web) = (connect(&common, "eve"), connect(&common, "web"));
+        let eve = connect(&common, "eve");
+        let web = connect(&common, "web");
         let mut shares = Vec::new();
         let mut grown = |user: &ConnectionQuota| {
             let replies = (0..100).filter(|_| {

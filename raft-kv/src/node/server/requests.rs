@@ -169,7 +169,8 @@ impl PendingRead {
         archive: &Archive,
         result: Result<(), NotDone>,
     ) {
-        let (term, user) = (view.term, &self.user);
+        let term = view.term;
+        let user = &self.user;
         let body = reads::read_store(
             term,
             store.as_deref_mut(),

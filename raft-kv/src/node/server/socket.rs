@@ -62,7 +62,8 @@ impl Source for Frames<'_> {
     async fn next(&mut self) -> Option<impl Iterator<Item = Arrived>> {
         let frames = self.link.receiver.recv_many().await.ok()?;
         if let Some(frame) = frames.iter().find(|frame| frame.kind != kind::REQUEST) {
-            let (remote, kind) = (self.link.remote, frame.kind);
+            let remote = self.link.remote;
+            let kind = frame.kind;
             debug!(%remote, kind, "a client sent a frame that is not a request");
             return None;
         }
@@ -194,7 +195,8 @@ async fn try_send_responses(
         if count == 0 {
             return Ok(());
         }
-        let (now, mut bytes) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut bytes = 0;
         for Outgoing {
             request_id,
             response,

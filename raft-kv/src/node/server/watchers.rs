@@ -205,7 +205,8 @@ impl<C: Ord + Copy> Watchers<C> {
         watch: Watch,
         store: &Store,
     ) -> Result<(), RequestError> {
-        let (user, keys) = (&caller.user, keys_for_index(&watch.keys));
+        let user = &caller.user;
+        let keys = keys_for_index(&watch.keys);
         // Each event is compared with every range, so there may be fewer of them.
         let is_range = matches!(keys, KeyRange::Range(..));
         if !self.owners.has_capacity_for(user, WATCHERS_MAX)
@@ -397,7 +398,8 @@ impl<C: Ord + Copy> Watchers<C> {
             self.seen = store.revision();
             return;
         }
-        let (chunk_bytes, mut left) = (self.bounds.chunk_bytes, self.bounds.work_max);
+        let chunk_bytes = self.bounds.chunk_bytes;
+        let mut left = self.bounds.work_max;
         let found = store
             .history()
             .changes(self.seen + 1, None, true, chunk_bytes, left);
@@ -513,8 +515,10 @@ impl<C: Ord + Copy> Watchers<C> {
             self.connections.remove(id);
             return 0;
         };
-        let (first, keys) = (watcher.next, Some(&watcher.keys));
-        let (history, want_previous) = (store.history(), watcher.watch.want_previous);
+        let first = watcher.next;
+        let keys = Some(&watcher.keys);
+        let history = store.history();
+        let want_previous = watcher.watch.want_previous;
         // Another thread reads a large revision in parts. Otherwise, each watcher would hold up the
         // node for it, and need memory for all of it.
         let is_large = store.count_changes(first, first + 1) > WORK_MAX;
@@ -582,7 +586,8 @@ impl<C: Ord + Copy> Watchers<C> {
         let Some(first) = self.progress_next.take() else {
             return;
         };
-        let (revision, mut left) = (self.seen, self.bounds.work_max);
+        let revision = self.seen;
+        let mut left = self.bounds.work_max;
         let mut idle = Vec::new();
         // Continues where the last round has stopped.
         for (&id, watcher) in self.watchers.range_mut(first..) {
@@ -607,7 +612,8 @@ impl<C: Ord + Copy> Watchers<C> {
 
     /// Reports progress to those who have asked for it. Returns whether some are left.
     fn answer_progress_requests(&mut self, notifications: &mut Notifications<C>) -> bool {
-        let (revision, mut left) = (self.seen, self.bounds.work_max);
+        let revision = self.seen;
+        let mut left = self.bounds.work_max;
         while let Some(&(wanted, id)) = self.wanted_progress.first()
             && wanted <= revision
         {

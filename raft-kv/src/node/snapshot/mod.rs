@@ -75,9 +75,10 @@ struct Cancellable<'a, T> {
 
 impl<T> Cancellable<'_, T> {
     fn check(&self) -> io::Result<()> {
-        match (self.is_cancelled)() {
-            true => Err(io::Error::other("the node is stopping")),
-            false => Ok(()),
+        if (self.is_cancelled)() {
+            Err(io::Error::other("the node is stopping"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -215,7 +215,8 @@ struct Summing<'a> {
 
 impl Write for Summing<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (block, offset) = (self.position / BLOCK_BYTES, self.position % BLOCK_BYTES);
+        let block = self.position / BLOCK_BYTES;
+        let offset = self.position % BLOCK_BYTES;
         let (part, _) = bytes.split_at(bytes.len().min(BLOCK_BYTES - offset));
         self.out.write_all(part)?;
         self.position += part.len();
@@ -344,7 +345,8 @@ impl Payload {
             let Some(mut fields) = self.signpost(last, sizes, block) else {
                 continue;
             };
-            let (kind, offset) = (fields.get_u8(), fields.get_u16_le());
+            let kind = fields.get_u8();
+            let offset = fields.get_u16_le();
             let landmark = Landmark::from_fields(kind, fields.get_u64_le(), fields.get_u32_le());
 
             let offset = block * BLOCK_BYTES + usize::from(offset);

@@ -32,13 +32,14 @@ impl Caller {
         let is_node = certificate.is_some_and(Certificate::is_any_node);
         // An empty hello does not name a user. With TLS, only a node may connect without one.
         if hello.is_empty() {
-            return match security.tls {
-                false => Some(Self::default()),
-                true => is_node.then(|| Self {
+            return if security.tls {
+                is_node.then(|| Self {
                     user: NODE.into(),
                     token: None,
                     is_node,
-                }),
+                })
+            } else {
+                Some(Self::default())
             };
         }
         let (user, token) = decode_hello(hello).ok()?;
@@ -61,10 +62,7 @@ impl Caller {
 
     /// The name that its commands have to contain.
     pub fn principal(&self) -> &[u8] {
-        match self.is_node {
-            true => &[],
-            false => &self.user,
-        }
+        if self.is_node { &[] } else { &self.user }
     }
 }
 

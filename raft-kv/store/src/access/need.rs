@@ -165,9 +165,10 @@ fn of_delete<'a>(delete: &'a Delete, check: Check<'_, 'a>) -> Result<(), Denied>
     } = delete;
     check(Need::Write(Keys::Range(keys)))?;
     // The reply would show the deleted values, which needs the right to read them.
-    match want_previous {
-        true => check(Need::Read(Keys::Range(keys))),
-        false => Ok(()),
+    if *want_previous {
+        check(Need::Read(Keys::Range(keys)))
+    } else {
+        Ok(())
     }
 }
 

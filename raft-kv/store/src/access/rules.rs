@@ -299,9 +299,10 @@ impl Rules {
             // Without TLS, there is no user. That is enough while access is open.
             None => !(caller.user.is_empty() && self.is_closed()),
         };
-        match is_proven {
-            true => Ok(()),
-            false => Err(RequestError::Unauthenticated),
+        if is_proven {
+            Ok(())
+        } else {
+            Err(RequestError::Unauthenticated)
         }
     }
 
@@ -319,9 +320,12 @@ impl Rules {
         if self.is_removed(user) {
             return Err(self.denied(user, Need::KnownUser));
         }
-        let checked = visit(&mut |need| match self.allows(user, owns, need) {
-            true => Ok(()),
-            false => Err(self.denied(user, need)),
+        let checked = visit(&mut |need| {
+            if self.allows(user, owns, need) {
+                Ok(())
+            } else {
+                Err(self.denied(user, need))
+            }
         });
         match checked {
             Err(denied) if !self.is_closed() && denied.action != DeniedAction::ChangeAccess => {
@@ -401,7 +405,8 @@ impl Rules {
         match refused.get_mut(&last.user) {
             Some(before) => {
                 before.count += 1;
-                (before.ago_ms, before.last) = (now_ms, last);
+                before.ago_ms = now_ms;
+                before.last = last;
             }
             // Unknown users count too, so there may be any number of them.
             None if is_full => {}

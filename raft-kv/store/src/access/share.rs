@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn one_user_gets_at_most_half() {
-        let (mut counts, max) = (Counts::default(), 100);
+        let mut counts = Counts::default();
+        let max = 100;
         let mut take = |user: &[u8]| {
             while counts.has_capacity_for(user, max) {
                 counts.add(user);

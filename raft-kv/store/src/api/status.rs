@@ -398,7 +398,8 @@ mod tests {
         let [mut store, mut disk, mut unlimited, mut raised] = [(); 4].map(|()| healthy.clone());
         store.state_bytes = 1000;
         disk.error = DISK_IS_FULL.into();
-        (unlimited.error, unlimited.state_max) = (DISK_IS_FULL.into(), 0);
+        unlimited.error = DISK_IS_FULL.into();
+        unlimited.state_max = 0;
         raised.alarms = vec![alarm];
         for full in [store, disk, unlimited, raised] {
             assert_eq!(full.alarms_in_force(), [alarm].into());

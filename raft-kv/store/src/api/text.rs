@@ -20,9 +20,10 @@ pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
         while let Some(c) = text.chars().next() {
             let (first, rest) = text.split_at(c.len_utf8());
             // A text such as `\x41` must not be taken for an escaped byte.
-            match c.is_control() || escaped_byte(text.as_bytes()).is_some() {
-                true => push_escaped(&mut escaped, first.as_bytes()),
-                false => escaped.push(c),
+            if c.is_control() || escaped_byte(text.as_bytes()).is_some() {
+                push_escaped(&mut escaped, first.as_bytes());
+            } else {
+                escaped.push(c);
             }
             text = rest;
         }
@@ -37,9 +38,12 @@ pub fn escape_json(text: String) -> String {
     if !text.contains(char::is_control) {
         return text;
     }
-    let escape = |c: char| match c.is_control() {
-        true => format!("\\u{:04x}", u32::from(c)),
-        false => c.to_string(),
+    let escape = |c: char| {
+        if c.is_control() {
+            format!("\\u{:04x}", u32::from(c))
+        } else {
+            c.to_string()
+        }
     };
     text.chars().map(escape).collect()
 }

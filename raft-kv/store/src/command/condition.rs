@@ -164,9 +164,10 @@ impl Store {
 
     /// The work of a condition beyond one lookup, as a number of visited keys.
     pub(crate) fn visited_by_condition(&self, condition: &Condition) -> usize {
-        let count = match condition.is_for_one_key() {
-            true => 0,
-            false => self.keys.count(&condition.keys),
+        let count = if condition.is_for_one_key() {
+            0
+        } else {
+            self.keys.count(&condition.keys)
         };
         let Field::Value(value) = &condition.field else {
             return count;

@@ -77,7 +77,8 @@ impl Draft {
     pub(super) fn count(&self, keys: &Keys, range: &KeyRange) -> (usize, usize) {
         let gaps = self.deleted.gaps(range);
         let kept: usize = gaps.iter().map(|gap| keys.count(gap)).sum();
-        let (mut new, mut visited) = (0, gaps.len().saturating_sub(1));
+        let mut new = 0;
+        let mut visited = gaps.len().saturating_sub(1);
         for (_, put) in self.put_in(range) {
             new += usize::from(put.is_new);
             visited += 1;

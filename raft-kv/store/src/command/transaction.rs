@@ -138,9 +138,10 @@ impl Transaction {
     }
 
     fn branch(&self, succeeded: bool) -> &[Step] {
-        match succeeded {
-            true => &self.then,
-            false => &self.otherwise,
+        if succeeded {
+            &self.then
+        } else {
+            &self.otherwise
         }
     }
 
@@ -404,10 +405,11 @@ impl<'a> Run<'a> {
         // The limit is for the whole transaction, because the node applies it without a pause.
         let left = self.deletions_left.checked_sub(count);
         self.deletions_left = left.ok_or(Refusal::TooManyDeleted)?;
-        let previous = match delete.want_previous {
+        let previous = if delete.want_previous {
             // Read before the deletion below, and counted for the size of the reply.
-            true => self.get(store, &Query::new(delete.keys.clone()))?.kvs,
-            false => Vec::new(),
+            self.get(store, &Query::new(delete.keys.clone()))?.kvs
+        } else {
+            Vec::new()
         };
         self.draft.delete(&delete.keys);
         Ok((count as u64, previous))

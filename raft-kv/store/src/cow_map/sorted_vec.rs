@@ -165,7 +165,8 @@ impl<T: Keyed> SortedVec<T> {
         let fits = self.fits(thing.key());
         let word = word(thing.key(), self.common);
         if let (Some(first), Some(first_word)) = (self.things.first_mut(), self.words.first_mut()) {
-            (*first, *first_word) = (thing, word);
+            *first = thing;
+            *first_word = word;
         }
         if !fits {
             self.set_words();

@@ -75,7 +75,8 @@ fn it_behaves_like_a_btree_map() {
             }
         }
         // Sometimes remove a long range, and always some single keys.
-        let (from, to) = (key(random.u64(..)), key(random.u64(..)));
+        let from = key(random.u64(..));
+        let to = key(random.u64(..));
         if from < to && round % 3 == 0 {
             let mut gone = Vec::new();
             map.extract(&from, Some(&to), |item| {
@@ -92,7 +93,8 @@ fn it_behaves_like_a_btree_map() {
         }
         check(&map);
         for _ in 0..10 {
-            let (from, to) = (key(random.u64(..)), key(random.u64(..)));
+            let from = key(random.u64(..));
+            let to = key(random.u64(..));
             let found = map.get(&from).map(|item| item.metadata().version);
             assert_eq!(found.as_ref(), plain.get(&from));
             if from <= to {

@@ -249,7 +249,9 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
             return;
         }
         self.compared = Arc::default();
-        let (compared, at, sessions) = (self.compared.clone(), self.applied, self.table.hash());
+        let compared = self.compared.clone();
+        let at = self.applied;
+        let sessions = self.table.hash();
         let snapshot = self.machine.snapshot();
         let hash = move || match hash_of_snapshot(snapshot) {
             Ok(machine) => drop(compared.set((at, whole_hash(at, sessions, machine)))),
@@ -389,7 +391,8 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
         if let Some(changes) = self.changes.get()
             && changes.receiver_count() > 0
         {
-            let (command, output) = (command.clone(), reply.whole());
+            let command = command.clone();
+            let output = reply.whole();
             let _ = changes.send(AppliedCommand { command, output });
         }
         Ok(reply)

@@ -400,13 +400,14 @@ impl Table {
 
     /// Closes a session of a user.
     pub(super) fn end_for(&mut self, id: SessionId, user: &[u8]) -> SessionReply {
-        match self
+        if self
             .map
             .get(&id)
             .is_some_and(|session| session.is_for(user))
         {
-            true => self.end(id),
-            false => SessionReply::Expired,
+            self.end(id)
+        } else {
+            SessionReply::Expired
         }
     }
 
@@ -543,9 +544,10 @@ impl Table {
             }
             table.insert(session);
         }
-        match table.hash() == hash {
-            true => Ok(table),
-            false => Err(invalid("its sessions do not match their hash".into())),
+        if table.hash() == hash {
+            Ok(table)
+        } else {
+            Err(invalid("its sessions do not match their hash".into()))
         }
     }
 }
@@ -589,7 +591,8 @@ impl Table {
     /// Compares what is kept up to date step by step with a new calculation.
     pub(super) fn check(&self) {
         // Comparing replicas would not find a mistake in an update, because all of them make it.
-        let (mut hash, mut reply_bytes) = (HashSum::default(), 0);
+        let mut hash = HashSum::default();
+        let mut reply_bytes = 0;
         let mut of_users = BTreeMap::<&Bytes, (usize, usize, u64)>::new();
         for (&id, session) in &self.map {
             hash.add(session.hash());
@@ -608,7 +611,8 @@ impl Table {
                 session.heavy
             );
             let (count, heavy, of_user) = of_users.entry(&session.owner).or_default();
-            (*count, *of_user) = (*count + 1, *of_user + bytes);
+            *count += 1;
+            *of_user += bytes;
             *heavy += usize::from(session.heavy);
             reply_bytes += bytes;
         }

@@ -43,7 +43,8 @@ impl<'a> FieldReader<'a> {
 
     /// Sets the current part, for error messages.
     pub(super) fn at(&mut self, part: &'static str, number: u64) {
-        (self.place.part, self.place.number) = (part, number);
+        self.place.part = part;
+        self.place.number = number;
     }
 
     /// The number of bytes that were read.
@@ -88,13 +89,15 @@ impl<'a> FieldReader<'a> {
     }
 
     pub(super) fn id(&mut self) -> Result<ItemId, StoreSnapshotError> {
-        let (revision, step) = (self.u64()?, self.u32()?);
+        let revision = self.u64()?;
+        let step = self.u32()?;
         Ok(ItemId { revision, step })
     }
 
     /// Reads a key-value.
     pub(super) fn item(&mut self) -> Result<Item, StoreSnapshotError> {
-        let (key, value) = (self.length()?, self.length()?);
+        let key = self.length()?;
+        let value = self.length()?;
         let (numbers, owner) = self.metadata()?;
         let mut content = std::mem::take(&mut self.content);
         self.read(&mut content, key + value)?;
@@ -296,7 +299,8 @@ impl<'a> FieldWriter<'a> {
 
     /// Writes create revision, mod revision, version, lease, owner and step.
     fn metadata(&mut self, item: &Item) -> io::Result<()> {
-        let (numbers, owner) = (item.metadata(), item.owner());
+        let numbers = item.metadata();
+        let owner = item.owner();
         for number in numbers.all() {
             self.u64(number)?;
         }

@@ -63,7 +63,8 @@ type Encodings<'a> = [(Option<&'a Item>, u8); 2];
 fn encodings<'a>(history: &History, change: &'a KeyChange, is_current: bool) -> Encodings<'a> {
     // Then the change that created the item is in the snapshot too, before this one.
     let was_left = |item: &Item| item.id().revision >= history.replicated();
-    let (before, after) = (change.before.as_ref(), change.after.as_ref());
+    let before = change.before.as_ref();
+    let after = change.after.as_ref();
     [
         (before, encoding_of(before, was_left)),
         (after, encoding_of(after, |_| is_current)),
@@ -154,7 +155,9 @@ pub(super) fn current_keys(
     let mut keys = Vec::new();
     let read_revision = |revision| -> Result<(), StoreSnapshotError> {
         for _ in 0..from.u64()? {
-            let (before_at, after_at, key) = (from.u8()?, from.u8()?, from.counted()?);
+            let before_at = from.u8()?;
+            let after_at = from.u8()?;
+            let key = from.counted()?;
             for _ in [before_at, after_at].into_iter().filter(|at| *at == INLINE) {
                 if is_checkpoint {
                     from.id()?;
@@ -181,7 +184,9 @@ fn read_key(
     items: &mut ItemReader,
     left: &mut BTreeMap<Bytes, Option<Item>>,
 ) -> Result<KeyChange, StoreSnapshotError> {
-    let (before_at, after_at, key) = (from.u8()?, from.u8()?, from.counted()?);
+    let before_at = from.u8()?;
+    let after_at = from.u8()?;
+    let key = from.counted()?;
     let before = match before_at {
         NONE => None,
         // The item before a change comes from an earlier revision.

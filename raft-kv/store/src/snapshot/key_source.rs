@@ -202,7 +202,8 @@ fn placed(item: Item, file: &mut Option<(ValuesInFile, u64)>, from: &FieldReader
         let length = digest.length as u64;
         if length > values.memory_left {
             // The value is the last field.
-            let (file, offset) = (values.file.clone(), *start + from.offset() - length);
+            let file = values.file.clone();
+            let offset = *start + from.offset() - length;
             item.set_value_address(ValueAddress { file, offset });
             item.evict_value();
         } else {

@@ -277,7 +277,8 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     let name_bytes = usize::from(from.u8()?);
     let name_fits = name_bytes <= RELEASE_BYTES_MAX;
     from.check(name_fits, "a release's name is longer than it can be")?;
-    let (is_incremental, is_full) = (from.u8()?, from.u8()?);
+    let is_incremental = from.u8()?;
+    let is_full = from.u8()?;
     let cluster_version = from.u16()?;
     let settings_cluster_version = from.u16()?;
     let raised_by = String::from_utf8(from.bytes(name_bytes)?.to_vec())
@@ -416,8 +417,10 @@ fn read_leases(
     let mut last = 0;
     for number in 1..=count {
         from.at("lease", number);
-        let (id, granted_at) = (from.u64()?, Index(from.u64()?));
-        let (ttl_ms, remaining_ms) = (from.u64()?, from.u64()?);
+        let id = from.u64()?;
+        let granted_at = Index(from.u64()?);
+        let ttl_ms = from.u64()?;
+        let remaining_ms = from.u64()?;
         // Ascending, because equal states must have equal snapshots.
         from.check(id > last, "the leases do not ascend")?;
         last = id;

@@ -348,7 +348,8 @@ fn put_delays(out: &mut Vec<u8>, delays: Delays) {
 }
 
 fn read_delays(reader: &mut Reader) -> Result<Delays, DecodeError> {
-    let (is_measured, sync_micros) = (reader.bool()?, reader.u32()?);
+    let is_measured = reader.bool()?;
+    let sync_micros = reader.u32()?;
     // Only one encoding is valid for each message.
     if !is_measured && sync_micros != 0 {
         return Err(reader.malformed("it has the time of a sync that was not measured"));

@@ -27,7 +27,8 @@ impl FromIterator<ItemId> for ItemIds {
     /// # Panics
     /// If the ids do not ascend.
     fn from_iter<I: IntoIterator<Item = ItemId>>(ids: I) -> Self {
-        let (mut out, mut last) = (Vec::new(), ItemId::default());
+        let mut out = Vec::new();
+        let mut last = ItemId::default();
         for id in ids {
             assert!(last < id, "{id:?} follows {last:?}");
             out = append(
@@ -49,11 +50,13 @@ impl ItemIds {
     /// # Errors
     /// If it is incomplete, or the ids do not ascend.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let (mut rest, mut last) = (&bytes[..], ItemId::default());
+        let mut rest = &bytes[..];
+        let mut last = ItemId::default();
         while next(&mut rest, &mut last).is_some() {}
-        match rest.is_empty() {
-            true => Ok(Self(bytes)),
-            false => Err(Reader::part("list of items", bytes).malformed("the ids do not ascend")),
+        if rest.is_empty() {
+            Ok(Self(bytes))
+        } else {
+            Err(Reader::part("list of items", bytes).malformed("the ids do not ascend"))
         }
     }
 
@@ -69,7 +72,8 @@ impl ItemIds {
 
     /// The offset of each id in the encoded list, with the id before it.
     pub fn offsets(&self) -> impl Iterator<Item = (usize, ItemId)> {
-        let (mut rest, mut last) = (&self.0[..], ItemId::default());
+        let mut rest = &self.0[..];
+        let mut last = ItemId::default();
         std::iter::from_fn(move || {
             let before = (self.0.len() - rest.len(), last);
             next(&mut rest, &mut last).map(|_| before)
@@ -91,7 +95,8 @@ fn next(bytes: &mut &[u8], last: &mut ItemId) -> Option<ItemId> {
     };
     let revision = last.revision.checked_add(number >> 1)?;
     let id = Some(ItemId { revision, step }).filter(|id| id > last)?;
-    (*bytes, *last) = (rest, id);
+    *bytes = rest;
+    *last = id;
     Some(id)
 }
 

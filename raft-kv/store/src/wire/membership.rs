@@ -39,7 +39,8 @@ fn encode_membership(membership: &Membership) -> Bytes {
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
     let members = membership.members().filter_map(|(id, context)| {
         let member = membership.member(id.node)?;
-        let (priority, promote) = (member.priority, member.promote);
+        let priority = member.priority;
+        let promote = member.promote;
         Some((
             id.node.0,
             id.incarnation.0,
@@ -67,7 +68,8 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId).collect();
     let member = |(node, incarnation, context, priority, promote)| {
         let mut member = Member::new(Incarnation(incarnation), context);
-        (member.priority, member.promote) = (priority, promote);
+        member.priority = priority;
+        member.promote = promote;
         (NodeId(node), member)
     };
     let replaced = |(node, incarnation)| MemberId {

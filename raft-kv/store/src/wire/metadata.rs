@@ -39,7 +39,8 @@ pub fn encode_metadata(metadata: &Metadata) -> Bytes {
 /// What is wrong with the bytes.
 pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
     let mut reader = Reader::new("metadata", bytes)?;
-    let (voted, has_claim) = (reader.bool()?, reader.bool()?);
+    let voted = reader.bool()?;
+    let has_claim = reader.bool()?;
     reader.reserved(1)?;
     let cluster = ClusterId(reader.cluster()?);
     let term = Term(reader.u64()?);
@@ -52,9 +53,10 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
     if !voted && (vote.node.0, vote.incarnation.0) != (0, 0) {
         return Err(reader.malformed("it contains a vote, but is marked as having none"));
     }
-    let claim = match has_claim {
-        true => Some(LogId::new(reader.u64()?, reader.u64()?)),
-        false => None,
+    let claim = if has_claim {
+        Some(LogId::new(reader.u64()?, reader.u64()?))
+    } else {
+        None
     };
     reader.finish()?;
     let hard_state = HardState {

@@ -134,11 +134,13 @@ pub(crate) mod shared {
     pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Bytes, D::Error> {
         let slice = <&'a [u8]>::deserialize(from)?;
         Ok(BODY.with_borrow(|body| {
-            let (all, part) = (body.as_ptr_range(), slice.as_ptr_range());
-            match all.start <= part.start && part.end <= all.end {
-                true => body.slice_ref(slice),
+            let all = body.as_ptr_range();
+            let part = slice.as_ptr_range();
+            if all.start <= part.start && part.end <= all.end {
+                body.slice_ref(slice)
+            } else {
                 // The value is being decoded without [`unpack`].
-                false => Bytes::copy_from_slice(slice),
+                Bytes::copy_from_slice(slice)
             }
         }))
     }

@@ -109,7 +109,8 @@ pub fn read_head_and_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Optio
 pub fn read_head_before_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Option<u64>)> {
     let mut reader = read_head(SNAPSHOT_HEAD, from)?;
     let cluster = ClusterId(reader.cluster()?);
-    let (last, membership_at) = (read_log_id(&mut reader)?, read_log_id(&mut reader)?);
+    let last = read_log_id(&mut reader)?;
+    let membership_at = read_log_id(&mut reader)?;
     let initial_membership = read_membership(&mut reader)?;
     let membership = read_membership(&mut reader)?;
     // Only the header of a checkpoint has another field.
@@ -164,9 +165,10 @@ fn read_head(what: &'static str, from: &mut dyn Read) -> io::Result<Reader> {
 /// Allocates no memory for bytes that do not arrive.
 fn read_bytes(from: &mut dyn Read, length: u64) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
-    match from.take(length).read_to_end(&mut bytes)? as u64 == length {
-        true => Ok(bytes.into()),
-        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    if from.take(length).read_to_end(&mut bytes)? as u64 == length {
+        Ok(bytes.into())
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
     }
 }
 

@@ -293,10 +293,8 @@ fn run_to_end(command: &mut Command, within: Duration) -> Result<CliOutput> {
         let _ = child.kill();
         let _ = child.wait();
     }
-    let (stdout, stderr) = (
-        stdout.join().unwrap_or_default(),
-        stderr.join().unwrap_or_default(),
-    );
+    let stdout = stdout.join().unwrap_or_default();
+    let stderr = stderr.join().unwrap_or_default();
     let status = ended.with_context(|| format!("{command:?} wrote {stdout:?} and {stderr:?}"))?;
     Ok(CliOutput {
         status: status.code(),

@@ -75,7 +75,8 @@ impl LocalCluster {
         // Include nodes that an earlier run has added, and leave out those that it has removed.
         for id in IDS.take(cluster.settings.ports.len()) {
             let founds = cluster.founders.contains_key(&id);
-            let (there, removed) = (cluster.data_dir(id), cluster.removed_dir(id));
+            let there = cluster.data_dir(id);
+            let removed = cluster.removed_dir(id);
             if there.exists() || (founds && !removed.exists()) {
                 cluster.insert(id)?;
             }
@@ -133,7 +134,8 @@ impl LocalCluster {
                 node.kill()?;
             }
         }
-        let (there, aside) = (self.data_dir(id), self.removed_dir(id));
+        let there = self.data_dir(id);
+        let aside = self.removed_dir(id);
         let _ = fs::remove_dir_all(&aside);
         fs::rename(&there, &aside)
             .with_context(|| format!("cannot move {} aside", there.display()))?;
@@ -237,9 +239,10 @@ impl LocalCluster {
             "--data-dir".to_owned(),
             self.data_dir(id).display().to_string(),
         ]);
-        match founds {
-            true => arguments.extend(["--cluster".to_owned(), founders.join(",")]),
-            false => arguments.push("--join".to_owned()),
+        if founds {
+            arguments.extend(["--cluster".to_owned(), founders.join(",")]);
+        } else {
+            arguments.push("--join".to_owned());
         }
         let links = self.links.iter().filter(|((from, _), _)| *from == id);
         let links: Vec<_> = links

@@ -218,9 +218,10 @@ impl Gate {
 
     /// How many bytes a node may receive at a time.
     fn chunk(&self, to: u8) -> usize {
-        match self.lock().rates.contains_key(&to) {
-            true => SLOW_BUFFER_BYTES,
-            false => BUFFER_BYTES,
+        if self.lock().rates.contains_key(&to) {
+            SLOW_BUFFER_BYTES
+        } else {
+            BUFFER_BYTES
         }
     }
 
@@ -277,10 +278,12 @@ impl Link {
         let far = TcpStream::connect_timeout(&self.target, CONNECT_WITHIN)?;
         near.set_nodelay(true)?;
         far.set_nodelay(true)?;
-        let (near, far) = (Arc::new(near.try_clone()?), Arc::new(far));
+        let near = Arc::new(near.try_clone()?);
+        let far = Arc::new(far);
         self.gate.remember(self.from, self.to, &near);
         self.gate.remember(self.from, self.to, &far);
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         for (source, sink, sender, receiver) in [
             (Arc::clone(&near), Arc::clone(&far), from, to),
             (far, near, to, from),

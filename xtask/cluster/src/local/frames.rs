@@ -86,7 +86,8 @@ impl Reporter {
                 is_new: true,
                 reported_at: None,
             });
-            (seen.message, seen.is_new) = (message, true);
+            seen.message = message;
+            seen.is_new = true;
             seen.count += 1;
         });
     }
@@ -108,7 +109,8 @@ impl Reporter {
                 count: seen.count,
                 lost,
             });
-            (seen.count, seen.reported_at) = (0, Some(now));
+            seen.count = 0;
+            seen.reported_at = Some(now);
         }
     }
 }

@@ -15,7 +15,8 @@ const BYTES_MAX: u64 = 25 << 20;
 
 /// Reads the image in each way in which engines and registries do.
 pub(super) fn is_accepted(release: &Release, archive: &Path) -> Result<()> {
-    let (folder, archive_name) = (release.folder.join("image"), archive.display());
+    let folder = release.folder.join("image");
+    let archive_name = archive.display();
     for image in [
         format!("oci:{}", folder.display()),
         format!("oci-archive:{archive_name}"),

@@ -41,9 +41,12 @@ pub(super) fn serve(machine: &Machine, settings: &str) -> Result<Command> {
         original.get_args().any(|word| word == SETTINGS),
         "{original:?}"
     );
-    command.args(original.get_args().map(|word| match word == SETTINGS {
-        true => settings.as_ref(),
-        false => word,
+    command.args(original.get_args().map(|word| {
+        if word == SETTINGS {
+            settings.as_ref()
+        } else {
+            word
+        }
     }));
     Ok(command)
 }

@@ -176,8 +176,10 @@ impl Keys {
         let next_key = Arc::new(AtomicU64::new(0));
         let mut writers = JoinSet::new();
         for connection in connections.iter().cycle().take(concurrency) {
-            let (mut connection, keys) = (connection.clone(), self.clone());
-            let (next_key, stop) = (next_key.clone(), stop.clone());
+            let mut connection = connection.clone();
+            let keys = self.clone();
+            let next_key = next_key.clone();
+            let stop = stop.clone();
             writers.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let key = next_key.fetch_add(1, Ordering::Relaxed);
@@ -218,9 +220,10 @@ pub(crate) struct Counts {
 
 impl Counts {
     pub(crate) fn add_failure(&mut self, failure: RequestFailure) {
-        match failure.maybe_applied {
-            true => self.unknown += 1,
-            false => self.errors += 1,
+        if failure.maybe_applied {
+            self.unknown += 1;
+        } else {
+            self.errors += 1;
         }
         self.first_error.get_or_insert(failure.message);
     }
@@ -356,13 +359,12 @@ async fn run_client(
             Op::Mix => random.u8(0..10) == 0,
         };
         let sent = Instant::now();
-        let checked = match is_put {
-            true => {
-                let revision = state.keys.put(&mut connection, key).await;
-                let checked = revision.map(|revision| check_order(&mut last_revision, revision));
-                checked.map_err(Into::into)
-            }
-            false => state.keys.check(&mut connection, key).await,
+        let checked = if is_put {
+            let revision = state.keys.put(&mut connection, key).await;
+            let checked = revision.map(|revision| check_order(&mut last_revision, revision));
+            checked.map_err(Into::into)
+        } else {
+            state.keys.check(&mut connection, key).await
         };
         match checked {
             Err(failure) => {

@@ -69,7 +69,10 @@ pub(crate) fn all<T: Send>(
     std::thread::scope(|scope| {
         let (reports, inbox) = mpsc::channel();
         for _ in 0..jobs {
-            let (reports, next, stop, run) = (reports.clone(), &next, &stop, &run);
+            let reports = reports.clone();
+            let next = &next;
+            let stop = &stop;
+            let run = &run;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed)
                     && until.is_none_or(|until| Instant::now() < until)

@@ -46,9 +46,10 @@ fn branch(input: &Input, succeeded: bool) -> Option<&[Step]> {
 }
 
 fn taken(transaction: &Transaction, succeeded: bool) -> &[Step] {
-    match succeeded {
-        true => &transaction.then,
-        false => &transaction.otherwise,
+    if succeeded {
+        &transaction.then
+    } else {
+        &transaction.otherwise
     }
 }
 

@@ -36,9 +36,10 @@ impl StoreState {
         before: &Self,
     ) -> Result<(bool, Vec<StepReply>), Refusal> {
         let succeeded = before.first_failed(&transaction.conditions).is_none();
-        let steps = match succeeded {
-            true => &transaction.then,
-            false => &transaction.otherwise,
+        let steps = if succeeded {
+            &transaction.then
+        } else {
+            &transaction.otherwise
         };
         let replies: Result<_, _> = steps.iter().map(|step| self.step(step, before)).collect();
         Ok((succeeded, replies?))

@@ -62,7 +62,8 @@ impl Quiet {
 
     /// The key did not change after revision `after`, up to and including `until`.
     fn note(&mut self, key: &Bytes, after: Revision, until: Revision) {
-        let (mut first, mut last) = (after.saturating_add(1), until);
+        let mut first = after.saturating_add(1);
+        let mut last = until;
         if first > last {
             return;
         }

@@ -162,7 +162,8 @@ impl StoreState {
             };
         }
         kvs.retain(|kv| {
-            let (created, modified) = (kv.create_revision, kv.mod_revision);
+            let created = kv.create_revision;
+            let modified = kv.mod_revision;
             created >= query.min_create_revision
                 && modified >= query.min_mod_revision
                 && (query.max_create_revision == 0 || created <= query.max_create_revision)
@@ -176,9 +177,10 @@ impl StoreState {
             SortBy::Version => (kv.version, Bytes::new()),
             SortBy::Value => (0, kv.value.clone()),
         };
-        match query.reverse {
-            false => kvs.sort_by_key(field),
-            true => kvs.sort_by_key(|kv| Reverse(field(kv))),
+        if query.reverse {
+            kvs.sort_by_key(|kv| Reverse(field(kv)));
+        } else {
+            kvs.sort_by_key(field);
         }
         let limit = match query.limit {
             0 => usize::MAX,
@@ -235,7 +237,8 @@ impl StoreState {
     pub(super) fn put(&mut self, put: &Put) -> Result<Option<KeyValue>, Refusal> {
         let revision = self.revision + 1;
         let previous = self.key_value(&put.key);
-        let (mut value, mut lease) = (put.value.clone(), put.lease);
+        let mut value = put.value.clone();
+        let mut lease = put.lease;
         if put.keep_value || put.keep_lease {
             let kept = previous.clone().ok_or(Refusal::NoSuchKey)?;
             value = if put.keep_value { kept.value } else { value };

@@ -52,7 +52,9 @@ async fn handshake(
 
 #[tokio::test]
 async fn a_server_needs_a_trusted_certificate_with_its_name_and_the_key() {
-    let (p521, p256, other) = (file("test-p521.pem"), self_signed(), self_signed());
+    let p521 = file("test-p521.pem");
+    let p256 = self_signed();
+    let other = self_signed();
     let load = |file: &Path| own_certificate(file, file, &provider()).unwrap();
     let trusts_anyone = EtcdOptions {
         skip_verify: true,
@@ -99,7 +101,8 @@ fn a_certificate_that_is_trusted_itself_ends_too() {
 
 #[test]
 fn a_client_may_have_a_certificate_of_version_1_but_not_the_wrong_key() {
-    let (old, key) = (file("test-version-1.pem"), self_signed());
+    let old = file("test-version-1.pem");
+    let key = self_signed();
     assert!(own_certificate(&old, key.path(), &provider()).is_ok());
 
     let wrong = own_certificate(self_signed().path(), key.path(), &provider());

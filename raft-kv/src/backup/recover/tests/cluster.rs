@@ -254,7 +254,8 @@ impl Cluster {
         };
 
         let Directory { log, data, .. } = directory;
-        let (snapshots, image) = (log.snapshots(), state.snapshot());
+        let snapshots = log.snapshots();
+        let image = state.snapshot();
         let taken = snapshot::take(&snapshots, data, &head, image, Garbage::Limit, &|| false);
         log.commit(Batch::new().snapshot(&taken.unwrap())).unwrap();
         data.remove_retired(last.index);
@@ -270,7 +271,8 @@ impl Cluster {
         let Some(node) = &mut self.nodes[number] else {
             return;
         };
-        let (first, last) = (node.unsaved, node.state.revision());
+        let first = node.unsaved;
+        let last = node.state.revision();
         if first > last {
             return;
         }

@@ -34,9 +34,10 @@ pub(crate) fn owner(records: impl Iterator<Item = OwnedRecord>) -> Owner {
         Ok(Payload::Command(command)) => is_for_other_machine(command),
         _ => false,
     };
-    match records.take(ENTRIES_CHECKED).any(is_foreign) {
-        true => Owner::OtherMachine,
-        false => Owner::Store,
+    if records.take(ENTRIES_CHECKED).any(is_foreign) {
+        Owner::OtherMachine
+    } else {
+        Owner::Store
     }
 }
 

@@ -434,7 +434,8 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(&["raft_kv_info"], "Always 1", |all| {
         let NodeMetrics { node, cluster, .. } = &all.node;
-        let (version, id) = (escaped(&node.version), node.id);
+        let version = escaped(&node.version);
+        let id = node.id;
         let labels = format!("version=\"{version}\",cluster=\"{cluster}\",node=\"{id}\"");
         vec![Sample::number(labels, 1)]
     }),

@@ -89,14 +89,16 @@ fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample
         Value::Times(histogram) => histogram,
     };
     let comma = if labels.is_empty() { "" } else { "," };
-    let (mut end, mut count) = (histogram.first, 0);
+    let mut end = histogram.first;
+    let mut count = 0;
     for (range, more) in histogram.counts.iter().enumerate() {
         // In Prometheus, each bucket includes all smaller ones.
         count += more;
-        let end_seconds = match range + 1 == histogram.counts.len() {
-            true => "+Inf".to_owned(),
+        let end_seconds = if range + 1 == histogram.counts.len() {
+            "+Inf".to_owned()
+        } else {
             // One division rounds correctly. `as_secs_f64` would print 1.6383999999999999.
-            false => (end.as_micros() as f64 / 1e6).to_string(),
+            (end.as_micros() as f64 / 1e6).to_string()
         };
         let _ = writeln!(
             text,
@@ -104,7 +106,8 @@ fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample
         );
         end *= 2;
     }
-    let (labels, total) = (in_brackets(labels), histogram.total.as_secs_f64());
+    let labels = in_brackets(labels);
+    let total = histogram.total.as_secs_f64();
     let _ = writeln!(
         text,
         "{name}_sum{labels} {total}\n{name}_count{labels} {count}"
@@ -217,16 +220,19 @@ mod tests {
                 .split(',')
                 .filter_map(|label| label.split_once('='));
             let labels: Vec<&str> = labels.map(|(name, _)| name).collect();
-            let labels = match labels.is_empty() {
-                true => String::new(),
-                false => format!("{{{}}}", labels.join(",")),
+            let labels = if labels.is_empty() {
+                String::new()
+            } else {
+                format!("{{{}}}", labels.join(","))
             };
             let in_etcd: Vec<String> = metric.names[1..]
                 .iter()
                 .map(|name| format!("`{name}`"))
                 .collect();
             let in_etcd = in_etcd.join(", ");
-            let (name, kind, help) = (metric.names[0], metric.kind, metric.help);
+            let name = metric.names[0];
+            let kind = metric.kind;
+            let help = metric.help;
             writeln!(table, "| `{name}{labels}` | {kind} | {in_etcd} | {help} |").unwrap();
         }
         table

@@ -18,7 +18,8 @@ impl Process {
     /// Reads `/proc`, see proc(5).
     pub(crate) fn read() -> Self {
         let text = |path| fs::read_to_string(path).unwrap_or_default();
-        let (stat, limits) = (text("/proc/self/stat"), text("/proc/self/limits"));
+        let stat = text("/proc/self/stat");
+        let limits = text("/proc/self/limits");
         // The second field is the name in parentheses. It may contain spaces, so start after it.
         let fields: Vec<u64> = stat.rsplit_once(") ").map_or_else(Vec::new, |(_, fields)| {
             let fields = fields.split(' ');

@@ -262,7 +262,8 @@ impl Inventories {
         own: &OwnLog,
         visited: &mut BTreeSet<LogId>,
     ) -> Option<Route> {
-        let (mut ends, mut from_snapshot) = (Vec::new(), None);
+        let mut ends = Vec::new();
+        let mut from_snapshot = None;
         while visited.insert(end) {
             let run = self.runs.range(..=end).next_back().map(|(_, run)| run);
             let run = run.filter(|run| run.term == end.term.0 && run.last >= end.index.0);

@@ -64,15 +64,16 @@ fn within(step: &Step) -> Vec<Transaction> {
     };
     let nested = |inner: &Transaction, runs| {
         let inner = vec![Step::Transaction(inner.clone())];
-        match runs {
-            true => Transaction {
+        if runs {
+            Transaction {
                 then: inner,
                 ..Transaction::default()
-            },
-            false => Transaction {
+            }
+        } else {
+            Transaction {
                 otherwise: inner,
                 ..Transaction::default()
-            },
+            }
         }
     };
     let deep = nested(&nested(&then, false), true);

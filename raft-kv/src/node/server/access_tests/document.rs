@@ -148,9 +148,10 @@ fn a_revoked_or_expired_token_is_refused_at_once() {
                 ..Access::default()
             });
             let asked = node.ask(Some(&caller), &Request::Status);
-            match is_valid {
-                true => assert_eq!(asked, Ok(None)),
-                false => assert_eq!(asked, Err(RequestError::Unauthenticated)),
+            if is_valid {
+                assert_eq!(asked, Ok(None))
+            } else {
+                assert_eq!(asked, Err(RequestError::Unauthenticated))
             }
         }
     }

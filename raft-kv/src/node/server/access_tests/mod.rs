@@ -191,7 +191,8 @@ impl Node {
                 reply => Ok(Some(Reply::Command(reply))),
             },
             Admitted::Read { request, .. } => {
-                let (term, user) = (self.view().term, caller.unwrap().user.clone());
+                let term = self.view().term;
+                let user = caller.unwrap().user.clone();
                 read_store(
                     term,
                     Some(&mut self.machine),

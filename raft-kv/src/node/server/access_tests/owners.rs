@@ -166,7 +166,8 @@ fn while_access_is_open_a_lease_goes_only_to_a_user_with_rights_to_its_keys() {
     node.set_access(access.clone());
     let bound = |key, lease| Put { lease, ..put(key) };
     let bind = |key, lease| Operation::Put(bound(key, lease), vec![]);
-    let (used, empty) = (node.grant_lease(""), node.grant_lease(""));
+    let used = node.grant_lease("");
+    let empty = node.grant_lease("");
     node.write("", bind("/web/a", used)).unwrap();
     node.write("eve", bind("/eve", used)).unwrap();
     // Only the branch that does not run contains the lease.

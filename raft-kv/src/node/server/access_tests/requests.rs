@@ -283,6 +283,7 @@ fn a_watch_ends_when_its_right_is_taken_away() {
 }
 
 fn backup(id: u64) -> Request {
-    let (offset, base) = (0, 0);
+    let offset = 0;
+    let base = 0;
     Request::Backup { id, offset, base }
 }

@@ -23,7 +23,8 @@ pub(super) fn messages(
     is_unfinished: bool,
 ) -> Vec<(WatchReply, u64)> {
     let mut messages = Vec::new();
-    let (mut open, mut open_bytes) = (Vec::new(), 0);
+    let mut open = Vec::new();
+    let mut open_bytes = 0;
     for change in changes {
         let revision = change.revision;
         // Most changes have one event.

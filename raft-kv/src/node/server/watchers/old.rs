@@ -40,7 +40,9 @@ impl OldRead {
         scanned_max: usize,
     ) -> Self {
         let want_previous = watcher.watch.want_previous;
-        let (mut changes, mut bytes, mut scanned) = (Vec::new(), 0, 0);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let mut scanned = 0;
         let mut next = watcher.position();
         'all: for (revision, all) in history.iter_from(next.revision) {
             if revision > last || scanned >= scanned_max || bytes > bytes_max {
@@ -91,7 +93,8 @@ impl OldRead {
                 let events = same
                     .iter()
                     .filter_map(|(_, change)| change.event(want_previous, fetch));
-                let (revision, events) = (same.first()?.0, events.collect());
+                let revision = same.first()?.0;
+                let events = events.collect();
                 Some(Change { revision, events })
             });
             let changes = revisions.collect();
@@ -103,7 +106,8 @@ impl OldRead {
 impl Watcher {
     /// The first change that the watcher has not passed.
     fn position(&self) -> Position {
-        let (revision, nth) = (self.next, self.next_nth);
+        let revision = self.next;
+        let nth = self.next_nth;
         Position { revision, nth }
     }
 }
@@ -218,7 +222,8 @@ impl<C: Ord + Copy> Watchers<C> {
             self.old.stalled.insert(id);
             return;
         };
-        (watcher.next, watcher.next_nth) = (next.revision, next.nth);
+        watcher.next = next.revision;
+        watcher.next_nth = next.nth;
         if changes.is_empty() {
             // The client would take a long silence for a failure, and begin again elsewhere.
             let revision = next.revision - 1;
