@@ -5,7 +5,6 @@ pub mod bugs;
 pub mod ci;
 pub mod kubernetes;
 pub mod package;
-pub mod patroni;
 pub mod search;
 pub mod sim;
 pub mod spec;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use xtask::{bench, bugs, ci, kubernetes, package, patroni, search, sim, spec};
+use xtask::{bench, bugs, ci, kubernetes, package, search, sim, spec};
 use xtask_cluster::demo;
 
 /// Development commands for this repository
@@ -23,7 +23,6 @@ enum Verb {
     Spec(spec::Arguments),
     Bugs(bugs::Arguments),
     Kubernetes(kubernetes::Arguments),
-    Patroni(patroni::Arguments),
     Package(package::Arguments),
     Ci(ci::Arguments),
 }
@@ -37,7 +36,6 @@ fn main() -> ExitCode {
         Verb::Spec(arguments) => spec::run(&arguments),
         Verb::Bugs(arguments) => bugs::run(&arguments),
         Verb::Kubernetes(arguments) => kubernetes::run(&arguments),
-        Verb::Patroni(arguments) => patroni::run(&arguments),
         Verb::Package(arguments) => package::run(&arguments),
         Verb::Ci(arguments) => ci::run(&arguments),
     };

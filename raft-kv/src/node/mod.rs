@@ -1,6 +1,6 @@
 //! A node: consensus, log and network, for any [`StateMachine`]. [`Node`] starts one.
 //!
-//! Its modules are layers. Each uses only those before it, and CI finds any circle.
+//! Its modules are layers. Each uses only those before it.
 //!
 //! 1. The files of the store: `history` (old revisions) and `data` (the keys of a large store),
 //!    which consist of `blocks`. The `members_file`. Settings: `ticks`, `config`, `network`.

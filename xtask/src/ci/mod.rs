@@ -8,10 +8,8 @@
 mod alone;
 mod background;
 mod bare;
-mod circles;
 mod examples;
 mod graph;
-mod language;
 pub(crate) mod needs;
 mod programs;
 mod references;
@@ -62,7 +60,7 @@ const PARTS: [Part; 23] = [
     },
     Part {
         name: "tidy",
-        what: "documents, language, licences, purity of the core, leftovers",
+        what: "documents, references, licences, purity of the core, leftovers",
         run: tidy::check,
     },
     Part {

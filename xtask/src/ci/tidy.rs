@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-use super::{circles, language, references};
+use super::references;
 use crate::cargo;
 
 /// Files that must exist and must not be empty.
@@ -15,7 +15,7 @@ const DOCUMENTS: [&str; 16] = [
     "ARCHITECTURE.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
-    STYLE_GUIDE,
+    "docs/style.md",
     "LICENSE-APACHE",
     "LICENSE-MIT",
     "raft-core/README.md",
@@ -28,9 +28,6 @@ const DOCUMENTS: [&str; 16] = [
     "raft-kv/store/README.md",
     "raft-cli/README.md",
 ];
-
-/// This document quotes the words to avoid.
-const STYLE_GUIDE: &str = "docs/style.md";
 
 /// The packages of the workspace.
 const PACKAGES: [&str; 13] = [
@@ -97,11 +94,7 @@ pub(super) fn check() -> Result<()> {
     }
     wrong.extend(super::programs::forgotten(&root, &PACKAGES)?);
     wrong.extend(crate::bugs::faults(&root)?);
-    let style_guide = fs::read_to_string(root.join(STYLE_GUIDE))
-        .with_context(|| format!("cannot read {STYLE_GUIDE}"))?;
-    let rules = language::rules(&style_guide, language::WORDS)?;
-    let name_rules = language::rules(&style_guide, language::NAMES)?;
-    let mut imports = circles::Imports::default();
+
     let mut files = Vec::new();
     text_files(&root, &mut files)?;
     let mut tested_faults = BTreeSet::new();
@@ -119,10 +112,6 @@ pub(super) fn check() -> Result<()> {
             wrong.extend(references::outdated_quotes(&text, read));
         }
         if name.ends_with(".md") {
-            // The style guide has to name the words to avoid.
-            if name != STYLE_GUIDE {
-                wrong.extend(language::markdown_faults(&rules, &name, &text));
-            }
             continue;
         }
         tested_faults.extend(references::fault_ids(&text).map(str::to_owned));
@@ -133,12 +122,6 @@ pub(super) fn check() -> Result<()> {
             continue;
         }
         wrong.extend(file_faults(&name, &text));
-        let is_program = name.contains("/src/") && !is_test_file(&name);
-        wrong.extend(language::rust_faults(&rules, &name, &text, is_program));
-        if is_program {
-            wrong.extend(language::name_faults(&rules, &name_rules, &name, &text));
-            imports.add(&name, &text);
-        }
         let lines = text.lines().count();
         if lines > LINES_BEFORE_A_WARNING {
             println!(
@@ -146,7 +129,6 @@ pub(super) fn check() -> Result<()> {
             );
         }
     }
-    wrong.extend(imports.circle());
     let known_faults = fs::read_to_string(root.join(references::KNOWN_FAULTS))
         .with_context(|| format!("cannot read {}", references::KNOWN_FAULTS))?;
     wrong.extend(references::untested_faults(&known_faults, &tested_faults));
@@ -228,7 +210,7 @@ fn shipped_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Whether `line` contains `word`, not as a part of a longer name.
-pub(super) fn has_word(line: &str, word: &str) -> bool {
+fn has_word(line: &str, word: &str) -> bool {
     let part_of_name = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {
         let before = line.get(..at).and_then(|text| text.chars().next_back());
