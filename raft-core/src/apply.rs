@@ -56,9 +56,10 @@ impl ApplyState {
         if index < self.applied || index > last {
             return false;
         }
+
         self.applied = index;
-        while (self.pending.front()).is_some_and(|&(last, _)| last <= index) {
-            self.pending_bytes -= self.pending.pop_front().map_or(0, |(_, bytes)| bytes);
+        while let Some((_, bytes)) = self.pending.pop_front_if(|(last, _)| *last <= index) {
+            self.pending_bytes -= bytes;
         }
         true
     }
@@ -85,6 +86,7 @@ impl Raft {
         if self.apply.handed >= self.commit || self.snapshots.replaces_state() {
             return;
         }
+
         let to = self.applicable_index();
         // The limit keeps a slow state machine from collecting all entries in memory.
         while self.apply.handed < to
@@ -122,12 +124,14 @@ impl Raft {
             Some((count, bytes)) => (entries.take(count), bytes),
             None => (entries, bytes),
         };
+
         let Some(last) = entries.last() else { return };
         self.apply.note_handed_out(last.id.index, bytes);
         // The next snapshot depends on how much was applied since the last one.
         if let Some(policy) = &self.config.snapshots {
             self.snapshots.note_applying(last.id.index, bytes, policy);
         }
+
         self.outbox.push(Effect::Apply(ApplyJob { entries }));
         if point.is_some() {
             self.take_snapshot();
@@ -151,6 +155,7 @@ impl Raft {
         let Some((purpose, from)) = self.apply.fetches.remove(&id) else {
             return;
         };
+
         // The log may have been truncated and extended since. Only entries that it still contains
         // are used.
         let valid: Vec<Entry> = (from.0..)
@@ -158,6 +163,7 @@ impl Raft {
             .take_while(|(index, entry)| entry.id.index.0 == *index && self.log.contains(entry.id))
             .map(|(_, entry)| entry)
             .collect();
+
         // After an empty answer, the next fetch waits. Otherwise a driver that cannot read would be
         // asked in an endless loop.
         let retry_at = if valid.is_empty() {
@@ -165,6 +171,7 @@ impl Raft {
         } else {
             self.now
         };
+
         match purpose {
             Purpose::Apply => {
                 self.apply.fetching = false;
@@ -186,6 +193,7 @@ impl Raft {
             .into_iter()
             .filter(|entry| entry.id.index >= next && entry.id.index <= to)
             .collect();
+
         // A gap would make the state machine skip entries.
         if entries.first().is_some_and(|first| first.id.index == next) {
             let bytes = entries.iter().map(Entry::len_bytes).sum();

@@ -87,12 +87,15 @@ impl Raft {
             {
                 return false;
             }
+
             let new = raft.skip_known(prev, entries);
             // A leader of this term may have sent the entries that are replaced, and would go on
             // counting their acknowledgements.
-            if (new.first()).is_some_and(|first| first.id.index <= raft.log.last().index) {
+            let last = raft.log.last().index;
+            if new.first().is_some_and(|first| first.id.index <= last) {
                 raft.become_follower(raft.term.next(), None);
             }
+
             raft.append_new(new);
             true
         })
@@ -113,6 +116,7 @@ impl Raft {
                 && last.term <= raft.term
                 && snapshot.is_valid()
                 && raft.check_snapshot(&snapshot).is_ok();
+
             if is_wanted {
                 raft.replace_log(snapshot);
                 raft.end_claim_if_reached();
@@ -129,7 +133,8 @@ impl Raft {
     /// Ends the claim if the log has reached it.
     pub(crate) fn end_claim_if_reached(&mut self) {
         let last = self.log.last();
-        if self.claim.take_if(|claim| last >= *claim).is_some() {
+        if self.claim.is_some_and(|claim| last >= claim) {
+            self.claim = None;
             // In the same write as the entries, so that a crash keeps both or neither.
             self.pending_writes.state_changed();
             self.outbox.push(Effect::Event(Event::ClaimEnded { last }));

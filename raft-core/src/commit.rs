@@ -16,6 +16,7 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return;
         };
+
         // The leader counts itself like any other voter: when the entry is on its disk (thesis
         // §10.2.1).
         let own = self.durable_index();
@@ -25,6 +26,7 @@ impl Raft {
             None if node == me => own.0,
             None => 0,
         };
+
         let on_majority = Index(quorum::reached(self.membership(), match_index));
         let has_own_term = self.log.term_at(on_majority) == Some(self.term);
         if on_majority > self.commit && has_own_term {
@@ -41,11 +43,13 @@ impl Raft {
         if commit <= self.commit {
             return;
         }
+
         let last = self.log.last().index;
         assert!(
             commit <= last,
             "{commit} cannot be committed in a log that ends at {last}"
         );
+
         let before = core::mem::replace(&mut self.commit, commit);
         // A node only believes that it was removed when the change is committed.
         self.note_committed_memberships(before);
@@ -58,6 +62,7 @@ impl Raft {
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
+
         // Proposals are in log order, so the committed ones come first.
         while let Some(proposal) = leadership
             .open
@@ -68,13 +73,12 @@ impl Raft {
                 index: proposal.index,
                 term: self.term,
             };
-            self.outbox.push(Effect::Outcome(
-                ProposalId {
-                    boot,
-                    number: proposal.number,
-                },
-                Outcome::Committed(at),
-            ));
+            let id = ProposalId {
+                boot,
+                number: proposal.number,
+            };
+            self.outbox
+                .push(Effect::Outcome(id, Outcome::Committed(at)));
         }
     }
 
@@ -85,6 +89,7 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return false;
         };
+
         // A follower that lacks entries learns the commit index with its next append.
         let last = self.log.last().index;
         let mut peers = leadership.peers.values();

@@ -18,10 +18,12 @@ impl Raft {
         if self.snapshots.recording.is_empty() {
             return;
         }
+
         let durable = &self.snapshots.durable;
         let previous = durable
             .as_ref()
             .map_or(Index::ZERO, |snapshot| snapshot.last.index);
+
         let mut recorded = false;
         while let Some((_, snapshot)) = self.snapshots.recording.pop_front_if(|(id, _)| *id <= job)
         {
@@ -29,6 +31,7 @@ impl Raft {
             self.snapshots.durable = Some(snapshot);
             recorded = true;
         }
+
         if recorded {
             self.compact_log(previous);
         }
@@ -48,6 +51,7 @@ impl Raft {
         else {
             return;
         };
+
         // Some entries before a snapshot stay, because sending a few entries to a slow follower is
         // cheaper than sending the snapshot.
         let sizes = &self.snapshots.sizes;
@@ -57,13 +61,16 @@ impl Raft {
         };
         let end = snapshot.last.index;
         let mut up_to = retained_from(end);
+
         // Followers do not send entries, so they have nobody to keep them for.
         if let Role::Leader(leadership) = &mut self.role {
             let timeout = u64::from(self.config.election_timeout_ticks);
             for peer in leadership.peers.values_mut() {
                 // Its time is over, or a full disk keeps it from catching up or needs the space.
-                peer.catch_up
-                    .take_if(|it| end > it.until || peer.full || self.full);
+                if peer.catch_up.is_some_and(|it| end > it.until) || peer.full || self.full {
+                    peer.catch_up = None;
+                }
+
                 // Keep what live followers still need. The previous snapshot limits this, so that a
                 // slow follower cannot make the log grow forever.
                 if peer.heard && self.now - peer.heard_at < timeout {
@@ -71,6 +78,7 @@ impl Raft {
                     let limit = peer.catch_up.map_or(limit, |it| limit.min(it.from));
                     up_to = up_to.min(peer.match_index.max(limit));
                 }
+
                 // A follower that receives a snapshot needs the entries after it. Without them, it
                 // would need another snapshot. It also needs time to fetch them afterwards.
                 if let Mode::Snapshot { last, .. } = peer.mode {
@@ -81,8 +89,10 @@ impl Raft {
                 }
             }
         }
+
         // Damaged entries help no follower, and would cost the next start its log.
         let up_to = up_to.max(self.snapshots.log_damaged_to.min(end));
+
         // The earlier snapshot may already have allowed more than this one.
         if up_to > self.log.base().index {
             self.log.compact(up_to);

@@ -169,7 +169,7 @@ impl Config {
     /// # Errors
     /// Names the first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        for (value, name) in [
+        let positive = [
             (
                 self.election_timeout_ticks as usize,
                 "election_timeout_ticks",
@@ -184,11 +184,13 @@ impl Config {
             (self.log_cache_bytes_max, "log_cache_bytes_max"),
             (self.reads_max, "reads_max"),
             (self.disk_stall_ticks as usize, "disk_stall_ticks"),
-        ] {
+        ];
+        for (value, name) in positive {
             if value == 0 {
                 return Err(ConfigError::Zero(name));
             }
         }
+
         if let Some(policy) = &self.snapshots {
             if policy.entries_max == 0 {
                 return Err(ConfigError::Zero("snapshots.entries_max"));
@@ -197,12 +199,14 @@ impl Config {
                 return Err(ConfigError::Zero("snapshots.bytes_max"));
             }
         }
+
         if u64::from(self.election_timeout_ticks) < 3 * u64::from(self.heartbeat_ticks) {
             return Err(ConfigError::ElectionTooShort {
                 election_timeout_ticks: self.election_timeout_ticks,
                 heartbeat_ticks: self.heartbeat_ticks,
             });
         }
+
         Ok(())
     }
 }

@@ -42,14 +42,12 @@ impl Leadership {
         if !self.peers.values().any(|peer| peer.full) {
             return true;
         }
+
         let has_space = |node| {
             let peer = self.peers.get(&node);
             peer.is_none_or(|peer| !peer.full && now - peer.heard_at < u64::from(silence_ticks))
         };
-        matches!(
-            quorum::tally(membership, |node| Some(has_space(node))),
-            Tally::Won
-        )
+        quorum::tally(membership, |node| Some(has_space(node))) == Tally::Won
     }
 }
 
@@ -59,6 +57,7 @@ impl Raft {
         if self.full && !full {
             self.snapshots.retry_at_once();
         }
+
         // A report from before the change says nothing about the new state.
         if self.full != full {
             self.full = full;
@@ -71,6 +70,7 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return false;
         };
+
         let silence_ticks = self.config.election_timeout_ticks;
         // A peer without all committed entries may lack any number of them, more than its reserve
         // can hold.
@@ -92,15 +92,19 @@ impl Raft {
         // majority. It knows when it sends another append that fits this log after a rejected one.
         // Appends that were in flight at that time do not fit, because entries before them are
         // missing.
-        let leader_knows = (self.rejected_append).is_some_and(|number| id.number > number);
+        let leader_knows = self
+            .rejected_append
+            .is_some_and(|number| id.number > number);
         if !self.full || leader_knows {
             return (new, None);
         }
+
         let is_command = |entry: &Entry| matches!(entry.payload, Payload::Command(_));
         // No-ops and memberships are always stored, because elections and changes depend on them.
         let Some(at) = new.iter().position(is_command) else {
             return (new, None);
         };
+
         self.rejected_append = Some(id.number);
         let first = new.get(at).map(|entry| entry.id.index);
         (new.take(at), first)

@@ -160,20 +160,19 @@ impl Raft {
         };
 
         // The waits that are reasons to step down.
-        let log_wait = Some(self.log_wait()).filter(|&wait| wait >= self.stall_limit());
-        let driver_wait = Some(self.disk_stall.driver_wait)
-            .filter(|_| self.is_driver_stalled() && !self.is_driver_stall_shared());
-        let is_much_longer = |wait: Option<u64>, stall: u32| {
-            wait.is_some_and(|wait| u64::from(stall) * LONGER_FACTOR < wait)
-        };
+        let log_wait = self.log_wait();
+        let driver_wait = self.disk_stall.driver_wait;
+        let log_counts = log_wait >= self.stall_limit();
+        let driver_counts = self.is_driver_stalled() && !self.is_driver_stall_shared();
+        let is_much_longer = |wait: u64, stall: u32| u64::from(stall) * LONGER_FACTOR < wait;
 
         // A voter that is behind cannot win, so this node would only be elected again.
         let needed = self.commit.max(term_start);
         let is_better = |peer: &Progress| {
             // Without a log, nothing works. So even a voter whose reads hang is better then.
             peer.match_index >= needed
-                && (is_much_longer(log_wait, peer.stalls.log_ticks)
-                    || is_much_longer(driver_wait, peer.stalls.longest()))
+                && ((log_counts && is_much_longer(log_wait, peer.stalls.log_ticks))
+                    || (driver_counts && is_much_longer(driver_wait, peer.stalls.longest())))
         };
         let stepped_down = self.best_transfer_target_where(is_better).is_some();
 
@@ -184,6 +183,7 @@ impl Raft {
                 stepped_down,
             }));
         }
+
         if stepped_down {
             self.transfer_at_once(is_better);
             self.become_follower(self.term, None);

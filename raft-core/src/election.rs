@@ -38,6 +38,7 @@ impl Raft {
             id: self.request_id(number),
             last,
         });
+
         // A single voter has won already.
         self.count_votes();
     }
@@ -47,10 +48,12 @@ impl Raft {
     pub(crate) fn become_candidate(&mut self, transfer: bool) {
         // Each node has one vote per term, so a new attempt needs a new term.
         self.enter_term(self.term.next());
+
         // A candidate votes for itself, so it cannot vote for another one in this term (paper
         // §5.2).
         self.voted_for = Some(self.me());
         self.pending_writes.state_changed();
+
         let number = self.start_campaign(Role::Candidate, self.pending_writes.state_job());
         self.request_votes(number, transfer);
     }
@@ -72,13 +75,14 @@ impl Raft {
         let Role::Candidate(campaign) = &self.role else {
             return false;
         };
-        let number = campaign.number;
-        let is_open = campaign.answers.values().all(|granted| *granted);
-        if is_open {
-            self.draw_election_timeout();
-            self.request_votes(number, false);
+        if !campaign.answers.values().all(|granted| *granted) {
+            return false;
         }
-        is_open
+
+        let number = campaign.number;
+        self.draw_election_timeout();
+        self.request_votes(number, false);
+        true
     }
 
     fn start_campaign(&mut self, role: fn(Campaign) -> Role, own_vote_job: Option<JobId>) -> u64 {
@@ -86,15 +90,18 @@ impl Raft {
             !matches!(self.role, Role::Leader(_)),
             "a leader does not campaign"
         );
+
         let number = self.next_number();
         self.leader = None;
         // If this campaign fails, the next one starts after another timeout (paper §5.2).
         self.draw_election_timeout();
+
         let mut answers = BTreeMap::new();
         // A pre-vote changes nothing, so this node's own one needs no disk write.
         if own_vote_job.is_none() && self.membership().contains(self.me()) {
             answers.insert(self.me().node, true);
         }
+
         self.role = role(Campaign {
             number,
             answers,
@@ -127,6 +134,7 @@ impl Raft {
             if membership.contains(me) {
                 campaign.answers.insert(me.node, true);
             }
+
             // The requests are sent only now, so the voters get a whole timeout from here on.
             self.draw_election_timeout();
             self.count_votes();
@@ -141,9 +149,9 @@ impl Raft {
             Role::Candidate(campaign) if campaign.own_vote_job.is_none() => (campaign, false),
             Role::Candidate(_) | Role::Follower | Role::Leader(_) => return,
         };
-        match quorum::tally(self.membership(), |node| {
-            campaign.answers.get(&node).copied()
-        }) {
+
+        let answer = |node| campaign.answers.get(&node).copied();
+        match quorum::tally(self.membership(), answer) {
             // A majority would vote for this node, so a real election is worth the disturbance.
             Tally::Won if pre_vote => self.become_candidate(false),
             // At most one candidate can get a majority in a term (paper §5.2).
@@ -184,6 +192,7 @@ impl Raft {
                 // It deposes no leader, because a campaign starts with pre-votes.
                 self.election_at = self.now + 1 + self.draw_delay();
             }
+
             self.count_votes();
         }
     }
@@ -246,6 +255,7 @@ impl Raft {
             && !self.hears_leader_other_than(from)
             && !self.waits_for_other_than(from)
             && self.is_up_to_date(last);
+
         self.send(from, Message::PreVoteResponse { id, granted }, None);
         self.repeat_pre_vote_request(from, last);
     }
@@ -285,6 +295,7 @@ impl Raft {
             }
             self.become_follower(self.limit_term_jump(term), None);
         }
+
         // One vote per term, for the first candidate with an up-to-date log (paper §5.2, §5.4.1).
         let granted = self.may_vote()
             && term == self.term
@@ -293,6 +304,7 @@ impl Raft {
             && matches!(self.role, Role::Follower | Role::PreCandidate(_))
             && self.voted_for.is_none_or(|vote| vote == from)
             && self.is_up_to_date(last);
+
         // A repeated request gets the same answer, and needs no second write. It does not postpone
         // the next election either: the answers to this candidate may be lost each time.
         if granted && self.voted_for != Some(from) {
@@ -303,6 +315,7 @@ impl Raft {
             self.draw_election_timeout();
             self.has_just_voted = true;
         }
+
         self.send(from, Message::VoteResponse { id, granted }, None);
     }
 
@@ -321,6 +334,7 @@ impl Raft {
         if term > self.term {
             self.enter_term(term);
         }
+
         self.has_just_voted = false;
         let role = core::mem::replace(&mut self.role, Role::Follower);
         // Clients of a former leader must not wait for answers that never come.
@@ -329,6 +343,7 @@ impl Raft {
             self.draw_election_timeout();
             self.end_leadership(*leadership);
         }
+
         self.leader = leader;
     }
 
@@ -337,21 +352,22 @@ impl Raft {
     fn end_leadership(&mut self, leadership: Leadership) {
         let boot = self.identity.boot;
         self.note_transfer_ended(&leadership);
+
         // The next leader completes a change whose entry is on a majority, and may truncate it
         // otherwise.
         if let Some(OpenChange { number, .. }) = leadership.change {
             let id = ProposalId { boot, number };
             self.outbox.push(Effect::Outcome(id, Outcome::Unknown));
         }
+
         for proposal in leadership.open {
-            self.outbox.push(Effect::Outcome(
-                ProposalId {
-                    boot,
-                    number: proposal.number,
-                },
-                Outcome::Unknown,
-            ));
+            let id = ProposalId {
+                boot,
+                number: proposal.number,
+            };
+            self.outbox.push(Effect::Outcome(id, Outcome::Unknown));
         }
+
         for number in leadership.reads.into_unanswered() {
             self.outbox
                 .push(Effect::ReadFailed(ReadId { boot, number }));
@@ -361,15 +377,18 @@ impl Raft {
     /// Enters a later term, in which this node has not voted yet.
     fn enter_term(&mut self, term: Term) {
         assert!(term > self.term, "term {term} is not after {}", self.term);
+
         self.term = term;
         // Each term is a new election, with one vote for each node (paper §5.2).
         self.voted_for = None;
         self.leader = None;
         self.leader_number = 0;
         self.rejected_append = None;
+
         // The new leader's log may differ, except for committed entries: every leader has those
         // (Leader Completeness, paper §5.4.3).
         self.verified = self.commit;
+
         self.pending_writes.state_changed();
         // Messages that still wait for the disk belong to the old term. Like any message, they may
         // be lost.
@@ -381,11 +400,13 @@ impl Raft {
             matches!(self.role, Role::Candidate(_)),
             "only a candidate becomes leader"
         );
+
         let last = self.log.last().index;
         let me = self.me();
         self.leader = Some(me);
         // A majority takes this node for a member.
         self.removal_reports.clear();
+
         self.role = Role::Leader(Box::new(Leadership {
             peers: SmallMap::default(),
             term_start: last.next(),
@@ -398,9 +419,11 @@ impl Raft {
             transfer: None,
             slow: BTreeMap::new(),
         }));
+
         // The leader does not know yet how far the other logs match its own (nextIndex and
         // matchIndex, paper fig. 2).
         self.adopt_membership();
+
         // A leader can only commit entries of earlier terms together with one of its own term. The
         // no-op is that entry (paper §5.4.2, §8). Sending it also announces the new leader.
         let id = LogId {

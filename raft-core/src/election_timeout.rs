@@ -47,8 +47,10 @@ impl Raft {
             .membership()
             .outranked_by(self.me())
             .min(PRIORITY_DELAYS_MAX);
+
         // As the leader, this node could not serve all requests. Another voter may.
         let by_stall = STALL_DELAYS * u32::from(self.is_driver_stalled());
+
         by_priority + by_stall + u32::from(self.full) + u32::from(self.unusable)
     }
 
@@ -61,6 +63,7 @@ impl Raft {
         if matches!(self.role, Role::Leader(_) | Role::Candidate(_)) {
             return;
         }
+
         // All followers notice a dead leader at the same time. A random part of T/4 is enough to
         // separate their elections. If they collide, the pre-vote of the last one wins, because the
         // others no longer hear the leader by then.
@@ -79,20 +82,24 @@ impl Raft {
             self.draw_election_timeout();
             return;
         }
+
         self.has_just_voted = false;
         if self.repeat_vote_requests() {
             return;
         }
+
         // Without its state machine, a leader could not answer clients. Another voter is faster.
         if self.snapshots.replaces_state() {
             self.draw_election_timeout();
             return;
         }
+
         // Ask first: if the others still hear the leader, only this node's connection has failed.
         if self.may_campaign() {
             self.become_pre_candidate();
             return;
         }
+
         self.draw_election_timeout();
         // Learners also stop sending clients and reads to a silent leader.
         self.leader = None;

@@ -101,6 +101,7 @@ impl Entries {
         if entries.len() <= 1 {
             return entries.pop().map_or(Self::NONE, Self::one);
         }
+
         // 2^32 entries would need more than 200 GB of memory.
         let end = u32::try_from(entries.len()).expect("fewer than 2^32 entries");
         Self {

@@ -18,6 +18,7 @@ impl Raft {
             Role::Leader(leadership) => self.may_flush_leadership(leadership),
             _ => false,
         };
+
         leads
             || self.pending_writes.has_open_write()
             || self.apply.handed < self.commit
@@ -47,6 +48,7 @@ impl Raft {
         if !number.is_multiple_of(4) || self.log.cache_bytes() > COMPARED_BYTES_MAX {
             return true;
         }
+
         let mut flushed = self.clone();
         flushed.flush();
         flushed == *self
@@ -61,9 +63,11 @@ impl Raft {
             self.flush_replication();
             self.flush_transfer();
         }
+
         // Before applying: then the record of a snapshot is in a later write than its entries, and
         // cannot become durable without them.
         self.flush_writes();
+
         // The snapshot comes before the entries that follow it.
         self.flush_install_snapshot();
         self.flush_apply();
@@ -71,13 +75,16 @@ impl Raft {
         if self.memberships.holds_older() {
             self.memberships.forget_before(self.apply.handed);
         }
+
         // After applying, so that the snapshot contains as much as possible.
         if self.is_snapshot_due() {
             self.take_snapshot();
         }
+
         if !self.forwarded.is_idle() {
             self.flush_forwarded_reads();
         }
+
         // Last, because all steps above may need entries from memory.
         self.trim_log_cache();
     }
@@ -88,8 +95,10 @@ impl Raft {
         if self.log.cache_bytes() <= bytes_max {
             return;
         }
+
         let durable = self.durable_index();
         self.log.trim(self.apply.handed.min(durable), bytes_max);
+
         // Entries that were not applied yet may use the same space again. If the state machine is
         // slower than that, it has to read from disk.
         let hard_limit = bytes_max.saturating_mul(2);
@@ -101,18 +110,18 @@ impl Raft {
     /// Combines all changes of the term, the vote and the log into one disk write.
     fn flush_writes(&mut self) {
         let last = self.log.last().index;
-        let Some(write) = self
-            .pending_writes
-            .seal(last, (self.term, self.voted_for), self.now)
-        else {
+        let state = (self.term, self.voted_for);
+        let Some(write) = self.pending_writes.seal(last, state, self.now) else {
             return;
         };
+
         let entries = match write.from {
             Some(from) if from <= last => {
-                let slice = self.log.slice(from, last, usize::MAX);
-                slice
-                    .expect("entries stay in memory until they are durable")
-                    .0
+                let (entries, _) = self
+                    .log
+                    .slice(from, last, usize::MAX)
+                    .expect("entries stay in memory until they are durable");
+                entries
             }
             // The log was only truncated.
             _ => Entries::NONE,
@@ -123,15 +132,18 @@ impl Raft {
                 .is_none_or(|from| from.0 + entries.len() as u64 == last.0 + 1),
             "a write has a gap"
         );
+
         // The commit index is only a hint for the next start. It is stored when there is something
         // else to write.
         let hard_state =
             (write.state || self.commit > self.stored_commit).then(|| self.hard_state());
         self.stored_commit = self.commit;
+
         // The log may only be compacted when this record is durable.
         if let Some(snapshot) = &write.snapshot {
             self.snapshots.note_recording(write.id, snapshot.clone());
         }
+
         let job = PersistJob {
             id: write.id,
             hard_state,

@@ -18,6 +18,7 @@ impl Raft {
                 _ => Ok(()),
             };
         }
+
         // The logs differ before the new entries, so these cannot be judged.
         if !self.matches_at(prev) {
             // Logs may differ after the commit index, but not before it.
@@ -27,6 +28,7 @@ impl Raft {
                 Ok(())
             };
         }
+
         // The compacted part is no longer known, except for its last entry.
         let base = self.log.base();
         if entries
@@ -35,6 +37,7 @@ impl Raft {
         {
             return Err(Rejected::CommittedConflict(base.index));
         }
+
         match entries.iter().find(|entry| !self.is_known(entry)) {
             Some(first) if first.id.index <= self.commit => {
                 Err(Rejected::CommittedConflict(first.id.index))
@@ -76,19 +79,23 @@ impl Raft {
             self.send(from, Message::AppendResponse { id, result }, None);
             return;
         }
+
         // With `prev`, all entries up to the last new one match the leader's log (Log Matching,
         // paper §5.3).
         let verified = entries.last().map_or(prev.index, |last| last.id.index);
         let new = self.skip_known(prev, entries);
         let (new, rejected_from) = self.reject_commands_if_full(id, new);
+
         // Rejected entries do not count as part of this log.
         let verified = rejected_from.map_or(verified, Index::previous);
         self.append_new(new);
+
         // A late append may prove less than an earlier one.
         self.verified = self.verified.max(verified);
         // Entries after `verified` may differ from the leader's, even if they have been committed
         // there.
         self.commit_to(commit.min(self.verified));
+
         let match_index = verified.max(self.commit);
         // The leader stops sending commands until this node reports free space.
         let result = if self.full {
@@ -96,6 +103,7 @@ impl Raft {
         } else {
             AppendResult::Matched(match_index)
         };
+
         // The response waits until the entries that it acknowledges are on disk.
         self.send(
             from,
@@ -111,6 +119,7 @@ impl Raft {
         if prev.index >= self.log.last().index {
             return entries;
         }
+
         let known = entries.iter().take_while(|entry| self.is_known(entry));
         let count = known.count();
         entries.skip(count)
@@ -119,43 +128,44 @@ impl Raft {
     /// Appends entries of which this log lacks the first.
     #[inline]
     pub(crate) fn append_new(&mut self, new: Entries) {
-        if let Some(first) = new.first().map(|first| first.id.index) {
-            // The first new entry conflicts with an existing one: the leader's log wins (paper
-            // §5.3).
-            if first <= self.log.last().index {
-                self.truncate(first);
-            }
-            self.append_all(new);
-            self.end_claim_if_reached();
+        let Some(first) = new.first().map(|first| first.id.index) else {
+            return;
+        };
+
+        // The first new entry conflicts with an existing one: the leader's log wins (paper §5.3).
+        if first <= self.log.last().index {
+            self.truncate(first);
         }
+
+        self.append_all(new);
+        self.end_claim_if_reached();
     }
 
     /// Whether the log still contains a membership if it continues with `first`. A node could not
     /// restart from a log without one.
     fn keeps_membership(&self, first: &Entry) -> bool {
+        let before = first.id.index.previous();
         matches!(first.payload, Payload::Membership(_))
-            || (self.memberships.in_force_at(first.id.index.previous())).is_some()
+            || self.memberships.in_force_at(before).is_some()
     }
 
     /// Handles a heartbeat of the current leader. Commits only entries that are known to match the
     /// leader's log.
     pub(crate) fn on_heartbeat_request(&mut self, from: MemberId, id: RequestId, commit: Index) {
         self.commit_to(commit.min(self.verified));
+
         // Reporting only what is on disk keeps the response from waiting. The leader needs it at
         // once to confirm its leadership.
         let match_index = self.verified.min(self.durable_index());
-        self.send(
-            from,
-            Message::HeartbeatResponse {
-                id,
-                match_index,
-                full: self.full,
-                unusable: self.unusable,
-                stalls: self.stalls(),
-                delays: self.delays,
-            },
-            Some(match_index),
-        );
+        let response = Message::HeartbeatResponse {
+            id,
+            match_index,
+            full: self.full,
+            unusable: self.unusable,
+            stalls: self.stalls(),
+            delays: self.delays,
+        };
+        self.send(from, response, Some(match_index));
     }
 
     /// Removes the entries from `from` on, and undoes their effects.
@@ -169,9 +179,11 @@ impl Raft {
             self.leadership().is_none(),
             "a leader never truncates its own log (paper §5.3)"
         );
+
         self.log.truncate(from);
         // The membership before the removed one is in force again (thesis §4.1).
         self.memberships.truncate(from);
+
         // Acknowledgements of removed entries must not be sent any more.
         self.outbox.drop_acknowledgements(from);
         self.pending_writes.log_changed(from);

@@ -72,6 +72,7 @@ impl ForwardedReads {
     fn take_late(&mut self, now: u64) -> Vec<u64> {
         let asked = self.asked.take_if(|asked| asked.until <= now);
         let mut late = asked.map_or_else(Vec::new, |asked| asked.reads);
+
         // The state machine of this node may hang, or lag far behind.
         while let Some(batch) = self.confirmed.pop_front_if(|batch| batch.until <= now) {
             late.extend(batch.reads);
@@ -96,10 +97,12 @@ impl Raft {
                 self.outbox.push(Effect::ReadReady(ReadId { boot, number }));
             }
         }
+
         // There is nobody to ask. The loss of the leader has already failed the unconfirmed reads.
         let Some(leader) = self.leader.filter(|&leader| leader != self.me()) else {
             return;
         };
+
         // Reads that arrive during a request must wait for the next one: its index may be older
         // than they are.
         if self.forwarded.asked.is_none() && !self.forwarded.waiting.is_empty() {
@@ -124,6 +127,7 @@ impl Raft {
         // The leader may be unable to confirm reads, without a change of the role.
         let late = self.forwarded.take_late(self.now);
         self.fail_reads(late);
+
         let now = self.now;
         let number = self.last_number + 1;
         // The leader may have to finish one heartbeat round before it can start one for this
@@ -159,15 +163,17 @@ impl Raft {
     /// Handles the leader's answer. `index` is none if the node does not lead, or has too many
     /// reads.
     pub(crate) fn on_read_response(&mut self, from: MemberId, id: RequestId, index: Option<Index>) {
-        let answered = |asked: &mut Asked| asked.attempts.contains(&id.number);
         // Only the leader of this term can confirm a read.
         if self.leader != Some(from) || matches!(self.role, Role::Leader(_)) {
             return;
         }
+
         // A response to an earlier request has an index from before these reads.
+        let answered = |asked: &mut Asked| asked.attempts.contains(&id.number);
         let Some(asked) = self.forwarded.asked.take_if(answered) else {
             return;
         };
+
         match index {
             Some(index) => self.forwarded.confirmed.push_back(Confirmed {
                 index,
@@ -184,6 +190,7 @@ impl Raft {
         // A leader must not confirm reads for a later term: it may have been replaced there.
         let accepted = term == self.term && self.membership().contains(from);
         let until = self.now + u64::from(self.config.election_timeout_ticks);
+
         match &mut self.role {
             Role::Leader(leadership)
                 if accepted && leadership.reads.count() < self.config.reads_max =>

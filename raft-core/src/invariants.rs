@@ -49,6 +49,7 @@ fn peers(raft: &Raft) -> Option<usize> {
 /// Checks everything. The cost does not depend on the length of the log.
 pub(crate) fn check(raft: &mut Raft) {
     check_step(&raft.checked, raft);
+
     // Field by field, because this runs after every input, and usually few of them have changed.
     if raft.checked.voted_for != raft.voted_for {
         raft.checked.voted_for = raft.voted_for;
@@ -72,6 +73,7 @@ pub(crate) fn check_applied(raft: &mut Raft) {
 /// Checks what [`Raft::propose`] can change.
 pub(crate) fn check_proposed(raft: &mut Raft) {
     let last = raft.log.last();
+
     // A leader never overwrites or deletes entries in its own log (Leader Append-Only).
     check_append_only(&raft.checked, raft);
     assert!(
@@ -79,17 +81,18 @@ pub(crate) fn check_proposed(raft: &mut Raft) {
         "the log holds {last}, beyond term {}",
         raft.term
     );
+
     debug_check(raft);
     raft.checked.last = last;
 }
 
 /// Checks what [`Raft::next_effect`] can change. Usually it only hands out entries.
 pub(crate) fn check_made(raft: &mut Raft) {
-    if !is_as_checked(raft) {
-        check(raft);
-    } else {
+    if is_as_checked(raft) {
         check_handed(raft);
         debug_check(raft);
+    } else {
+        check(raft);
     }
 }
 
@@ -97,13 +100,14 @@ pub(crate) fn check_made(raft: &mut Raft) {
 pub(crate) fn check_persisted(raft: &mut Raft) {
     if !is_as_checked(raft) {
         check(raft);
-    } else {
-        check_snapshots(raft);
-        if matches!(raft.role, Role::Leader(_)) {
-            check_leader_state(raft);
-        }
-        debug_check(raft);
+        return;
     }
+
+    check_snapshots(raft);
+    if matches!(raft.role, Role::Leader(_)) {
+        check_leader_state(raft);
+    }
+    debug_check(raft);
 }
 
 /// Whether the leadership, the term, the log, the membership and the commit index are the same as
@@ -113,7 +117,8 @@ fn is_as_checked(raft: &Raft) -> bool {
     let before = &raft.checked;
     raft.log.last() == before.last
         && raft.memberships.current_at() == before.membership_at
-        && (raft.term, raft.commit) == (before.term, before.commit)
+        && raft.term == before.term
+        && raft.commit == before.commit
         && raft.log.base() == before.base
         && peers(raft) == before.peers
 }
@@ -140,6 +145,7 @@ fn check_apply(before: &Checked, raft: &Raft) {
 fn check_step(before: &Checked, raft: &Raft) {
     let base = raft.log.base();
     let last = raft.log.last();
+
     assert!(
         // Terms only increase (paper §5.1).
         raft.term >= before.term,
@@ -154,6 +160,7 @@ fn check_step(before: &Checked, raft: &Raft) {
         before.commit,
         raft.commit
     );
+
     check_apply(before, raft);
     assert!(
         last.term <= raft.term,
@@ -161,6 +168,7 @@ fn check_step(before: &Checked, raft: &Raft) {
         raft.term
     );
     check_handed(raft);
+
     assert!(
         // A node only commits entries that it has.
         raft.commit <= last.index,
@@ -172,6 +180,7 @@ fn check_step(before: &Checked, raft: &Raft) {
         "{} is verified in a log that ends at {last}",
         raft.verified
     );
+
     assert!(
         raft.claim
             .is_none_or(|claim| claim > last && matches!(raft.role, Role::Follower)),
@@ -179,6 +188,7 @@ fn check_step(before: &Checked, raft: &Raft) {
         raft.claim
     );
     check_snapshots(raft);
+
     // Two votes of one node could elect two leaders in a term (Election Safety, paper §5.2).
     if raft.voted_for != before.voted_for && raft.term == before.term {
         assert!(
@@ -189,12 +199,14 @@ fn check_step(before: &Checked, raft: &Raft) {
             raft.voted_for
         );
     }
+
     let same_log = base == before.base && last == before.last;
     let same_membership = raft.memberships.current_at() == before.membership_at;
     // These checks are slower, so they only run when something has changed.
     if !same_log || !same_membership {
         check_membership(raft);
     }
+
     match &raft.role {
         Role::Leader(leadership) => check_leader(before, raft, leadership, same_log),
         Role::Follower => assert!(raft.leader != Some(raft.me()), "only a leader leads"),
@@ -211,6 +223,7 @@ fn check_snapshots(raft: &Raft) {
         .durable
         .as_ref()
         .map_or(Index::ZERO, |snapshot| snapshot.last.index);
+
     assert!(
         // Until a received snapshot is recorded, the log already starts after it.
         base <= covered || raft.durable_index() < base,
@@ -283,10 +296,12 @@ fn check_leader(before: &Checked, raft: &Raft, leadership: &Leadership, same_log
     assert!(raft.voted_for == Some(me), "a leader voted for itself");
     check_leader_state(raft);
     assert!(raft.leader == Some(me), "a leader knows who leads");
+
     // Before it was elected, this node was allowed to truncate its log.
     if before.peers.is_some() && before.term == raft.term && !same_log {
         check_append_only(before, raft);
     }
+
     let at = raft.memberships.current_at();
     // One change at a time. But a new leader may have several uncommitted memberships in its log.
     let uncommitted = raft.memberships.uncommitted(raft.commit);
@@ -294,10 +309,12 @@ fn check_leader(before: &Checked, raft: &Raft, leadership: &Leadership, same_log
         uncommitted <= 1 || raft.commit < leadership.term_start,
         "a leader has {uncommitted} memberships that are not committed"
     );
+
     // `Progress` checks itself when it changes, so new peers are enough here.
     if before.peers != Some(leadership.peers.len()) || at != before.membership_at {
         check_peers(raft, leadership);
     }
+
     // Only a voter can win the election that follows.
     if let Some(transfer) = leadership.transfer {
         let to = transfer.to.node;
@@ -322,12 +339,15 @@ fn check_peers(raft: &Raft, leadership: &Leadership) {
     let me = raft.me().node;
     let last = raft.log.last();
     let known = |(id, _): (MemberId, _)| {
-        id.node == me || (leadership.peers.get(&id.node)).is_some_and(|p| p.member == id)
+        let peer = leadership.peers.get(&id.node);
+        id.node == me || peer.is_some_and(|peer| peer.member == id)
     };
+
     assert!(
         raft.membership().members().all(known),
         "a leader knows nothing of a member"
     );
+
     for peer in leadership.peers.values() {
         peer.check(last.index);
     }
@@ -356,6 +376,7 @@ pub(crate) fn check_sent(raft: &Raft, envelope: &Envelope) {
         "an envelope of term {} leaves, only {term} is durable",
         envelope.term
     );
+
     match &envelope.message {
         Message::SnapshotRequest { snapshot, .. } => assert!(
             raft.snapshots.durable.as_ref() == Some(snapshot),

@@ -45,33 +45,32 @@ impl Log {
         if last < base.index {
             return Err((last, base.index));
         }
-        let mut before = (base.index, base.term);
+
+        // The first entry of the previous run.
+        let mut before = base;
         for (position, &(first, term)) in runs.iter().enumerate() {
             // The first run starts right after the base. It may continue the base's term.
-            let contiguous = if position == 0 {
-                first == base.index.next()
+            let follows = if position == 0 {
+                first == base.index.next() && term >= before.term
             } else {
-                first > before.0
+                first > before.index && term > before.term
             };
-            let rises = if position == 0 {
-                term >= before.1
-            } else {
-                term > before.1
-            };
-            if !contiguous || !rises || first > last {
-                return Err((first, before.0));
+            if !follows || first > last {
+                return Err((first, before.index));
             }
-            before = (first, term);
+            before = LogId { index: first, term };
         }
+
         // Entries without a run would have no known term.
         if runs.is_empty() && last != base.index {
             return Err((last, base.index));
         }
+
         Ok(Self {
             base,
             last: LogId {
                 index: last,
-                term: before.1,
+                term: before.term,
             },
             runs,
             cache: LogCache::default(),
@@ -108,12 +107,14 @@ impl Log {
         if index < self.base.index || index > self.last.index {
             return None;
         }
+
         // Most other questions are about entries of the current term.
         if let Some(&(first, term)) = self.runs.last()
             && first <= index
         {
             return Some(term);
         }
+
         let position = self.runs.partition_point(|&(first, _)| first <= index);
         self.runs
             .get(position.checked_sub(1)?)
@@ -135,10 +136,12 @@ impl Log {
         let position = self
             .runs
             .partition_point(|&(first, run)| first <= index && run <= term);
+
         // All entries of this log are too new. The logs can only match up to the base.
         let Some(&(_, run_term)) = position.checked_sub(1).and_then(|at| self.runs.get(at)) else {
             return self.base;
         };
+
         let run_end = self
             .runs
             .get(position)
@@ -166,6 +169,7 @@ impl Log {
             "entry {id} does not follow {last}"
         );
         assert!(id.term >= last.term, "terms decrease from {last} to {id}");
+
         // A leader usually appends many entries in its term. They need no further memory here.
         if id.term != last.term || self.runs.is_empty() {
             self.runs.push((id.index, id.term));
@@ -179,10 +183,12 @@ impl Log {
             from > self.base.index,
             "cannot truncate from {from}, because a snapshot covers it"
         );
+
         self.cache.truncate(from);
         while self.runs.last().is_some_and(|&(first, _)| first >= from) {
             self.runs.pop();
         }
+
         self.last = LogId {
             index: self.last.index.min(from.previous()),
             term: self.runs.last().map_or(self.base.term, |&(_, term)| term),
@@ -194,20 +200,25 @@ impl Log {
         let Some(term) = self.term_at(up_to) else {
             return;
         };
+
         let passed = self.runs.partition_point(|&(first, _)| first <= up_to);
         self.runs.drain(..passed.saturating_sub(1));
+
         // The run that contains `up_to` may continue after it.
         let next_run = self
             .runs
             .get(1)
             .map_or(self.last.index.next(), |&(first, _)| first);
-        if let Some(run) = self.runs.first_mut().filter(|run| run.0 <= up_to) {
+        if let Some((first, _)) = self.runs.first_mut()
+            && *first <= up_to
+        {
             if next_run > up_to.next() {
-                run.0 = up_to.next();
+                *first = up_to.next();
             } else {
                 self.runs.remove(0);
             }
         }
+
         self.cache.compact(up_to);
         self.base = LogId { index: up_to, term };
     }
@@ -301,6 +312,7 @@ mod tests {
         assert_eq!(good.term_at(Index(12)), Some(Term(3)));
         assert_eq!(good.term_at(Index(10)), Some(Term(3)));
         assert_eq!(good.term_at(Index(9)), None);
+
         for (runs, last) in [
             (vec![run(12, 3)], 14),
             (vec![run(11, 2)], 14),

@@ -86,6 +86,7 @@ impl LogCache {
         if self.open_bytes + bytes > CHUNK_BYTES_MAX {
             self.close();
         }
+
         self.bytes += bytes;
         self.open_bytes += bytes;
         self.open.push(entry);
@@ -97,6 +98,7 @@ impl LogCache {
         let Some(first) = entries.first() else {
             return;
         };
+
         let first = first.id.index;
         let bytes = bytes_of(&entries);
         self.bytes += bytes;
@@ -120,12 +122,14 @@ impl LogCache {
         let Some(first) = self.open.first().map(|first| first.id.index) else {
             return;
         };
+
         // A single entry can be stored without a list.
         let single = self.open.pop_if(|last| last.id.index == first);
         let entries = match single {
             Some(entry) => Entries::one(entry),
             None => self.open.drain(..).collect(),
         };
+
         self.chunks.push_back(Chunk {
             first,
             entries,
@@ -143,7 +147,9 @@ impl LogCache {
                 return (index < chunk.end()).then_some(at);
             }
         }
-        (self.chunks.partition_point(|chunk| chunk.first <= index)).checked_sub(1)
+
+        let after = self.chunks.partition_point(|chunk| chunk.first <= index);
+        after.checked_sub(1)
     }
 
     /// See [`Log::slice`](crate::log::Log::slice). If one chunk has all the entries, nothing is
@@ -156,11 +162,13 @@ impl LogCache {
         bytes_max: usize,
     ) -> Option<(Entries, usize)> {
         self.close();
+
         // Fast path: usually it is the newest chunk.
         let newest = self.chunks.back()?;
         if newest.fits(from, to, bytes_max) {
             return Some((newest.entries.clone(), newest.bytes));
         }
+
         self.slice_older(from, to, bytes_max)
     }
 
@@ -169,11 +177,13 @@ impl LogCache {
         // Often it is the chunk before: a follower learns with one append that the last one is
         // committed.
         let before = self.chunks.get(self.chunks.len().wrapping_sub(2));
-        if let Some(before) = before.filter(|chunk| chunk.end() > to)
+        if let Some(before) = before
+            && before.end() > to
             && before.fits(from, to, bytes_max)
         {
             return Some((before.entries.clone(), before.bytes));
         }
+
         let combined;
         let chunk = match self.single_chunk(from, to, bytes_max) {
             Some(chunk) => chunk,
@@ -193,10 +203,12 @@ impl LogCache {
         if !chunk.fits(from, to, bytes_max) {
             return None;
         }
+
         // The chunk ends with `to`, so it is the whole slice.
         if chunk.end() > to {
             return Some(chunk);
         }
+
         // If the next entry fits too, the slice has to contain it.
         let next = self.chunks.get(at + 1)?.entries.first()?;
         (chunk.bytes + next.len_bytes() > bytes_max).then_some(chunk)
@@ -205,19 +217,27 @@ impl LogCache {
     /// Creates a slice from parts of one or more chunks.
     #[inline(never)]
     fn combine(&self, from: Index, to: Index, bytes_max: usize) -> Option<Chunk> {
-        let at = self.position(from).filter(|_| from <= to)?;
+        if from > to {
+            return None;
+        }
+        let at = self.position(from)?;
         let chunk = self.chunks.get(at)?;
+
         let mut bytes = 0;
         let mut fits = |entry: &&Entry| {
             let sum = bytes + entry.len_bytes();
             let fits = entry.id.index <= to && (sum <= bytes_max || entry.id.index == from);
-            bytes = if fits { sum } else { bytes };
+            if fits {
+                bytes = sum;
+            }
             fits
         };
+
         let skip = chunk.count_before(from);
         let matching = chunk.entries.iter().skip(skip).take_while(&mut fits);
         let count = matching.count();
         let part = chunk.entries.clone().skip(skip).take(count);
+
         // The slice ends within this chunk, so it can share the chunk's memory.
         if skip + count < chunk.entries.len() {
             return Some(Chunk {
@@ -226,6 +246,7 @@ impl LogCache {
                 bytes,
             });
         }
+
         let after = self.chunks.range(at + 1..).flat_map(|chunk| &chunk.entries);
         let mut after = after.take_while(&mut fits).cloned().peekable();
         let entries = match after.peek() {
@@ -244,6 +265,7 @@ impl LogCache {
             let chunk = self.chunks.get(at)?;
             return chunk.entries.get(chunk.count_before(index));
         }
+
         // The entry may not belong to a chunk yet.
         let nth = index.0.checked_sub(self.open.first()?.id.index.0)?;
         self.open.get(usize::try_from(nth).ok()?)
@@ -260,6 +282,7 @@ impl LogCache {
             }
             bytes += chunk.bytes;
         }
+
         let open = self.open.iter().filter(|entry| entry.id.index > index);
         bytes + open.map(Entry::len_bytes).sum::<usize>()
     }
@@ -267,10 +290,12 @@ impl LogCache {
     /// Removes the entries from `from` on.
     pub(crate) fn truncate(&mut self, from: Index) {
         self.close();
+
         // First, the chunks that lie completely after the index.
-        while self.chunks.back().is_some_and(|chunk| chunk.first >= from) {
-            self.bytes -= self.chunks.pop_back().map_or(0, |chunk| chunk.bytes);
+        while let Some(chunk) = self.chunks.pop_back_if(|chunk| chunk.first >= from) {
+            self.bytes -= chunk.bytes;
         }
+
         // The index may be in the middle of the last remaining chunk.
         if let Some(chunk) = self.chunks.back_mut() {
             let kept = chunk.count_before(from);
@@ -292,6 +317,7 @@ impl LogCache {
         if self.bytes <= bytes_max {
             return;
         }
+
         self.close();
         while self.bytes > bytes_max
             && let Some(oldest) = self.chunks.front_mut()
@@ -304,6 +330,7 @@ impl LogCache {
                 self.chunks.pop_front();
                 continue;
             }
+
             // Only a part of this chunk has to go.
             let mut excess = self.bytes - bytes_max;
             let removed = oldest.entries.iter().take_while(|entry| {
@@ -313,6 +340,7 @@ impl LogCache {
             });
             let count = removed.count();
             self.bytes -= oldest.skip(count);
+
             // The rest of this chunk has to stay, and so do all later ones.
             if !oldest.entries.is_empty() {
                 return;
@@ -322,7 +350,8 @@ impl LogCache {
     }
 
     fn iter(&self) -> impl Iterator<Item = &Entry> {
-        (self.chunks.iter().flat_map(|chunk| &chunk.entries)).chain(&self.open)
+        let closed = self.chunks.iter().flat_map(|chunk| &chunk.entries);
+        closed.chain(&self.open)
     }
 }
 

@@ -11,10 +11,17 @@ use crate::types::Index;
 /// Sizes of the applied entries. Entries from before the measurement count as too large to keep.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LogSizes {
-    /// Some indexes, each with the total size up to there, in ascending order. Never empty.
-    positions: VecDeque<(Index, u64)>,
-    /// The last measured entry, and the total size.
-    end: (Index, u64),
+    /// Some positions, in ascending order. Never empty.
+    positions: VecDeque<Position>,
+    /// The last measured entry.
+    end: Position,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Position {
+    index: Index,
+    /// The total size of the measured entries up to `index`.
+    bytes: u64,
 }
 
 impl Default for LogSizes {
@@ -26,17 +33,22 @@ impl Default for LogSizes {
 impl LogSizes {
     /// Starts to measure after `index`.
     pub(crate) fn after(index: Index) -> Self {
+        let start = Position { index, bytes: 0 };
         Self {
-            positions: VecDeque::from([(index, 0)]),
-            end: (index, 0),
+            positions: VecDeque::from([start]),
+            end: start,
         }
     }
 
     /// Adds the entries up to `last`. Stores a position after each `step_bytes`.
     pub(crate) fn add(&mut self, last: Index, bytes: usize, step_bytes: usize) {
-        self.end = (last, self.end.1.saturating_add(bytes as u64));
-        let before = self.positions.back().map_or(0, |&(_, bytes)| bytes);
-        if self.end.1 - before >= step_bytes as u64 {
+        self.end = Position {
+            index: last,
+            bytes: self.end.bytes.saturating_add(bytes as u64),
+        };
+
+        let before = self.positions.back().map_or(0, |newest| newest.bytes);
+        if self.end.bytes - before >= step_bytes as u64 {
             self.store_position();
         }
     }
@@ -50,16 +62,21 @@ impl LogSizes {
 
     /// The first stored position after which at most `bytes_max` of entries lie, up to `end`.
     pub(crate) fn first_within(&self, end: Index, bytes_max: usize) -> Index {
-        let known = self.positions.iter().find(|&&(index, _)| index >= end);
-        let &(_, bytes) = known.unwrap_or(&self.end);
-        let fits = |&&(_, before): &&(Index, u64)| bytes - before.min(bytes) <= bytes_max as u64;
+        let known = self.positions.iter().find(|it| it.index >= end);
+        let total = known.unwrap_or(&self.end).bytes;
+
+        let fits = |it: &&Position| total.saturating_sub(it.bytes) <= bytes_max as u64;
         let first = self.positions.iter().find(fits);
-        first.map_or(end, |&(index, _)| index.min(end))
+        first.map_or(end, |first| first.index.min(end))
     }
 
     /// Drops positions that are no longer needed, because the log starts at `index` now.
     pub(crate) fn forget_before(&mut self, index: Index) {
-        while (self.positions.get(1)).is_some_and(|&(next, _)| next <= index) {
+        while self
+            .positions
+            .get(1)
+            .is_some_and(|next| next.index <= index)
+        {
             self.positions.pop_front();
         }
     }

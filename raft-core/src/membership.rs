@@ -179,6 +179,7 @@ impl Membership {
         if parts.members.len() > Self::MEMBERS_MAX {
             return Err(MembershipError::TooMany(parts.members.len()));
         }
+
         let mut members = SmallMap::default();
         for (node, member) in parts.members {
             if member.context.len() > Self::CONTEXT_BYTES_MAX {
@@ -189,10 +190,12 @@ impl Membership {
                 return Err(MembershipError::BadNode(node));
             }
         }
+
         // Nothing could be committed any more, not even a better membership.
         if parts.voters.is_empty() {
             return Err(MembershipError::NoVoter);
         }
+
         let mut lists = Lists {
             priority_max: priority_max(&members),
             members,
@@ -202,12 +205,14 @@ impl Membership {
             replaced: parts.replaced,
             removed: parts.removed,
         };
+
         // Sorted, so that memberships with the same content are equal.
         lists.replaced.sort_unstable();
         lists.voters.sort_unstable();
         lists.outgoing.sort_unstable();
         lists.demoted.sort_unstable();
         let replaced: Vec<NodeId> = lists.replaced.iter().map(|id| id.node).collect();
+
         let membership = Self(Arc::new(lists));
         membership.check_list(&replaced)?;
         for list in [
@@ -217,6 +222,7 @@ impl Membership {
         ] {
             membership.check_list(list)?;
         }
+
         membership.check_roles()?;
         membership.check_removed()?;
         Ok(membership)
@@ -230,6 +236,7 @@ impl Membership {
                 pair.first().copied().unwrap_or_default(),
             ));
         }
+
         match list.iter().find(|node| !self.0.members.contains_key(node)) {
             Some(&node) => Err(MembershipError::UnknownVoter(node)),
             None => Ok(()),
@@ -238,22 +245,28 @@ impl Membership {
 
     /// Checks that the lists do not contradict each other.
     fn check_roles(&self) -> Result<(), MembershipError> {
-        let promotable_voter =
-            |node: &&NodeId| self.member(**node).is_some_and(|member| member.promote);
-        // Only a voter that is leaving the voters can become a learner.
-        let not_demoted =
-            |node: &&NodeId| self.0.voters.contains(node) || !self.0.outgoing.contains(node);
-        let wrong = (self.0.voters.iter().find(promotable_voter))
-            .or_else(|| self.0.demoted.iter().find(not_demoted))
-            .copied();
-        // A replaced voter's id must belong to another incarnation now.
-        let not_replaced =
-            |id: &&MemberId| self.contains(**id) || self.0.outgoing.contains(&id.node);
-        let replaced = || self.0.replaced.iter().find(not_replaced);
-        match wrong.or_else(|| replaced().map(|id| id.node)) {
-            Some(node) => Err(MembershipError::Contradiction(node)),
-            None => Ok(()),
+        let lists = &self.0;
+
+        let is_promotable = |node: NodeId| self.member(node).is_some_and(|member| member.promote);
+        if let Some(&node) = lists.voters.iter().find(|&&node| is_promotable(node)) {
+            return Err(MembershipError::Contradiction(node));
         }
+
+        // Only a voter that is leaving the voters can become a learner.
+        for node in &lists.demoted {
+            if lists.voters.contains(node) || !lists.outgoing.contains(node) {
+                return Err(MembershipError::Contradiction(*node));
+            }
+        }
+
+        // A replaced voter's id must belong to another incarnation now.
+        for &id in &lists.replaced {
+            if self.contains(id) || lists.outgoing.contains(&id.node) {
+                return Err(MembershipError::Contradiction(id.node));
+            }
+        }
+
+        Ok(())
     }
 
     /// Checks that the removed nodes are not members.
@@ -262,6 +275,7 @@ impl Membership {
         if removed.len() > Self::REMOVED_MAX {
             return Err(MembershipError::TooMany(removed.len()));
         }
+
         match removed.iter().find(|node| self.member(**node).is_some()) {
             Some(&node) => Err(MembershipError::Contradiction(node)),
             None => Ok(()),
@@ -271,13 +285,11 @@ impl Membership {
     /// All members with their contexts, including learners, in the order of their node ids.
     pub fn members(&self) -> impl Iterator<Item = (MemberId, &Bytes)> {
         self.0.members.iter().map(|(&node, member)| {
-            (
-                MemberId {
-                    node,
-                    incarnation: member.incarnation,
-                },
-                &member.context,
-            )
+            let id = MemberId {
+                node,
+                incarnation: member.incarnation,
+            };
+            (id, &member.context)
         })
     }
 
@@ -376,32 +388,37 @@ impl Membership {
         if self.voter_ids().eq(target.voter_ids()) {
             return Ok(target);
         }
+
         let mut parts = MembershipParts {
             members: target.0.members.clone().into_iter().collect(),
             voters: target.0.voters.clone(),
             ..MembershipParts::default()
         };
+
         for id in self.voter_ids() {
             // A voter that is removed stays a member until the joint membership ends.
             let Some(member) = target.member(id.node) else {
-                parts
-                    .members
-                    .extend(self.member(id.node).map(|member| (id.node, member.clone())));
+                if let Some(member) = self.member(id.node) {
+                    parts.members.push((id.node, member.clone()));
+                }
                 parts.outgoing.push(id.node);
                 continue;
             };
+
             if member.incarnation != id.incarnation {
                 // The lost disk may have been part of earlier majorities. It still counts among the
                 // old voters.
                 parts.replaced.push(id);
                 continue;
             }
+
             parts.outgoing.push(id.node);
             // This voter stays in the cluster as a learner.
             if !target.voters().contains(&id.node) {
                 parts.demoted.push(id.node);
             }
         }
+
         // The voters that leave are removed when the joint membership ends.
         let stays = |node: &&NodeId| !parts.outgoing.contains(*node);
         parts.removed = target.removed().iter().filter(stays).copied().collect();
@@ -416,12 +433,15 @@ impl Membership {
                 && !self.0.voters.contains(node)
                 && !self.0.demoted.contains(node)
         };
+
         // Removed voters were members only to complete the joint membership.
         let mut members = self.0.members.clone();
         members.retain(|node, _| !leaves(node));
+
         let mut removed = self.0.removed.clone();
         removed.extend(self.0.members.keys().filter(|node| leaves(node)));
         forget_oldest(&mut removed);
+
         Self(Arc::new(Lists {
             priority_max: priority_max(&members),
             members,
@@ -438,12 +458,16 @@ impl Membership {
         if self.0.priority_max == 0 {
             return 0;
         }
+
         let own = self.member(id.node).map_or(0, |member| member.priority);
-        let mut higher: Vec<u8> = (self.0.voters.iter())
+        let mut higher: Vec<u8> = self
+            .voters()
+            .iter()
             .filter_map(|&node| self.member(node))
             .map(|member| member.priority)
             .filter(|&priority| priority > own)
             .collect();
+
         higher.sort_unstable();
         // Voters with the same priority wait equally long, so together they cause only one delay.
         higher.dedup();

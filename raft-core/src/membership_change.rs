@@ -110,11 +110,13 @@ impl MembershipChange {
             removed: from.removed().to_vec(),
             ..MembershipParts::default()
         };
+
         // Between two steps, the parts may be invalid: the old incarnation of a node may be gone,
         // and the new one not there yet.
         for step in self.steps {
             parts.apply(step)?;
         }
+
         Membership::from_parts(parts).map_err(ChangeError::Membership)
     }
 }
@@ -139,6 +141,7 @@ impl MembershipParts {
                     }
                     None => {}
                 }
+
                 let mut added = Member::new(member.incarnation, context);
                 added.priority = priority;
                 self.members.push((member.node, added));
@@ -169,6 +172,7 @@ impl MembershipParts {
             MemberRole::Promotable if votes => MemberRole::Voter,
             role => role,
         };
+
         self.find(id)?.promote = role == MemberRole::Promotable;
         self.voters.retain(|node| *node != id.node);
         if role == MemberRole::Voter {
@@ -216,11 +220,13 @@ impl Raft {
         self.step(|raft| {
             raft.check_may_change(expect)?;
             let next = raft.next_membership(change)?;
+
             let number = raft.next_number();
             let at = raft.append_membership(next);
             if let Some(leadership) = raft.leadership() {
                 leadership.change = Some(OpenChange { number, at });
             }
+
             Ok(ProposalId {
                 boot: raft.identity.boot,
                 number,
@@ -233,26 +239,31 @@ impl Raft {
             let leader = self.leader_node();
             return Err(ChangeError::NotLeader { leader });
         };
+
         // The log must not grow until the target has all of it (thesis §3.10).
         if leadership.transfer.is_some() {
             return Err(ChangeError::Transferring);
         }
+
         // An earlier leader may have appended a membership that this leader does not know. Once an
         // entry of this term is committed, that membership never will be.
         if self.commit < leadership.term_start {
             return Err(ChangeError::NotReady);
         }
+
         let actual = self.memberships.current_at();
         let in_progress = self.membership().is_joint() || actual.index > self.commit;
         // The joint membership of one change must not become the start of the next.
         if in_progress {
             return Err(ChangeError::UnderWay { at: actual });
         }
+
         // Two operators may have planned changes that are only safe alone, such as removing
         // different voters.
         if expect != actual {
             return Err(ChangeError::Stale { actual });
         }
+
         Ok(())
     }
 
@@ -266,15 +277,18 @@ impl Raft {
         if target == *self.membership() {
             return Err(ChangeError::NoChange);
         }
+
         // Only a lost disk justifies a new incarnation, and this leader still has its disk.
         if target.member(self.me().node).is_some() && !target.contains(self.me()) {
             return Err(ChangeError::ReplacesLeader);
         }
         self.check_new_voters(&target)?;
+
         // Direct changes between different sets of voters could lead to two disjoint majorities
         // (paper §6, fig. 10).
         let next = self.membership().joint_with(target);
         let next = next.map_err(ChangeError::Membership)?;
+
         // Replaced voters never answer. If the others are no majority of the old voters, the joint
         // membership could never be committed.
         let remaining = next.outgoing().len();
@@ -282,6 +296,7 @@ impl Raft {
         if remaining < quorum::majority(remaining + replaced) && replaced > 0 {
             return Err(ChangeError::ReplacesMajority);
         }
+
         Ok(next)
     }
 
@@ -291,12 +306,14 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return Ok(());
         };
+
         let at = self.memberships.current_at().index;
         let knows_membership = |id: MemberId| {
             let peer = leadership.peers.get(&id.node);
             self.membership().is_voter(id)
                 || peer.is_some_and(|peer| peer.member == id && peer.match_index >= at)
         };
+
         match target.voter_ids().find(|&id| !knows_membership(id)) {
             Some(id) => Err(ChangeError::NotCaughtUp(id)),
             None => Ok(()),
@@ -306,6 +323,7 @@ impl Raft {
     /// Appends a membership on the leader. It is in force at once (thesis §4.1).
     pub(crate) fn append_membership(&mut self, membership: Membership) -> LogId {
         invariants::check_change(self);
+
         let id = LogId {
             index: self.log.last().index.next(),
             term: self.term,
@@ -314,11 +332,13 @@ impl Raft {
             .voter_ids()
             .filter(|&voter| !self.membership().is_voter(voter))
             .collect();
+
         self.append(Entry {
             id,
             payload: Payload::Membership(membership),
         });
         self.adopt_membership();
+
         // CheckQuorum counts the new voters from now on. They get a full timeout to answer.
         let now = self.now;
         for voter in new_voters {
@@ -326,6 +346,7 @@ impl Raft {
                 peer.heard_at = now;
             }
         }
+
         // If the majority has become smaller, it may have acknowledged more entries already.
         self.advance_commit();
         id
@@ -341,6 +362,7 @@ impl Raft {
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
+
         leadership
             .peers
             .retain(|_, peer| membership.contains(peer.member));
@@ -354,9 +376,11 @@ impl Raft {
                 leadership.catching_up.remove(&id.node);
             }
         }
+
+        let is_promotable = |node| membership.member(node).is_some_and(|member| member.promote);
         leadership
             .catching_up
-            .retain(|&node, _| (membership.member(node)).is_some_and(|member| member.promote));
+            .retain(|&node, _| is_promotable(node));
         // A new leader continues the promotions of its predecessor.
         for (&node, member) in membership.member_map().iter() {
             if member.promote && node != me.node {
@@ -375,11 +399,13 @@ impl Raft {
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
+
         // Leaving a joint membership before it is committed could let either half decide alone. A
         // new leader must first commit an entry of its own term, or two majorities could decide.
         if at.index > commit || commit < leadership.term_start {
             return;
         }
+
         if joint {
             // Another entry would make the transfer's target lose its election, because the voters'
             // logs would be newer. The target leaves the joint membership when it leads. If the
@@ -387,6 +413,7 @@ impl Raft {
             if leadership.transfer.is_some() {
                 return;
             }
+
             // Both halves have the joint membership, so the new voters can decide alone (paper §6).
             let next = self.membership().leave_joint();
             let left_at = self.append_membership(next);
@@ -396,6 +423,7 @@ impl Raft {
             }
             return;
         }
+
         // The client hears of the result only now. The joint membership could still have been
         // truncated.
         if let Some(change) = leadership
@@ -407,6 +435,7 @@ impl Raft {
             self.outbox
                 .push(Effect::Outcome(ProposalId { boot, number }, outcome));
         }
+
         // A leader that was removed or became a learner leads until the change is committed (thesis
         // §4.2.2).
         if !self.membership().voters().contains(&self.me().node) {
@@ -420,6 +449,7 @@ impl Raft {
         if committed.is_empty() {
             return;
         }
+
         // One advance can commit both the addition and the removal of this node.
         let mut was_member = self.was_member_at(before);
         for at in committed {
@@ -427,6 +457,7 @@ impl Raft {
             self.outbox
                 .push(Effect::Event(Event::MembershipCommitted { at }));
         }
+
         self.report_if_removed(was_member);
     }
 

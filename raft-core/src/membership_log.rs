@@ -81,6 +81,7 @@ impl MembershipLog {
         if self.current.0.index <= commit {
             return 0;
         }
+
         let after = |&&(at, _): &&(LogId, Membership)| at.index > commit;
         self.entries.iter().rev().take_while(after).count()
     }
@@ -123,6 +124,7 @@ impl MembershipLog {
         if self.entries.len() < 2 {
             return;
         }
+
         let up_to_index = self
             .entries
             .iter()
@@ -140,6 +142,7 @@ impl MembershipLog {
         if self.current.0.index <= before {
             return Vec::new();
         }
+
         self.entries
             .iter()
             .map(|&(at, _)| at)

@@ -114,6 +114,7 @@ impl PendingWrites {
         if !self.has_open_write() {
             return None;
         }
+
         let (snapshot, log_start) = match self.open_snapshot.take() {
             Some(record) => {
                 let last = record.snapshot.last.index;
@@ -122,8 +123,10 @@ impl PendingWrites {
             }
             None => (None, None),
         };
+
         let has_state = core::mem::take(&mut self.open_state);
         let from = self.open_from.take();
+
         self.issued = self.issued.next();
         if has_state {
             self.pending_states.push_back((self.issued, state));
@@ -133,16 +136,16 @@ impl PendingWrites {
             from,
             issued_at: now,
         });
+
         // A snapshot that replaces the log also removes the entries after it. The log on disk may
         // contain the snapshot's last entry, and would keep them otherwise.
-        let truncate_from = match log_start {
-            Some(start) => Some(start),
-            None => from.filter(|&from| from <= self.issued_last),
-        };
+        let truncate_from = log_start.or(from.filter(|&from| from <= self.issued_last));
+
         // Writes without entries leave the log on disk as it is.
         if from.is_some() {
             self.issued_last = last;
         }
+
         Some(SealedWrite {
             id: self.issued,
             state: has_state,
@@ -163,15 +166,18 @@ impl PendingWrites {
         if self.pending.front().is_none_or(|oldest| id < oldest.id) || id > self.issued {
             return false;
         }
+
         // Any progress shows that the disk works.
         self.completed_at = now;
         while self.pending.front().is_some_and(|oldest| oldest.id <= id) {
             self.pending.pop_front();
         }
+
         self.lowest = self.open_from;
         for from in self.pending.iter().filter_map(|write| write.from) {
             self.lowest = Some(self.lowest.map_or(from, |lowest| lowest.min(from)));
         }
+
         // The newest of the completed writes decides.
         while let Some((_, state)) = self.pending_states.pop_front_if(|(job, _)| *job <= id) {
             self.durable_state = state;
@@ -194,6 +200,7 @@ impl PendingWrites {
         if self.open_from.is_some_and(|from| from <= index) {
             return Some(self.open_id());
         }
+
         self.pending
             .iter()
             .rev()

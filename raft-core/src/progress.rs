@@ -209,19 +209,17 @@ impl Progress {
     /// newest request is `newest`. Returns whether this raised `match_index`.
     pub(crate) fn note_matched(&mut self, index: Index, last: Index, newest: u64) -> bool {
         // One response acknowledges all earlier appends too. Their own responses may be lost.
-        while self
-            .in_flight
-            .front()
-            .is_some_and(|oldest| oldest.last <= index)
-        {
-            self.in_flight_bytes -= self.in_flight.pop_front().map_or(0, |oldest| oldest.bytes);
+        while let Some(oldest) = self.in_flight.pop_front_if(|oldest| oldest.last <= index) {
+            self.in_flight_bytes -= oldest.bytes;
         }
+
         let advanced = index > self.match_index;
         self.match_index = self.match_index.max(index);
         // The peer still has everything that it has acknowledged before.
         if index == self.match_index {
             self.shown_at = newest;
         }
+
         // A peer may acknowledge more than was sent in this mode, for example after a snapshot.
         self.next_index = self.next_index.max(self.match_index.next());
         self.check(last);
@@ -231,6 +229,7 @@ impl Progress {
     /// Stores whether the peer's disk is full, according to its response to append `number`.
     pub(crate) fn note_full(&mut self, full: bool, number: u64) {
         self.full = full;
+
         // The peer has rejected the commands of this append. They must be sent again when it has
         // space.
         let rejected = self.in_flight.iter().any(|append| append.number == number);
@@ -247,6 +246,7 @@ impl Progress {
         if counts && number <= self.shown_at {
             self.resend_unmatched();
         }
+
         // A peer that has lost entries would refuse every copy. So a heartbeat response has to show
         // where the logs match now.
         counts && number > self.shown_at
@@ -279,9 +279,11 @@ impl Progress {
     pub(crate) fn become_probing(&mut self, next: Index) {
         self.mode = Mode::Probe(None);
         self.probes_lost = 0;
+
         // Entries up to `match_index` are known to match until the term ends.
         self.next_index = next.max(self.match_index.next());
         self.check_next();
+
         // These appends were based on a wrong guess. Their responses are ignored.
         self.in_flight.clear();
         self.in_flight_bytes = 0;
@@ -363,30 +365,31 @@ impl Progress {
         let lost = |sent: u64, sent_at: u64, wait_ticks: u32| {
             number > sent && now.saturating_sub(sent_at) >= u64::from(wait_ticks)
         };
+
         match self.mode {
             // The probe or its response was lost. Send another one. If the peer's disk hangs,
             // probes with entries only load the network, so the pauses become longer.
-            Mode::Probe(Some(probe))
-                if lost(
-                    probe.number,
-                    probe.sent_at,
-                    (config.heartbeat_ticks << self.probes_lost).min(config.election_timeout_ticks),
-                ) =>
-            {
-                self.mode = Mode::Probe(None);
-                self.probes_lost = (self.probes_lost + 1).min(PROBE_DOUBLINGS_MAX);
+            Mode::Probe(Some(probe)) => {
+                let pause = config.heartbeat_ticks << self.probes_lost;
+                let wait_ticks = pause.min(config.election_timeout_ticks);
+                if lost(probe.number, probe.sent_at, wait_ticks) {
+                    self.mode = Mode::Probe(None);
+                    self.probes_lost = (self.probes_lost + 1).min(PROBE_DOUBLINGS_MAX);
+                }
             }
             // The driver reports the end of a transfer, so nothing can be lost unnoticed.
-            Mode::Probe(_) | Mode::Snapshot { .. } => {}
+            Mode::Probe(None) | Mode::Snapshot { .. } => {}
             Mode::Replicate => {
                 let wait_ticks = config.election_timeout_ticks / 2;
                 let oldest = self.in_flight.front();
                 let lost =
                     oldest.is_some_and(|oldest| lost(oldest.number, oldest.sent_at, wait_ticks));
+
                 // A restarted peer no longer knows how far its log matches. A probe tells it.
                 let restarted = self.in_flight.is_empty()
                     && match_index < self.match_index
                     && number > self.shown_at;
+
                 if lost || restarted {
                     // Everything after the match index is uncertain. Ask where the logs match now.
                     self.become_probing(self.match_index.next());

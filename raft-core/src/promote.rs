@@ -55,10 +55,9 @@ impl Raft {
     /// Promotes the learners that have caught up, all in one change, which saves a joint membership
     /// for each.
     pub(crate) fn promote_learners(&mut self) {
-        if !matches!(&self.role, Role::Leader(leadership) if !leadership.catching_up.is_empty()) {
-            return;
+        if matches!(&self.role, Role::Leader(leadership) if !leadership.catching_up.is_empty()) {
+            self.note_catching_up();
         }
-        self.note_catching_up();
     }
 
     // Not inlined: this is rare, and its caller runs all the time.
@@ -70,26 +69,27 @@ impl Raft {
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
+
         let mut steps = Vec::new();
         for (node, catch_up) in &mut leadership.catching_up {
             // A learner that has not answered yet cannot have caught up.
             let Some(peer) = leadership.peers.get(node).filter(|peer| peer.heard) else {
                 continue;
             };
+
             catch_up.note(peer.match_index, last, now, timeout);
             let alive = now - peer.heard_at < timeout;
             if catch_up.caught_up && alive {
                 steps.push(ChangeStep::Role(peer.member, MemberRole::Voter));
             }
         }
+
         // A promotion is a membership change, with the same conditions.
-        if steps.is_empty()
-            || self
-                .check_may_change(self.memberships.current_at())
-                .is_err()
-        {
+        let current_at = self.memberships.current_at();
+        if steps.is_empty() || self.check_may_change(current_at).is_err() {
             return;
         }
+
         // A learner may lack the newest membership. The next flush tries again.
         if let Ok(next) = self.next_membership(MembershipChange { steps }) {
             self.append_membership(next);

@@ -27,9 +27,11 @@ pub(crate) fn reached(membership: &Membership, value: impl Fn(NodeId) -> u64) ->
         if let (&[a, b, c], 0) = (voters, replaced) {
             return of_three([value(a), value(b), value(c)]);
         }
+
         // This runs for each acknowledgement, so it does not allocate. Clearing the large array
         // would take longer than the rest.
-        let (mut small, mut large);
+        let mut small;
+        let mut large;
         let count = voters.len() + replaced;
         let values: &mut [u64] = if count <= 8 {
             small = [0; 8];
@@ -38,19 +40,23 @@ pub(crate) fn reached(membership: &Membership, value: impl Fn(NodeId) -> u64) ->
             large = [0; Membership::MEMBERS_MAX];
             large.get_mut(..count)?
         };
+
         // Replaced voters keep the value 0: what was on their disks is lost.
         for (slot, &node) in values.iter_mut().zip(voters) {
             *slot = value(node);
         }
+
         // In ascending order, a majority has at least the value at this position.
         values.sort_unstable();
         let at = values.len().checked_sub(majority(values.len()))?;
         values.get(at).copied()
     };
+
     let new = half(membership.voters(), 0).unwrap_or(0);
     if !membership.is_joint() {
         return new;
     }
+
     let old = half(membership.outgoing(), membership.replaced().len());
     // Both halves must have reached the value, so the lower one counts.
     old.map_or(new, |old| old.min(new))
@@ -70,27 +76,28 @@ pub(crate) fn tally(membership: &Membership, answer: impl Fn(NodeId) -> Option<b
         // Replaced voters count, but never answer.
         let all = voters.len() + replaced;
         let needed = majority(all);
-        let yes = voters
-            .iter()
-            .filter(|&&node| answer(node) == Some(true))
-            .count();
-        let no = voters
-            .iter()
-            .filter(|&&node| answer(node) == Some(false))
-            .count();
+        let count = |wanted: bool| {
+            let matching = voters.iter().filter(|&&node| answer(node) == Some(wanted));
+            matching.count()
+        };
+        let yes = count(true);
+        let no = count(false);
+
         if yes >= needed {
             Tally::Won
-        // The remaining voters are no majority, so waiting for them is useless.
         } else if all - no < needed {
+            // The remaining voters are no majority, so waiting for them is useless.
             Tally::Lost
         } else {
             Tally::Open
         }
     };
+
     let new = half(membership.voters(), 0);
     if !membership.is_joint() {
         return new;
     }
+
     let old = half(membership.outgoing(), membership.replaced().len());
     match (new, old) {
         // One half can prevent a decision, but not make it alone.

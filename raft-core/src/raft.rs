@@ -93,9 +93,17 @@ pub struct Raft {
     /// The membership at the last check for a change of role.
     pub(crate) reported_at: LogId,
     /// The content of the last [`Event::RoleChanged`].
-    pub(crate) reported: (Term, RoleName, Option<NodeId>),
+    pub(crate) reported: ReportedRole,
     /// The values at the last check of the safety properties.
     pub(crate) checked: Checked,
+}
+
+/// The content of an [`Event::RoleChanged`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ReportedRole {
+    pub(crate) term: Term,
+    pub(crate) role: RoleName,
+    pub(crate) leader: Option<NodeId>,
 }
 
 impl Raft {
@@ -115,6 +123,7 @@ impl Raft {
                 raft.outbox
                     .push(Effect::Event(Event::Paused { elapsed_ticks }));
             }
+
             raft.now += u64::from(elapsed_ticks.min(raft.config.heartbeat_ticks));
             raft.count_slow_ticks(elapsed_ticks);
             raft.on_tick();
@@ -172,16 +181,19 @@ impl Raft {
         let Role::Leader(leadership) = &mut self.role else {
             return Err(ProposeError::NotLeader { leader });
         };
+
         // The log must not grow until the target has all of it (thesis §3.10).
         if leadership.transfer.is_some() {
             return Err(ProposeError::Transferring);
         }
+
         let silence_ticks = self.config.election_timeout_ticks;
         let membership = self.memberships.current();
         // Accepted commands that cannot be committed would only make their clients wait.
         if self.full || !leadership.majority_has_space(membership, self.now, silence_ticks) {
             return Err(ProposeError::Full);
         }
+
         let bytes = check_batch(&batch, &self.config)?;
         let bytes_max = self.config.uncommitted_bytes_max;
         let mut waiting_bytes = leadership.open_bytes;
@@ -191,18 +203,21 @@ impl Raft {
             let durable = self.pending_writes.durable_index(self.log.last().index);
             waiting_bytes = waiting_bytes.max(self.log.bytes_after(durable));
         }
+
         // If nothing waits, a single command is always accepted. Otherwise a large one might never
         // be.
         let alone = waiting_bytes == 0 && batch.len() == 1;
         if !alone && waiting_bytes + bytes > bytes_max {
             return Err(ProposeError::Busy);
         }
+
         let first = self.last_number + 1;
         let count = batch.len() as u64;
         // Ids are never used again, so an outcome cannot belong to two proposals.
         self.last_number += count;
         self.pending_writes
             .log_changed(self.log.last().index.next());
+
         for (number, command) in (first..).zip(batch) {
             let id = LogId {
                 index: self.log.last().index.next(),
@@ -212,6 +227,7 @@ impl Raft {
                 id,
                 payload: Payload::Command(command),
             };
+
             let bytes = entry.len_bytes();
             // The outcome is reported when the commit index reaches this entry.
             leadership.open.push_back(OpenProposal {
@@ -223,6 +239,7 @@ impl Raft {
             self.log.append(entry);
         }
         invariants::check_proposed(self);
+
         Ok(ProposalIds {
             first: ProposalId {
                 boot: self.identity.boot,
@@ -248,6 +265,7 @@ impl Raft {
             let number = raft.last_number + 1;
             let max = raft.config.reads_max;
             let until = raft.now + u64::from(raft.config.election_timeout_ticks);
+
             match &mut raft.role {
                 Role::Leader(leadership) if leadership.reads.count() < max => {
                     leadership.reads.push(ReadOrigin::Local(number), until);
@@ -259,6 +277,7 @@ impl Raft {
                 _ if raft.forwarded.count() >= max => return Err(ReadError::Busy),
                 _ => raft.forwarded.push(number),
             }
+
             raft.last_number = number;
             Ok(ReadId {
                 boot: raft.identity.boot,
@@ -306,6 +325,7 @@ impl Raft {
         if !self.pending_writes.complete(job, self.now) {
             return Err(CompletionError::UnknownJob(job));
         }
+
         self.on_persisted(job);
         self.report_role();
         invariants::check_persisted(self);
@@ -432,6 +452,7 @@ impl Raft {
             }
             self.make_effects();
         }
+
         // The only place that returns an effect. They are large, and this avoids another copy.
         self.outbox.pop()
     }
@@ -555,7 +576,7 @@ impl Raft {
     #[inline]
     fn report_role(&mut self) {
         // Fast path: usually nothing has changed.
-        let (term, role, leader) = self.reported;
+        let ReportedRole { term, role, leader } = self.reported;
         let same_role = match self.role {
             Role::Leader(_) => role == RoleName::Leader,
             // A new membership can turn a follower into a learner, or back.
@@ -565,7 +586,8 @@ impl Raft {
             }
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
-        if !same_role || (term, leader) != (self.term, self.leader_node()) {
+
+        if !same_role || term != self.term || leader != self.leader_node() {
             self.report_change();
         }
     }
@@ -573,14 +595,25 @@ impl Raft {
     #[inline(never)]
     fn report_change(&mut self) {
         self.reported_at = self.memberships.current_at();
-        let now = (self.term, self.role_name(), self.leader_node());
-        if now != self.reported {
-            self.reported = now;
-            // The node that was asked about them may not be the leader any more.
-            self.fail_unconfirmed_reads();
-            let (term, role, leader) = now;
-            self.outbox
-                .push(Effect::Event(Event::RoleChanged { term, role, leader }));
+        let now = self.role_to_report();
+        if now == self.reported {
+            return;
+        }
+        self.reported = now;
+
+        // The node that was asked about them may not be the leader any more.
+        self.fail_unconfirmed_reads();
+
+        let ReportedRole { term, role, leader } = now;
+        self.outbox
+            .push(Effect::Event(Event::RoleChanged { term, role, leader }));
+    }
+
+    pub(crate) fn role_to_report(&self) -> ReportedRole {
+        ReportedRole {
+            term: self.term,
+            role: self.role_name(),
+            leader: self.leader_node(),
         }
     }
 }
@@ -591,10 +624,12 @@ fn check_batch(batch: &[Bytes], config: &Config) -> Result<usize, ProposeError> 
     if batch.is_empty() || batch.iter().any(too_large) {
         return Err(ProposeError::BadBatch);
     }
+
     let bytes = batch
         .iter()
         .map(|command| command.len() + Entry::OVERHEAD_BYTES)
         .sum();
+
     // This batch would exceed the limit even if nothing else waited.
     if batch.len() > 1 && bytes > config.uncommitted_bytes_max {
         return Err(ProposeError::BadBatch);

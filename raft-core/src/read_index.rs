@@ -44,8 +44,14 @@ pub(crate) struct Reads {
     /// Reads that wait until their index is applied, in ascending order.
     pub(crate) confirmed: VecDeque<(Index, Vec<u64>)>,
     count: usize,
-    /// The applied index when it was last seen to change, and the time of that.
-    pub(crate) moved: (Index, u64),
+    pub(crate) moved: Moved,
+}
+
+/// The applied index when it was last seen to change, and the time of that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Moved {
+    pub(crate) applied: Index,
+    pub(crate) at: u64,
 }
 
 /// A heartbeat round that confirms the leadership for some reads.
@@ -63,7 +69,10 @@ pub(crate) struct Round {
 impl Reads {
     pub(crate) fn new(now: u64) -> Self {
         Self {
-            moved: (Index::ZERO, now),
+            moved: Moved {
+                applied: Index::ZERO,
+                at: now,
+            },
             ..Self::default()
         }
     }
@@ -105,6 +114,7 @@ impl Reads {
     /// remote reads, which are complete now.
     pub(crate) fn confirm(&mut self, number: u64) -> Option<(Index, Vec<(MemberId, RequestId)>)> {
         let round = self.round.take_if(|round| round.number <= number)?;
+
         let mut local = Vec::new();
         let mut remote = Vec::new();
         for (_, origin) in round.reads {
@@ -113,12 +123,14 @@ impl Reads {
                 ReadOrigin::Remote(member, id) => remote.push((member, id)),
             }
         }
+
         // A remote read is over when its member knows the index.
         self.count -= remote.len();
         // Local reads still have to wait until this node's state machine has caught up.
         if !local.is_empty() {
             self.confirmed.push_back((round.index, local));
         }
+
         Some((round.index, remote))
     }
 
@@ -143,20 +155,23 @@ impl Reads {
             .map(|(_, origin)| origin)
             .collect();
         self.count -= unconfirmed.len();
+
         // Remote reads need no answer. Their members use timeouts of their own.
         let mut reads: Vec<u64> = unconfirmed
             .into_iter()
             .filter_map(ReadOrigin::local)
             .collect();
+
         // A slow state machine is no reason to fail reads, as long as it makes progress.
-        if self.confirmed.is_empty() || applied > self.moved.0 {
-            self.moved = (applied, now);
-        } else if now - self.moved.1 >= timeout_ticks {
+        if self.confirmed.is_empty() || applied > self.moved.applied {
+            self.moved = Moved { applied, at: now };
+        } else if now - self.moved.at >= timeout_ticks {
             let confirmed = self.confirmed.drain(..).flat_map(|(_, reads)| reads);
             let confirmed: Vec<u64> = confirmed.collect();
             self.count -= confirmed.len();
             reads.extend(confirmed);
         }
+
         reads
     }
 
@@ -176,6 +191,7 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return false;
         };
+
         // A new leader has all committed entries, but does not know which ones are committed. It
         // knows when it has committed an entry of its own term (thesis §6.4).
         let knows_commit = self.commit >= leadership.term_start;
@@ -191,6 +207,7 @@ impl Raft {
         let Some(leadership) = self.leadership() else {
             return;
         };
+
         let late = leadership.reads.take_late(now, applied, timeout_ticks);
         self.fail_reads(late);
     }
@@ -205,6 +222,7 @@ impl Raft {
         if leadership.reads.is_idle() {
             return;
         }
+
         // The leader needs no heartbeat to know that it follows itself.
         let round = |node: NodeId| match leadership.peers.get(&node) {
             Some(peer) => peer.round,
@@ -214,12 +232,14 @@ impl Raft {
         // Each voter's answer shows that it had not elected another leader when it received the
         // heartbeat.
         let confirmed = quorum::reached(self.membership(), round);
+
         let boot = self.identity.boot;
         let applied = self.apply.applied;
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
         let remote = leadership.reads.confirm(confirmed);
+
         // Leadership alone is not enough. The state must also contain everything that was committed
         // when the read arrived.
         while let Some(reads) = leadership.reads.take_ready(applied) {
@@ -227,6 +247,7 @@ impl Raft {
                 self.outbox.push(Effect::ReadReady(ReadId { boot, number }));
             }
         }
+
         // The other members wait for their own state machines to reach the index.
         if let Some((index, requests)) = remote {
             for (peer, id) in requests {

@@ -42,11 +42,13 @@ impl Raft {
         if !is_news || !self.membership().is_voter(from) {
             return;
         }
+
         self.removal_reports.insert(from.node, at);
         // Too few voters have said so, or the log shows that the node was added again.
         if self.may_be_member() {
             return;
         }
+
         self.outbox.push(Effect::Event(Event::Removed { at }));
         // A removed node must not disturb the cluster with elections (thesis §4.2.3).
         if !matches!(self.role, Role::Follower) {
@@ -97,6 +99,7 @@ impl Raft {
         let Some(newest) = reports.values().max() else {
             return Some(self.commit);
         };
+
         let refuses = |node| reports.contains_key(&node).then_some(false);
         match quorum::tally(self.membership(), refuses) {
             // The voters have named a committed entry, so everything before it is committed too.

@@ -20,8 +20,10 @@ impl Raft {
         if self.step_down_if_stalled() {
             return;
         }
+
         self.find_slow_members();
         self.transfer_if_impaired();
+
         // CheckQuorum: a leader that no majority answers may have been replaced already. It steps
         // down, so that its clients look for the new leader (thesis §6.2).
         if self.quorum_silent_ticks() >= u64::from(self.config.election_timeout_ticks) {
@@ -30,12 +32,14 @@ impl Raft {
             self.become_follower(self.term, None);
             return;
         }
+
         let now = self.now;
         let heartbeat_due = self
             .leadership()
             .is_some_and(|leadership| now >= leadership.heartbeat_at);
         self.fail_late_reads();
         self.on_transfer_tick();
+
         // The steps above may have ended the leadership. Then `send_heartbeats` does nothing.
         if heartbeat_due {
             self.send_heartbeats();
@@ -47,6 +51,7 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return 0;
         };
+
         // This node is not among its peers, and always hears itself.
         let heard_at = |node: NodeId| {
             let peer = leadership.peers.get(&node);
@@ -68,15 +73,18 @@ impl Raft {
         let Some(leadership) = self.leadership() else {
             return;
         };
+
         // Read rounds count as heartbeats too, so the next regular one is postponed.
         leadership.heartbeat_at = heartbeat_at;
         for peer in leadership.peers.values_mut() {
             peer.sent_commit = commit;
         }
+
         // The reads are confirmed when a majority has answered this round.
         if starts_reads {
             leadership.reads.begin(number, commit, reads_until);
         }
+
         // By position, because `send` needs the whole node and must not hold a reference to the
         // peers.
         for nth in 0.. {
@@ -110,18 +118,21 @@ impl Raft {
         let Some(peer) = leadership.peers.get_mut(&from.node) else {
             return;
         };
+
         peer.note_heard(now);
         // Responses can arrive out of order. An older one must not take back a confirmation.
         peer.round = peer.round.max(id.number);
         peer.full = full;
         peer.unusable = Some(unusable);
         peer.delays = delays;
+
         let advanced = peer.note_matched(match_index, last, newest);
         // The response to the snapshot may be lost. This one shows that the snapshot has arrived.
         if matches!(peer.mode, Mode::Snapshot { .. }) {
             peer.note_agreement(match_index, base);
         }
         peer.note_heartbeat_answered(id.number, match_index, now, &self.config);
+
         // The append response that acknowledged these entries may have been lost.
         if advanced {
             self.advance_commit();
@@ -144,6 +155,7 @@ impl Raft {
         let Some(peer) = leadership.peers.get_mut(&from.node) else {
             return;
         };
+
         peer.note_heard(now);
         match result {
             AppendResult::Matched(index) | AppendResult::Full(index) => {
@@ -171,6 +183,7 @@ impl Raft {
                 } else {
                     self.log.last_at_or_below(hint.index, hint.term)
                 };
+
                 let next = peer.next_after_conflict(prev, agreed);
                 peer.become_probing(next);
             }
@@ -179,6 +192,7 @@ impl Raft {
                 if !peer.note_overtaken(id.number) {
                     return;
                 }
+
                 // The peer has lost entries. Unless it knows that, it may have lost a vote too.
                 let event = if has_claim {
                     peer.forget_match();
@@ -197,6 +211,7 @@ impl Raft {
     pub(crate) fn flush_replication(&mut self) {
         let wants_round = self.wants_read_round();
         let last = self.log.last().index;
+
         for nth in 0.. {
             let Role::Leader(leadership) = &self.role else {
                 return;
@@ -204,6 +219,7 @@ impl Raft {
             let Some(peer) = leadership.peers.values().nth(nth) else {
                 break;
             };
+
             // Fast path: most peers are up to date.
             if !peer.has_all(last) {
                 let node = peer.member.node;
@@ -211,6 +227,7 @@ impl Raft {
                 while self.send_next(node) {}
             }
         }
+
         // Reads do not wait for the next regular heartbeat.
         if wants_round {
             self.send_heartbeats();
@@ -228,11 +245,13 @@ impl Raft {
         let Some(peer) = leadership.peers.get(&node) else {
             return false;
         };
+
         // A probe needs no new entries, because it only finds out where the logs match.
         let probing = peer.mode != Mode::Replicate;
         if !peer.may_send(&self.config) || peer.fetching || (!probing && peer.next_index > last) {
             return false;
         }
+
         let next = peer.next_index;
         let Some(term) = self.log.term_at(next.previous()) else {
             // The entry has been compacted, so the peer needs a snapshot (paper §7). Don't start
@@ -247,6 +266,7 @@ impl Raft {
             index: next.previous(),
             term,
         };
+
         // A peer with a full disk gets no commands, unless nothing can be committed without it. A
         // probe still finds out where the logs match, which needs no entries.
         if peer.full && next <= last && self.log.may_be_command(next) && !self.needs_full_peer(peer)
@@ -256,6 +276,7 @@ impl Raft {
             }
             return false;
         }
+
         let (entries, bytes) = match self.log.slice(next, last, self.config.batch_bytes_max) {
             Some(slice) => slice,
             // A probe without entries avoids reading them from disk, perhaps for nothing.
@@ -270,6 +291,7 @@ impl Raft {
                 return false;
             }
         };
+
         let sent_all = prev.index.plus(entries.count() as u64) >= last;
         self.send_append(node, prev, entries, bytes);
         // A probe has to be answered first.
@@ -290,8 +312,10 @@ impl Raft {
         let Some(peer) = leadership.peers.get_mut(&node) else {
             return;
         };
+
         peer.note_sent(number, last, bytes, now);
         peer.sent_commit = commit;
+
         let member = peer.member;
         let message = Message::AppendRequest {
             id: self.request_id(number),
@@ -312,7 +336,8 @@ impl Raft {
         if self.membership().contains(self.me()) {
             self.commit
         } else {
-            (self.commit).min(self.memberships.current_at().index.previous())
+            let before_change = self.memberships.current_at().index.previous();
+            self.commit.min(before_change)
         }
     }
 
@@ -326,6 +351,7 @@ impl Raft {
     ) {
         let bytes = entries.iter().map(Entry::len_bytes).sum();
         let later = self.now + u64::from(self.config.election_timeout_ticks);
+
         let wanted = self.with_peer(node, |peer| {
             // A peer with a full disk can only store a few commands. If there are more, it has to
             // wait until it has space again.
@@ -335,6 +361,7 @@ impl Raft {
             // The peer may have moved on while the driver was reading.
             fits && peer.mode == Mode::Replicate && peer.next_index == from
         });
+
         // The log may have been compacted while the driver was reading. Then the peer needs a
         // snapshot.
         let index = from.previous();

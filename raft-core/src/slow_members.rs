@@ -148,6 +148,7 @@ impl Raft {
         let slow_now: Vec<(NodeId, Slowness)> = members
             .filter_map(|(member, _)| Some((member.node, self.compare_with_majority(member.node)?)))
             .collect();
+
         let is_slow_now = |node| slow_now.iter().any(|(slow, _)| *slow == node);
         self.judge_succession(is_slow_now(self.me().node));
 
@@ -155,6 +156,7 @@ impl Raft {
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
+
         leadership.slow.retain(|&node, slow| {
             if slow.confirmed && !is_slow_now(node) {
                 let event = Event::MemberNoLongerSlow { node };
@@ -185,6 +187,7 @@ impl Raft {
     /// Why the node is much slower than a majority at the moment, if it is.
     fn compare_with_majority(&self, node: NodeId) -> Option<Slowness> {
         let delays = self.delays_of(node)?;
+
         // Fast path: usually it is not even slower than a node without any delay.
         let ideal = Delays {
             sync_micros: Some(0),
@@ -221,6 +224,7 @@ impl Raft {
             StateMachineKind::InMemory => 20_000,
             StateMachineKind::OnDisk => 1_000,
         };
+
         let sync_micros = own.sync_micros?;
         let other_micros = u64::from(other.sync_micros?);
         let slow_from = (3 * other_micros).max(other_micros + difference_min);
@@ -232,6 +236,7 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return None;
         };
+
         let timeout = u64::from(self.config.election_timeout_ticks);
         match leadership.peers.get(&node) {
             Some(peer) => {

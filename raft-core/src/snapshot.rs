@@ -150,12 +150,14 @@ impl Raft {
         let may_begin = snapshots.taking.is_none()
             && !snapshots.replaces_state()
             && self.now >= snapshots.retry_at;
-        may_begin.then(|| {
-            (
-                policy.entries_max.saturating_mul(factor.into()),
-                policy.bytes_max.saturating_mul(factor as usize),
-            )
-        })
+
+        if !may_begin {
+            return None;
+        }
+
+        let entries_max = policy.entries_max.saturating_mul(factor.into());
+        let bytes_max = policy.bytes_max.saturating_mul(factor as usize);
+        Some((entries_max, bytes_max))
     }
 
     /// Finds the first *snapshot point* among the next entries to apply, which have this size.
@@ -167,10 +169,12 @@ impl Raft {
         let (entries_max, bytes_max) = self.snapshot_interval()?;
         let before = self.snapshots.bytes_since;
         let last = entries.last()?.id.index.0;
+
         // Fast path: most batches are far from a point.
         if last % entries_max >= entries.len() as u64 && before + bytes < bytes_max / 2 {
             return None;
         }
+
         let mut since = before;
         let is_point = |entry: &Entry| {
             since += entry.len_bytes();
@@ -179,9 +183,10 @@ impl Raft {
             // The size of the entries between two indexes that are as round as this one.
             let period = (since as u64 / count).saturating_mul(1 << index.trailing_zeros());
             index.is_multiple_of(entries_max)
-                || since >= bytes_max / 2 && period >= bytes_max as u64 / 3 * 2
+                || (since >= bytes_max / 2 && period >= bytes_max as u64 / 3 * 2)
                 || since / 2 >= bytes_max
         };
+
         let count = entries.iter().position(is_point)? + 1;
         Some((count, since - before))
     }
@@ -192,13 +197,15 @@ impl Raft {
         let Some((entries_max, bytes_max)) = self.snapshot_interval() else {
             return false;
         };
+
         let snapshots = &self.snapshots;
-        let entries = (self.apply.handed.0).saturating_sub(snapshots.newest.0);
+        let entries = self.apply.handed.0.saturating_sub(snapshots.newest.0);
         // Snapshot points have passed while the last snapshot was being taken.
         let due = entries / 2 >= entries_max
             || snapshots.bytes_since / 2 >= bytes_max
             || snapshots.is_wanted
             || (snapshots.newest.next()..=self.apply.handed).contains(&snapshots.log_damaged_to);
+
         // A damaged file is replaced even if nothing was applied since.
         (due && entries > 0) || snapshots.damaged
     }
@@ -207,11 +214,12 @@ impl Raft {
     /// committed, or was compacted.
     #[must_use]
     pub fn snapshot_at(&self, index: Index) -> Option<Snapshot> {
-        let term = self
-            .log
-            .term_at(index)
-            // A snapshot of uncommitted entries could not be undone.
-            .filter(|_| index <= self.commit && index > Index::ZERO)?;
+        // A snapshot of uncommitted entries could not be undone.
+        if index > self.commit || index == Index::ZERO {
+            return None;
+        }
+        let term = self.log.term_at(index)?;
+
         // Not the newest membership: its entry may still be truncated.
         let (membership_at, membership) = self.memberships.in_force_at(index)?;
         Some(Snapshot {
@@ -232,6 +240,7 @@ impl Raft {
         let Some(snapshot) = self.snapshot_at(self.apply.handed) else {
             return;
         };
+
         // Compaction will measure from the end of this snapshot.
         self.snapshots.sizes.store_position();
         self.snapshots.taking = Some((snapshot.clone(), self.snapshots.bytes_since));
@@ -247,6 +256,7 @@ impl Raft {
 
     pub(crate) fn on_snapshot_failed(&mut self, last: LogId) -> Result<(), CompletionError> {
         self.end_taking(last)?;
+
         // The delay doubles, because a failed attempt can cost the disk as much as a successful
         // one.
         let delay = u64::from(self.config.election_timeout_ticks) << self.snapshots.failed;
@@ -260,14 +270,17 @@ impl Raft {
         let (snapshot, bytes) = self.end_taking(last)?;
         self.snapshots.failed = 0;
         self.snapshots.is_wanted = false;
+
         // A newer snapshot has arrived from the leader in the meantime. This one replaces nothing.
         if last.index < self.snapshots.newest {
             return Ok(());
         }
+
         // The newest file may have been damaged, and is replaced now.
         self.snapshots.damaged = false;
         // Entries that were applied while the file was written belong to the next snapshot.
         self.snapshots.bytes_since = self.snapshots.bytes_since.saturating_sub(bytes);
+
         // A snapshot that only replaces a damaged file needs no new record.
         if last.index > self.snapshots.newest {
             self.snapshots.newest = last.index;
@@ -301,6 +314,7 @@ impl Raft {
                 _ => Ok(()),
             };
         }
+
         // The snapshot covers everything that is committed here. So neither its term nor its
         // membership may be older.
         let committed_term = self.log.term_at(self.commit).unwrap_or_default();
@@ -310,6 +324,7 @@ impl Raft {
             .map_or(LogId::ZERO, |&(at, _)| at);
         let at = snapshot.membership_at;
         let fits = at == committed_membership || at.index > self.commit;
+
         if last.term < committed_term || !fits {
             return Err(Rejected::CommittedConflict(self.commit));
         }
@@ -330,9 +345,11 @@ impl Raft {
             self.replace_log(snapshot);
             self.end_claim_if_reached();
         }
+
         // Everything that a snapshot covers is committed, so it matches the leader's log.
         self.verified = self.verified.max(last.index);
         self.commit_to(last.index);
+
         let match_index = self.commit;
         let result = AppendResult::Matched(match_index);
         self.send(
@@ -356,6 +373,7 @@ impl Raft {
             before,
             snapshot.last
         );
+
         // Acknowledgements of removed entries must not be sent any more.
         self.outbox.drop_acknowledgements(before.next());
         self.pending_writes.log_changed(before.next());
@@ -363,12 +381,14 @@ impl Raft {
             snapshot: snapshot.clone(),
             replaces_log: true,
         });
+
         self.log = Log::empty(snapshot.last);
         self.verified = snapshot.last.index;
         let was_member = self.was_member_at(before);
         self.memberships
             .reset(snapshot.membership_at, snapshot.membership.clone());
         self.commit = snapshot.last.index;
+
         // The snapshot may skip the entry that added or removed this node.
         if snapshot.membership_at.index > before {
             let at = snapshot.membership_at;
@@ -376,6 +396,7 @@ impl Raft {
                 .push(Effect::Event(Event::MembershipCommitted { at }));
             self.report_if_removed(was_member);
         }
+
         self.snapshots.newest = snapshot.last.index;
         self.snapshots.bytes_since = 0;
         self.snapshots.damaged = false;
@@ -390,6 +411,7 @@ impl Raft {
         if self.snapshots.installing.is_some() || self.snapshots.to_install.is_none() {
             return;
         }
+
         // Only after its record is on disk: after a crash, the node must find the log and the state
         // machine that belong together.
         let durable = self.durable_index();
@@ -407,6 +429,7 @@ impl Raft {
         if self.snapshots.installing != Some(last) {
             return Err(CompletionError::UnknownSnapshot(last));
         }
+
         self.snapshots.installing = None;
         // A snapshot that the driver has given up for this one need not be repeated.
         self.snapshots.is_wanted = false;
@@ -422,6 +445,7 @@ impl Raft {
         let Some(snapshot) = self.snapshots.durable.clone() else {
             return;
         };
+
         let number = self.next_number();
         let last = snapshot.last.index;
         let Some(member) = self.with_peer(node, |peer| {
@@ -431,6 +455,7 @@ impl Raft {
         }) else {
             return;
         };
+
         let id = self.request_id(number);
         let envelope = self.envelope(member, Message::SnapshotRequest { id, snapshot });
         crate::invariants::check_sent(self, &envelope);
@@ -443,12 +468,14 @@ impl Raft {
         if id.boot != self.identity.boot {
             return;
         }
+
         let now = self.now;
         let newest = self.last_number;
         // Without leadership, the transfer does not matter any more.
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
+
         // The peer may have caught up by other means, and be replicating already.
         let peer = leadership
             .peers

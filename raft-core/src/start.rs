@@ -15,7 +15,7 @@ use crate::log::Log;
 use crate::membership::{Membership, MembershipError};
 use crate::membership_log::MembershipLog;
 use crate::pending_writes::{PendingWrites, SnapshotRecord};
-use crate::raft::Raft;
+use crate::raft::{Raft, ReportedRole};
 use crate::rng::Rng;
 use crate::role::{Role, RoleName};
 use crate::slow_members::Delays;
@@ -69,6 +69,7 @@ impl Raft {
         membership: Membership,
     ) -> Result<Self, StartError> {
         check_bootstrap(&config, identity, &membership)?;
+
         let mut raft = Self::start(
             config,
             identity,
@@ -77,15 +78,18 @@ impl Raft {
             Vec::new(),
             Index::ZERO,
         );
+
         raft.term = Self::BOOTSTRAP_ENTRY.term;
         // The term of the first entry must be durable before or with it.
         raft.pending_writes.state_changed();
+
         // Every log begins with a membership, so that new nodes receive it like any other entry.
         raft.append(Entry {
             id: Self::BOOTSTRAP_ENTRY,
             payload: Payload::Membership(membership),
         });
-        raft.reported = (raft.term, raft.role_name(), None);
+
+        raft.reported = raft.role_to_report();
         raft.checked = Checked::of(&raft);
         Ok(raft)
     }
@@ -110,6 +114,7 @@ impl Raft {
         if !snapshot.is_valid() || snapshot.membership_at != last || last.term == Term::ZERO {
             return Err(StartError::BadSnapshot(last));
         }
+
         let mut raft = Self::start(
             config,
             identity,
@@ -118,6 +123,7 @@ impl Raft {
             vec![(last, snapshot.membership.clone())],
             last.index,
         );
+
         raft.term = last.term;
         raft.pending_writes.state_changed();
         // Nothing is durable until the snapshot is recorded, as for a received snapshot.
@@ -127,7 +133,8 @@ impl Raft {
             snapshot,
             replaces_log: true,
         });
-        raft.reported = (raft.term, raft.role_name(), None);
+
+        raft.reported = raft.role_to_report();
         raft.checked = Checked::of(&raft);
         Ok(raft)
     }
@@ -144,6 +151,7 @@ impl Raft {
         if identity.cluster == ClusterId::UNKNOWN {
             return Err(StartError::NoCluster);
         }
+
         Ok(Self::start(
             config,
             identity,
@@ -164,9 +172,11 @@ impl Raft {
         if disk.identity.cluster == ClusterId::UNKNOWN {
             return Err(RecoverError::NoCluster);
         }
+
         let log = Log::from_runs(disk.base, disk.runs, disk.last)
             .map_err(|(at, before)| RecoverError::BadRuns { at, before })?;
         let last = log.last();
+
         // The term is always stored before or with the first entry of that term.
         let claimed = last.max(disk.hard_state.claim.unwrap_or_default());
         if claimed.term > disk.hard_state.term {
@@ -175,39 +185,18 @@ impl Raft {
                 last: claimed,
             });
         }
+
         // Only entries in the log can be committed or applied.
         for index in [disk.hard_state.commit, disk.applied] {
             if index > last.index {
                 return Err(RecoverError::BeyondLog { index, last });
             }
         }
+
         check_snapshot(&log, disk.snapshot.as_ref(), disk.applied)?;
+        let memberships = collect_memberships(&log, disk.snapshot.as_ref(), disk.memberships)?;
         let covered = disk.snapshot.as_ref().map(|snapshot| snapshot.last.index);
-        // The log after a snapshot may contain no membership, so the snapshot's one comes first.
-        let mut memberships: Vec<(LogId, Membership)> = disk
-            .snapshot
-            .iter()
-            .map(|snapshot| (snapshot.membership_at, snapshot.membership.clone()))
-            .collect();
-        // The newest membership in the log is in force, committed or not (thesis §4.1).
-        for (at, membership) in disk.memberships {
-            // The snapshot contains the newest membership that it covers.
-            if covered.is_some_and(|covered| at.index <= covered) {
-                continue;
-            }
-            let in_order = memberships
-                .last()
-                .is_none_or(|(before, _)| before.index < at.index);
-            // A wrong membership would mean wrong majorities.
-            if !in_order || at.index <= disk.base.index || !log.contains(at) {
-                return Err(RecoverError::BadMembership(at));
-            }
-            memberships.push((at, membership));
-        }
-        // Only a node that never received anything has no membership. See `join`.
-        if memberships.is_empty() && last != LogId::ZERO {
-            return Err(RecoverError::NoMembership);
-        }
+
         let mut raft = Self::start(
             config,
             disk.identity,
@@ -216,12 +205,14 @@ impl Raft {
             memberships,
             disk.applied,
         );
+
         // A snapshot of the empty state only carries the membership. It cannot be sent to others.
         raft.snapshots = Snapshots::new(
             disk.snapshot
                 .filter(|snapshot| snapshot.last != LogId::ZERO),
             disk.applied,
         );
+
         // The stored commit index is only a hint. Snapshots cover only committed entries.
         raft.commit_to(covered.unwrap_or_default());
         raft.verified = raft.commit;
@@ -239,6 +230,7 @@ impl Raft {
     ) -> Self {
         // Only committed entries are compacted or applied.
         let commit = hard_state.commit.max(log.base().index).max(applied);
+
         // All nodes may use the same seed, and must still draw different timeouts.
         let seed = [
             config.seed,
@@ -246,6 +238,7 @@ impl Raft {
             identity.member.incarnation.0,
             identity.boot.0,
         ];
+
         let mut raft = Self {
             term: hard_state.term,
             voted_for: hard_state.voted_for,
@@ -284,13 +277,18 @@ impl Raft {
             reported_incarnations: BTreeMap::new(),
             removal_reports: BTreeMap::new(),
             reported_at: LogId::ZERO,
-            reported: (hard_state.term, RoleName::Follower, None),
+            reported: ReportedRole {
+                term: hard_state.term,
+                role: RoleName::Follower,
+                leader: None,
+            },
             checked: Checked::default(),
             log,
             config,
             identity,
         };
-        raft.reported.1 = raft.role_name();
+
+        raft.reported.role = raft.role_name();
         raft.draw_election_timeout();
         raft.checked = Checked::of(&raft);
         raft
@@ -307,15 +305,53 @@ fn check_bootstrap(
     if identity.cluster == ClusterId::UNKNOWN {
         return Err(StartError::NoCluster);
     }
+
     // Nobody could elect a leader.
     if membership.voters().is_empty() {
         return Err(StartError::Membership(MembershipError::NoVoter));
     }
+
     // A node outside of the membership has to join later. See `join`.
     if !membership.contains(identity.member) {
         return Err(StartError::NotAMember(identity.member));
     }
     Ok(())
+}
+
+/// The snapshot's membership, followed by those in the log after it.
+fn collect_memberships(
+    log: &Log,
+    snapshot: Option<&Snapshot>,
+    in_log: Vec<(LogId, Membership)>,
+) -> Result<Vec<(LogId, Membership)>, RecoverError> {
+    // The log after a snapshot may contain no membership, so the snapshot's one comes first.
+    let mut memberships = Vec::new();
+    if let Some(snapshot) = snapshot {
+        memberships.push((snapshot.membership_at, snapshot.membership.clone()));
+    }
+
+    // The newest membership in the log is in force, committed or not (thesis §4.1).
+    for (at, membership) in in_log {
+        // The snapshot contains the newest membership that it covers.
+        if snapshot.is_some_and(|snapshot| at.index <= snapshot.last.index) {
+            continue;
+        }
+
+        // A wrong membership would mean wrong majorities.
+        let in_order = memberships
+            .last()
+            .is_none_or(|(before, _)| before.index < at.index);
+        if !in_order || at.index <= log.base().index || !log.contains(at) {
+            return Err(RecoverError::BadMembership(at));
+        }
+        memberships.push((at, membership));
+    }
+
+    // Only a node that never received anything has no membership. See `join`.
+    if memberships.is_empty() && log.last() != LogId::ZERO {
+        return Err(RecoverError::NoMembership);
+    }
+    Ok(memberships)
 }
 
 /// Checks that no entry is missing between the snapshot, the log and the state machine.
@@ -331,6 +367,7 @@ fn check_snapshot(
     if end.index < base.index || !log.contains(end) || !valid {
         return Err(RecoverError::BadSnapshot(end));
     }
+
     // These entries cannot be applied any more.
     if applied < base.index {
         return Err(RecoverError::AppliedBehindLog { applied, base });

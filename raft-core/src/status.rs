@@ -122,14 +122,17 @@ impl Raft {
         if !self.may_be_member() || !membership.contains(me) {
             return None;
         }
+
         let promote = membership
             .member(me.node)
             .is_some_and(|member| member.promote);
-        Some(match membership.is_voter(me) {
-            true => MemberRole::Voter,
-            false if promote => MemberRole::Promotable,
-            false => MemberRole::Learner,
-        })
+        if membership.is_voter(me) {
+            Some(MemberRole::Voter)
+        } else if promote {
+            Some(MemberRole::Promotable)
+        } else {
+            Some(MemberRole::Learner)
+        }
     }
 
     /// Returns the state of this node. This is more expensive than [`Raft::role`] and similar
@@ -141,6 +144,7 @@ impl Raft {
             Role::Leader(leadership) => Some(leadership),
             _ => None,
         };
+
         Status {
             identity: self.identity,
             role: self.role_name(),

@@ -18,6 +18,7 @@ impl Raft {
         self.remember_disk_stall();
         // Reads on a follower have deadlines of their own.
         self.on_forwarded_reads_tick();
+
         match &self.role {
             Role::Leader(_) => self.on_leader_tick(),
             // Heartbeats move this deadline, so it only passes when the leader is silent.
@@ -43,6 +44,7 @@ impl Raft {
             }
             return Err(why);
         }
+
         // All checks have passed. Only from here on may the state change.
         self.remember_sender(envelope.from, sender);
 
@@ -106,6 +108,7 @@ impl Raft {
             // Responses need further checks, because their requests may be outdated.
             response => self.on_response(from, sender, term, response),
         }
+
         Ok(())
     }
 
@@ -222,6 +225,7 @@ impl Raft {
         else {
             return;
         };
+
         // The request may come from an earlier boot, or the sender may have been removed since.
         if !self.is_response_valid(sender, id) {
             return;
@@ -231,6 +235,7 @@ impl Raft {
             self.become_follower(self.limit_term_jump(term), None);
             return;
         }
+
         match *response {
             // A pre-vote does not raise the voter's term, so its response may have an earlier one.
             Message::PreVoteResponse { id, granted } => {
@@ -264,6 +269,7 @@ impl Raft {
             self.become_follower(next_term, None);
             return false;
         }
+
         // A candidate that hears from the winner of its term returns to follower (paper §5.2).
         if term > self.term || self.leader != Some(from) {
             self.become_follower(term, Some(from));
@@ -271,6 +277,7 @@ impl Raft {
             // Leaders send nothing to removed nodes, so the reports were wrong or are outdated.
             self.removal_reports.clear();
         }
+
         // The leader is alive. This also makes the node ignore candidates for a while (thesis
         // §4.2.3).
         self.leader_heard_at = self.now;
@@ -286,18 +293,22 @@ impl Raft {
         if envelope.cluster != self.identity.cluster || envelope.cluster == ClusterId::UNKNOWN {
             return Err(Rejected::OtherCluster(envelope.cluster));
         }
+
         // An operator may have given two nodes the same address.
         if envelope.to.node != self.me().node {
             return Err(Rejected::OtherNode(envelope.to.node));
         }
+
         // The sender means the former owner of this node id, whose disk is lost.
         if envelope.to != self.me() {
             return Err(Rejected::OtherIncarnation(envelope.to.incarnation));
         }
+
         // Two processes with the same id must not vote for each other.
         if envelope.from.member.node == self.me().node {
             return Err(Rejected::FromSelf);
         }
+
         Ok(())
     }
 
@@ -309,6 +320,7 @@ impl Raft {
         let Some(member) = self.membership().member(from.member.node) else {
             return Ok(SenderKind::NonMember);
         };
+
         // The sender has another disk than the member, so it lacks the member's votes and entries.
         if member.incarnation != from.member.incarnation {
             return Ok(SenderKind::OtherIncarnation(MemberId {
@@ -316,6 +328,7 @@ impl Raft {
                 incarnation: member.incarnation,
             }));
         }
+
         match self.boots.get(&from.member) {
             // Two processes may run on copies of one disk. Only the newer one can speak for the
             // member.
@@ -337,11 +350,13 @@ impl Raft {
             // The member has started for the first time, or again.
             SenderKind::Member { known: false } => {}
         }
+
         // The member has restarted. From now on, messages of its earlier boot are rejected.
         if let Some(latest) = self.boots.get_mut(&from.member) {
             *latest = from.boot;
             return;
         }
+
         self.boots.insert(from.member, from.boot);
         // Nothing else removes former members, so the map would grow without limit.
         if self.boots.len() > crate::membership::Membership::MEMBERS_MAX {
@@ -387,46 +402,46 @@ fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
         id.index.0 < NUMBER_MAX && id.term <= envelope.term && (id.index.0 == 0) == (id.term.0 == 0)
     };
     let valid_index = |index: Index| index.0 < NUMBER_MAX;
-    let valid = envelope.term.0 < NUMBER_MAX
-        && envelope.from.boot <= Boot::MAX
-        && match &envelope.message {
-            Message::PreVoteRequest { last, .. } | Message::VoteRequest { last, .. } => {
-                valid_id(*last)
-            }
-            // Nobody forwards a `TimeoutNow`, so its id is always the sender's.
-            Message::TimeoutNow { id, .. } => id.boot == envelope.from.boot,
-            Message::AppendRequest {
-                prev,
-                entries,
-                commit,
+
+    if envelope.term.0 >= NUMBER_MAX || envelope.from.boot > Boot::MAX {
+        return Err(Rejected::Malformed);
+    }
+
+    let valid = match &envelope.message {
+        Message::PreVoteRequest { last, .. } | Message::VoteRequest { last, .. } => valid_id(*last),
+        // Nobody forwards a `TimeoutNow`, so its id is always the sender's.
+        Message::TimeoutNow { id, .. } => id.boot == envelope.from.boot,
+        Message::AppendRequest {
+            prev,
+            entries,
+            commit,
+            ..
+        } => valid_id(*prev) && are_contiguous(*prev, entries, valid_id) && valid_index(*commit),
+        // A snapshot without entries would be useless, and one without voters harmful.
+        Message::SnapshotRequest { snapshot, .. } => {
+            let Snapshot {
+                last,
+                membership_at: at,
                 ..
-            } => {
-                valid_id(*prev) && are_contiguous(*prev, entries, valid_id) && valid_index(*commit)
-            }
-            // A snapshot without entries would be useless, and one without voters harmful.
-            Message::SnapshotRequest { snapshot, .. } => {
-                let Snapshot {
-                    last,
-                    membership_at: at,
-                    ..
-                } = snapshot;
-                valid_id(*last) && valid_id(*at) && last.index > Index::ZERO && snapshot.is_valid()
-            }
-            Message::NotAMember { at, .. } => valid_id(*at) && at.index > Index::ZERO,
-            Message::HeartbeatRequest { commit, .. } => valid_index(*commit),
-            Message::HeartbeatResponse { match_index, .. } => valid_index(*match_index),
-            Message::ReadResponse { index, .. } => index.is_none_or(valid_index),
-            Message::ReadRequest { .. } => true,
-            Message::AppendResponse {
-                result: AppendResult::Matched(index) | AppendResult::Full(index),
-                ..
-            } => valid_index(*index),
-            Message::AppendResponse {
-                result: AppendResult::Conflict { prev, hint, .. },
-                ..
-            } => valid_index(*prev) && valid_id(*hint),
-            Message::PreVoteResponse { .. } | Message::VoteResponse { .. } => true,
-        };
+            } = snapshot;
+            valid_id(*last) && valid_id(*at) && last.index > Index::ZERO && snapshot.is_valid()
+        }
+        Message::NotAMember { at, .. } => valid_id(*at) && at.index > Index::ZERO,
+        Message::HeartbeatRequest { commit, .. } => valid_index(*commit),
+        Message::HeartbeatResponse { match_index, .. } => valid_index(*match_index),
+        Message::ReadResponse { index, .. } => index.is_none_or(valid_index),
+        Message::ReadRequest { .. } => true,
+        Message::AppendResponse {
+            result: AppendResult::Matched(index) | AppendResult::Full(index),
+            ..
+        } => valid_index(*index),
+        Message::AppendResponse {
+            result: AppendResult::Conflict { prev, hint, .. },
+            ..
+        } => valid_index(*prev) && valid_id(*hint),
+        Message::PreVoteResponse { .. } | Message::VoteResponse { .. } => true,
+    };
+
     if valid {
         Ok(())
     } else {

@@ -3,6 +3,8 @@
 //! The leader stops accepting proposals, sends its whole log to the target, and asks the target to
 //! start an election at once.
 
+use core::cmp::Reverse;
+
 use crate::effect::{AbortReason, Effect, Event};
 use crate::error::TransferError;
 use crate::message::{Message, RequestId};
@@ -59,6 +61,7 @@ impl Raft {
             let Role::Leader(leadership) = &raft.role else {
                 return Err(TransferError::NotLeader { leader });
             };
+
             // A client may repeat its request. Changing the target now would waste the time that
             // the first one needed.
             if let Some(transfer) = leadership.transfer {
@@ -69,6 +72,7 @@ impl Raft {
                     _ => Ok(transfer.to.node),
                 };
             }
+
             let to = match to {
                 Some(node) => raft.transfer_target(node)?,
                 None => raft.best_transfer_target().ok_or(TransferError::NoTarget)?,
@@ -85,10 +89,12 @@ impl Raft {
         let Some(member) = self.membership().member(node) else {
             return Err(TransferError::UnknownNode(node));
         };
+
         // In a joint membership, a voter that is only in the old half is about to lose its vote.
         if !self.membership().voters().contains(&node) {
             return Err(TransferError::NotAVoter(node));
         }
+
         let incarnation = member.incarnation;
         Ok(MemberId { node, incarnation })
     }
@@ -105,6 +111,7 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return None;
         };
+
         let timeout = u64::from(self.config.election_timeout_ticks);
         let voters = self.membership().voters().iter();
         let peers = voters.filter_map(|node| leadership.peers.get(node));
@@ -118,18 +125,18 @@ impl Raft {
                     !peer.full,
                     // A priority must not select a target that first needs many entries.
                     peer.match_index >= self.commit,
-                    core::cmp::Reverse(peer.stalls.longest()),
+                    Reverse(peer.stalls.longest()),
                     // After a failure, try each of the others first.
-                    core::cmp::Reverse(self.last_attempt(peer.member).map(|last| last.at)),
+                    Reverse(self.last_attempt(peer.member).map(|last| last.at)),
                     member.map_or(0, |member| member.priority),
                     !leadership.slow.contains_key(&peer.member.node),
                     // It may seem fast only because it has less work now.
                     self.slow_predecessor() != Some(peer.member.node),
                     // A disk that was not measured must not seem to be the fastest.
                     peer.delays.sync_micros.is_some(),
-                    core::cmp::Reverse(peer.delays.sync_micros),
+                    Reverse(peer.delays.sync_micros),
                     peer.match_index,
-                    core::cmp::Reverse(peer.member),
+                    Reverse(peer.member),
                 )
             })
             .map(|peer| peer.member)
@@ -140,7 +147,6 @@ impl Raft {
     }
 
     fn start_transfer(&mut self, to: MemberId, leaving: bool) {
-        let until = self.now + u64::from(self.config.election_timeout_ticks);
         let membership = self.memberships.current();
         self.transfer_attempts
             .retain(|&member, _| membership.contains(member));
@@ -150,6 +156,8 @@ impl Raft {
             doublings: doublings.min(RETRY_DOUBLINGS_MAX),
         };
         self.transfer_attempts.insert(to, attempt);
+
+        let until = self.now + u64::from(self.config.election_timeout_ticks);
         if let Some(leadership) = self.leadership() {
             leadership.transfer = Some(Transfer {
                 to,
@@ -168,6 +176,7 @@ impl Raft {
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
+
         match &mut leadership.transfer {
             // The transfer in progress already has a suitable target.
             Some(transfer) => transfer.leaving = true,
@@ -190,15 +199,18 @@ impl Raft {
         let Some(transfer) = &mut leadership.transfer else {
             return;
         };
+
         let peer = leadership.peers.get(&transfer.to.node);
         // Entries that were proposed before the transfer may still be in flight.
         if transfer.requested_at.is_some() || peer.is_none_or(|peer| peer.match_index < last) {
             return;
         }
+
         transfer.requested_at = Some(now);
         let to = transfer.to;
         let leaving = transfer.leaving;
         self.send_timeout_now(to);
+
         // A leader without a vote has nothing to wait for. Its followers will find the new leader.
         if leaving {
             self.become_follower(self.term, None);
@@ -234,6 +246,7 @@ impl Raft {
         if !is_free || !(self.full || self.unusable || slow) {
             return;
         }
+
         // This also counts attempts in earlier terms. The target may have deposed this node without
         // winning, and would do so again.
         let pause = RETRY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
@@ -241,21 +254,25 @@ impl Raft {
         if self.transfer_attempts.values().any(is_recent) {
             return;
         }
+
         let may_retry = |last: Attempt| self.now - last.at >= pause << last.doublings;
         let to = self.best_transfer_target_where(|peer| {
             // The target must have none of the problems that this node does not have. Otherwise
             // nodes with different problems would depose each other forever.
             let unusable = peer.unusable.unwrap_or(true);
+            let is_worse = (peer.full && !self.full) || (unusable && !self.unusable);
+            let is_healthier = (self.full && !peer.full) || (self.unusable && !unusable);
             let is_faster = slow && self.compare(self.delays, peer.delays).is_some();
-            peer.full <= self.full
-                && unusable <= self.unusable
-                && ((peer.full, unusable) != (self.full, self.unusable) || is_faster)
+
+            !is_worse
+                && (is_healthier || is_faster)
                 // It needs only entries that are in flight, so clients do not wait long. Under
                 // load, a slower peer never has all committed entries.
                 && peer.mode == Mode::Replicate
                 && peer.next_index > self.commit
                 && self.last_attempt(peer.member).is_none_or(may_retry)
         });
+
         if let Some(to) = to {
             self.start_transfer(to, false);
         }
@@ -269,12 +286,16 @@ impl Raft {
         let Some(transfer) = leadership.transfer else {
             return;
         };
+
         // The target ignores a `TimeoutNow` that arrives after a newer heartbeat. So each heartbeat
         // makes another one necessary.
         let heartbeat_due = self.now >= leadership.heartbeat_at;
         // Read rounds postpone the regular heartbeat, so its time alone might never come.
         let interval = u64::from(self.config.heartbeat_ticks);
-        let request_is_old = (transfer.requested_at).is_some_and(|at| self.now - at >= interval);
+        let request_is_old = transfer
+            .requested_at
+            .is_some_and(|at| self.now - at >= interval);
+
         // The target may have failed. Clients should not wait longer than an election takes.
         if self.now >= transfer.until {
             self.abort_transfer(AbortReason::TimedOut);
@@ -290,9 +311,11 @@ impl Raft {
         let Some(transfer) = self.leadership().and_then(|l| l.transfer.take()) else {
             return;
         };
+
         let to = transfer.to;
         self.outbox
             .push(Effect::Event(Event::TransferAborted { to, why }));
+
         // Without a vote, this node cannot continue as the leader.
         if transfer.leaving {
             self.become_follower(self.term, None);
@@ -305,9 +328,8 @@ impl Raft {
 
     /// This node has stopped leading. Reports a transfer that had not reached its target yet.
     pub(crate) fn note_transfer_ended(&mut self, leadership: &Leadership) {
-        if let Some(transfer) = leadership
-            .transfer
-            .filter(|transfer| transfer.requested_at.is_none())
+        if let Some(transfer) = leadership.transfer
+            && transfer.requested_at.is_none()
         {
             let to = transfer.to;
             let why = AbortReason::SteppedDown;
@@ -332,6 +354,7 @@ impl Raft {
             term == self.term && self.leader == Some(from) && id.number > self.leader_number;
         let me = self.me();
         let votes = self.membership().contains(me) && self.membership().voters().contains(&me.node);
+
         if is_current
             && votes
             // The leader may not know yet that this node has lost entries.

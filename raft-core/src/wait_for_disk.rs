@@ -46,6 +46,7 @@ impl Raft {
         let entries = acknowledges.and_then(|index| self.pending_writes.job_reaching(index));
         // Later writes include the earlier ones, so waiting for the newest is enough.
         let until = state.max(entries);
+
         let envelope = self.envelope(to, message);
         match until {
             Some(until) => self.outbox.hold(until, acknowledges, envelope),
@@ -86,6 +87,7 @@ impl Raft {
                 self.outbox.keep_holding();
             }
         }
+
         self.on_snapshots_durable(job);
         // This node's own vote and its copies of the entries count only now.
         self.count_own_vote(job);

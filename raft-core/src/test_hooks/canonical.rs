@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use crate::message::{AppendResult, Envelope, Message, RequestId};
 use crate::progress::{Mode, Progress};
 use crate::raft::Raft;
-use crate::read_index::{ReadOrigin, Reads};
+use crate::read_index::{Moved, ReadOrigin, Reads};
 use crate::rng::Rng;
 use crate::role::{Campaign, Leadership, Role};
 use crate::types::{Boot, Index, JobId, MemberId, NodeId, Term};
@@ -50,6 +50,7 @@ impl RequestNumbers {
         if number == 0 {
             return 0;
         }
+
         let known = match self {
             Self::Together(known) => known.as_slice(),
             Self::PerPeer(peers) => {
@@ -57,6 +58,7 @@ impl RequestNumbers {
                 own.map_or(&[][..], |(_, known)| known)
             }
         };
+
         match known.binary_search(&number) {
             // Known numbers become even, and all unknown ones between them become the same odd one.
             Ok(at) => 2 * at as u64 + 2,
@@ -154,10 +156,12 @@ impl Raft {
             && self.snapshots.installing().is_none()
             && !transfers;
         assert!(supported, "this state has no canonical form");
+
         // The role is reported again only if this node may have gained or lost its vote since.
         self.reported_at = self.memberships.current_at();
         self.forget_times();
         self.renumber_writes();
+
         let me = self.me();
         for (member, _) in self.memberships.current().members() {
             // Boot 0 is lower than any real one, so it means the same as an unknown boot.
@@ -165,6 +169,7 @@ impl Raft {
                 self.boots.insert(member, Boot::ZERO);
             }
         }
+
         let numbers = self.request_numbers();
         self.each_number(&mut |peer, number| {
             *number = numbers.rename(peer.unwrap_or(NodeId::ZERO), *number);
@@ -176,6 +181,7 @@ impl Raft {
             });
         }
         self.sort_held();
+
         // The next request must get a higher number than all known ones.
         self.last_number = numbers.last();
         numbers
@@ -190,18 +196,20 @@ impl Raft {
     /// All request numbers that this node may still compare with another number.
     fn request_numbers(&mut self) -> RequestNumbers {
         let mut peers: Vec<(Option<NodeId>, Vec<u64>)> = Vec::new();
-        self.each_number(&mut |peer, number| match peers
-            .iter_mut()
-            .find(|(other, _)| *other == peer)
-        {
-            Some((_, known)) => known.push(*number),
-            None => peers.push((peer, alloc::vec![*number])),
+        self.each_number(&mut |peer, number| {
+            let found = peers.iter_mut().find(|(other, _)| *other == peer);
+            match found {
+                Some((_, known)) => known.push(*number),
+                None => peers.push((peer, alloc::vec![*number])),
+            }
         });
+
         let normalize = |known: &mut Vec<u64>| {
             known.sort_unstable();
             known.dedup();
             known.retain(|&number| number > 0);
         };
+
         // A number that all peers received is compared with those of each peer, so all share one
         // order.
         if peers.iter().any(|(peer, _)| peer.is_none()) {
@@ -209,6 +217,7 @@ impl Raft {
             normalize(&mut known);
             return RequestNumbers::Together(known);
         }
+
         let per_peer = peers.into_iter().filter_map(|(peer, mut known)| {
             normalize(&mut known);
             Some((peer?, known))
@@ -295,19 +304,23 @@ impl Raft {
         // No comparison distinguishes ages above two election timeouts.
         let past = |at: &mut u64| *at = NOW - now.saturating_sub(*at).min(2 * timeout);
         let future = |at: &mut u64| *at = NOW + at.saturating_sub(now);
+
         self.now = NOW;
         // The search lets election timeouts come at any time.
         self.rng = Rng::new(&[]);
         self.election_at = NOW + 2 * timeout - 1;
         // Only leadership transfers compare this number, and they are not supported.
         self.leader_number = 0;
+
         match self.leader {
             // Without a leader, nothing compares this time.
             Some(_) => past(&mut self.leader_heard_at),
             None => self.leader_heard_at = 0,
         }
+
         future(&mut self.apply.fetch_not_before);
         future(&mut self.snapshots.retry_at);
+
         if let Role::Leader(leadership) = &mut self.role {
             future(&mut leadership.heartbeat_at);
             restart_reads(&mut leadership.reads, NOW + timeout);
@@ -318,6 +331,7 @@ impl Raft {
                 if let Mode::Probe(Some(probe)) = &mut peer.mode {
                     past(&mut probe.sent_at);
                 }
+
                 past(&mut peer.heard_at);
                 future(&mut peer.fetch_not_before);
                 // The search lets probes be lost at any time.
@@ -325,6 +339,7 @@ impl Raft {
                 // Only `needs_commit_broadcast` reads it.
                 peer.sent_commit = Index::ZERO;
             }
+
             for catch_up in leadership.catching_up.values_mut() {
                 past(&mut catch_up.began_at);
             }
@@ -336,6 +351,7 @@ impl Raft {
         let writes = &mut self.pending_writes;
         let completed = writes.issued.0 - writes.pending.len() as u64;
         let rename = |job: &mut JobId| job.0 = job.0.saturating_sub(completed);
+
         for write in &mut writes.pending {
             rename(&mut write.id);
             write.issued_at = NOW;
@@ -345,6 +361,7 @@ impl Raft {
         }
         rename(&mut writes.issued);
         writes.completed_at = NOW;
+
         for held in &mut self.outbox.held {
             rename(&mut held.until);
         }
@@ -375,9 +392,11 @@ fn each_number_of_leader(
         let node = peer.member.node;
         each_number_of_peer(peer, &mut |number| visit(Some(node), number));
     }
+
     if let Some(round) = &mut leadership.reads.round {
         visit(None, &mut round.number);
     }
+
     // Only the driver compares the ids of reads, proposals and changes.
     forget_read_ids(&mut leadership.reads);
     for proposal in &mut leadership.open {
@@ -415,7 +434,10 @@ fn forget_read_ids(reads: &mut Reads) {
 
 /// Lets all reads start now and fail at `until`.
 fn restart_reads(reads: &mut Reads, until: u64) {
-    reads.moved = (Index::ZERO, NOW);
+    reads.moved = Moved {
+        applied: Index::ZERO,
+        at: NOW,
+    };
     if let Some(round) = &mut reads.round {
         round.until = until;
     }

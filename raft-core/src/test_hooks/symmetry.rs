@@ -52,6 +52,7 @@ impl Raft {
         let optional = |member: &mut Option<MemberId>| {
             *member = member.map(|member| permutation.member(member));
         };
+
         self.identity.member = permutation.member(self.identity.member);
         optional(&mut self.voted_for);
         optional(&mut self.pending_writes.durable_state.1);
@@ -59,18 +60,21 @@ impl Raft {
             optional(vote);
         }
         optional(&mut self.leader);
+
         for (member, boot) in core::mem::take(&mut self.boots) {
             self.boots.insert(permutation.member(member), boot);
         }
         permutation.keys(&mut self.reported_incarnations);
         permutation.keys(&mut self.removal_reports);
-        let reported = &mut self.reported.2;
+        let reported = &mut self.reported.leader;
         *reported = reported.map(|node| permutation.node(node));
+
         for held in &mut self.outbox.held {
             held.envelope.permute(permutation);
         }
         // The messages are sorted by their receivers, which have changed.
         self.sort_held();
+
         match &mut self.role {
             Role::Follower => {}
             Role::PreCandidate(Campaign { answers, .. })
@@ -83,6 +87,7 @@ impl Raft {
                 permutation.keys(&mut leadership.catching_up);
             }
         }
+
         // The next check must not report the exchange as a violation.
         self.checked = Checked::of(self);
     }
