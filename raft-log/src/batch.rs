@@ -194,13 +194,16 @@ impl<'a> Batch<'a> {
                 RecordType::Compact | RecordType::Snapshot | RecordType::Boot
             )
         };
-        match self.records {
+
+        if replaces_log {
             // The snapshot frees all segments, so even a batch with records may use everything.
-            _ if replaces_log => ReserveUse::All,
-            0 if self.ops.iter().any(frees) => ReserveUse::All,
-            0 => ReserveUse::Most,
-            _ if self.use_reserve => ReserveUse::Most,
-            _ => ReserveUse::None,
+            ReserveUse::All
+        } else if self.records == 0 && self.ops.iter().any(frees) {
+            ReserveUse::All
+        } else if self.records == 0 || self.use_reserve {
+            ReserveUse::Most
+        } else {
+            ReserveUse::None
         }
     }
 
@@ -256,6 +259,7 @@ impl<'a> Batch<'a> {
                 Ok(())
             }
         };
+
         for op in &self.ops {
             let (what, max) = match op.record_type {
                 RecordType::Metadata => (Oversized::Metadata, METADATA_BYTES_MAX as u64),
@@ -265,6 +269,7 @@ impl<'a> Batch<'a> {
             };
             check(what, op.payload.len() as u64, max)?;
         }
+
         let fallback = self.fallback.map_or(0, <[u8]>::len);
         check(
             Oversized::Fallback,

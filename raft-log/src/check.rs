@@ -119,6 +119,7 @@ impl SegmentCheck {
         let failed = |source| Failure::new("read the segment", &segment.path, source);
         let corrupt =
             |offset: u32, what| OpenError::corrupt(&segment.path, offset.into(), None, what);
+
         let number = segment.header.number;
         let is_end_known = self.end.segment == number && !self.may_end_later;
         let mut durable = self.end;
@@ -143,6 +144,7 @@ impl SegmentCheck {
             let Some(record) = record.filter(|record| record.chain == chain) else {
                 break;
             };
+
             if !pace(record.span()) {
                 return Ok(false);
             }

@@ -46,6 +46,7 @@ impl AtomicCounters {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.sync_micros.fetch_add(micros, Ordering::Relaxed);
+
         // The number of bits is the number of times that 1 ms must be doubled.
         let doubled = u64::BITS - (micros.saturating_sub(1) / 1000).leading_zeros();
         let range = (doubled as usize).min(SYNC_TIMES - 1);

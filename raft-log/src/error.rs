@@ -283,8 +283,8 @@ impl Failure {
     /// the process has too many open files.
     pub(crate) fn is_temporary(&self) -> bool {
         const TOO_MANY_FILES: [i32; 2] = [23, 24]; // ENFILE, EMFILE
-        self.is_full()
-            || (self.source.raw_os_error()).is_some_and(|code| TOO_MANY_FILES.contains(&code))
+        let code = self.source.raw_os_error();
+        self.is_full() || code.is_some_and(|code| TOO_MANY_FILES.contains(&code))
     }
 
     /// Whether the failure leaves the content of the disk unknown.
@@ -422,11 +422,13 @@ impl std::fmt::Display for Identity<'_> {
         if self.0.is_empty() {
             return f.write_str("empty");
         }
+
         if let Ok(text) = std::str::from_utf8(self.0)
             && !text.chars().any(char::is_control)
         {
             return write!(f, "{text:?}");
         }
+
         f.write_str("0x")?;
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }

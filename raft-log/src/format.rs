@@ -115,6 +115,7 @@ impl SegmentHeader {
         block.extend_from_slice(&(identity.len() as u32).to_le_bytes());
         block.extend_from_slice(identity);
         block.resize(HEADER_BYTES as usize, 0);
+
         set_checksum(&mut block);
         block
     }
@@ -184,6 +185,7 @@ pub(crate) fn checked_block<'a>(
     if fields.bytes(0, 8) != Some(magic.as_slice()) || fields.u32(12) != Some(crc) {
         return Err(BadBlock::Damaged);
     }
+
     // The checksum is correct, so another version is not damage.
     match fields.u32(8) {
         Some(version) if version == known => Ok(fields),
@@ -271,10 +273,15 @@ impl RecordHeader {
         let fields = Fields(bytes);
         let starts_term = matches!(fields.bytes(16, 4), Some(&[record_type, _, flags, 0])
             if record_type == RecordType::Entry as u8 && flags & !FLAG_END == FLAG_NEW_TERM);
+        let Some(stored) = fields.u64(24) else {
+            return false;
+        };
+
         if starts_term {
-            fields.u64(24) < fields.u64(40)
+            // The field contains the term before, in place of the segment.
+            fields.u64(40).is_some_and(|term| stored < term)
         } else {
-            fields.u64(24) == Some(segment)
+            stored == segment
         }
     }
 
@@ -371,6 +378,7 @@ impl Encoder<'_> {
         if term_before.is_some() {
             flags |= FLAG_NEW_TERM;
         }
+
         let what = u32::from_le_bytes([content.record_type as u8, content.kind, flags, 0]);
         let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
         // Writing whole words is faster, because the CRC reads whole words: a processor has to wait
@@ -382,15 +390,18 @@ impl Encoder<'_> {
             content.index,
             content.term,
         ];
+
         let mut header = [0u8; RECORD_HEADER_BYTES];
         let (crcs, covered) = header.split_at_mut(COVERED.start);
         for (place, word) in covered.chunks_exact_mut(8).zip(words) {
             place.copy_from_slice(&word.to_le_bytes());
         }
+
         // The header contains the checksum of the previous record, so this one covers it too.
         self.chain = crc32c::crc32c_append(seed, covered);
         let body_crc = crc32c::crc32c_append(self.chain, content.payload);
         crcs.copy_from_slice(&pair(self.chain, body_crc).to_le_bytes());
+
         self.buf.extend_from_slice(&header);
         self.buf.extend_from_slice(content.payload);
         // Recovery looks for records only at multiples of 8.
@@ -420,6 +431,7 @@ impl Checkpoint {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let metadata = self.metadata.as_deref().unwrap_or_default();
         let mut bytes = Vec::with_capacity(CHECKPOINT_FIXED_BYTES + metadata.len());
+
         let (snapshot, mark) = match &self.snapshot {
             Some(id) => (id.last(), encode_mark(id)),
             // No snapshot has index 0, so zeros mean that there is none.
@@ -429,9 +441,11 @@ impl Checkpoint {
             bytes.extend_from_slice(&index.to_le_bytes());
             bytes.extend_from_slice(&term.to_le_bytes());
         }
+
         bytes.extend_from_slice(&mark);
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&self.boot.to_le_bytes());
+
         // Empty metadata is not the same as none.
         bytes.extend_from_slice(&u32::from(self.metadata.is_some()).to_le_bytes());
         bytes.extend_from_slice(&(metadata.len() as u32).to_le_bytes());
@@ -450,6 +464,7 @@ impl Checkpoint {
             1 => Some(metadata.to_vec()),
             _ => return None,
         };
+
         let number = |at| fields.u64(at).filter(|&number| number <= NUMBER_MAX);
         let record_id = |at| {
             Some(RecordId {
@@ -457,24 +472,24 @@ impl Checkpoint {
                 term: fields.u64(at + 8)?,
             })
         };
+
         let mark = fields.bytes(48, MARK_BYTES)?;
         let snapshot = match record_id(32)? {
             RecordId { index: 0, term: 0 } if mark.iter().all(|&byte| byte == 0) => None,
             RecordId { index, term } => Some(decode_mark(index, term, mark)?),
         };
+
         let base = record_id(0)?;
         let last = record_id(16)?;
         // Compacted entries are the start of the log: their last index and term are not higher than
         // those of the log's last entry.
         let ordered = base == last || (base.index < last.index && base.term <= last.term);
         // Index and term are both 0 if there is no such entry. One 0 alone is damage.
-        if !ordered
-            || [base, last]
-                .iter()
-                .any(|id| (id.index == 0) != (id.term == 0))
-        {
+        let is_half_zero = |id: RecordId| (id.index == 0) != (id.term == 0);
+        if !ordered || is_half_zero(base) || is_half_zero(last) {
             return None;
         }
+
         Some(Checkpoint {
             base,
             last,
@@ -513,6 +528,7 @@ mod tests {
         assert!(block[54..].iter().all(|&byte| byte == 0));
         assert_eq!(SegmentHeader::identity(&block), Some(b"me".to_vec()));
         assert_eq!(SegmentHeader::decode(&block), Ok(header()));
+
         let recycled = SegmentHeader {
             recycled: true,
             ..header()
@@ -520,6 +536,7 @@ mod tests {
         let block = recycled.encode(b"me");
         assert_eq!(hex(&block[..54]), GOLDEN_RECYCLED_HEADER);
         assert_eq!(SegmentHeader::decode(&block), Ok(recycled));
+
         let mut unknown = block;
         unknown[44] = 2;
         set_checksum(&mut unknown);

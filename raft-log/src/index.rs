@@ -63,10 +63,19 @@ impl Index {
         if index < self.base.index || index > self.last {
             return None;
         }
+
         let next = self
             .term_starts
             .partition_point(|&(first, _)| first <= index);
-        Some(self.term_starts.get(next.checked_sub(1)?)?.1)
+        let &(_, term) = self.term_starts.get(next.checked_sub(1)?)?;
+        Some(term)
+    }
+    /// The last entry. Its term is 0 if the log is empty, or if the term is unknown.
+    pub(crate) fn last_id(&self) -> RecordId {
+        RecordId {
+            index: self.last,
+            term: self.term(self.last).unwrap_or(0),
+        }
     }
 
     /// The position in `points` of the point for this entry.
@@ -90,6 +99,7 @@ impl Index {
             self.kinds
                 .truncate(self.kinds.partition_point(|&(index, _)| index <= keep));
         }
+
         if staged.replaces_log() || staged.base.index != self.base.index || self.base.term == 0 {
             self.base = staged.base;
         }
@@ -98,6 +108,7 @@ impl Index {
         self.after_truncation = staged.after_truncation;
         self.term_starts.extend(staged.term_starts);
         self.kinds.extend(staged.kinds);
+
         for (nth, mut point) in staged.points.into_iter().enumerate() {
             point.segment = segment;
             point.offset += start;
@@ -113,9 +124,11 @@ impl Index {
                 }
                 point.mergeable = true;
             }
+
             self.make_room_for_point();
             self.points.push_back(point);
         }
+
         if let Some(base) = staged.compact {
             self.compact(base);
         }
@@ -128,6 +141,7 @@ impl Index {
         if self.points.capacity() == 0 {
             self.points.reserve_exact(POINTS_MAX);
         }
+
         if self.points.len() == self.points.capacity() {
             let mut kept = false;
             // A point is removed only if the one before it stays. A read can start there instead.
@@ -143,13 +157,15 @@ impl Index {
         if base.index < self.base.index {
             return;
         }
+
         self.base = base;
+
         let term = self
             .term_starts
             .iter()
             .take_while(|&&(first, _)| first <= base.index + 1)
             .last()
-            .map(|start| start.1);
+            .map(|&(_, term)| term);
         self.term_starts
             .retain(|&(first, _)| first > base.index + 1);
         // The term of the new first entry may have started before it.
@@ -158,6 +174,7 @@ impl Index {
         {
             self.term_starts.push_front((base.index + 1, term));
         }
+
         self.kinds.retain(|&(index, _)| index > base.index);
         if base.index >= self.last {
             self.points.clear();
@@ -204,7 +221,7 @@ impl Staged {
         Staged {
             base: index.base,
             last: index.last,
-            last_term: index.term(index.last).unwrap_or(0),
+            last_term: index.last_id().term,
             keep_to: index.last,
             continues: !index.after_truncation,
             term_starts: Vec::new(),
@@ -236,6 +253,7 @@ impl Staged {
             RecordType::Snapshot => self.mark(index, content, offset),
             RecordType::Metadata | RecordType::Checkpoint | RecordType::Boot => Ok(()),
         }?;
+
         // Recovery would reject a higher number as invalid, and lose the record.
         if content.index > NUMBER_MAX {
             return Err(InvalidBatch::IndexTooHigh {
@@ -306,6 +324,7 @@ impl Staged {
                 found: term,
             });
         }
+
         // The first entry of the log always gets a term start, because the real start of its term
         // may be compacted.
         if term != self.last_term || self.last == self.base.index {
@@ -314,6 +333,7 @@ impl Staged {
         if term != self.last_term {
             self.terms_before.push((offset, self.last_term));
         }
+
         let far = self
             .points
             .last()
@@ -329,9 +349,11 @@ impl Staged {
             });
             self.after_truncation = false;
         }
+
         if kind != 0 && self.in_recovery {
             self.kinds.push((index, kind));
         }
+
         self.last = index;
         self.last_term = term;
         Ok(())
@@ -349,9 +371,11 @@ impl Staged {
                 last: highest,
             });
         }
+
         if from == highest {
             return Ok(());
         }
+
         let keep = from - 1;
         // Only in recovery: the last remaining entry was in a segment that is released now, so its
         // term is unknown.
@@ -361,17 +385,18 @@ impl Staged {
                 term: 0,
             };
         }
+
         self.term_starts.retain(|&(first, _)| first <= keep);
         self.points.retain(|point| point.index <= keep);
         self.kinds.retain(|&(index, _)| index <= keep);
-        if keep < self.keep_to {
-            self.keep_to = keep;
-        }
+        self.keep_to = self.keep_to.min(keep);
+
         // The next point will be the first of this batch. On the disk, it does not follow the
         // entries that are durable now.
         if self.points.is_empty() {
             self.continues = false;
         }
+
         self.last = keep;
         self.last_term = match self.term_starts.last() {
             Some(&(_, term)) => term,
@@ -391,6 +416,7 @@ impl Staged {
                 last: self.last,
             });
         }
+
         // The records after the snapshot exist only in the log.
         if let Some(snapshot) = self.snapshot
             && base.index > snapshot.index
@@ -400,6 +426,7 @@ impl Staged {
                 snapshot: snapshot.index,
             });
         }
+
         self.compact = Some(base);
         Ok(())
     }
@@ -419,6 +446,7 @@ impl Staged {
         let term = content.term;
         let id = decode_mark(at, term, content.payload)
             .ok_or(InvalidBatch::SnapshotForeign { index: at })?;
+
         // Never go back: the files of older snapshots are removed when a newer one is marked.
         let floor = match self.snapshot {
             Some(newest) if at == newest.index && id != newest => {
@@ -429,6 +457,7 @@ impl Staged {
             None if self.in_recovery => RecordId::default(),
             None => self.base,
         };
+
         if at < floor.index {
             return Err(InvalidBatch::SnapshotOld {
                 index: at,
@@ -443,6 +472,7 @@ impl Staged {
                 newest: floor,
             });
         }
+
         let contained = self.contains(index, at, term);
         let replaces = if self.in_recovery {
             // Where the log still knows the entry, the mark must agree with it.
@@ -468,6 +498,7 @@ impl Staged {
                 },
             });
         };
+
         if replaces {
             self.replace_log(RecordId { index: at, term });
             self.replacements.push(offset);
@@ -482,6 +513,7 @@ impl Staged {
         if at > self.last {
             return Some(false);
         }
+
         let start = self
             .term_starts
             .iter()
@@ -493,6 +525,7 @@ impl Staged {
             // As in `truncate`.
             None => index.term(at.min(self.keep_to)),
         };
+
         // Term 0 means that a truncation in recovery has made the term unknown.
         found.filter(|&found| found != 0).map(|found| found == term)
     }

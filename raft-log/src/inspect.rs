@@ -79,19 +79,18 @@ impl<F: Files> Inspection<F> {
             Ok(Survey::Empty) => {
                 // An opening creates a log in both cases. Here, a missing directory is probably a
                 // typing error.
-                let missing =
-                    (files.list(dir)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+                let listed = files.list(dir);
                 let dir = dir.to_path_buf();
-                return Err(if missing {
-                    InspectError::Missing { dir }
-                } else {
-                    InspectError::Empty { dir }
-                });
+                if listed.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+                    return Err(InspectError::Missing { dir });
+                }
+                return Err(InspectError::Empty { dir });
             }
             // A damaged log can be inspected.
             Ok(Survey::Log(_)) | Err(OpenError::Corrupt { .. }) => {}
             Err(error) => return Err(error.into()),
         }
+
         Ok(Inspection {
             _lock: lock(&files, dir)?,
             files,

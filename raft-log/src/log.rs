@@ -17,7 +17,7 @@ use crate::index::Staged;
 use crate::open::Leftovers;
 use crate::open_files::SegmentInfo;
 use crate::options::{Options, SEGMENT_BYTES_MAX};
-use crate::position::{Position, RecordId};
+use crate::position::Position;
 use crate::prepare::{Preparer, Space};
 use crate::reader::Reader;
 use crate::salvage::remove_damaged_files;
@@ -100,13 +100,16 @@ impl<F: Files> Log<F> {
     pub fn commit(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
         self.check_poison()?;
         batch.check_sizes(self.options.record_bytes_max, SEGMENT_BYTES_MAX / 2)?;
+
         if let Some(fallback) = batch.fallback {
             self.write_fallback(fallback)?;
         }
         if !batch.is_empty() {
             self.commit_records(batch)?;
         }
-        if batch.removes_damaged_files && std::mem::take(&mut self.has_damaged_files) {
+
+        if batch.removes_damaged_files && self.has_damaged_files {
+            self.has_damaged_files = false;
             let below = self.superblock.facts.damaged_below;
             // A remaining file only takes space.
             if let Err(error) = remove_damaged_files(&self.files, &self.dir, below) {
@@ -120,10 +123,13 @@ impl<F: Files> Log<F> {
         if self.superblock.facts.fallback == fallback {
             return Ok(());
         }
+
         // Each write changes one copy of the superblock. Write both, because damage may destroy
         // either.
         for _ in 0..2 {
-            let written = (self.superblock).write(|facts| facts.fallback = fallback.to_vec());
+            let written = self
+                .superblock
+                .write(|facts| facts.fallback = fallback.to_vec());
             self.poison_on_error(written)?;
         }
         self.shared.counters.syncs.fetch_add(2, Ordering::Relaxed);
@@ -134,10 +140,12 @@ impl<F: Files> Log<F> {
         if batch.snapshots().is_empty() {
             return self.commit_checked(batch);
         }
+
         let pinned = self.pin_snapshots(batch);
         let committed = pinned
             .map_err(WriteError::from)
             .and_then(|()| self.commit_checked(batch));
+
         match &committed {
             Ok(()) => self.remove_old_snapshots(),
             // Nothing was written, so the snapshots are not marked.
@@ -149,6 +157,7 @@ impl<F: Files> Log<F> {
             // The mark may be on the disk, so the file must stay unchanged.
             Err(_) => {}
         }
+
         committed
     }
 
@@ -157,35 +166,36 @@ impl<F: Files> Log<F> {
         let staged = self.stage(batch)?;
         let replaces_log = staged.replaces_log();
         self.make_room(batch, replaces_log)?;
+
         // Read the end after `make_room`, which may have started a new segment.
         let start = self.end.offset;
         self.encode_and_write(batch, &staged)?;
 
         // The batch is durable. Now the state in memory follows.
-        if let Some(newest) = batch
-            .ops()
-            .iter()
-            .rev()
-            .find(|op| op.record_type == RecordType::Metadata)
-        {
+        let mut ops = batch.ops().iter();
+        if let Some(newest) = ops.rfind(|op| op.record_type == RecordType::Metadata) {
             self.metadata = Some(newest.payload.to_vec());
         }
+
         let segment = self.active.header.number;
         {
             let mut view = self.shared.view_mut();
             view.index.apply(staged, segment, start);
             view.end = self.end;
         }
+
         // One large batch should not take memory forever.
         if self.buf.capacity() > BUFFER_KEPT_BYTES {
             self.buf = Vec::new();
         }
+
         let counters = &self.shared.counters;
         counters.commits.fetch_add(1, Ordering::Relaxed);
         counters
             .records
             .fetch_add(batch.records(), Ordering::Relaxed);
         counters.bytes.fetch_add(batch.bytes(), Ordering::Relaxed);
+
         if replaces_log {
             // If this fails, the batch is durable all the same. The next opening releases the rest.
             self.release_segments()?;
@@ -209,6 +219,7 @@ impl<F: Files> Log<F> {
         let Some(newest) = self.snapshot() else {
             return;
         };
+
         let names = self.registry.marked(newest);
         // A remaining file only takes space.
         if let Err(failure) = snapshot::remove(&self.files, &self.dir, &names) {
@@ -233,6 +244,7 @@ impl<F: Files> Log<F> {
         if self.is_watermark_current {
             return Ok(());
         }
+
         self.write_watermark(Ending::Idle)?;
         self.is_watermark_current = true;
         Ok(())
@@ -249,14 +261,18 @@ impl<F: Files> Log<F> {
     /// [`InvalidBatch::CompactBeyondSnapshot`] if it is after the newest snapshot.
     pub fn compact(&mut self, up_to: u64) -> Result<(), WriteError> {
         self.check_poison()?;
-        // In a block, because `commit` locks the view too.
-        let (first, last, term) = {
-            let view = self.shared.view();
-            (view.index.first(), view.index.last, view.index.term(up_to))
-        };
+
+        let view = self.shared.view();
+        let first = view.index.first();
+        let last = view.index.last;
+        let term = view.index.term(up_to);
+        // `commit` locks the view too.
+        drop(view);
+
         if up_to < first {
             return Ok(());
         }
+
         // The record goes, but its term stays known: Raft compares it with the leader's log.
         let term = term.ok_or(InvalidBatch::CompactRange {
             index: up_to,
@@ -275,13 +291,16 @@ impl<F: Files> Log<F> {
     /// See [`Log::commit`].
     pub fn retire_segments(&mut self) -> Result<u64, WriteError> {
         self.check_poison()?;
+
         // If the newer copy is the damaged one, the next write would risk the only valid copy.
         let confirmed = self.superblock.confirm();
         self.poison_on_error(confirmed)?;
         self.write_watermark(Ending::Idle)?;
+
         self.rotate(0)?;
         self.retired_below = self.active.header.number;
         self.is_watermark_current = false;
+
         // Without records, there is nothing to compact.
         self.release_segments()?;
         Ok(self.last_index())
@@ -385,6 +404,7 @@ impl<F: Files> Log<F> {
         if let Some(failure) = &self.poison {
             return Err(WriteError::Poisoned(Arc::clone(failure)));
         }
+
         // A failure while the next segment was prepared ends the log too.
         match self.preparer.take_failure() {
             Some(failure) => self.poison_on_error(Err(failure)),
@@ -405,12 +425,11 @@ impl<F: Files> Log<F> {
     /// Writes the end of the log to the older copy of the superblock. The last batch must be
     /// durable.
     fn write_watermark(&mut self, ending: Ending) -> Result<(), WriteError> {
-        let index = self.last_index();
-        let term = self.term(index).unwrap_or(0);
+        let last = self.shared.view().index.last_id();
 
         let written = self.superblock.write(|facts| {
             facts.watermark = self.end;
-            facts.last_at_watermark = RecordId { index, term };
+            facts.last_at_watermark = last;
             facts.is_closed = ending == Ending::Closed;
         });
         self.poison_on_error(written)?;
@@ -444,17 +463,20 @@ impl<F: Files> Log<F> {
         if end <= size - reserve {
             return Ok(());
         }
+
         let kept = match batch.reserve_use(replaces_log) {
             ReserveUse::None => reserve,
             ReserveUse::Most => reserve / 4,
             ReserveUse::All => 0,
         };
         let fits = end <= size - kept;
+
         // If the disk is known to be full, don't try again for each vote: every attempt would fill
         // the remaining space with zeros.
         if fits && self.preparer.space() == Space::Full {
             return Ok(());
         }
+
         match self.rotate(batch.bytes()) {
             // No other segment, but the batch may use the reserve of this one.
             Err(WriteError::Full { .. }) if fits => Ok(()),
@@ -468,6 +490,7 @@ impl<F: Files> Log<F> {
         let metadata_bytes = self.metadata.as_ref().map_or(0, Vec::len);
         let checkpoint_bytes = record_bytes(CHECKPOINT_FIXED_BYTES + metadata_bytes);
         let needed = u64::from(HEADER_BYTES) + checkpoint_bytes + batch_bytes;
+
         let segment = match self.preparer.take(number, needed) {
             Ok(segment) => Arc::new(segment),
             // The current segment is unchanged, so the log stays usable.
@@ -480,6 +503,7 @@ impl<F: Files> Log<F> {
             }
             Err(failure) => return self.poison_on_error(Err(failure)),
         };
+
         self.activate(segment)
     }
 
@@ -487,28 +511,26 @@ impl<F: Files> Log<F> {
     /// the two, the next opening does not use the segment.
     fn activate(&mut self, segment: Arc<Segment<F>>) -> Result<(), WriteError> {
         let number = segment.header.number;
-        let end = self.end;
-        let chain = self.chain;
+
         // Copied under the lock and written without it, so that readers do not wait for the disk.
         let body = {
             let view = self.shared.view();
             let index = &view.index;
             Checkpoint {
                 base: index.base,
-                last: RecordId {
-                    index: index.last,
-                    term: index.term(index.last).unwrap_or(0),
-                },
+                last: index.last_id(),
                 snapshot: index.snapshot,
                 boot: self.boot(),
                 metadata: self.metadata.clone(),
             }
             .encode()
         };
+
         // The checkpoint contains the end of the previous segment and its last checksum. Recovery
         // can therefore detect that records are missing there.
-        let written = write_checkpoint(&segment, &body, end, chain);
+        let written = write_checkpoint(&segment, &body, self.end, self.chain);
         let (end, chain) = self.poison_on_error(written)?;
+
         // Write both copies of the superblock, so that either one tells a repair where the log
         // ends.
         for _ in 0..2 {
@@ -520,6 +542,7 @@ impl<F: Files> Log<F> {
             .counters
             .rotations
             .fetch_add(1, Ordering::Relaxed);
+
         self.shared.files.keep(Arc::clone(&segment));
         // Register the segment before it receives an entry, because a reader looks up the segment
         // of each entry here.
@@ -528,9 +551,11 @@ impl<F: Files> Log<F> {
             view.segments.insert(number, SegmentInfo::of(&segment));
             view.end = end;
         }
+
         self.active = segment;
         self.end = end;
         self.chain = chain;
+
         // Started now, so that the next rotation does not have to wait.
         // The record of a new boot may begin a segment. The next one would overwrite a spare file.
         if !self.options.defers_cleanup {
@@ -549,6 +574,7 @@ impl<F: Files> Log<F> {
         // With the zeros after the batch, which take less than two pages.
         self.buf
             .reserve(batch.bytes() as usize + 2 * PAGE_BYTES as usize);
+
         let salt = self.active.salt;
         let start = self.end;
         // The watermark says that everything before this batch is durable.
@@ -559,6 +585,7 @@ impl<F: Files> Log<F> {
             watermark: start,
             chain: self.chain,
         };
+
         let ops = batch.ops();
         for (nth, op) in ops.iter().enumerate() {
             let offset = encoder.buf.len();
@@ -582,11 +609,13 @@ impl<F: Files> Log<F> {
         // incomplete write.
         let zeros_to = terminator_end(end, self.active.header.size);
         self.buf.resize((zeros_to - start.offset) as usize, 0);
+
         let file = &self.active.file;
         let written = file.write_all_at(&self.buf, start.offset.into());
         let written =
             written.map_err(|source| Failure::new("write the segment", &self.active.path, source));
         self.poison_on_error(written)?;
+
         let begun = Instant::now();
         // Never repeated after an error, see `Log::commit`.
         let synced = self.active.file.sync_data();
@@ -618,12 +647,15 @@ impl<F: Files> Log<F> {
                 // Without entries, only the current segment is needed.
                 .map_or(self.active.header.number, |point| point.segment)
         };
+
         if new <= old {
             return Ok(());
         }
+
         let written = self.superblock.write(|facts| facts.segment_first = new);
         self.poison_on_error(written)?;
         self.shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
+
         // One step under the lock, so that readers never miss a segment in use.
         let released = {
             let mut view = self.shared.view_mut();
@@ -631,11 +663,15 @@ impl<F: Files> Log<F> {
             std::mem::replace(&mut view.segments, kept)
         };
         self.shared.files.close_below(new);
+
         // A file that a reader still uses must not be overwritten. It is removed, and the reader
         // keeps its open handle. No new reader can find the other files.
         let released = released.into_iter().map(|(number, info)| {
-            let unread = Arc::into_inner(info).filter(|_| number >= self.retired_below);
-            (number, unread.map(|info| info.header.size))
+            let size = match Arc::into_inner(info) {
+                Some(unread) if number >= self.retired_below => Some(unread.header.size),
+                _ => None,
+            };
+            (number, size)
         });
         let recycled = self.preparer.recycle_or_remove(released);
         self.poison_on_error(recycled)
@@ -666,22 +702,19 @@ pub(crate) fn write_checkpoint<F: Files>(
         watermark,
         chain,
     };
+
     // A batch of its own, so it is valid without the records after it.
-    encoder.push(
-        &Content {
-            record_type: RecordType::Checkpoint,
-            kind: 0,
-            index: 0,
-            term: 0,
-            payload: body,
-        },
-        None,
-        true,
-    );
+    let checkpoint = Content {
+        payload: body,
+        ..Content::plain(RecordType::Checkpoint, 0, 0)
+    };
+    encoder.push(&checkpoint, None, true);
     let chain = encoder.chain;
+
     let end = HEADER_BYTES + buf.len() as u32;
     let zeros_to = terminator_end(end, segment.header.size);
     buf.resize((zeros_to - HEADER_BYTES) as usize, 0);
+
     // Synced before the superblock counts the segment. A segment in use without a valid checkpoint
     // is damage.
     segment
@@ -691,11 +724,10 @@ pub(crate) fn write_checkpoint<F: Files>(
         .map_err(|source| {
             Failure::new("write the checkpoint of the segment", &segment.path, source)
         })?;
-    Ok((
-        Position {
-            offset: end,
-            ..start
-        },
-        chain,
-    ))
+
+    let end = Position {
+        offset: end,
+        ..start
+    };
+    Ok((end, chain))
 }

@@ -113,10 +113,12 @@ impl<F: Files> Log<F> {
         files
             .create_dir(dir)
             .map_err(|source| Failure::new("make the directory", dir, source))?;
+
         // Locked before anything is read, because another process could change it.
         let lock = lock(&files, dir)?;
         let (mut superblock, Names { numbers, snapshots }) =
             open_superblock(&files, dir, &options.identity)?;
+
         let mut segment_dir = SegmentDir {
             files: files.clone(),
             dir: dir.to_path_buf(),
@@ -126,11 +128,13 @@ impl<F: Files> Log<F> {
             payload_max: options.record_bytes_max,
             salvage_boot: None,
         };
+
         let first = superblock.facts.segment_first;
         let read_ahead = (options.background && superblock.facts.segment_last > 0)
             .then(|| ReadAhead::start(&segment_dir, first));
         let recovered = examine(&segment_dir, &superblock, &numbers, read_ahead.as_ref())?;
         drop(read_ahead);
+
         let facts = &superblock.facts;
         let created = recovered.is_none();
         let index = recovered.as_ref().map(|recovered| &recovered.index);
@@ -138,20 +142,24 @@ impl<F: Files> Log<F> {
 
         // Everything is verified. The disk is changed only from here on.
         snapshot::remove(&files, dir, &plan.temporaries)?;
+
         let boot = next_boot(facts, recovered.as_ref());
         segment_dir.epoch = boot;
         let size = options.segment_bytes as u32;
         let (spares, mut removed) = recycle::choose_spares(&segment_dir, &numbers, facts, size);
+
         if let Some(recovered) = &recovered {
             repair_tail(recovered, superblock.facts.watermark)?;
         }
         // An earlier process may have created or removed files without syncing the directory. What
         // this opening has seen of them must not change with a power failure.
         sync_dir(&files, dir)?;
+
         let clean = is_clean(&superblock.facts, recovered.as_ref());
         superblock.confirm()?;
         // Store the boot number before any record of this boot, so that it is never used twice.
         superblock.write(|facts| facts.boot = boot)?;
+
         // Remove segments only after the superblock is durable. Until then, a power failure could
         // bring back an older superblock that still needs them.
         let is_deferred = |number: &mut u64| options.defers_cleanup && *number < first;
@@ -160,6 +168,7 @@ impl<F: Files> Log<F> {
             snapshots: plan.stale,
         };
         segment_dir.remove(removed)?;
+
         let mut preparer = Preparer::new(segment_dir, size, spares);
         let recovered = match recovered {
             Some(recovered) => recovered,
@@ -168,12 +177,15 @@ impl<F: Files> Log<F> {
         let mut recovery = describe(&recovered, boot, created, clean);
         // A snapshot is adopted only if it is newer than the marked one.
         recovery.snapshot = plan.adopt.or(recovery.snapshot);
+
         let mut log = assemble(
             preparer,
             options,
             superblock,
             recovered,
-            (files.clone(), dir, Arc::new(lock)),
+            files.clone(),
+            dir,
+            Arc::new(lock),
         );
         log.begin_boot(boot, plan.adopt)
             .map_err(WriteError::into_open_error)?;
@@ -221,12 +233,14 @@ impl<F: Files> Log<F> {
         // A crash may have come after a compaction, and before its segments were released. On a
         // full disk they may be the only space, so this comes first.
         self.release_segments()?;
+
         let adopted = adopt.map(|id| self.registry.adopt(id));
         let mut batch = Batch::of(Content::plain(RecordType::Boot, boot, 0));
         if let Some(finished) = &adopted {
             batch.snapshot(finished);
         }
         self.commit(&batch)?;
+
         if self.options.background {
             self.preparer.start_thread();
         }
@@ -271,6 +285,7 @@ fn open_superblock<F: Files>(
         };
         return Ok((Superblock::create(files, dir, facts)?, Names::default()));
     };
+
     let superblock = Superblock::open(files, dir)?;
     // Without this check, a wrong identity would make every segment look damaged.
     if superblock.facts.identity != identity {
@@ -302,12 +317,16 @@ pub(crate) fn examine<F: Files>(
     if superblock.facts.segment_last == 0 {
         return Ok(None);
     }
+
     let recovered = recover(segment_dir, &superblock.facts, read_ahead)?;
     check_boot(&segment_dir.dir, superblock, &recovered)?;
+
     // A crash interrupts only one write, so it cannot explain both an incomplete batch and a bad
     // copy of the superblock. The end of the log is damaged, and the lost copy may have had the
     // watermark that proves it.
-    if let Some(tail) = recovered.trimmed.as_ref().filter(|_| superblock.one_copy) {
+    if let Some(tail) = &recovered.trimmed
+        && superblock.one_copy
+    {
         let next = Some(recovered.index.last.saturating_add(1));
         return Err(OpenError::corrupt(
             &tail.file,
@@ -316,6 +335,7 @@ pub(crate) fn examine<F: Files>(
             Damage::LastBatch,
         ));
     }
+
     Ok(Some(recovered))
 }
 
@@ -375,17 +395,19 @@ pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenErro
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Survey::Empty),
         result => result.map_err(|source| Failure::new("list the directory", dir, source))?,
     };
+
     // The directory has segments of two logs now. Only a repair can tell them apart.
     if interrupted_repair(&names).is_some() {
         return Err(OpenError::corrupt(dir, 0, None, Damage::RepairInterrupted));
     }
+
     let of_log = Names::of(&names);
-    let found = !of_log.numbers.is_empty() || !of_log.snapshots.is_empty();
     if names.iter().any(|name| name == SUPERBLOCK) {
         return Ok(Survey::Log(of_log));
     }
+
     // The caller would otherwise create a new log among the remains of the old one.
-    if found {
+    if !of_log.numbers.is_empty() || !of_log.snapshots.is_empty() {
         return Err(OpenError::corrupt(
             &dir.join(SUPERBLOCK),
             0,
@@ -393,6 +415,7 @@ pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenErro
             Damage::SuperblockMissing,
         ));
     }
+
     // These do not make a directory a log: a superblock whose creation a crash interrupted, the
     // lock file, and what file systems put into an empty volume.
     let ignored = [SUPERBLOCK_NEW, LOCK_FILE, "lost+found", ".snapshot", ".zfs"];
@@ -426,17 +449,16 @@ fn check_unused<F: Files>(
         let Ok(segment) = segment_dir.open(number) else {
             continue;
         };
+
         let failed = |source| Failure::new("read the segment", &segment.path, source);
         let mut window = segment.window();
         let Some((checkpoint, _)) = read_checkpoint(&mut window).map_err(failed)? else {
             continue;
         };
+
         let next = HEADER_BYTES + checkpoint.span() as u32;
-        if window
-            .record(next)
-            .map_err(failed)?
-            .is_some_and(|record| record.chain == checkpoint.crc)
-        {
+        let record = window.record(next).map_err(failed)?;
+        if record.is_some_and(|record| record.chain == checkpoint.crc) {
             return Err(OpenError::corrupt(
                 &segment_dir.dir.join(SUPERBLOCK),
                 0,
@@ -474,14 +496,17 @@ pub(crate) fn first_segment<F: Files>(
     let number = superblock.facts.segment_first;
     // Any size is enough for the first checkpoint.
     let segment = preparer.take(number, 0)?;
+
     let checkpoint = Checkpoint {
         boot: superblock.facts.boot,
         ..Checkpoint::default()
     }
     .encode();
+
     // The checkpoint comes first, as in `Log::activate`.
     let (end, chain) = write_checkpoint(&segment, &checkpoint, Position::default(), 0)?;
     superblock.write(|facts| facts.segment_last = number)?;
+
     Ok(Recovered {
         index: Index::default(),
         metadata: None,
@@ -522,7 +547,9 @@ pub(crate) fn assemble<F: Files>(
     options: Options,
     superblock: Superblock<F>,
     mut recovered: Recovered<F>,
-    (files, dir, lock): (F, &Path, Arc<F::Lock>),
+    files: F,
+    dir: &Path,
+    lock: Arc<F::Lock>,
 ) -> Log<F> {
     let Some(active) = recovered.active.take() else {
         unreachable!("recovery ends in the last segment that it read")
@@ -531,9 +558,11 @@ pub(crate) fn assemble<F: Files>(
         active.header.number, recovered.end.segment,
         "the log ends in its last segment"
     );
+
     let open_files = OpenFiles::new(preparer.segment_dir().clone());
     // Readers can use the open file.
     open_files.keep(Arc::clone(&active));
+
     // Only `Recovery` needs the kinds. An open log does not keep them up to date.
     recovered.index.kinds = Vec::new();
     let registry = Arc::new(Registry::new(recovered.index.snapshot));
@@ -543,6 +572,7 @@ pub(crate) fn assemble<F: Files>(
         &lock,
         Arc::clone(&registry),
     );
+
     Log {
         files,
         dir: dir.to_path_buf(),

@@ -74,6 +74,7 @@ impl<F: Files> OpenFiles<F> {
                 return Ok(segment);
             }
         }
+
         // After unlocking, because opening a file is I/O.
         let opened = match self.segment_dir.reopen(&info.header) {
             // The process has too many open files. Close those kept here, and try again.
@@ -84,6 +85,7 @@ impl<F: Files> OpenFiles<F> {
             opened => opened,
         };
         let segment = Arc::new(opened?);
+
         // Another reader may have opened it too. A second handle does no harm.
         self.keep(Arc::clone(&segment));
         Ok(segment)
@@ -97,9 +99,13 @@ impl<F: Files> OpenFiles<F> {
             if segment.header.number >= open.first {
                 open.segments.push_back(segment);
             }
-            let too_many = open.segments.len() > OPEN_MAX;
-            too_many.then(|| open.segments.pop_front())
+            if open.segments.len() > OPEN_MAX {
+                open.segments.pop_front()
+            } else {
+                None
+            }
         };
+
         // Closing a file is I/O, so it happens after unlocking.
         drop(closed);
     }
@@ -120,6 +126,7 @@ impl<F: Files> OpenFiles<F> {
                 list.push_back(segment);
             }
         }
+
         // After unlocking, as in `keep`.
         drop(closed);
     }

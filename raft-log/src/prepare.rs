@@ -77,21 +77,19 @@ impl<F: Files> Preparer<F> {
         let segment_dir = self.segment_dir.clone();
         let size = self.size;
         let stop = Arc::clone(&self.stop);
+
         let work = move || {
             // Ends when the `Preparer` is dropped, because that closes the channel.
             for order in inbox {
-                if outbox
-                    .send(prepare(&segment_dir, order, size, &stop))
-                    .is_err()
-                {
+                let prepared = prepare(&segment_dir, order, size, &stop);
+                if outbox.send(prepared).is_err() {
                     return;
                 }
             }
         };
-        match std::thread::Builder::new()
-            .name("raft-log-prepare".into())
-            .spawn(work)
-        {
+
+        let builder = std::thread::Builder::new().name("raft-log-prepare".into());
+        match builder.spawn(work) {
             Ok(thread) => {
                 self.worker = Some(Worker {
                     orders: Some(orders),
@@ -119,18 +117,20 @@ impl<F: Files> Preparer<F> {
             Next::Done(Err(failure)) if failure.is_permanent() => return,
             Next::None | Next::Done(Err(_)) => {}
         }
+
         let order = Order {
             number,
             spare: self.spares.take(number),
         };
-        let sent = self
+        let orders = self
             .worker
             .as_ref()
-            .and_then(|worker| worker.orders.as_ref()?.send(order).ok());
-        self.next = match sent {
-            Some(()) => Next::Ordered,
+            .and_then(|worker| worker.orders.as_ref());
+        self.next = if orders.is_some_and(|orders| orders.send(order).is_ok()) {
+            Next::Ordered
+        } else {
             // There is no thread, or it has ended.
-            None => Next::Done(prepare(&self.segment_dir, order, self.size, &self.stop)),
+            Next::Done(prepare(&self.segment_dir, order, self.size, &self.stop))
         };
     }
 
@@ -178,6 +178,7 @@ impl<F: Files> Preparer<F> {
         {
             self.next = Next::Done(prepared);
         }
+
         match &self.next {
             Next::Done(Ok(_)) => self.full = false,
             Next::Done(Err(failure)) if failure.is_full() => self.full = true,
@@ -197,11 +198,13 @@ impl<F: Files> Preparer<F> {
         if matches!(&self.next, Next::Done(Err(failure)) if failure.is_temporary()) {
             self.next = Next::None;
         }
+
         let mut prepared = self.wait(number);
         if is_full(&prepared) && !self.spares.is_empty() {
             // A compaction has freed files since the segment was ordered.
             prepared = self.wait(number);
         }
+
         let prepared = match prepared {
             // A batch that is larger than a segment gets a segment of its own size.
             Ok(segment) if u64::from(segment.header.size) < bytes => {
@@ -209,22 +212,17 @@ impl<F: Files> Preparer<F> {
             }
             prepared => prepared,
         };
+
         self.full = is_full(&prepared);
-        match prepared {
-            Err(failure) => {
-                // `space` must continue to report a full disk after the failure was taken.
-                let again = Failure::new(
-                    failure.operation,
-                    &failure.file,
-                    std::io::Error::from(failure.source.kind()),
-                );
-                if self.full {
-                    self.next = Next::Done(Err(again));
-                }
-                Err(failure)
-            }
-            prepared => prepared,
+        if self.full
+            && let Err(failure) = &prepared
+        {
+            // `space` must continue to report a full disk after the failure was taken.
+            let source = std::io::Error::from(failure.source.kind());
+            let again = Failure::new(failure.operation, &failure.file, source);
+            self.next = Next::Done(Err(again));
         }
+        prepared
     }
 
     /// The next result, ordered now if necessary.
@@ -257,6 +255,7 @@ impl<F: Files> Preparer<F> {
         self.segment_dir
             .rename(number, aside)
             .map_err(Failure::into_permanent)?;
+
         let mut larger = self.segment_dir.create(number, size, &self.stop);
         // The larger segment is needed now, the spare files only later.
         if is_full(&larger) && !self.spares.is_empty() {
@@ -264,6 +263,7 @@ impl<F: Files> Preparer<F> {
             removed.map_err(Failure::into_permanent)?;
             larger = self.segment_dir.create(number, size, &self.stop);
         }
+
         // Smaller batches still fit into the prepared segment.
         if is_full(&larger) {
             self.segment_dir
@@ -273,6 +273,7 @@ impl<F: Files> Preparer<F> {
         } else if larger.is_ok() {
             self.spares.keep_next(aside);
         }
+
         larger
     }
 }

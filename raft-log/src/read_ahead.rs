@@ -26,6 +26,7 @@ impl ReadAhead {
         let (numbers, inbox) = channel();
         // Cannot fail, because the receiver still exists.
         let _ = numbers.send(first);
+
         let stop = Arc::new(AtomicBool::new(false));
         let segment_dir = segment_dir.clone();
         let stopped = Arc::clone(&stop);
@@ -35,6 +36,7 @@ impl ReadAhead {
                 read_through(&segment_dir, number, &mut buf, &stopped);
             }
         };
+
         let thread = std::thread::Builder::new().name("raft-log-ahead".into());
         ReadAhead {
             numbers: Some(numbers),
@@ -72,6 +74,7 @@ fn read_through<F: Files>(
     let Ok(file) = segment_dir.files.open_read(&path) else {
         return;
     };
+
     let mut offset = 0;
     // Checked after each part, so that the end of recovery does not wait for a whole segment.
     while !stop.load(Ordering::Relaxed) {

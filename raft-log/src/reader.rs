@@ -103,6 +103,7 @@ impl Found {
         // The last record that is dropped frees the buffer. That may take long.
         payloads.shrink_to_fit();
         let payloads = Bytes::from(payloads);
+
         let owned = |record: FoundRecord| OwnedRecord {
             index: record.index,
             term: record.term,
@@ -194,6 +195,7 @@ impl<F: Files> Reader<F> {
         if from > last {
             return Err(ReadError::BeyondEnd { index: from, last });
         }
+
         // Two more than the bytes fill: the first extent may begin long before `from`, and the last
         // one may be needed in part.
         let count = (bytes_max / POINT_BYTES as usize + 2).min(EXTENTS_MAX);
@@ -209,6 +211,7 @@ impl<F: Files> Reader<F> {
             .skip(1)
             .map(|next| next.index)
             .chain(std::iter::once(last + 1));
+
         let extent = |(point, end): (&Point, u64)| {
             // As long as this exists, a compaction does not overwrite the file.
             let segment = Arc::clone(view.segments.get(&point.segment)?);
@@ -228,6 +231,7 @@ impl<F: Files> Reader<F> {
             let Some(Extent { segment, .. }) = same.first() else {
                 continue;
             };
+
             let opened = self.shared.files.get(segment);
             let read = opened
                 .map_err(|error| unreadable(error, found.next))
@@ -237,6 +241,7 @@ impl<F: Files> Reader<F> {
                         Ok(more && extent.read(&mut window, found)?)
                     })
                 });
+
             match read {
                 Ok(true) => {}
                 Ok(false) => return Ok(Attempt::Done),
@@ -247,6 +252,7 @@ impl<F: Files> Reader<F> {
                     if !found.records.is_empty() {
                         return Ok(Attempt::Done);
                     }
+
                     // May contain a part of the record that failed.
                     found.payloads.clear();
                     return match self.compacted(segment, found.next) {
@@ -275,11 +281,13 @@ impl<F: Files> Reader<F> {
         if index < first {
             return Some(ReadError::Compacted { index, first });
         }
+
         // This log has released the segment. It still has the record, so it has written it again in
         // a later one.
         if !view.segments.contains_key(&number) {
             return None;
         }
+
         // This log still uses the segment, so a later opening has compacted it. Its first index is
         // not known here, but it is not before the next segment.
         let later = view
@@ -334,6 +342,7 @@ impl Extent {
                 offset: offset.into(),
                 index: wanted,
             };
+
             let header = window.header(offset).map_err(failed)?.ok_or_else(corrupt)?;
             // Other records, such as metadata, can be between the entries.
             if header.record_type == RecordType::Entry {
@@ -346,17 +355,17 @@ impl Extent {
                     if !found.has_capacity(header.length as usize) {
                         return Ok(false);
                     }
+
                     let start = found.payloads.len();
-                    if !window
-                        .read_body(offset, &header, &mut found.payloads)
-                        .map_err(failed)?
-                    {
+                    let is_valid = window.read_body(offset, &header, &mut found.payloads);
+                    if !is_valid.map_err(failed)? {
                         return Err(corrupt());
                     }
                     found.push(header.term, header.kind, start);
                 }
                 index += 1;
             }
+
             offset += header.span() as u32;
         }
         Ok(true)

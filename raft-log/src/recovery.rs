@@ -136,38 +136,30 @@ pub(crate) fn recover<F: Files>(
             ..Recovered::empty()
         },
     };
+
     for number in facts.segment_first..=facts.segment_last {
         if let Some(read_ahead) = read_ahead
             && number < facts.segment_last
         {
             read_ahead.reached(number);
         }
+
         let segment = Arc::new(segment_dir.open(number)?);
-        let failed = |source| Failure::new("read the segment", &segment.path, source);
         let mut window = segment.window();
         scan.checkpoint(&segment, &mut window, number == facts.segment_first)?;
         let stopped = scan.follow_chain(&segment, &mut window)?;
+
         // In earlier segments, the checkpoint of the next one verifies the end.
         if number == facts.segment_last {
-            let end = scan.state.end.offset;
-            let tail = read_tail(&mut window, end, stopped, &segment.header).map_err(failed)?;
-            scan.judge_tail(&segment, stopped, &tail)?;
-            if is_written_but_invalid(&mut window, end, stopped, &segment.header).map_err(failed)? {
-                let next = Some(scan.state.index.last + 1);
-                let damage = Damage::LastBatch;
-                return Err(OpenError::corrupt(
-                    &segment.path,
-                    stopped.into(),
-                    next,
-                    damage,
-                ));
-            }
+            scan.check_end(&segment, &mut window, stopped)?;
         }
+
         scan.state
             .segments
             .insert(number, SegmentInfo::of(&segment));
         scan.state.active = Some(segment);
     }
+
     let mut state = scan.state;
     check_base(segment_dir, facts, state.index.base, scan.base)?;
     // Both agree, but a truncation may have made the term in the index unknown.
@@ -188,10 +180,12 @@ fn check_base<F: Files>(
         .join(crate::segment::segment_name(facts.segment_first));
     let from = stated.index + 1;
     let to = found.index;
+
     if found.index != stated.index {
         let damage = Damage::EntriesMissing { from, to };
         return Err(OpenError::corrupt(&file, 0, Some(from), damage));
     }
+
     // Term 0 means that a truncation made the term unknown.
     if found.term != stated.term && found.term != 0 {
         let offset = HEADER_BYTES.into();
@@ -220,9 +214,11 @@ impl<F: Files> Scan<F> {
             let offset = HEADER_BYTES.into();
             OpenError::corrupt(&segment.path, offset, Some(next), Damage::Checkpoint)
         };
+
         let Some((header, checkpoint)) = read_checkpoint(window).map_err(failed)? else {
             return Err(damaged_checkpoint());
         };
+
         if first {
             // The records up to here are in no segment any more. At the end, `check_base` verifies
             // that all of them were compacted.
@@ -260,6 +256,7 @@ impl<F: Files> Scan<F> {
             // records are missing or damaged.
             return Err(damaged_checkpoint());
         }
+
         self.state.durable = self.state.durable.max(header.watermark);
         self.state.chain = header.crc;
         self.state.end = Position {
@@ -278,18 +275,22 @@ impl<F: Files> Scan<F> {
         let failed = |source| Failure::new("read the segment", &segment.path, source);
         let mut offset = self.state.end.offset;
         let mut chain = self.state.chain;
+
         // The checkpoint may have changed the state. An incomplete batch at the end of the previous
         // segment does not count.
         self.restage();
+
         while let Some(header) = window.record(offset).map_err(failed)? {
             // A valid record that an earlier, incomplete write left here.
             if header.chain != chain {
                 break;
             }
+
             self.record(&header, offset, segment, window)?;
             chain = header.crc;
             self.staged_records += 1;
             offset += header.span() as u32;
+
             // Also from an incomplete batch: what its watermark says was true when it was written.
             self.state.durable = self.state.durable.max(header.watermark);
             if header.end {
@@ -317,6 +318,7 @@ impl<F: Files> Scan<F> {
             term,
             ..
         } = *header;
+
         let mut body = Vec::new();
         // The payloads of entries are verified, but not kept: a log can be larger than the memory.
         if matches!(record_type, RecordType::Metadata | RecordType::Snapshot) {
@@ -325,6 +327,7 @@ impl<F: Files> Scan<F> {
                 .read_body(offset, header, &mut body)
                 .map_err(failed)?;
         }
+
         let content = Content {
             record_type,
             kind,
@@ -332,11 +335,13 @@ impl<F: Files> Scan<F> {
             term,
             payload: &body,
         };
+
         let next = Some(self.staged.last() + 1);
         let out_of_order = || OpenError::corrupt(&segment.path, offset.into(), next, Damage::Order);
         let staged = self.staged.record(&self.state.index, &content, offset);
         // The log never writes such a record, so it is damage, even if the checksum is correct.
         staged.map_err(|_| out_of_order())?;
+
         match record_type {
             // A checkpoint is only valid as the first record of a segment.
             RecordType::Checkpoint => return Err(out_of_order()),
@@ -354,15 +359,18 @@ impl<F: Files> Scan<F> {
     fn complete_batch(&mut self, end: Position, chain: u32) {
         let fresh = Staged::new(&Index::default(), true);
         let staged = std::mem::replace(&mut self.staged, fresh);
+
         // Replacing the log also compacts everything before the snapshot.
         if staged.replaces_log() {
             self.base = staged.base();
         }
+
         // Recovery counts offsets from the start of the segment, not of the batch.
         self.state.index.apply(staged, end.segment, 0);
         if let Some(metadata) = self.staged_metadata.take() {
             self.state.metadata = Some(metadata);
         }
+
         self.state.end = end;
         self.state.chain = chain;
         self.restage();
@@ -372,6 +380,32 @@ impl<F: Files> Scan<F> {
         self.staged = Staged::new(&self.state.index, true);
         self.staged_metadata = None;
         self.staged_records = 0;
+    }
+
+    /// Examines what follows the last complete batch of the log. The chain ended at `stopped`.
+    fn check_end(
+        &mut self,
+        segment: &Segment<F>,
+        window: &mut Window<'_, F>,
+        stopped: u32,
+    ) -> Result<(), OpenError> {
+        let failed = |source| Failure::new("read the segment", &segment.path, source);
+        let end = self.state.end.offset;
+
+        let tail = read_tail(window, end, stopped, &segment.header).map_err(failed)?;
+        self.judge_tail(segment, stopped, &tail)?;
+
+        if is_written_but_invalid(window, end, stopped, &segment.header).map_err(failed)? {
+            let next = Some(self.state.index.last + 1);
+            let damage = Damage::LastBatch;
+            return Err(OpenError::corrupt(
+                &segment.path,
+                stopped.into(),
+                next,
+                damage,
+            ));
+        }
+        Ok(())
     }
 
     /// Decides whether the log ends in damage or in an incomplete write.
@@ -393,6 +427,7 @@ impl<F: Files> Scan<F> {
                 Damage::Record { durable },
             ));
         }
+
         self.state.durable = durable;
         // A clean end is followed by zeros, or by old bytes that do not count.
         if tail.written_end > end.offset {
@@ -415,10 +450,12 @@ pub(crate) fn read_checkpoint<F: Files>(
     let Some(header) = window.header(HEADER_BYTES)? else {
         return Ok(None);
     };
+
     // A checkpoint is always a batch of its own.
     if header.record_type != RecordType::Checkpoint || !header.end {
         return Ok(None);
     }
+
     let mut body = Vec::new();
     if !window.read_body(HEADER_BYTES, &header, &mut body)? {
         return Ok(None);
@@ -446,6 +483,7 @@ pub(crate) fn read_tail<F: Files>(
         records: 0,
         written_end: stopped,
     };
+
     let mut offset = stopped;
     // Up to the end of the segment, because valid records may follow damage anywhere.
     while offset < size {
@@ -457,9 +495,11 @@ pub(crate) fn read_tail<F: Files>(
             offset += raw.bytes;
             continue;
         }
+
         if offset < cleared_to {
             tail.written_end = tail.written_end.max(offset + raw.nonzero_end);
         }
+
         match window.record(offset)? {
             Some(header) => {
                 // Its watermark can prove that the bytes before it were durable, and are damaged
@@ -500,6 +540,7 @@ fn is_written_but_invalid<F: Files>(
     let Some(header) = window.header(offset)? else {
         return Ok(false);
     };
+
     let from = offset + RECORD_HEADER_BYTES as u32;
     let to = from + header.length;
     // Beyond the cleared area, a recycled file has old bytes. There, a sector that was never
@@ -507,6 +548,7 @@ fn is_written_but_invalid<F: Files>(
     if to > cleared_to(end, segment) || window.record(offset)?.is_some() {
         return Ok(false);
     }
+
     let starts = (from.next_multiple_of(SECTOR_BYTES)..to).step_by(SECTOR_BYTES as usize);
     let edges = starts.flat_map(|start| [start - 1, start]).chain([to - 1]);
     for edge in edges.filter(|&edge| edge >= from) {

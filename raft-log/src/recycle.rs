@@ -41,11 +41,20 @@ impl SpareSegments {
         if !released.is_empty() {
             self.last_released = released.len();
         }
-        let (reusable, others): (Vec<_>, _) = released.into_iter().partition(|file| file.1);
-        self.numbers.extend(reusable.iter().map(|file| file.0));
+
+        let mut removed = Vec::new();
+        for (number, is_reusable) in released {
+            if is_reusable {
+                self.numbers.push_back(number);
+            } else {
+                removed.push(number);
+            }
+        }
+
         // From the end, because the first file may be the one for the next segment.
         let surplus = self.numbers.split_off(limit.min(self.numbers.len()));
-        others.iter().map(|file| file.0).chain(surplus).collect()
+        removed.extend(surplus);
+        removed
     }
 
     /// Keeps a file that has the name of the next segment.
@@ -96,6 +105,7 @@ pub(crate) fn choose_spares<F: Files>(
     let next = facts.segment_last.saturating_add(1);
     let mut spares = SpareSegments::default();
     let mut removed = Vec::new();
+
     // Highest first, to keep the file that was prepared as the next segment, and then the files
     // that were compacted last.
     for &number in numbers.iter().rev() {
@@ -103,6 +113,7 @@ pub(crate) fn choose_spares<F: Files>(
         if in_use.contains(&number) || number < facts.damaged_below {
             continue;
         }
+
         // A higher number is needed for a later segment, so no spare file may have it.
         let usable = number <= next && is_reusable(segment_dir, number, size);
         if usable && number == next {

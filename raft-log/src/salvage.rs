@@ -128,18 +128,24 @@ impl<F: Files> Salvage<F> {
     fn read(files: F, dir: &Path, uses_snapshot: bool) -> Result<Self, OpenError> {
         let read_only = ReadOnly::for_salvage(files.clone());
         let lock = Arc::new(lock(&read_only, dir)?);
-        let names =
-            (files.list(dir)).map_err(|source| Failure::new("list the directory", dir, source))?;
+
+        let names = files
+            .list(dir)
+            .map_err(|source| Failure::new("list the directory", dir, source))?;
         let superblock = read_superblock(&read_only, dir, &names)?;
         let Names {
             mut numbers,
             snapshots,
         } = Names::of(&names);
-        let in_use = superblock.as_ref().map(|found| found.facts.segment_last);
+
         // The segments of an interrupted repair are only a part of a copy.
-        let segment_first = interrupted_repair(&names)
-            .unwrap_or_else(|| in_use.max(numbers.last().copied()).unwrap_or(0) + 1);
+        let segment_first = interrupted_repair(&names).unwrap_or_else(|| {
+            let in_use = superblock.as_ref().map(|found| found.facts.segment_last);
+            let highest = in_use.into_iter().chain(numbers.last().copied()).max();
+            highest.map_or(1, |highest| highest + 1)
+        });
         numbers.retain(|&number| number < segment_first);
+
         let origin = match &superblock {
             Some(superblock) => Some(Origin::of(&superblock.facts)),
             None => Origin::in_segments(&read_only, dir, &numbers)?,
@@ -148,25 +154,26 @@ impl<F: Files> Salvage<F> {
             let damage = Damage::SuperblockUnreadable;
             return Err(OpenError::corrupt(&dir.join(SUPERBLOCK), 0, None, damage));
         };
+
         let segment_dir = SegmentDir::for_salvage(read_only.clone(), dir, &identity, boot);
         let snapshots = if uses_snapshot { &snapshots[..] } else { &[] };
         let id = snapshot::newest_valid(&read_only, dir, snapshots)?;
+
         let mut scan = Scan::new(id, superblock);
         scan.segments(&segment_dir, &numbers)?;
         let end = scan.end(&segment_dir, &numbers)?;
         let fallback = scan.fallback();
         let recovered = scan.into_recovered();
-        let index = &recovered.index;
-        let kept = RecordId {
-            index: index.last,
-            term: index.term(index.last).unwrap_or(0),
-        };
+
+        let kept = recovered.index.last_id();
+
         // Skip one boot number, because a lost copy of the superblock may have recorded it.
         let recovery = describe(&recovered, recovered.boot + 2, false, false);
         let bytes = recovered.bytes();
         let view = recovered.into_view();
         let shared = Shared::new(OpenFiles::new(segment_dir), dir.to_path_buf(), view);
         let snapshot = id.map(|id| snapshot::open(&read_only, dir, &id));
+
         Ok(Salvage {
             identity,
             kept,

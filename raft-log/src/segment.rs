@@ -114,11 +114,13 @@ impl<F: Files> SegmentDir<F> {
     ) -> Result<Segment<F>, Failure> {
         let header = self.header(number, size, true);
         let from = self.dir.join(segment_name(spare));
+
         self.finish(header, |path, header| {
             if spare != number {
                 self.files.rename(&from, path)?;
             }
             let file = self.files.open(path)?;
+
             // Like every write, this one is followed by zeros, so there is no old record where the
             // checkpoint will be.
             let mut head = header.encode(&self.identity);
@@ -151,6 +153,7 @@ impl<F: Files> SegmentDir<F> {
             self.files.sync_dir(&self.dir)?;
             Ok(file)
         });
+
         match written {
             Ok(file) => Ok(Segment {
                 file,
@@ -173,6 +176,7 @@ impl<F: Files> SegmentDir<F> {
         stop: &AtomicBool,
     ) -> io::Result<F::Handle> {
         let file = self.files.create(path)?;
+
         // Writing zeros allocates the blocks. Commits then change no file metadata, so `fdatasync`
         // is fast and cannot fail for lack of space.
         let zeros = vec![0; ZERO_BYTES.min(header.size as usize)];
@@ -181,16 +185,19 @@ impl<F: Files> SegmentDir<F> {
             if stop.load(Ordering::Relaxed) {
                 return Err(io::Error::other("the log was closed"));
             }
+
             let bytes = zeros
                 .get(..(header.size - offset) as usize)
                 .unwrap_or(&zeros);
             file.write_all_at(bytes, u64::from(offset))?;
             offset += bytes.len() as u32;
+
             // Sync in small steps, because one large sync would delay the commits of the log.
             if offset < header.size && offset.is_multiple_of(ZERO_SYNC_BYTES) {
                 file.sync_data()?;
             }
         }
+
         // The header comes last, so a file with a header is always complete.
         file.sync_all()?;
         file.write_all_at(&header.encode(&self.identity), 0)?;
@@ -220,6 +227,7 @@ impl<F: Files> SegmentDir<F> {
             }
             any = true;
         }
+
         // A sync is expensive, and without a removal there is nothing to make durable.
         if any {
             self.files
@@ -270,6 +278,7 @@ impl<F: Files> SegmentDir<F> {
         if stored.as_ref().is_some_and(|header| !self.owns(header)) {
             return Err(OpenError::corrupt(&path, 0, None, Damage::SegmentForeign));
         }
+
         let header = self.best_header(&file, number, stored).map_err(failed)?;
         let header =
             header.ok_or_else(|| OpenError::corrupt(&path, 0, None, Damage::SegmentHeader))?;
@@ -360,7 +369,11 @@ impl<F: Files> SegmentDir<F> {
         let mut tried = 0;
         for start in (HEADER_BYTES..size).step_by(WINDOW_BYTES) {
             let filled = read_full(file, &mut bytes, start.into())?;
-            let places = (bytes.get(..filled).unwrap_or_default()).windows(RECORD_HEADER_BYTES);
+
+            let places = bytes
+                .get(..filled)
+                .unwrap_or_default()
+                .windows(RECORD_HEADER_BYTES);
             for (at, place) in (start..size).zip(places).step_by(8) {
                 if !RecordHeader::is_likely(place, number) {
                     continue;
@@ -459,6 +472,7 @@ impl<F: Files> Window<'_, F> {
             let at = offset.checked_sub(window.start)? as usize;
             (at < window.buf.len()).then_some(at)
         };
+
         let at = match inside(self) {
             Some(at) if at + len <= self.buf.len() => at,
             // Reads more than is needed now, because records are mostly read in order.
@@ -467,6 +481,7 @@ impl<F: Files> Window<'_, F> {
                 0
             }
         };
+
         Ok(self
             .buf
             .get(at..(at + len).min(self.buf.len()))
@@ -483,6 +498,7 @@ impl<F: Files> Window<'_, F> {
                 ..RawBytes::default()
             });
         }
+
         let word = bytes.get(..8).unwrap_or(bytes);
         let last = word.iter().rposition(|&byte| byte != 0);
         Ok(RawBytes {
@@ -496,10 +512,17 @@ impl<F: Files> Window<'_, F> {
         let len = len.min(self.size().saturating_sub(offset) as usize);
         self.buf.resize(len, 0);
         self.start = offset;
-        let filled = read_full(&self.segment.file, &mut self.buf, u64::from(offset));
-        // After a failed read the content is unknown, so drop it.
-        self.buf.truncate(*filled.as_ref().unwrap_or(&0));
-        filled.map(|_| ())
+        match read_full(&self.segment.file, &mut self.buf, u64::from(offset)) {
+            Ok(filled) => {
+                self.buf.truncate(filled);
+                Ok(())
+            }
+            Err(error) => {
+                // After a failed read the content is unknown, so drop it.
+                self.buf.clear();
+                Err(error)
+            }
+        }
     }
 
     /// The header of the record at `offset`, if its checksum is correct and its payload fits into
@@ -511,6 +534,7 @@ impl<F: Files> Window<'_, F> {
         let Some(header) = RecordHeader::decode(bytes, seed, number) else {
             return Ok(None);
         };
+
         // Metadata and checkpoints may be larger than the largest entry.
         let max = (self.segment.header.payload_max as usize)
             .max(METADATA_BYTES_MAX + CHECKPOINT_FIXED_BYTES);

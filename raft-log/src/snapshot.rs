@@ -216,7 +216,7 @@ pub(crate) fn parse_name(name: &str) -> Option<(u64, u64)> {
     let number = |digits: &str| {
         // Otherwise a snapshot could have several names, with and without leading zeros.
         let canonical = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-        canonical.then(|| digits.parse().ok()).flatten()
+        if canonical { digits.parse().ok() } else { None }
     };
     Some((number(index)?, number(term)?))
 }

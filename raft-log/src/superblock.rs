@@ -55,6 +55,7 @@ impl SuperblockFacts {
         block.extend_from_slice(&VERSION.to_le_bytes());
         // The place of the checksum, which is computed last.
         block.extend_from_slice(&[0; 4]);
+
         for number in [
             self.sequence,
             self.boot,
@@ -65,16 +66,20 @@ impl SuperblockFacts {
             block.extend_from_slice(&number.to_le_bytes());
         }
         block.extend_from_slice(&self.watermark.offset.to_le_bytes());
+
         block.extend_from_slice(&(self.identity.len() as u32).to_le_bytes());
         block.extend_from_slice(&self.identity);
         block.resize(64 + IDENTITY_BYTES_MAX, 0);
+
         block.extend_from_slice(&self.damaged_below.to_le_bytes());
         block.extend_from_slice(&(self.fallback.len() as u32).to_le_bytes());
         block.extend_from_slice(&self.fallback);
         block.resize(332 + FALLBACK_BYTES_MAX, 0);
+
         block.extend_from_slice(&u32::from(self.is_closed).to_le_bytes());
         block.extend_from_slice(&self.last_at_watermark.index.to_le_bytes());
         block.extend_from_slice(&self.last_at_watermark.term.to_le_bytes());
+
         block.resize(COPY_BYTES, 0);
         set_checksum(&mut block);
         block
@@ -89,6 +94,7 @@ impl SuperblockFacts {
             if identity_bytes > IDENTITY_BYTES_MAX || fallback_bytes > FALLBACK_BYTES_MAX {
                 return None;
             }
+
             let first = number(32)?;
             let last = number(40)?;
             let watermark = Position {
@@ -99,6 +105,7 @@ impl SuperblockFacts {
             if !(1..=last.max(1)).contains(&first) || watermark.segment > last {
                 return None;
             }
+
             Some(SuperblockFacts {
                 sequence: number(16)?,
                 boot: number(24)?,
@@ -135,6 +142,7 @@ impl<F: Files> Superblock<F> {
         let temporary = dir.join(SUPERBLOCK_NEW);
         let path = dir.join(SUPERBLOCK);
         let superblock = Self::create_as(files, &temporary, facts)?;
+
         // Renamed only when its content is durable, so a file with this name is always complete.
         files
             .rename(&temporary, &path)
@@ -159,6 +167,7 @@ impl<F: Files> Superblock<F> {
         bytes.resize(COPY_DISTANCE as usize, 0);
         bytes.extend_from_slice(&facts.encode());
         bytes.resize(2 * COPY_DISTANCE as usize, 0);
+
         let make = || -> io::Result<F::Handle> {
             let file = files.create(path)?;
             file.write_all_at(&bytes, 0)?;
@@ -166,6 +175,7 @@ impl<F: Files> Superblock<F> {
             Ok(file)
         };
         let file = make().map_err(|source| Failure::new("create the superblock", path, source))?;
+
         Ok(Superblock {
             file,
             path: path.to_path_buf(),
@@ -182,27 +192,29 @@ impl<F: Files> Superblock<F> {
         let path = dir.join(SUPERBLOCK);
         let failed = |source| Failure::new("read the superblock", &path, source);
         let file = files.open(&path).map_err(failed)?;
+
         let mut newest: Option<SuperblockFacts> = None;
         let mut bad = 0;
         for copy in 0..2 {
             let mut block = vec![0; COPY_BYTES];
             let filled = read_full(&file, &mut block, copy * COPY_DISTANCE).map_err(failed)?;
             match SuperblockFacts::decode(block.get(..filled).unwrap_or_default()) {
-                Ok(facts)
+                // The older copy only counts if the newer one is damaged.
+                Ok(facts) => {
                     if newest
                         .as_ref()
-                        .is_none_or(|other| other.sequence < facts.sequence) =>
-                {
-                    newest = Some(facts);
+                        .is_none_or(|other| other.sequence < facts.sequence)
+                    {
+                        newest = Some(facts);
+                    }
                 }
-                // The older copy. It only counts if the newer one is damaged.
-                Ok(_) => {}
                 // Even if the other copy is valid: the unknown one may be newer.
                 Err(BadBlock::Version(found)) => return Err(unknown_version(path, found)),
                 // A crash may have interrupted the write of this copy. One valid copy is enough.
                 Err(BadBlock::Damaged) => bad += 1,
             }
         }
+
         let facts = newest
             .ok_or_else(|| OpenError::corrupt(&path, 0, None, Damage::SuperblockUnreadable))?;
         Ok(Superblock {
@@ -223,6 +235,7 @@ impl<F: Files> Superblock<F> {
         facts.is_closed = false;
         change(&mut facts);
         facts.sequence += 1;
+
         self.put(&facts)?;
         self.facts = facts;
         Ok(())
@@ -242,6 +255,7 @@ impl<F: Files> Superblock<F> {
         } else {
             COPY_DISTANCE
         };
+
         self.file
             .write_all_at(&facts.encode(), offset)
             .and_then(|()| {

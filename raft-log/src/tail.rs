@@ -27,15 +27,15 @@ pub(crate) fn repair_tail<F: Files>(
     let Some(segment) = &recovered.active else {
         return Ok(());
     };
+
     let end = u64::from(recovered.end.offset);
-    let from = match recovered.durable {
-        Position {
-            segment: number,
-            offset,
-        } if number == segment.header.number => u64::from(offset),
+    let from = if recovered.durable.segment == segment.header.number {
+        u64::from(recovered.durable.offset)
+    } else {
         // Only earlier segments are known to be durable.
-        _ => u64::from(HEADER_BYTES),
+        u64::from(HEADER_BYTES)
     };
+
     let repair = || -> io::Result<()> {
         write_again(segment, from, end)?;
         // After a clean close there is nothing to clear.
@@ -53,6 +53,7 @@ fn write_again<F: Files>(segment: &Segment<F>, from: u64, to: u64) -> io::Result
     while offset < to {
         let len = buf.len().min((to - offset) as usize);
         let part = buf.get_mut(..len).unwrap_or_default();
+
         // Recovery has read these bytes. If they are gone, someone has changed the file since.
         if read_full(&segment.file, part, offset)? < len {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -69,6 +70,7 @@ fn clear<F: Files>(segment: &Segment<F>, from: u64) -> io::Result<()> {
     let mut buf = vec![0; REPAIR_BYTES];
     let zeros = vec![0; REPAIR_BYTES];
     let size = u64::from(segment.header.size);
+
     let mut offset = from;
     while offset < size {
         // Parts end at multiples of their length, so that whole pages are written.
@@ -76,6 +78,7 @@ fn clear<F: Files>(segment: &Segment<F>, from: u64) -> io::Result<()> {
         let len = len.min(size - offset) as usize;
         let part = buf.get_mut(..len).unwrap_or_default();
         let zeros = zeros.get(..len).unwrap_or_default();
+
         if read_full(&segment.file, part, offset)? < len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -93,12 +93,14 @@ impl OwnedBatch {
         if let Some(metadata) = &self.metadata {
             batch.metadata(metadata);
         }
+
         // Before the records, because they may continue a log that the snapshot replaces.
         match &self.snapshot {
             Some(SnapshotMark::Taken(finished)) => batch.snapshot(finished),
             Some(SnapshotMark::Installed(finished)) => batch.install_snapshot(finished),
             None => batch,
         };
+
         if let Some(index) = self.truncate_from {
             batch.truncate_from(index);
         }
@@ -259,6 +261,7 @@ impl<F: Files> Writer<F> {
             options.queue_batches_max.max(1),
             options.queue_bytes_max,
         ));
+
         // Taken now, because the thread will own the log.
         let reader = log.reader();
         let snapshots = log.snapshots();
@@ -270,6 +273,7 @@ impl<F: Files> Writer<F> {
             reported_space: Space::Ready,
             in_progress: None,
         };
+
         let thread = std::thread::Builder::new()
             .name("raft-log-write".into())
             .spawn(|| worker.run())?;
@@ -419,6 +423,7 @@ impl<F: Files> Worker<F> {
         // After a panic nothing is written any more, so an inconsistent state does no harm.
         let result = catch_unwind(AssertUnwindSafe(|| self.serve()))
             .unwrap_or_else(|panic| Err(panicked(&self.log.dir, panic.as_ref()).into()));
+
         match result {
             Ok(()) => Ok(self.log.close()?),
             Err(Stop::Full { job, dir }) => {
@@ -437,6 +442,7 @@ impl<F: Files> Worker<F> {
                     job: self.in_progress,
                     error: error.clone(),
                 };
+
                 // The callback may have caused the panic, and panic again. Then `close` returns the
                 // error.
                 let report = AssertUnwindSafe(|| (self.callback)(failed));
@@ -460,22 +466,25 @@ impl<F: Files> Worker<F> {
                 self.log.retry_space();
                 last_retry = Instant::now();
             }
+
             // Report a failure while preparing a segment now, and not with the next batch.
             self.log.check_poison()?;
             let space = self.log.space();
             self.report_space(space);
+
             let update_watermark = !self.log.is_watermark_current();
             let has_idle_work = update_watermark || self.log.preparer.is_ordered();
             // Sleep until there is a batch, or something to do without one.
-            let timeout = match (has_idle_work, space) {
-                (true, _) => Some(self.options.update_watermark_after),
-                (false, Space::Full) => Some(self.options.retry_full_after),
-                (false, Space::Ready) => None,
+            let timeout = if has_idle_work {
+                Some(self.options.update_watermark_after)
+            } else if space == Space::Full {
+                Some(self.options.retry_full_after)
+            } else {
+                None
             };
-            match self
-                .queue
-                .take(&mut batches, self.options.commit_bytes_max, timeout)
-            {
+
+            let bytes_max = self.options.commit_bytes_max;
+            match self.queue.take(&mut batches, bytes_max, timeout) {
                 Event::Closed => return Ok(()),
                 Event::Batches => self.write(&batches)?,
                 Event::Compact(up_to) => self.compact(up_to)?,
@@ -505,6 +514,7 @@ impl<F: Files> Worker<F> {
             Err(WriteError::Invalid(_)) if batches.len() > 1 => {}
             result => return Ok(result?),
         }
+
         for batch in batches {
             let written = self.commit_when_space(batch);
             // Written or failed, the batch no longer waits for space.
@@ -521,6 +531,7 @@ impl<F: Files> Worker<F> {
             Err(WriteError::Full { .. }) | Ok(()) => {}
             Err(error) => return Err(error),
         }
+
         // The compaction may have freed space for the next segment.
         self.log.retry_space();
         Ok(())
@@ -534,15 +545,18 @@ impl<F: Files> Worker<F> {
                 Err(WriteError::Full { dir, .. }) => dir,
                 result => return Ok(result?),
             };
+
             self.queue.set_disk_full(true);
             // The wait may be long. Without this, damage to the last batch would look like an
             // incomplete write.
             self.log.update_watermark()?;
+
             if !reported {
                 self.reported_space = Space::Full;
                 (self.callback)(Completion::Full { job: batch.job });
                 reported = true;
             }
+
             match self.queue.take_compaction(self.options.retry_full_after) {
                 Event::Compact(up_to) => self.compact(up_to)?,
                 Event::Closed => {
@@ -566,12 +580,14 @@ impl<F: Files> Worker<F> {
 
     fn commit(&mut self, batches: &[OwnedBatch]) -> Result<(), WriteError> {
         self.in_progress = batches.first().map(|batch| batch.job);
+
         // Each batch can also have metadata and a truncation. Snapshots are rare.
         let parts = batches.iter().map(|batch| batch.records.len() + 2).sum();
         let mut combined = Batch::with_capacity(parts);
         for batch in batches {
             batch.add_to(&mut combined);
         }
+
         // The batches become one commit, which may use the reserve only if each of them may.
         if batches
             .iter()
@@ -579,6 +595,7 @@ impl<F: Files> Worker<F> {
         {
             combined.use_reserve();
         }
+
         let begun = Instant::now();
         self.log.commit(&combined)?;
         let commit = Commit {
@@ -590,6 +607,7 @@ impl<F: Files> Worker<F> {
             took: begun.elapsed(),
             space: self.log.space(),
         };
+
         self.reported_space = commit.space;
         (self.callback)(Completion::Durable(commit));
         // Keep this until the callback returns. If it panics, the owner may not know of this

@@ -74,6 +74,7 @@ impl OsFiles {
                 PermissionDenied | ReadOnlyFilesystem | InvalidInput | Unsupported
             )
         };
+
         match self.sync_dir(parent) {
             Err(error) if is_not_ours(&error) => Ok(()),
             result => result,
@@ -115,6 +116,7 @@ impl Files for OsFiles {
 
         // `create_dir_all` would create the parents too, but not sync them.
         self.create_dir(parent)?;
+
         let mut builder = fs::DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
@@ -123,6 +125,7 @@ impl Files for OsFiles {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
+
         self.sync_name(parent)
     }
 
@@ -160,6 +163,7 @@ impl Files for OsFiles {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true);
         #[cfg(unix)]

@@ -41,6 +41,7 @@ impl<F: Files> Inspection<F> {
         let facts = superblock.facts;
         let dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &facts.identity);
         let mut check = SegmentCheck::with_watermark(facts.watermark);
+
         // A forged superblock may list any number of segments.
         let in_use = (facts.segment_first.max(1)..=facts.segment_last).rev();
         let in_use = in_use.take(numbers.len() + MISSING_MAX);
@@ -53,6 +54,7 @@ impl<F: Files> Inspection<F> {
         let Ok(Some(origin)) = Origin::in_segments(&self.files, &self.dir, numbers) else {
             return Vec::new();
         };
+
         let dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &origin.identity);
         let mut check = SegmentCheck::with_watermark(Position::default());
 
@@ -62,6 +64,7 @@ impl<F: Files> Inspection<F> {
             Err(OpenError::Corrupt { what, .. }) => !matches!(what, Damage::Record { .. }),
             _ => false,
         };
+
         results
             .skip_while(is_unused)
             .filter_map(Result::err)

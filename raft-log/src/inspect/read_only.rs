@@ -108,6 +108,7 @@ impl<H: FileHandle> ReadOnlyFile<H> {
             Err(error) if self.skips_bad_sectors && is_bad_sector(&error) => {}
             result => return result,
         }
+
         // The error may concern a later page.
         let rest = (PAGE_BYTES - offset % PAGE_BYTES).min(self.len()?.saturating_sub(offset));
         let (page, _) = buf.split_at_mut(buf.len().min(rest as usize));

@@ -61,17 +61,20 @@ impl<F: Files> Inspection<F> {
                 Damage::SuperblockMissing,
             ));
         };
+
         let superblock = Superblock::open(&self.files, &self.dir)?;
         let facts = &superblock.facts;
         let segment_dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &facts.identity);
         let recovered = examine(&segment_dir, &superblock, &numbers, None)?;
         let index = recovered.as_ref().map(|recovered| &recovered.index);
         let plan = snapshot::examine(&self.files, &self.dir, &snapshots, index)?;
+
         let boot = next_boot(facts, recovered.as_ref());
         let clean = is_clean(facts, recovered.as_ref());
         let created = recovered.is_none();
         let recovered = recovered.unwrap_or_else(Recovered::empty);
         let mut recovery = describe(&recovered, boot, created, clean);
+
         // An adopted snapshot needs no check, because only a completely valid one is adopted.
         if let Some(id) = recovery.snapshot {
             snapshot::verify(&self.files, &self.dir, &id)?;
@@ -81,6 +84,7 @@ impl<F: Files> Inspection<F> {
             .snapshot
             .map(|id| snapshot::open(&self.files, &self.dir, &id))
             .transpose()?;
+
         let bytes = recovered.bytes();
         let end = recovered.end;
         let durable = recovered.durable;
@@ -89,6 +93,7 @@ impl<F: Files> Inspection<F> {
             self.dir.clone(),
             recovered.into_view(),
         );
+
         Ok(Verified {
             recovery,
             identity: facts.identity.clone(),

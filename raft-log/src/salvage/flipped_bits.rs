@@ -39,6 +39,7 @@ pub fn find_flipped_bit(length: usize, computed: u32, stored: u32) -> Option<(us
     if difference.is_power_of_two() {
         return Some(at(8 * length + difference.trailing_zeros() as usize));
     }
+
     if length > CORRECTED_BYTES_MAX {
         return None;
     }
@@ -91,11 +92,13 @@ fn search_segment<F: Files>(segment: &Segment<F>, found: &mut Vec<FlippedBit>) -
             },
         };
 
-        found.extend(flipped.map(|(byte, mask)| FlippedBit {
-            file: segment.path.clone(),
-            offset: u64::from(offset) + byte as u64,
-            mask,
-        }));
+        if let Some((byte, mask)) = flipped {
+            found.push(FlippedBit {
+                file: segment.path.clone(),
+                offset: u64::from(offset) + byte as u64,
+                mask,
+            });
+        }
         offset += header.span() as u32;
     }
 }
@@ -112,13 +115,15 @@ fn in_payload<F: Files>(
     }
 
     let computed = crc32c::crc32c_append(header.crc, &payload);
-    let flipped = find_flipped_bit(payload.len(), computed, header.body_crc);
-    Ok(
-        flipped.map(|(byte, mask)| match byte.checked_sub(payload.len()) {
-            Some(in_checksum) => (CHECKSUM_BYTES + in_checksum, mask),
-            None => (RECORD_HEADER_BYTES + byte, mask),
-        }),
-    )
+    let Some((byte, mask)) = find_flipped_bit(payload.len(), computed, header.body_crc) else {
+        return Ok(None);
+    };
+
+    let in_record = match byte.checked_sub(payload.len()) {
+        Some(in_checksum) => CHECKSUM_BYTES + in_checksum,
+        None => RECORD_HEADER_BYTES + byte,
+    };
+    Ok(Some((in_record, mask)))
 }
 
 /// The corrected header of a record, and its flipped bit. The payload must confirm the header.
@@ -136,7 +141,10 @@ fn in_header<F: Files>(
         let computed = crc32c::crc32c_append(seed, covered);
         let (byte, mask) = find_flipped_bit(covered.len(), computed, stored)?;
 
-        let byte = (byte.checked_sub(covered.len())).unwrap_or(2 * CHECKSUM_BYTES + byte);
+        let byte = match byte.checked_sub(covered.len()) {
+            Some(in_checksum) => in_checksum,
+            None => 2 * CHECKSUM_BYTES + byte,
+        };
         *bytes.get_mut(byte)? ^= mask;
         let header = RecordHeader::decode(&bytes, seed, segment.header.number)?;
         let fits = u64::from(offset) + header.span() <= u64::from(segment.header.size);

@@ -109,6 +109,7 @@ impl<F: Files> Remains<F> {
             marks: Vec::new(),
             metadata: BTreeMap::new(),
         };
+
         let mut chunks = Vec::new();
         for number in numbers {
             // The records before an error still count.
@@ -131,6 +132,7 @@ impl<F: Files> Remains<F> {
         while let Some((at, header)) = next_record(&mut window, offset)? {
             offset = at + header.span() as u32;
             let RecordHeader { index, term, .. } = header;
+
             let mut body = Vec::new();
             // The record was valid a moment ago.
             if header.record_type != RecordType::Entry
@@ -142,6 +144,7 @@ impl<F: Files> Remains<F> {
             if let Some((last, metadata)) = tail.add(&header, &body) {
                 self.metadata.insert((number, last.term), (last, metadata));
             }
+
             match header.record_type {
                 RecordType::Entry => {
                     let run = Run {
@@ -168,8 +171,11 @@ impl<F: Files> Remains<F> {
     }
 
     fn note_mark(&mut self, id: Option<SnapshotId>) {
-        let new = id.filter(|id| !self.marks.contains(id));
-        self.marks.extend(new);
+        if let Some(id) = id
+            && !self.marks.contains(&id)
+        {
+            self.marks.push(id);
+        }
     }
 
     /// The readable entries, in the order of their terms and indexes.
@@ -213,6 +219,7 @@ impl<F: Files> Remains<F> {
                 // The records before the error still count.
                 let _ = read_chunk(&segment, chunk, first.index, bytes_max, &mut records);
             }
+
             // Several chunks can contain the entry. Try the next one only if this copy is
             // unreadable.
             if !records.is_empty() {
@@ -233,8 +240,9 @@ impl<F: Files> Remains<F> {
             // A mark has a checksum of its own, and a footer has none.
             if ids.len() == known
                 && let Ok(file) = self.segment_dir.files.open_read(&path)
+                && let Some(id) = id_in_footer(&file, last)
             {
-                ids.extend(id_in_footer(&file, last));
+                ids.push(id);
             }
         }
 
@@ -271,7 +279,9 @@ impl<F: Files> Remains<F> {
 
     /// Some of the metadata that the log has had, each with the last entry at that time.
     pub fn metadata(&self) -> impl Iterator<Item = (RecordId, &[u8])> {
-        (self.metadata.values()).map(|(last, metadata)| (*last, &metadata[..]))
+        self.metadata
+            .values()
+            .map(|(last, metadata)| (*last, &metadata[..]))
     }
 
     /// The identity of the log. Empty if no file names it.
@@ -331,7 +341,10 @@ impl Tail {
             RecordType::Boot | RecordType::Compact => {}
         }
 
-        let metadata = self.metadata.take_if(|_| header.end)?;
+        if !header.end {
+            return None;
+        }
+        let metadata = self.metadata.take()?;
         Some((self.last?, metadata))
     }
 }
@@ -340,7 +353,8 @@ impl Tail {
 fn add(chunks: &mut Vec<Chunk>, entry: Chunk) {
     match chunks.last_mut() {
         Some(chunk)
-            if (chunk.segment, chunk.run.term) == (entry.segment, entry.run.term)
+            if chunk.segment == entry.segment
+                && chunk.run.term == entry.run.term
                 && chunk.run.last + 1 == entry.run.first
                 && entry.bytes.start - chunk.bytes.start < CHUNK_BYTES =>
         {
@@ -381,11 +395,13 @@ fn read_chunk<F: Files>(
         && let Some((at, header)) = next_record(&mut window, offset)?
     {
         offset = at + header.span() as u32;
+
         let mut payload = Vec::new();
         // A chunk also contains other records, and entries before the wanted one. If a payload is
         // damaged, `next` does not advance, so the result has no gap.
-        if (header.record_type, header.index, header.term)
-            == (RecordType::Entry, next, chunk.run.term)
+        if header.record_type == RecordType::Entry
+            && header.index == next
+            && header.term == chunk.run.term
             && window.read_body(at, &header, &mut payload)?
         {
             bytes_left = bytes_left.saturating_sub(payload.len());
@@ -449,6 +465,7 @@ fn id_in_footer(file: &impl FileHandle, RecordId { index, term }: RecordId) -> O
     let mut footer = [0; FOOTER_BYTES];
     read_full(file, &mut footer, bytes.checked_sub(FOOTER_BYTES as u64)?).ok()?;
     let checksum = Footer::decode(&footer)?.checksum;
+
     let id = SnapshotId {
         index,
         term,

@@ -90,6 +90,7 @@ impl<F: Files> Salvage<F> {
             ..SegmentDir::for_reading(files.clone(), dir, &self.identity)
         };
         self.remove_new_segments(&segment_dir)?;
+
         let draft = dir.join(format!("{DRAFT_PREFIX}{}", self.segment_first));
         let copied = self
             .create_log(segment_dir.clone(), options, &draft)
@@ -99,6 +100,7 @@ impl<F: Files> Salvage<F> {
             let _ = self.remove_new_segments(&segment_dir);
             return Err(failure);
         }
+
         self.set_other_snapshots_aside()?;
         // This one step replaces the old log with the new one.
         files
@@ -131,18 +133,19 @@ impl<F: Files> Salvage<F> {
             identity: self.identity.clone(),
             ..SuperblockFacts::default()
         };
+
         let mut superblock = Superblock::create_as(&self.files, draft, facts)?;
         // Without this name, the new segments would look like the end of the old log.
         sync_dir(&self.files, &self.dir)?;
+
         let size = options.segment_bytes as u32;
         let mut preparer = Preparer::new(segment_dir, size, SpareSegments::default());
         let recovered = first_segment(&mut preparer, &mut superblock)?;
-        let place = (
-            self.files.clone(),
-            self.dir.as_path(),
-            Arc::clone(&self.lock),
-        );
-        Ok(assemble(preparer, options, superblock, recovered, place))
+        let lock = Arc::clone(&self.lock);
+        let files = self.files.clone();
+        Ok(assemble(
+            preparer, options, superblock, recovered, files, &self.dir, lock,
+        ))
     }
 
     fn copy_to(&self, mut log: Log<F>, metadata: &[u8], fallback: &[u8]) -> Result<(), OpenError> {
@@ -155,6 +158,7 @@ impl<F: Files> Salvage<F> {
             WriteError::Invalid(invalid) => failed(&invalid),
             error => error.into_open_error(),
         };
+
         let snapshot = self.reader.snapshot().map(|id| log.registry.adopt(id));
         let mut batch = Batch::new();
         batch.fallback(fallback).metadata(metadata);
@@ -162,6 +166,7 @@ impl<F: Files> Salvage<F> {
             batch.install_snapshot(snapshot);
         }
         log.commit(&batch).map_err(not_written)?;
+
         let bytes_max = COPY_BYTES_MAX.min(log.options.segment_bytes / 8) as usize;
         while log.last_index() < self.reader.last_index() {
             let records = self.reader.read(log.last_index() + 1, bytes_max);
@@ -172,6 +177,7 @@ impl<F: Files> Salvage<F> {
             }
             log.commit(&batch).map_err(not_written)?;
         }
+
         log.close().map_err(not_written)
     }
 

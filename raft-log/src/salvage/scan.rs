@@ -89,18 +89,21 @@ impl<F: Files> Scan<F> {
             let Some(segment) = open(segment_dir, number)? else {
                 continue;
             };
+
             let failed = |source| Failure::new("read the segment", &segment.path, source);
             self.boot = self.boot.max(segment.header.epoch);
             // A crash may have interrupted its activation. Then its checkpoint is outdated.
             if number > last && !has_batches(&segment).map_err(failed)? {
                 continue;
             }
+
             let mut window = segment.window();
             let mut offset = HEADER_BYTES;
             while let Some((at, header)) = next_record(&mut window, offset).map_err(failed)? {
                 self.record(&segment, &mut window, at, &header)?;
                 offset = at + header.span() as u32;
             }
+
             self.segments.insert(number, SegmentInfo::of(&segment));
             self.last_segment = Some(segment);
         }
@@ -119,9 +122,11 @@ impl<F: Files> Scan<F> {
         if header.watermark < self.durable && header.record_type != RecordType::Checkpoint {
             return Ok(());
         }
+
         if header.chain != self.chain {
             self.note_gap();
         }
+
         let mut body = Vec::new();
         if header.record_type != RecordType::Entry {
             let failed = |source| Failure::new("read the segment", &segment.path, source);
@@ -135,15 +140,18 @@ impl<F: Files> Scan<F> {
                 return Ok(());
             }
         }
+
         let number = segment.header.number;
         let at = |offset| Position {
             segment: number,
             offset,
         };
         let marked = self.apply(header, body, at(offset));
+
         // Nothing else shows that the file comes from another log.
-        if (marked.zip(self.snapshot))
-            .is_some_and(|(marked, file)| marked.index == file.index && marked != file)
+        if let (Some(marked), Some(file)) = (marked, self.snapshot)
+            && marked.index == file.index
+            && marked != file
         {
             let damage = Damage::SnapshotForeign;
             return Err(OpenError::corrupt(
@@ -153,6 +161,7 @@ impl<F: Files> Scan<F> {
                 damage,
             ));
         }
+
         self.chain = header.crc;
         self.durable = self.durable.max(header.watermark);
         self.read_end = at(offset + header.span() as u32);
@@ -174,6 +183,7 @@ impl<F: Files> Scan<F> {
             kind: header.kind,
             ..Content::plain(header.record_type, index, term)
         };
+
         match header.record_type {
             RecordType::Entry => {
                 if !self.knows_last {
@@ -187,7 +197,10 @@ impl<F: Files> Scan<F> {
                 self.change(&content, at);
             }
             RecordType::Truncate if self.knows_last => self.change(&content, at),
-            RecordType::Metadata => (self.metadata, self.knows_metadata) = (Some(body), true),
+            RecordType::Metadata => {
+                self.metadata = Some(body);
+                self.knows_metadata = true;
+            }
             RecordType::Boot => self.boot = self.boot.max(index),
             RecordType::Snapshot => {
                 if header.kind == MARK_REPLACES {
@@ -219,6 +232,7 @@ impl<F: Files> Scan<F> {
             let truncation = Content::plain(RecordType::Truncate, last.index + 1, 0);
             return self.change(&truncation, Position::default());
         }
+
         let entries = Index {
             base: last,
             last: last.index,
@@ -252,11 +266,13 @@ impl<F: Files> Scan<F> {
 
     /// The content of the superblock, unless the segments show that it is outdated.
     fn current_facts(&self) -> Option<&SuperblockFacts> {
+        let facts = self.facts.as_ref()?;
         let behind = u64::from(self.one_copy);
-        let last = self.segments.keys().next_back().copied().unwrap_or(0);
-        let facts = self.facts.as_ref();
-        facts
-            .filter(|facts| last <= facts.segment_last + behind && self.boot <= facts.boot + behind)
+
+        let last = self.segments.keys().next_back();
+        let knows_segments = last.is_none_or(|&last| last <= facts.segment_last + behind);
+        let knows_boot = self.boot <= facts.boot + behind;
+        (knows_segments && knows_boot).then_some(facts)
     }
 
     pub(super) fn fallback(&self) -> Option<Vec<u8>> {
@@ -281,6 +297,7 @@ impl<F: Files> Scan<F> {
         let Some(facts) = self.current_facts() else {
             return Ok(End::Unknown);
         };
+
         let watermark = facts.watermark;
         if facts.last_at_watermark.index == 0
             || watermark.segment != facts.segment_last
@@ -335,15 +352,14 @@ impl<F: Files> Scan<F> {
         let (Some(segment), Some(end)) = (&self.last_segment, self.batch_end) else {
             return Ok(End::Unknown);
         };
-        let last = RecordId {
-            index: self.entries.last,
-            term: self.entries.term(self.entries.last).unwrap_or(0),
-        };
+
+        let last = self.entries.last_id();
         let is_stated = self.knows_last && (last.term > 0 || last.index == 0);
         let was_further = self
             .facts
             .as_ref()
             .is_some_and(|facts| facts.watermark > end || facts.segment_last > end.segment);
+
         // In a damaged log, an incomplete write at the end may just as well be more damage.
         if !is_stated
             || was_further
@@ -352,16 +368,18 @@ impl<F: Files> Scan<F> {
         {
             return Ok(End::Unknown);
         }
+
         // Without the superblock, only the prepared next segment proves that no later one was in
         // use.
         if self.current_facts().is_none() {
             let next = end.segment + 1;
-            let prepared = if numbers.last() == Some(&next) {
-                open(segment_dir, next)?
-            } else {
-                None
+            if numbers.last() != Some(&next) {
+                return Ok(End::Unknown);
+            }
+            let Some(prepared) = open(segment_dir, next)? else {
+                return Ok(End::Unknown);
             };
-            if !prepared.map_or(Ok(false), |prepared| ends_at(&prepared, HEADER_BYTES))? {
+            if !ends_at(&prepared, HEADER_BYTES)? {
                 return Ok(End::Unknown);
             }
         }
@@ -377,10 +395,12 @@ impl<F: Files> Scan<F> {
     /// The snapshot and the newest entries that continue it, as a log.
     pub(super) fn into_recovered(mut self) -> Recovered<F> {
         let base = self.base();
+
         let order = |entries: &Index| (entries.term(entries.last), entries.last);
         let newest = order(&self.entries);
         // Entries that were truncated since must not make the log look complete.
         let is_lower = |earlier: &Index| order(earlier) <= newest;
+
         let mut index = if self.continues_snapshot(&self.entries) {
             self.entries
         } else {
@@ -391,12 +411,15 @@ impl<F: Files> Scan<F> {
                     ..Index::default()
                 })
         };
+
         index.compact(base);
         index.snapshot = self.snapshot;
+
         let needed = index.points.front().zip(index.points.back());
         self.segments.retain(|number, _| {
             needed.is_some_and(|(first, last)| (first.segment..=last.segment).contains(number))
         });
+
         Recovered {
             index,
             metadata: self.metadata,

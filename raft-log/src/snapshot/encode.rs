@@ -49,9 +49,11 @@ impl Encoding {
             let (part, rest) = payload.split_at(len);
             self.crc = crc32c::crc32c_append(self.crc, part);
             push(part)?;
+
             self.payload_bytes += len as u64;
             self.file_bytes += len as u64;
             self.block_bytes += len;
+
             if self.block_bytes == BLOCK_PAYLOAD_BYTES {
                 self.close_block(&mut push)?;
             }
@@ -69,6 +71,7 @@ impl Encoding {
         if self.block_bytes > 0 {
             self.close_block(&mut push)?;
         }
+
         let (footer, checksum) = Footer::encode(self.payload_bytes, self.crc);
         push(&footer)?;
         Ok(SnapshotId {

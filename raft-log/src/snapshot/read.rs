@@ -120,9 +120,11 @@ impl<F: Files> SnapshotReader<F> {
         let skipped = (offset % BLOCK_PAYLOAD_BYTES as u64) as usize;
         let mut blocks = vec![0; (skipped + length).div_ceil(BLOCK_PAYLOAD_BYTES) * BLOCK_BYTES];
         let start = HEADER_BYTES as u64 + block * BLOCK_BYTES as u64;
+
         let failed = |source| Failure::new("read the snapshot", &self.path, source);
         let filled = read_full(&self.file, &mut blocks, start).map_err(failed)?;
         blocks.truncate(filled);
+
         // Each block ends with a checksum, which is not part of the payload.
         let payloads = blocks
             .chunks(BLOCK_BYTES)
@@ -149,9 +151,11 @@ impl<F: Files> SnapshotReader<F> {
         if len == 0 {
             return Ok(false);
         }
+
         if self.buf.len() - self.next < len {
             self.fill(len)?;
         }
+
         let unit = self.buf.get(self.next..self.next + len);
         let payload = self.verifier.take(unit.unwrap_or_default())?;
         self.payload = self.next..self.next + payload;
@@ -165,11 +169,16 @@ impl<F: Files> SnapshotReader<F> {
         self.next = 0;
         self.buf
             .resize(self.verifier.rest().min(READ_BYTES) as usize, 0);
-        let filled = read_full(&self.file, &mut self.buf, offset);
-        // After a failed read the content is unknown, so drop it.
-        self.buf.truncate(*filled.as_ref().unwrap_or(&0));
-        let filled =
-            filled.map_err(|source| Failure::new("read the snapshot", &self.path, source))?;
+        let filled = match read_full(&self.file, &mut self.buf, offset) {
+            Ok(filled) => filled,
+            Err(source) => {
+                // After a failed read the content is unknown, so drop it.
+                self.buf.clear();
+                return Err(Failure::new("read the snapshot", &self.path, source).into());
+            }
+        };
+        self.buf.truncate(filled);
+
         if filled < needed {
             let found = offset + filled as u64;
             let what = SnapshotDamage::Length {
@@ -187,6 +196,7 @@ impl<F: Files> io::Read for SnapshotReader<F> {
         if out.is_empty() {
             return Ok(0);
         }
+
         // More than one step if the next part is the header or the footer. They have no payload,
         // and 0 would mean the end.
         while self.payload.is_empty() {
@@ -194,6 +204,7 @@ impl<F: Files> io::Read for SnapshotReader<F> {
                 return Ok(0);
             }
         }
+
         let verified = self.buf.get(self.payload.clone()).unwrap_or_default();
         let len = verified.len().min(out.len());
         if let (Some(to), Some(from)) = (out.get_mut(..len), verified.get(..len)) {

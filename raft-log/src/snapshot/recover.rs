@@ -38,9 +38,11 @@ pub(crate) fn examine<F: Files>(
         // start.
         open_checked(files, &dir.join(snapshot_name(id.index, id.term)), &id)?;
     }
+
     let mut found: Vec<_> = names.iter().filter_map(|name| parse_name(name)).collect();
     // Newest first, because it makes all others obsolete.
-    found.sort_unstable_by(|one, other| other.cmp(one));
+    found.sort_unstable_by_key(|&id| std::cmp::Reverse(id));
+
     let mut plan = Plan {
         temporaries: names
             .iter()
@@ -53,6 +55,7 @@ pub(crate) fn examine<F: Files>(
         if marked.is_some_and(|id| (id.index, id.term) == (at, term)) {
             continue;
         }
+
         let newer = marked.is_none_or(|id| at > id.index) && plan.adopt.is_none();
         // Without this record, the snapshot would have to replace the log. Only the caller may
         // decide that.
@@ -63,6 +66,7 @@ pub(crate) fn examine<F: Files>(
                 continue;
             }
         }
+
         plan.stale.push(snapshot_name(at, term));
     }
     Ok(plan)

@@ -75,6 +75,7 @@ impl Registry {
         {
             return Err(SnapshotWriteError::Superseded { index, newest });
         }
+
         let pinned = match state.published.get(&key(&id)) {
             Some(published) if published.pinned && published.id != id => {
                 let newest = published.id;
@@ -84,6 +85,7 @@ impl Registry {
             Some(published) => published.pinned,
             None => false,
         };
+
         // Under the lock, so that the registry always agrees with the directory.
         rename()?;
         state
@@ -132,6 +134,7 @@ impl Registry {
         if !state.published.get(&key(&id)).is_some_and(unmarked) {
             return Ok(());
         }
+
         state.published.remove(&key(&id));
         // Under the lock, as in [`Registry::publish`].
         remove()
@@ -141,12 +144,12 @@ impl Registry {
     pub(crate) fn marked(&self, id: SnapshotId) -> Vec<String> {
         let mut state = self.state();
         state.newest = Some(id);
+
         // Newer files stay, because their marks may follow.
-        let (gone, left) = std::mem::take(&mut state.published)
+        let (gone, left): (BTreeMap<_, _>, _) = std::mem::take(&mut state.published)
             .into_iter()
-            .partition(|(place, _)| place.0 <= id.index && *place != key(&id));
+            .partition(|&((index, term), _)| index <= id.index && (index, term) != key(&id));
         state.published = left;
-        let gone: BTreeMap<_, _> = gone;
         gone.into_keys()
             .map(|(index, term)| snapshot_name(index, term))
             .collect()

@@ -40,6 +40,7 @@ impl<F: Files> TemporaryFile<F> {
             dir: snapshots.dir.clone(),
         };
         let lock = snapshots.lock.upgrade().ok_or_else(closed)?;
+
         let path = snapshots
             .dir
             .join(snapshots.registry.temporary_name(index, term));
@@ -47,6 +48,7 @@ impl<F: Files> TemporaryFile<F> {
             .files
             .create(&path)
             .map_err(|source| SnapshotWriteError::new("create the snapshot", &path, 0, source))?;
+
         Ok(TemporaryFile {
             snapshots: snapshots.clone(),
             file,
@@ -81,12 +83,14 @@ impl<F: Files> TemporaryFile<F> {
         if self.buf.is_empty() {
             return Ok(());
         }
+
         self.file
             .write_all_at(&self.buf, self.written)
             .map_err(|source| self.failed("write the snapshot", source))?;
         self.written += self.buf.len() as u64;
         self.unsynced += self.buf.len();
         self.buf.clear();
+
         // Sync in small steps, because one large sync would delay the commits of the log.
         if self.unsynced >= SYNC_BYTES {
             self.file
@@ -107,10 +111,12 @@ impl<F: Files> TemporaryFile<F> {
             self.written, id.bytes,
             "the file is as long as was reckoned"
         );
+
         // The file must be durable before it has its name.
         self.file
             .sync_all()
             .map_err(|source| self.failed("sync the snapshot", source))?;
+
         let snapshots = &self.snapshots;
         let path = snapshots.path_of(&id);
         let rename = || {
@@ -122,6 +128,7 @@ impl<F: Files> TemporaryFile<F> {
         snapshots.registry.publish(id, rename)?;
         // From here on, the temporary name is gone, and `drop` has nothing to remove.
         self.published = true;
+
         let dir = &self.snapshots.dir;
         self.snapshots.files.sync_dir(dir).map_err(|source| {
             SnapshotWriteError::new("sync the directory", dir, self.written, source)

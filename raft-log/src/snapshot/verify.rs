@@ -40,6 +40,7 @@ impl Verifier {
             let offset = id.bytes.min(file_bytes);
             return Err(SnapshotReadError::corrupt(path, offset, what));
         }
+
         Ok(Verifier {
             path: path.to_path_buf(),
             id,
@@ -72,32 +73,42 @@ impl Verifier {
             self.crc = crc32c::crc32c(unit);
             0
         } else if self.offset < self.layout.footer() {
-            let block = split_block(unit).map(|(payload, crc)| {
-                // The checksum covers everything up to here, which reveals a missing, repeated or
-                // foreign block.
-                let found = crc32c::crc32c_append(self.crc, payload);
-                (payload.len(), crc, found)
-            });
-            match block {
-                Some((payload, crc, found)) if crc == found => {
-                    self.crc = crc;
-                    payload
-                }
-                _ => return Err(self.corrupt(SnapshotDamage::Block)),
-            }
+            self.take_block(unit)?
         } else {
-            // The whole footer follows from the blocks, so compare all its bytes.
-            let (footer, checksum) = Footer::encode(self.layout.payload_bytes(), self.crc);
-            if unit != footer {
-                return Err(self.corrupt(SnapshotDamage::Footer));
-            }
-            if checksum != self.id.checksum {
-                return Err(self.corrupt(SnapshotDamage::Another { expected: self.id }));
-            }
+            self.check_footer(unit)?;
             0
         };
+
         self.offset += unit.len() as u64;
         Ok(payload)
+    }
+
+    /// Returns the length of the block's payload.
+    fn take_block(&mut self, unit: &[u8]) -> Result<usize, SnapshotReadError> {
+        let Some((payload, crc)) = split_block(unit) else {
+            return Err(self.corrupt(SnapshotDamage::Block));
+        };
+
+        // The checksum covers everything up to here, which reveals a missing, repeated or foreign
+        // block.
+        if crc32c::crc32c_append(self.crc, payload) != crc {
+            return Err(self.corrupt(SnapshotDamage::Block));
+        }
+
+        self.crc = crc;
+        Ok(payload.len())
+    }
+
+    fn check_footer(&self, unit: &[u8]) -> Result<(), SnapshotReadError> {
+        // The whole footer follows from the blocks, so compare all its bytes.
+        let (footer, checksum) = Footer::encode(self.layout.payload_bytes(), self.crc);
+        if unit != footer {
+            return Err(self.corrupt(SnapshotDamage::Footer));
+        }
+        if checksum != self.id.checksum {
+            return Err(self.corrupt(SnapshotDamage::Another { expected: self.id }));
+        }
+        Ok(())
     }
 
     fn check_header(&self, unit: &[u8]) -> Result<(), SnapshotReadError> {
@@ -160,12 +171,14 @@ pub(super) fn read_id_within<H: FileHandle>(
 ) -> Result<SnapshotId, SnapshotReadError> {
     let failed = |source| Failure::new("read the snapshot", path, source);
     let layout = layout(path, bytes)?;
+
     let mut header = [0; HEADER_BYTES];
     let mut footer = [0; FOOTER_BYTES];
     // If the file has become shorter, the zeros in the buffers fail the checks.
     read_full(file, &mut header, 0).map_err(failed)?;
     let Header { index, term } = read_header(path, &header)?;
     read_full(file, &mut footer, layout.footer()).map_err(failed)?;
+
     match Footer::decode(&footer) {
         Some(footer) if footer.payload_bytes == layout.payload_bytes() => Ok(SnapshotId {
             index,
@@ -192,10 +205,12 @@ pub(crate) fn open_checked<F: Files>(
     let length = file.len();
     let length = length.map_err(|source| Failure::new("read the snapshot", path, source))?;
     let verifier = Verifier::new(path, length, *id)?;
+
     let found = read_id(&file, path)?;
     if found == *id {
         return Ok((file, verifier));
     }
+
     // Report the part that differs: index and term are in the header, the rest in the footer.
     let same_place = (found.index, found.term) == (id.index, id.term);
     let offset = if same_place {

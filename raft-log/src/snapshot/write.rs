@@ -37,6 +37,7 @@ impl<F: Files> Snapshots<F> {
         if !is_valid_id(index, term) {
             return Err(SnapshotWriteError::Invalid { index, term });
         }
+
         let mut file = TemporaryFile::create(self, index, term)?;
         let encoding = Encoding::begin(index, term, |bytes| file.push(bytes))?;
         Ok(SnapshotWriter {
@@ -56,6 +57,7 @@ impl<F: Files> Snapshots<F> {
         if !is_valid_id(index, term) {
             return Err(SnapshotWriteError::Invalid { index, term });
         }
+
         // Now, this only checks whether a snapshot can have this length. The file follows.
         let verifier = Verifier::new(&self.path_of(&id), bytes, id)
             .map_err(|_| SnapshotWriteError::InvalidLength { bytes })?;
@@ -187,6 +189,7 @@ impl<F: Files> SnapshotReceiver<F> {
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
         // Not put back after an error, which removes the file.
         let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
+
         while !bytes.is_empty() {
             let unit_bytes = self.verifier.unit_bytes();
             if unit_bytes == 0 {
@@ -195,9 +198,11 @@ impl<F: Files> SnapshotReceiver<F> {
                 let what = SnapshotDamage::Length { expected, found };
                 return Err(damaged(&file, expected, what));
             }
+
             let (part, rest) = bytes.split_at(bytes.len().min(unit_bytes - self.unit.len()));
             self.unit.extend_from_slice(part);
             bytes = rest;
+
             if self.unit.len() == unit_bytes {
                 // Verified before it is written, so that the transfer can continue after any part.
                 let taken = self.verifier.take(&self.unit);
@@ -206,6 +211,7 @@ impl<F: Files> SnapshotReceiver<F> {
                 self.unit.clear();
             }
         }
+
         self.file = Some(file);
         Ok(())
     }
@@ -235,6 +241,7 @@ impl<F: Files> SnapshotReceiver<F> {
             let what = SnapshotDamage::Length { expected, found };
             return Err(damaged(&file, found, what));
         }
+
         // All bytes were verified when they arrived.
         Ok(file.publish(self.id)?)
     }

@@ -58,12 +58,10 @@ pub(crate) enum Event {
 
 impl Queue {
     pub(crate) fn new(batches_max: usize, bytes_max: usize) -> Self {
-        let filled = Condvar::new();
-        let drained = Condvar::new();
         Queue {
             state: Mutex::default(),
-            filled,
-            drained,
+            filled: Condvar::new(),
+            drained: Condvar::new(),
             batches_max,
             bytes_max,
         }
@@ -78,11 +76,13 @@ impl Queue {
     pub(crate) fn push(&self, batch: OwnedBatch, wait: bool) -> Result<(), Refused> {
         let mut state = self.state();
         let bytes = batch.bytes();
+
         // An empty queue accepts any batch. Otherwise one larger than the limit would never fit.
         let full = |state: &State| {
             state.batches.len() >= self.batches_max
                 || (!state.batches.is_empty() && state.bytes + bytes > self.bytes_max)
         };
+
         while !state.closed && full(&state) {
             if !wait || state.disk_full {
                 return Err(Refused::Full(batch));
@@ -97,6 +97,7 @@ impl Queue {
         if state.closed {
             return Err(Refused::Closed(batch));
         }
+
         state.bytes += bytes;
         state.batches.push_back(batch);
         self.wake_writer(state);
@@ -117,7 +118,7 @@ impl Queue {
     pub(crate) fn compact(&self, up_to: u64) -> bool {
         let mut state = self.state();
         // The highest index includes the others.
-        state.compact = state.compact.max(Some(up_to));
+        state.compact = Some(state.compact.map_or(up_to, |earlier| earlier.max(up_to)));
         let closed = state.closed;
         self.wake_writer(state);
         !closed
@@ -142,6 +143,7 @@ impl Queue {
         let Ok(mut state) = state else {
             return Event::TimedOut;
         };
+
         // A compaction goes before the batches, because they may need the space that it frees.
         if let Some(up_to) = state.compact.take() {
             return Event::Compact(up_to);
@@ -154,6 +156,7 @@ impl Queue {
             // before have all been returned.
             return Event::Closed;
         }
+
         let mut bytes = 0;
         while let Some(batch) = state.batches.front() {
             bytes += batch.bytes();
@@ -165,6 +168,7 @@ impl Queue {
                 out.push(batch);
             }
         }
+
         let has_waiting_callers = state.waiting_callers > 0;
         // Unlocked first, so that the woken callers do not wait for the lock.
         drop(state);
@@ -194,6 +198,7 @@ impl Queue {
             state.writer_sleeps = state.compact.is_none() && !state.closed && !ready(state);
             state.writer_sleeps
         };
+
         let state = self.state();
         match timeout {
             None => Ok(self
