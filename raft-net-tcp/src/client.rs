@@ -57,6 +57,7 @@ impl Client {
             remote,
             ..
         } = dial.attempt(address).await?;
+
         // Rejects frames when it is full: a caller waits for each answer, so no request may vanish.
         let queue = Arc::new(SendQueue::new(
             dial.config.role(dial.role),
@@ -77,17 +78,20 @@ impl Client {
             // A semaphore panics if it has more permits.
             in_flight: Semaphore::new(dial.config.in_flight_max.min(Semaphore::MAX_PERMITS)),
         };
+
         debug!(%remote, who = %connection.hello.identity, "connected");
         tokio::spawn(async move {
             let reason = task
                 .run(&queue, &Delivery::Requests(requests.clone()))
                 .await;
             debug!(%remote, %reason, "disconnected");
+
             // Closed first, so that the list of unsent requests is final.
             queue.close();
             requests.close(&reason, &queue.unsent());
             task.linger().await;
         });
+
         Ok(Client {
             connection: Arc::new(connection),
         })
@@ -109,17 +113,20 @@ impl Client {
             next_id,
             ..
         } = &*self.connection;
+
         // Released when this future ends, also if it is dropped.
         let _permit = in_flight
             .acquire()
             .await
             .expect("the semaphore is never closed");
+
         // No number is used twice, so a late answer cannot reach another request.
         let id = next_id.fetch_add(1, Ordering::Relaxed);
         // Registered before it is sent, because the answer can come at once.
         let answer = requests.open(id)?;
         // Removes the entry whenever this future ends.
         let _open = OpenRequest { requests, id };
+
         queue.push(kind, id, body.into()).map_err(|error| {
             // If the connection has ended, its reason says more than this error.
             match (error, requests.close_reason()) {
@@ -127,6 +134,7 @@ impl Client {
                 (error, _) => RequestError::NotSent(error.into()),
             }
         })?;
+
         answer
             .await
             .unwrap_or(Err(RequestError::MaybeSent(CloseReason::Local)))
@@ -180,6 +188,7 @@ impl Requests {
         if let Some(reason) = &inner.closed {
             return Err(RequestError::NotSent(NotSent::Closed(reason.clone())));
         }
+
         let (answer, receiver) = oneshot::channel();
         inner.open.insert(id, answer);
         Ok(receiver)
@@ -209,6 +218,7 @@ impl Requests {
     fn close(&self, reason: &CloseReason, unsent: &[u64]) {
         // There can be thousands of requests, so each must be found quickly.
         let unsent: HashSet<u64> = unsent.iter().copied().collect();
+
         let mut inner = lock(&self.inner);
         inner.closed = Some(reason.clone());
         for (id, answer) in inner.open.drain() {

@@ -67,6 +67,7 @@ impl Decoder {
             let capacity = missing.min(body.capacity() - body.len());
             return body.limit(capacity);
         }
+
         // Without a minimum, a nearly full buffer would lead to many small reads.
         if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 4 {
             self.buffer.reserve(self.read_bytes);
@@ -92,6 +93,7 @@ impl Decoder {
         if !self.preamble_seen && !self.strip_preamble()? {
             return Ok(None);
         }
+
         let header = match self.header {
             // From an earlier call, when the body was incomplete.
             Some(header) => header,
@@ -103,12 +105,14 @@ impl Decoder {
         let Some(body) = self.next_body(header.body_bytes as usize) else {
             return Ok(None);
         };
+
         if crc32c::crc32c(&body) != header.body_crc {
             return Err(CloseReason::BodyChecksum {
                 kind: header.kind,
                 body_bytes: header.body_bytes,
             });
         }
+
         self.header = None;
         Ok(Some(Frame {
             kind: header.kind,
@@ -141,9 +145,11 @@ impl Decoder {
         if !PREAMBLE.starts_with(start) {
             return Err(CloseReason::WrongProtocol(OtherProtocol::guess(start)));
         }
+
         if seen < PREAMBLE.len() {
             return Ok(false);
         }
+
         self.buffer.advance(PREAMBLE.len());
         self.preamble_seen = true;
         Ok(true)
@@ -154,6 +160,7 @@ impl Decoder {
             return Ok(None);
         };
         let header = Header::decode(bytes).ok_or(CloseReason::HeaderChecksum)?;
+
         // Before the handshake, the limit for the caller's frames is not known yet.
         let max = if header.kind > KIND_MAX {
             HELLO_BYTES_MAX
@@ -167,20 +174,24 @@ impl Decoder {
                 max,
             });
         }
+
         self.buffer.advance(HEADER_BYTES);
         self.header = Some(header);
         Ok(Some(header))
     }
 
     fn next_body(&mut self, body_bytes: usize) -> Option<Bytes> {
-        if let Some(body) = &mut self.large {
-            return (body.len() == body_bytes)
-                .then(|| std::mem::take(body).freeze())
-                .inspect(|_| self.large = None);
+        if let Some(body) = &self.large {
+            if body.len() != body_bytes {
+                return None;
+            }
+            return self.large.take().map(BytesMut::freeze);
         }
+
         if self.buffer.len() >= body_bytes {
             return Some(self.buffer.split_to(body_bytes).freeze());
         }
+
         // The rest is then read directly to its final place.
         if body_bytes >= LARGE_BODY_BYTES {
             let arrived = self.buffer.split();
@@ -225,15 +236,15 @@ impl Encoder {
             .chunks()
             .iter()
             .fold(0, |crc, chunk| crc32c::crc32c_append(crc, chunk));
-        self.buffer.put_slice(
-            &Header {
-                body_bytes,
-                kind,
-                request_id,
-                body_crc,
-            }
-            .encode(),
-        );
+
+        let header = Header {
+            body_bytes,
+            kind,
+            request_id,
+            body_crc,
+        };
+        self.buffer.put_slice(&header.encode());
+
         for chunk in body.chunks() {
             if chunk.len() <= COPY_BYTES_MAX {
                 self.buffer.put_slice(chunk);
@@ -243,6 +254,7 @@ impl Encoder {
                 self.chunks.push_back(chunk.clone());
             }
         }
+
         self.waiting_bytes += HEADER_BYTES + body_bytes as usize;
     }
 
@@ -258,6 +270,7 @@ impl Encoder {
             .iter()
             .map(Bytes::as_ref)
             .chain(std::iter::once(self.buffer.as_ref()));
+
         let mut filled = 0;
         // The copied part between two large chunks can be empty, and would waste a slice.
         for (slice, chunk) in slices
@@ -276,6 +289,7 @@ impl Encoder {
             bytes <= self.waiting_bytes,
             "more was written than was there"
         );
+
         self.waiting_bytes -= bytes;
         while let Some(chunk) = self.chunks.front_mut() {
             if bytes < chunk.len() {
@@ -285,6 +299,7 @@ impl Encoder {
             bytes -= chunk.len();
             self.chunks.pop_front();
         }
+
         // Remembered before it shrinks, to decide how much memory to keep.
         self.filled = self.filled.max(self.buffer.len());
         self.buffer.advance(bytes);

@@ -108,6 +108,7 @@ impl Default for Config {
             send_queue_bytes: 32 * MIB,
             receive_queue_bytes: 16 * MIB,
         };
+
         // Pings wait behind large frames, so more silence is normal here. A few frames fill the
         // queue.
         let bulk = RoleConfig {
@@ -117,6 +118,7 @@ impl Default for Config {
             send_queue_frames: 64,
             ..peer.clone()
         };
+
         // There can be thousands of clients, so they ping less often.
         let client = RoleConfig {
             frame_bytes_max: 2 * MIB as u32,
@@ -128,6 +130,7 @@ impl Default for Config {
             send_queue_bytes: 8 * MIB,
             receive_queue_bytes: 4 * MIB,
         };
+
         Config {
             peer,
             bulk,
@@ -163,6 +166,7 @@ impl Config {
         for role in [Role::Peer, Role::PeerBulk, Role::Client] {
             self.role(role).validate(role)?;
         }
+
         let positive = [
             ("handshake_timeout", self.handshake_timeout.is_zero()),
             ("connect_timeout", self.connect_timeout.is_zero()),
@@ -175,12 +179,14 @@ impl Config {
         if let Some((field, _)) = positive.into_iter().find(|(_, zero)| *zero) {
             return Err(ConfigError::Zero { field });
         }
+
         let times = [
             ("handshake_timeout", self.handshake_timeout),
             ("connect_timeout", self.connect_timeout),
             ("backoff.max", self.backoff.max),
         ];
         check_times(&times)?;
+
         if self.backoff.min > self.backoff.max {
             return Err(ConfigError::Backoff {
                 min: self.backoff.min,
@@ -210,10 +216,12 @@ impl RoleConfig {
         if let Some((field, _)) = positive.into_iter().find(|(_, zero)| *zero) {
             return Err(ConfigError::Zero { field });
         }
+
         check_times(&[
             ("silence_timeout", self.silence_timeout),
             ("stall_timeout", self.stall_timeout),
         ])?;
+
         // A ping that is a little late must not end the connection.
         if self.ping_interval > self.silence_timeout / 2 {
             return Err(ConfigError::PingTooRare {

@@ -148,6 +148,7 @@ impl Connection {
             started: now,
         };
         let mut connection = Connection::new(config, state, now);
+
         // The dialer speaks first. The acceptor answers only when it has decided.
         connection.send_hello(&ours);
         connection
@@ -225,6 +226,7 @@ impl Connection {
                 let silence = self
                     .reading
                     .then(|| self.heard.saturating_add(open.silence_timeout));
+
                 // Waiting bytes must be taken within a time limit. Without any, the next ping is
                 // due.
                 let waits = if self.encoder.waiting_bytes() > 0 {
@@ -306,6 +308,7 @@ impl Connection {
             State::Open(open) => open,
             State::Closed(_) => return,
         };
+
         let silent = self.reading && now >= self.heard.saturating_add(open.silence_timeout);
         if silent {
             let after = open.silence_timeout;
@@ -344,15 +347,17 @@ impl Connection {
         let State::Deciding { hello, .. } = &self.state else {
             return;
         };
+
         let hello = hello.clone();
         let limits = self.config.role(hello.role).clone();
         let ours = hello_of(&limits, hello.role, local, None);
-        let version = match check_hello(&hello, &ours, true)
-            .and_then(|version| policy(&hello).map(|()| version))
-        {
+
+        let checked = check_hello(&hello, &ours, true);
+        let version = match checked.and_then(|version| policy(&hello).map(|()| version)) {
             Ok(version) => version,
             Err(refusal) => return self.refuse(refusal),
         };
+
         self.send_hello(&ours);
         self.become_open(&hello, version, now);
         // Frames may have arrived together with the hello.
@@ -448,6 +453,7 @@ impl Connection {
                 .max(limits.ping_interval / 10),
             stall_timeout: limits.stall_timeout,
         });
+
         self.heard = now;
         self.progressed = now;
     }
@@ -517,6 +523,7 @@ impl Connection {
         if self.close_reason().is_some() {
             return;
         }
+
         // Before a valid frame has arrived, an acceptor sends nothing, because the other side may
         // use another protocol.
         let may_be_other_protocol = matches!(self.state, State::Listening { .. })
@@ -524,6 +531,7 @@ impl Connection {
                 reason,
                 CloseReason::NoHello { .. } | CloseReason::BadHello(_)
             );
+
         if let Some(close_message) = reason.close_message()
             && !may_be_other_protocol
         {
@@ -534,6 +542,7 @@ impl Connection {
             self.encoder
                 .push_frame(KIND_CLOSE, 0, &close_message.encode().into());
         }
+
         self.state = State::Closed(reason.clone());
         self.events.push_back(Event::Closed(reason));
     }
@@ -575,6 +584,7 @@ fn check_hello(theirs: &Hello, ours: &Hello, accepts: bool) -> Result<u16, Refus
     let version = version.ok_or(Refusal::Version {
         ours: ours.versions,
     })?;
+
     let (dialer, acceptor) = if accepts {
         (theirs, ours)
     } else {

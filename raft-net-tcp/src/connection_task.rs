@@ -156,15 +156,18 @@ impl ConnectionTask {
             if let Some(reason) = self.deliver(delivery) {
                 return Poll::Ready(reason);
             }
+
             if !self.delays_send(cx, queue, delivery) {
                 self.take_queued(cx, queue);
             }
+
             // While the caller is slow, nothing is read. TCP then slows the other side down.
             let reading = match delivery {
                 Delivery::Queue(receive_queue) => receive_queue.poll_capacity(cx).is_ready(),
                 Delivery::Requests(_) | Delivery::Discard => true,
             };
             self.connection.set_reading(reading, self.start.elapsed());
+
             // If it is closed, the next round returns the reason.
             if self.connection.close_reason().is_none() {
                 ready!(self.poll_io(cx, reading));
@@ -190,15 +193,16 @@ impl ConnectionTask {
         let budget = TRANSMIT_BYTES_MAX.saturating_sub(self.connection.transmit_bytes());
         let closed = queue.drain(cx, &mut self.drained, budget);
         for frame in self.drained.drain(..) {
-            if let Err(error) = self
+            let sent = self
                 .connection
-                .send(frame.kind, frame.request_id, &frame.body)
-            {
+                .send(frame.kind, frame.request_id, &frame.body);
+            if let Err(error) = sent {
                 // The queue of a peer outlives its connections, and the next one may have a lower
                 // limit.
                 warn!(kind = frame.kind, %error, "a frame was dropped");
             }
         }
+
         // After the last frames, because `close` accepts none.
         if closed {
             self.connection.close();
@@ -220,6 +224,7 @@ impl ConnectionTask {
                 Event::Hello(_) => {}
             }
         }
+
         if !self.received.is_empty() {
             self.received_last = self.received.len();
             match delivery {
@@ -237,6 +242,7 @@ impl ConnectionTask {
         let wrote = self.poll_write(cx).is_ready();
         let flushed = self.poll_flush(cx).is_ready();
         let read = reading && self.poll_read(cx).is_ready();
+
         if wrote || flushed || read {
             return Poll::Ready(());
         }
@@ -248,9 +254,11 @@ impl ConnectionTask {
         if self.connection.transmit_bytes() == 0 {
             return Poll::Pending;
         }
+
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let count = self.connection.transmit_slices(&mut slices);
         let slices = slices.get(..count).unwrap_or_default();
+
         match ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices)) {
             // Otherwise, this task would try again forever.
             Ok(0) => self.connection.handle_error(io::ErrorKind::WriteZero),
@@ -269,6 +277,7 @@ impl ConnectionTask {
         if !self.unflushed {
             return Poll::Pending;
         }
+
         let flushed = ready!(Pin::new(&mut self.stream).poll_flush(cx));
         self.unflushed = false;
         if let Err(error) = flushed {
@@ -290,6 +299,7 @@ impl ConnectionTask {
             // The future has no state of its own, so a new one for each poll loses nothing.
             ready!(pin!(self.stream.read_buf(&mut buffer)).poll(cx))
         };
+
         match read {
             Ok(0) => self.connection.handle_end(),
             Ok(bytes) => self.connection.handle_read(bytes, self.start.elapsed()),
@@ -310,12 +320,14 @@ impl ConnectionTask {
                 return Poll::Pending;
             };
             let deadline = self.start + deadline;
+
             // Most deadlines move back with each frame. Resetting the timer only when it fires is
             // cheaper.
             if self.timer.deadline() > deadline {
                 self.timer.as_mut().reset(deadline);
             }
             ready!(self.timer.as_mut().poll(cx));
+
             let now = Instant::now();
             if deadline <= now {
                 self.connection.handle_timeout(self.start.elapsed());
@@ -335,6 +347,7 @@ impl ConnectionTask {
         if !worthwhile {
             return;
         }
+
         if !matches!(timeout(LINGER_MAX, self.finish()).await, Ok(Ok(()))) {
             debug!("the other side did not take the last bytes");
         }
@@ -347,6 +360,7 @@ impl ConnectionTask {
                 run.advance(taken);
             }
         }
+
         // The other side sees the end and closes its direction, which ends the loop below.
         timeout(LINGER, self.stream.shutdown()).await??;
         let mut scratch = [0; 1024];

@@ -99,11 +99,13 @@ impl Dial {
         let Some(runtime) = &self.handshakes else {
             return self.attempt_here(address).await;
         };
+
         let dial = self.clone();
         let to = address.to_owned();
         // The task ends when this future is dropped.
         let mut attempts = JoinSet::new();
         attempts.spawn_on(async move { dial.attempt_here(&to).await }, runtime);
+
         let broken = |kind| ConnectError::Tcp {
             address: address.to_owned(),
             kind,
@@ -111,6 +113,7 @@ impl Dial {
         // Without a result, the other runtime has ended, because this process ends.
         let made = attempts.join_next().await.and_then(Result::ok);
         let mut opened = made.ok_or_else(|| broken(io::ErrorKind::Interrupted))??;
+
         // From here on, the connection belongs to the runtime of the caller.
         let entered = opened.task.enter_runtime();
         entered.map_err(|error| broken(error.kind()))?;
@@ -119,14 +122,16 @@ impl Dial {
 
     async fn attempt_here(&self, address: &str) -> Result<Opened, ConnectError> {
         let after = self.config.connect_timeout;
+
         // A machine that does not answer and a process that does not have different causes.
         let mut answered = false;
         let made = timeout(after, async {
-            let stream = self.connect_tcp(address).await?;
+            let (stream, remote) = self.connect_tcp(address).await?;
             answered = true;
-            self.handshake(address, stream).await
+            self.handshake(address, stream, remote).await
         })
         .await;
+
         let address = || address.to_owned();
         match made {
             Ok(made) => made,
@@ -146,6 +151,7 @@ impl Dial {
             address: address.to_owned(),
             kind: error.kind(),
         };
+
         let stream = match address.parse::<SocketAddr>() {
             Ok(address) => TcpStream::connect(address).await.map_err(tcp)?,
             // Resolve names for each attempt, because their addresses can change.
@@ -164,6 +170,7 @@ impl Dial {
                 connect_any(found).await.map_err(tcp)?
             }
         };
+
         // Everything that waits is sent with one write, so a delay would not save packets.
         stream.set_nodelay(true).map_err(tcp)?;
         let remote = stream.peer_addr().map_err(tcp)?;
@@ -173,7 +180,8 @@ impl Dial {
     async fn handshake(
         &self,
         address: &str,
-        (stream, remote): (TcpStream, SocketAddr),
+        stream: TcpStream,
+        remote: SocketAddr,
     ) -> Result<Opened, ConnectError> {
         let start = Instant::now();
         let failed = |reason: CloseReason| {
@@ -183,6 +191,7 @@ impl Dial {
                 reason,
             }
         };
+
         // Secure the connection before sending the hello, which may contain a token.
         let secured = self.transport.connect(stream.into(), self.expected_node);
         let Secured {
@@ -190,6 +199,7 @@ impl Dial {
         } = secured
             .await
             .map_err(|error| failed(CloseReason::of_transport(&error)))?;
+
         let local = (self.local)();
         let connection = Connection::dial(
             self.config.clone(),
@@ -199,6 +209,7 @@ impl Dial {
             start.elapsed(),
         );
         let mut task = ConnectionTask::new(stream, connection, start);
+
         let reason = match task.hello().await {
             // This side decides too, because the address may lead to another cluster.
             Ok(hello) => match self.policy.admit(&hello) {
@@ -217,6 +228,7 @@ impl Dial {
             },
             Err(reason) => Some(reason),
         };
+
         let reason = reason.expect("a connection that was refused is closed");
         // The other side should learn the reason, but the caller should not wait for that.
         tokio::spawn(task.linger());
@@ -238,6 +250,7 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
             }
             None => Ok(attempts.join_next().await),
         };
+
         match ended {
             Ok(Some(Ok(Ok(stream)))) => return Ok(stream),
             Ok(Some(Ok(Err(error)))) => failure = error,

@@ -43,6 +43,7 @@ async fn refuse(mut socket: Socket, message: &[u8], why: Refusal) -> io::Error {
     let _ = timeout(READ_MAX, async {
         socket.write_all(message).await?;
         socket.shutdown().await?;
+
         // Closing a socket with unread bytes would reset the connection, and the reason could be
         // lost.
         let mut scratch = [0; 1024];
@@ -50,5 +51,6 @@ async fn refuse(mut socket: Socket, message: &[u8], why: Refusal) -> io::Error {
         io::Result::Ok(())
     })
     .await;
+
     io::Error::other(CloseReason::Refused(why))
 }

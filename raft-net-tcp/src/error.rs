@@ -137,10 +137,12 @@ impl CloseReason {
         let Some(inner) = error.get_ref() else {
             return CloseReason::Io(error.kind());
         };
+
         // The process there has probably ended.
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return CloseReason::Ended;
         }
+
         // The transports of this crate have put their reason into the error.
         let reason = inner.downcast_ref::<CloseReason>();
         reason.map_or_else(|| CloseReason::Tls(inner.to_string()), Clone::clone)

@@ -165,6 +165,7 @@ impl Header {
         fields.put_slice(&[0; 3]);
         fields.put_u64_le(self.request_id);
         fields.put_u32_le(self.body_crc);
+
         crc.copy_from_slice(&crc32c::crc32c(checked).to_le_bytes());
         out
     }
@@ -176,12 +177,14 @@ impl Header {
         if crc32c::crc32c(checked) != crc.get_u32_le() {
             return None;
         }
+
         let mut fields = checked;
         let body_bytes = fields.get_u32_le();
         let kind = fields.get_u8();
         let reserved = fields.get_uint_le(3);
         let request_id = fields.get_u64_le();
         let body_crc = fields.get_u32_le();
+
         (reserved == 0).then_some(Header {
             body_bytes,
             kind,

@@ -229,6 +229,7 @@ impl Hello {
     pub(crate) fn encode(&self) -> Bytes {
         let keep = self.application.len().min(APPLICATION_BYTES_MAX);
         let mut out = BytesMut::with_capacity(HELLO_FIXED_BYTES + keep);
+
         out.put_u16_le(self.versions.min);
         out.put_u16_le(self.versions.max);
         out.put_u8(self.role.code());
@@ -237,16 +238,18 @@ impl Hello {
         } else {
             0
         });
-        // Always fits, because `keep` is at most 4096.
-        out.put_u16_le(u16::try_from(keep).unwrap_or(0));
+        out.put_u16_le(u16::try_from(keep).expect("at most 4096 bytes are kept"));
+
         out.put_slice(&self.identity.cluster.0);
         out.put_u64_le(self.identity.node);
         out.put_u64_le(self.identity.incarnation);
         out.put_u64_le(self.identity.boot);
+
         out.put_u64_le(self.expected_node.unwrap_or(0));
         out.put_u32_le(self.frame_bytes_max);
         out.put_u32_le(u32::try_from(self.silence_timeout.as_millis()).unwrap_or(u32::MAX));
         out.put_u32_le(0);
+
         out.extend(self.application.iter().take(keep));
         out.freeze()
     }
@@ -259,6 +262,7 @@ impl Hello {
                 body_bytes: body.len(),
             });
         }
+
         let versions = Versions {
             min: body.get_u16_le(),
             max: body.get_u16_le(),
@@ -266,10 +270,12 @@ impl Hello {
         if versions.min > versions.max {
             return Err(BadHello::Versions(versions));
         }
+
         let code = body.get_u8();
         let role = Role::from_code(code).ok_or(BadHello::Role { code })?;
         let flags = body.get_u8();
         let application_bytes = usize::from(body.get_u16_le());
+
         let mut cluster = ClusterId::default();
         body.copy_to_slice(&mut cluster.0);
         let identity = Identity {
@@ -278,10 +284,12 @@ impl Hello {
             incarnation: body.get_u64_le(),
             boot: body.get_u64_le(),
         };
+
         let expected_node = body.get_u64_le();
         let frame_bytes_max = body.get_u32_le();
         let silence_timeout = Duration::from_millis(u64::from(body.get_u32_le()));
         let _reserved = body.get_u32_le();
+
         // `split_to` would panic if the body were shorter.
         if application_bytes > body.len() || application_bytes > APPLICATION_BYTES_MAX {
             return Err(BadHello::Application { application_bytes });
@@ -289,6 +297,7 @@ impl Hello {
         // Copied because the caller may keep it for long, and a slice would keep the whole receive
         // buffer.
         let application = Bytes::copy_from_slice(&body.split_to(application_bytes));
+
         // Every number can be the id of a node, so only the flag says whether there is one.
         let expected_node = (flags & FLAG_EXPECTS_NODE != 0).then_some(expected_node);
         Ok(Hello {
@@ -428,6 +437,7 @@ impl OtherProtocol {
             // `PRI` begins a connection with HTTP/2, and `HTTP` is the start of a response.
             b"GET ", b"HEAD", b"POST", b"PUT ", b"DELE", b"OPTI", b"PRI ", b"HTTP",
         ];
+
         // Only the last byte differs, and that is the version.
         if let Some((&version, magic)) = start.split_last()
             && start.len() == PREAMBLE.len()
@@ -435,6 +445,7 @@ impl OtherProtocol {
         {
             return OtherProtocol::OtherFraming { version };
         }
+
         if HTTP.iter().any(|verb| start.starts_with(verb)) {
             OtherProtocol::Http
         } else if start.starts_with(&[0x16, 0x03]) || start.starts_with(&[0x15, 0x03]) {

@@ -161,6 +161,7 @@ pub(crate) fn spawn(
         remote,
         security,
     } = opened;
+
     // Rejects frames when it is full, because the caller can wait or give up.
     let queue = Arc::new(SendQueue::new(limits, Overflow::Reject));
     let receive_queue = Arc::new(ReceiveQueue::new(limits.receive_queue_bytes));
@@ -182,9 +183,11 @@ pub(crate) fn spawn(
         },
         hello,
     };
+
     let who = link.hello.identity;
     let role = link.hello.role;
     debug!(%remote, %role, %who, version, "connected");
+
     tokio::spawn(async move {
         let mut replaced = pin!(replaced);
         let delivery = Delivery::Queue(receive_queue.clone());
@@ -193,11 +196,13 @@ pub(crate) fn spawn(
             reason = task.run(&queue, &delivery) => reason,
             () = &mut replaced => CloseReason::Replaced,
         };
+
         debug!(%remote, %role, %who, %reason, "disconnected");
         // Closed before the reason is visible, so that the list of unsent frames is final then.
         queue.close();
         let is_replaced = reason == CloseReason::Replaced;
         receive_queue.close(reason);
+
         // A replaced connection is closed at once. Any other socket stays open for a while, and
         // counts towards the limits until `replaced` is dropped.
         if !is_replaced {

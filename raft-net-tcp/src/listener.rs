@@ -95,8 +95,14 @@ struct Acceptor {
     accepted: AtomicU64,
     refused: AtomicU64,
     displaced: AtomicU64,
-    /// The start of the current [`LOG_WINDOW`], and the number of refusals in it.
-    logged: Mutex<(Option<Instant>, u32)>,
+    logged: Mutex<LogWindow>,
+}
+
+/// Counts the refused connections within [`LOG_WINDOW`].
+#[derive(Default)]
+struct LogWindow {
+    since: Option<Instant>,
+    refusals: u32,
 }
 
 impl Acceptor {
@@ -113,6 +119,7 @@ impl Acceptor {
             // First let the handshakes read what has arrived. Otherwise, time that they have waited
             // for this thread would count as silence.
             yield_now().await;
+
             let silence = {
                 let mut pending = lock(&self.pending);
                 let silent = pending
@@ -121,6 +128,7 @@ impl Acceptor {
                 let Some((silence, id)) = silent.max() else {
                     return;
                 };
+
                 if silence >= SILENCE_MAX {
                     if let Some(silent) = pending.remove(&id) {
                         silent.task.abort();
@@ -131,6 +139,7 @@ impl Acceptor {
                 }
                 silence
             };
+
             let _ = timeout(
                 SILENCE_MAX.saturating_sub(silence),
                 self.slot_freed.notified(),
@@ -142,16 +151,23 @@ impl Acceptor {
     /// Counts and logs a refusal. Limits the rate, so that repeated attempts do not fill the disk.
     fn refused(&self, remote: SocketAddr, reason: &CloseReason) {
         self.refused.fetch_add(1, Ordering::Relaxed);
+
         // Clients of gRPC try several nodes at once, and port scanners leave too.
         if *reason == CloseReason::Ended {
             return debug!(%remote, "the other side has left before the end of the handshake");
         }
+
         let mut logged = lock(&self.logged);
-        if logged.0.is_none_or(|since| since.elapsed() >= LOG_WINDOW) {
-            *logged = (Some(Instant::now()), 0);
+        if logged
+            .since
+            .is_none_or(|since| since.elapsed() >= LOG_WINDOW)
+        {
+            logged.since = Some(Instant::now());
+            logged.refusals = 0;
         }
-        logged.1 = logged.1.saturating_add(1);
-        if logged.1 <= LOGGED_MAX {
+        logged.refusals = logged.refusals.saturating_add(1);
+
+        if logged.refusals <= LOGGED_MAX {
             info!(%remote, %reason, "connection refused");
         } else {
             debug!(%remote, %reason, "connection refused, like many others");
@@ -205,6 +221,7 @@ impl Listener {
             address: "a given socket".into(),
             source,
         })?;
+
         // A semaphore panics if it gets more permits than this.
         let sockets_max = config.sockets_max.min(Semaphore::MAX_PERMITS);
         let acceptor = Arc::new(Acceptor {
@@ -223,6 +240,7 @@ impl Listener {
             displaced: AtomicU64::new(0),
             logged: Mutex::default(),
         });
+
         let (sender, links) = mpsc::channel(BACKLOG);
         let task = tokio::spawn(accept_all(acceptor.clone(), sender, socket));
         Ok(Listener {
@@ -241,6 +259,7 @@ impl Listener {
                 // The task ends only with its runtime, because this process ends.
                 return std::future::pending().await;
             };
+
             let remote = opened.remote;
             match opened.task.enter_runtime() {
                 Ok(()) => {
@@ -286,10 +305,12 @@ async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, sock
             acceptor.refused(remote, &CloseReason::Io(io::ErrorKind::QuotaExceeded));
             continue;
         };
+
         // Meanwhile, the kernel keeps further connections.
         acceptor.free_a_slot().await;
         let progress = Arc::new(Progress::new());
         let socket = Socket::accepted(stream, progress.clone(), slot);
+
         let mut pending = lock(&acceptor.pending);
         // Still under the lock. Otherwise the task could remove itself from the list before it is
         // added.
@@ -339,6 +360,7 @@ async fn handshake(
     // The time for TLS and the hello together begins with the first byte. If there is none, or an
     // error, the transport reports it.
     let _ = timeout(limit, socket.first_byte()).await;
+
     let start = Instant::now();
     let secures = acceptor.transport.accept(socket);
     let secures = acceptor.turns.share(remote.ip(), &progress, secures);
@@ -347,6 +369,7 @@ async fn handshake(
         Ok(Err(error)) => Err(CloseReason::of_transport(&error)),
         Err(_) => Err(CloseReason::HandshakeTimeout { after: limit }),
     };
+
     match (secured, &acceptor.http) {
         (Ok(secured), Some(http)) if secured.http => {
             // While the channel is full, the connection counts as a pending handshake, so the
@@ -357,6 +380,7 @@ async fn handshake(
         (Ok(secured), _) => greet(id, secured, remote, &acceptor, &links, start).await,
         (Err(reason), _) => acceptor.refused(remote, &reason),
     }
+
     acceptor.ended(id);
 }
 
@@ -372,19 +396,23 @@ async fn greet(
     let Secured {
         stream, security, ..
     } = secured;
+
     let connection = Connection::accept(acceptor.config.clone(), Duration::ZERO);
     let mut task = ConnectionTask::new(stream, connection, start);
     let outcome = match task.hello().await {
         Ok(hello) => decide(&mut task, acceptor, &security, hello),
         Err(reason) => Err(reason),
     };
+
     match outcome {
         Ok((hello, slot)) => {
             // The other side does not have to wait until the connection is accepted.
             task.flush().await;
+
             // Not pending any more, so it cannot be displaced.
             acceptor.ended(id);
             acceptor.accepted.fetch_add(1, Ordering::Relaxed);
+
             let opened = Opened {
                 task,
                 hello,
@@ -414,12 +442,14 @@ fn check_certificate(
     if !security.tls {
         return Ok(());
     }
+
     if hello.role == Role::Client {
         return match security.certificate {
             Some(_) => Ok(()),
             None => policy.admit_stranger(hello),
         };
     }
+
     let node = hello.identity.node;
     let message = match &security.certificate {
         Some(certificate) if certificate.is_node(node) => return Ok(()),
@@ -443,6 +473,7 @@ fn decide(
         task.connection().refuse(refusal.clone());
         return Err(CloseReason::Refused(refusal));
     }
+
     let connection = task.connection();
     let policy = &acceptor.policy;
     let mut slot = None;
@@ -453,6 +484,7 @@ fn decide(
         slot = Some(acceptor.slots.take(hello, is_known, &acceptor.config)?);
         Ok(())
     };
+
     connection.admit(&(acceptor.local)(), admit, now);
     match (connection.close_reason(), slot) {
         (Some(reason), _) => Err(reason.clone()),

@@ -60,6 +60,7 @@ impl Transport for OnlyTls {
         if security.tls {
             return self.transport.outdated(security).await;
         }
+
         let mut needs_tls = self.needs_tls.clone();
         let is_gone = needs_tls.wait_for(|needs_tls| *needs_tls).await.is_err();
         // The condition can never hold any more.

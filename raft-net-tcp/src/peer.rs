@@ -111,6 +111,7 @@ impl Peer {
     ) -> Result<Peer, ConfigError> {
         // The task could only repeat this error forever.
         dial.config.validate()?;
+
         // The queue outlives each connection, so frames can be sent before the first one exists.
         let queue = Arc::new(SendQueue::new(dial.config.role(dial.role), overflow));
         let (addresses, dialled) = watch::channel(Addresses {
@@ -118,6 +119,7 @@ impl Peer {
             others: Vec::new(),
         });
         let (statuses, status) = watch::channel(PeerStatus::default());
+
         let task = Task {
             pause: Pause::new(dial.config.backoff.clone(), seed),
             dial,
@@ -127,6 +129,7 @@ impl Peer {
             log: PeerLog::default(),
         };
         tokio::spawn(task.run());
+
         Ok(Peer {
             queue,
             addresses,
@@ -224,6 +227,7 @@ impl Task {
                     Err(_) => return,
                 },
             };
+
             let error = match attempt {
                 Ok((task, info)) => {
                     let since = Instant::now();
@@ -238,6 +242,7 @@ impl Task {
                 }
                 Err(error) => error.into(),
             };
+
             self.failed(&addresses.first, error);
             if self.wait().await.is_err() {
                 return;
@@ -252,11 +257,13 @@ impl Task {
         let version = info.version;
         let role = self.dial.role;
         let who = info.hello.identity;
+
         if self.log.connected(Instant::now()) {
             info!(%remote, %role, %who, version, "peer connected");
         } else {
             debug!(%remote, %role, %who, version, "peer connected, but the previous connections were unstable");
         }
+
         // The process that answers now may have another limit than the last one.
         let agreed = task.connection().agreed();
         self.queue.set_body_bytes_max(agreed.send_bytes_max);
@@ -266,6 +273,7 @@ impl Task {
             status.failures = 0;
             status.connections += 1;
         });
+
         let ended = {
             // Created outside of the loop, because each round would otherwise start them again.
             let mut run = std::pin::pin!(task.run(&self.queue, &Delivery::Discard));
@@ -295,6 +303,7 @@ impl Task {
                 }
             }
         };
+
         let reason = match ended {
             End::Closed(reason) => reason,
             End::Outdated => {
@@ -305,6 +314,7 @@ impl Task {
             // Dropping the `Peer` has closed the queue. Send the frames that are still in it.
             End::PeerDropped => task.run(&self.queue, &Delivery::Discard).await,
         };
+
         // In its own task, so that the next attempt does not wait for the end of this connection.
         tokio::spawn(task.linger());
         reason
@@ -313,6 +323,7 @@ impl Task {
     fn failed(&mut self, address: &str, error: PeerError) {
         // The frames are outdated. The caller's protocol sends newer ones.
         self.queue.clear();
+
         let role = self.dial.role;
         let expected = self.dial.expected_node;
         if self.queue.is_closed() || is_local(&error) {
@@ -336,6 +347,7 @@ impl Task {
                 None => debug!(address, %role, expected, %error, "peer still not connected"),
             }
         }
+
         self.statuses.send_modify(|status| {
             status.connected = None;
             status.failures += 1;
@@ -380,6 +392,7 @@ async fn connect(dial: &Dial, address: &str) -> Result<(ConnectionTask, PeerInfo
         remote,
         security,
     } = dial.attempt(address).await?;
+
     let info = PeerInfo {
         address: address.to_owned(),
         version: task.connection().agreed().version,

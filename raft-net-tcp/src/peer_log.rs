@@ -60,10 +60,8 @@ impl PeerLog {
     pub(crate) fn stable(&mut self) -> bool {
         self.flapping = false;
         self.unlogged = 0;
-        !matches!(
-            std::mem::replace(&mut self.logged, Logged::Connected),
-            Logged::Connected
-        )
+        let before = std::mem::replace(&mut self.logged, Logged::Connected);
+        !matches!(before, Logged::Connected)
     }
 
     /// An attempt failed, or a connection ended. `refusal` is the reason of the other side, if it
@@ -73,6 +71,7 @@ impl PeerLog {
             // A break right after the start belongs to the same outage.
             self.flapping = now.duration_since(up) < STABLE_AFTER;
         }
+
         let refusal = refusal.map(discriminant);
         match &mut self.logged {
             Logged::Lost { at, refusals } if now.duration_since(*at) < LOG_INTERVAL => {
@@ -91,6 +90,7 @@ impl PeerLog {
                 self.logged = Logged::Lost { at: now, refusals };
             }
         }
+
         Some(std::mem::take(&mut self.unlogged))
     }
 

@@ -39,12 +39,14 @@ impl ReceiveQueue {
             .iter()
             .map(|frame| HEADER_BYTES + frame.body.len())
             .sum::<usize>();
+
         // The usual case, in which no frame has to be moved.
         if inner.frames.is_empty() {
             std::mem::swap(&mut inner.frames, frames);
         } else {
             inner.frames.append(frames);
         }
+
         let wake = inner.consumer.take();
         drop(inner);
         wake.wake();
@@ -83,8 +85,10 @@ impl ReceiveQueue {
             inner.consumer.register(cx);
             return Poll::Pending;
         }
+
         let frames = std::mem::take(&mut inner.frames);
         inner.bytes = 0;
+
         let wake = inner.task.take();
         // Released first, so that the woken task does not have to wait for the lock.
         drop(inner);

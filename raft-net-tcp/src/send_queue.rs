@@ -104,6 +104,7 @@ impl SendQueue {
             }
             drained.await;
         }
+
         drop(waiting);
         Ok(())
     }
@@ -111,20 +112,19 @@ impl SendQueue {
     fn try_push(&self, kind: u8, request_id: u64, body: Body) -> Result<(), (SendError, Body)> {
         let body_bytes = body.len();
         let mut inner = lock(&self.inner);
-        let max = inner.body_bytes_max;
-        let refused = if inner.closed {
-            Some(SendError::Closed)
-        } else if kind > KIND_MAX {
-            Some(SendError::ReservedKind { kind })
-        } else if body_bytes > max as usize {
-            Some(SendError::TooLarge { body_bytes, max })
-        } else {
-            None
-        };
-        if let Some(error) = refused {
-            // Returns the body, so that a waiting caller can try again without a copy.
-            return Err((error, body));
+
+        // An error returns the body, so that a waiting caller can try again without a copy.
+        if inner.closed {
+            return Err((SendError::Closed, body));
         }
+        if kind > KIND_MAX {
+            return Err((SendError::ReservedKind { kind }, body));
+        }
+        let max = inner.body_bytes_max;
+        if body_bytes > max as usize {
+            return Err((SendError::TooLarge { body_bytes, max }, body));
+        }
+
         let bytes = HEADER_BYTES + body_bytes;
         while inner.frames.len() >= self.frames_max || inner.bytes + bytes > self.bytes_max {
             // An empty queue accepts a frame above its byte limit, which could otherwise never be
@@ -137,6 +137,7 @@ impl SendQueue {
                 Overflow::Reject => return Err((SendError::Full, body)),
             }
         }
+
         inner.bytes += bytes;
         inner.frames.push_back(QueuedFrame {
             kind,
@@ -144,6 +145,7 @@ impl SendQueue {
             body,
             body_bytes,
         });
+
         let wake = inner.task.take();
         drop(inner);
         wake.wake();
@@ -173,12 +175,15 @@ impl SendQueue {
             taken += HEADER_BYTES + frame.body_bytes;
             batch.push(frame);
         }
+
         inner.bytes -= taken;
         inner.drained_bytes += taken as u64;
         inner.task.register(cx);
+
         let closed = inner.closed;
         let notify = taken > 0 && inner.waiting_for_capacity > 0;
         drop(inner);
+
         if notify {
             self.drained.notify_waiters();
         }
@@ -192,6 +197,7 @@ impl SendQueue {
         let wake = inner.task.take();
         drop(inner);
         wake.wake();
+
         // The callers that wait for room get an error now.
         self.drained.notify_waiters();
     }

@@ -58,7 +58,7 @@ struct NodeSlot {
 
 impl NodeSlot {
     fn is_of(&self, remote: &Hello) -> bool {
-        (self.role, self.identity.node) == (remote.role, remote.identity.node)
+        self.role == remote.role && self.identity.node == remote.identity.node
     }
 }
 
@@ -85,6 +85,7 @@ impl Slots {
             let _permit = permit.map_err(|_| refusal)?;
             return Ok(Slot::Client { _permit });
         }
+
         let mut nodes = lock(&self.nodes);
         // Dropping the slot of the earlier connection ends it.
         nodes.retain(|slot| {
@@ -92,6 +93,7 @@ impl Slots {
             let is_earlier = slot.is_of(remote) && incarnation == remote.identity.incarnation;
             !is_earlier && !slot.connection.is_closed()
         });
+
         let same_node = nodes.iter().filter(|slot| slot.is_of(remote)).count();
         let unknown = nodes
             .iter()
@@ -105,6 +107,7 @@ impl Slots {
         } else if !is_known && unknown.count() >= config.role(role).connections_max {
             return Err(refusal);
         }
+
         let (connection, taken) = oneshot::channel();
         nodes.push(NodeSlot {
             role,

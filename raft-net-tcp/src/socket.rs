@@ -99,7 +99,8 @@ impl Socket {
     pub async fn first_byte(&mut self) -> io::Result<Option<u8>> {
         let mut first = [0];
         let count = self.tcp()?.peek(&mut first).await?;
-        Ok(first.first().copied().filter(|_| count > 0))
+        let [byte] = first;
+        Ok((count > 0).then_some(byte))
     }
 
     /// Registers the socket in the current runtime.
@@ -134,12 +135,14 @@ impl Socket {
         // The first probe comes after half of the time, and up to three more in the rest.
         sockopt::set_tcp_keepidle(&*tcp, silence_max / 2)?;
         sockopt::set_tcp_keepintvl(&*tcp, silence_max / 6)?;
+
         // Also covers sent data without an acknowledgement, which keepalive does not check.
         #[cfg(target_os = "linux")]
         {
             let ms = u32::try_from(silence_max.as_millis()).unwrap_or(u32::MAX);
             sockopt::set_tcp_user_timeout(&*tcp, ms)?;
         }
+
         Ok(sockopt::set_socket_keepalive(&*tcp, true)?)
     }
 
@@ -154,6 +157,7 @@ impl Socket {
         if self.has_long_turns {
             return;
         }
+
         for _ in 0..bytes / (TURN_BYTES_MAX / TURN_OPERATIONS) {
             match coop::poll_proceed(cx) {
                 Poll::Ready(operation) => operation.made_progress(),
@@ -174,12 +178,14 @@ impl Socket {
         write: impl FnOnce(Pin<&mut TcpStream>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         let written = write(Pin::new(self.tcp()?), cx);
+
         // Errors count too, because they end the connection anyway.
         if written.is_ready()
             && let Some(progress) = &self.progress
         {
             progress.sent_at(progress.start.elapsed());
         }
+
         if let Poll::Ready(Ok(bytes)) = written {
             self.count(bytes, cx);
         }

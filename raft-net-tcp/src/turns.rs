@@ -38,6 +38,7 @@ impl Turns {
         let turn = self.of(from);
         let mut handshake = pin!(handshake);
         let mut excused = 0..EXCUSED_STEPS;
+
         loop {
             // Waiting for a turn is not the fault of the other side, so it does not count as
             // silence at first.
@@ -46,6 +47,7 @@ impl Turns {
             if let Some(silence) = silence {
                 progress.resume(silence);
             }
+
             let done = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
             tokio::spawn(async move {
                 // Release the turn only after the other tasks have run, so that one address cannot
@@ -53,9 +55,11 @@ impl Turns {
                 yield_now().await;
                 drop(step);
             });
+
             if let Poll::Ready(done) = done {
                 return done;
             }
+
             // The handshake wakes this task when it can continue.
             let mut is_woken = false;
             poll_fn(|_| {
@@ -75,10 +79,12 @@ impl Turns {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
         };
+
         let mut turns = lock(&self.0);
         if let Some(turn) = turns.get(&from).and_then(Weak::upgrade) {
             return turn;
         }
+
         turns.retain(|_, turn| turn.strong_count() > 0);
         let turn = Arc::default();
         turns.insert(from, Arc::downgrade(&turn));

@@ -38,14 +38,17 @@ impl CertificateInfo {
     pub fn from_der(der: &[u8]) -> Option<Self> {
         let mut certificate = Elements(Elements(der).read(SEQUENCE)?);
         let mut fields = Elements(certificate.read(SEQUENCE)?);
+
         // Left out in certificates of version 1.
         let _version = fields.read(VERSION);
         let _serial_number = fields.read(INTEGER)?;
         let _algorithm = fields.read(SEQUENCE)?;
         let issuer = fields.read(SEQUENCE)?.to_vec();
+
         let mut validity = Elements(fields.read(SEQUENCE)?);
         let _start = validity.next()?;
         let (kind, end) = validity.next()?;
+
         let mut info = Self {
             ends: unix_time(kind, end)?,
             names: Vec::new(),
@@ -54,6 +57,7 @@ impl CertificateInfo {
             issuer,
         };
         let _key = fields.read(SEQUENCE)?;
+
         // There may be two unique identifiers before the extensions. They are skipped.
         let extensions = fields.find(|(tag, _)| *tag == EXTENSIONS);
         if let Some((_, extensions)) = extensions {
@@ -69,6 +73,7 @@ impl CertificateInfo {
         let id = fields.read(OBJECT_ID)?;
         let _is_critical = fields.read(BOOLEAN);
         let value = fields.read(OCTETS)?;
+
         match id {
             SUBJECT_ALT_NAME => {
                 for (tag, name) in Elements(Elements(value).read(SEQUENCE)?) {
@@ -141,6 +146,7 @@ impl<'a> Iterator for Elements<'a> {
             }
             _ => return None,
         };
+
         let (content, rest) = rest.split_at_checked(length)?;
         self.0 = rest;
         Some((tag, content))
@@ -159,11 +165,13 @@ fn unix_time(kind: u8, text: &[u8]) -> Option<u64> {
     if !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
+
     let mut pairs = digits.chunks(2).map(|pair| {
         pair.iter()
             .fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0'))
     });
     let mut pair = || pairs.next();
+
     let year = match (kind, digits.len()) {
         // Two digits are a year from 1950 to 2049 (RFC 5280, section 4.1.2.5.1).
         (UTC_TIME, 12) => match pair()? {
@@ -173,18 +181,25 @@ fn unix_time(kind: u8, text: &[u8]) -> Option<u64> {
         (GENERALIZED_TIME, 14) => pair()? * 100 + pair()?,
         _ => return None,
     };
+
     let month = pair()?;
     let day = pair()?;
     let hour = pair()?;
     let minute = pair()?;
     let second = pair()?;
+
     let is_valid = (1..=12).contains(&month)
         && (1..=31).contains(&day)
         && hour < 24
         && minute < 60
         && second < 60;
+
+    if !is_valid {
+        return None;
+    }
+
     // Unix time cannot be negative here, so a date before 1970 becomes January 1, 1970.
-    let days = is_valid.then(|| days_from_year_0(year, month, day))?;
+    let days = days_from_year_0(year, month, day);
     let days = days.saturating_sub(days_from_year_0(1970, 1, 1));
     Some(((days * 24 + hour) * 60 + minute) * 60 + second)
 }

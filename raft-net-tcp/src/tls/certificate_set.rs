@@ -49,13 +49,26 @@ pub(super) struct Own {
 /// Tells whether a file was replaced: its size, its modification time and its number. Follows
 /// links, because Kubernetes replaces a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct FileTimes([Option<(u64, i64, i64, u64)>; 3]);
+pub(super) struct FileTimes([Option<FileTime>; 3]);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FileTime {
+    bytes: u64,
+    modified_seconds: i64,
+    modified_nanos: i64,
+    inode: u64,
+}
 
 impl FileTimes {
     pub(super) fn read(dir: &Path) -> FileTimes {
         FileTimes([AUTHORITIES, CERTIFICATE, KEY].map(|name| {
             let file = fs::metadata(dir.join(name)).ok()?;
-            Some((file.len(), file.mtime(), file.mtime_nsec(), file.ino()))
+            Some(FileTime {
+                bytes: file.len(),
+                modified_seconds: file.mtime(),
+                modified_nanos: file.mtime_nsec(),
+                inode: file.ino(),
+            })
         }))
     }
 }
@@ -69,6 +82,7 @@ impl CertificateSet {
         http: &[&str],
     ) -> Result<CertificateSet, TlsError> {
         let provider = Arc::new(provider());
+
         let path = dir.join(AUTHORITIES);
         let authorities = certificates(&path)?;
         let mut roots = RootCertStore::empty();
@@ -77,6 +91,7 @@ impl CertificateSet {
             added.map_err(|error| TlsError::new(&path, error))?;
         }
         let roots = Arc::new(roots);
+
         let verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(|error| TlsError::new(&path, error))?;
@@ -86,6 +101,7 @@ impl CertificateSet {
             // rustls calls every custom verifier dangerous. This one wraps the standard verifier.
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(ShortChains(verifier)));
+
         let (mut client, own) = match chain_and_key(dir)? {
             // Clients with a token need no certificate.
             None => (client.with_no_client_auth(), None),
@@ -97,10 +113,12 @@ impl CertificateSet {
                 (client, Some(own))
             }
         };
+
         // A resumed session would outlive a CA that was removed.
         client.resumption = Resumption::disabled();
         // Tells the node that frames follow, and not HTTP.
         client.alpn_protocols = vec![OURS.into()];
+
         Ok(CertificateSet {
             times,
             authorities,
@@ -117,11 +135,13 @@ impl CertificateSet {
         let read = |der: &CertificateDer<'_>| CertificateInfo::from_der(der);
         let chain = self.own.iter().flat_map(|own| &own.chain);
         let mut chain: Vec<CertificateInfo> = chain.filter_map(read).collect();
+
         // `ca.crt` may still have a CA that nobody uses any more.
         let signed = |ca: &CertificateInfo| chain.iter().any(|one| one.issuer == ca.subject);
         let authorities = self.authorities.iter().filter_map(read).filter(signed);
         let authorities: Vec<_> = authorities.collect();
         chain.extend(authorities);
+
         chain.iter().map(|certificate| certificate.ends).min()
     }
 }
@@ -141,6 +161,7 @@ impl Own {
             .build()
             .map_err(|error| TlsError::new(path, error))?;
         let verifier: Arc<dyn ClientCertVerifier> = Arc::new(ShortChains(verifier));
+
         let certificate = chain.first();
         let certificate =
             certificate.ok_or_else(|| TlsError::new(path, "there is no certificate in it"))?;
@@ -148,6 +169,7 @@ impl Own {
         if let Some(why) = refusal(&*verifier, chain, UnixTime::now()) {
             return Err(TlsError::new(path, why));
         }
+
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| TlsError::new(path, error))?
@@ -158,6 +180,7 @@ impl Own {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         server.alpn_protocols = [OURS].iter().chain(http).map(|&name| name.into()).collect();
+
         Ok(Own {
             certificate: certificate.clone(),
             chain: chain.to_vec(),
@@ -217,16 +240,19 @@ type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 fn chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
     let certificate = dir.join(CERTIFICATE);
     let key = dir.join(KEY);
+
     // If only one of them is missing, that is a mistake, and reading it reports an error.
     if !certificate.exists() && !key.exists() {
         return Ok(None);
     }
+
     let chain = certificates(&certificate)?;
     let mode = fs::metadata(&key).map_err(|error| TlsError::new(&key, error))?;
     if mode.mode() & 0o007 != 0 {
         let why = "all users of this machine can use this key; run `chmod 600` on it";
         return Err(TlsError::new(&key, why));
     }
+
     let read = PrivateKeyDer::from_pem_slice(&read(&key)?);
     // Errors of the parser may quote the file.
     let read = read.map_err(|_| TlsError::new(&key, "this is not a private key in PEM"))?;

@@ -118,6 +118,7 @@ pub(super) fn explained_to_acceptor(
         cause(&error),
         Some(Error::AlertReceived(AlertDescription::BadCertificate))
     );
+
     match wanted {
         Some(wanted) if refused && !own.is_for(&wanted) => {
             let why =

@@ -126,10 +126,12 @@ impl Tls {
         if times == before.times {
             return Ok(false);
         }
+
         let set = self.kind.load(&self.dir, times)?;
         // It is not known which connections depend on a removed CA, so all of them are replaced.
         let removed = |ca| !set.authorities.contains(ca);
         let ca_removed = before.authorities.iter().any(removed);
+
         *lock(&self.set) = Arc::new(set);
         // Afterwards, so that every connection with the old set hears of it.
         if ca_removed {
@@ -169,11 +171,13 @@ impl Tls {
         let set = self.set();
         // Only clients can be without a certificate, and they accept no connections.
         let own = set.own.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+
         // In two steps, to learn which name the other side expects. If it refuses the certificate,
         // the error can then say why.
         let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await;
         let start = start.map_err(errors::explained)?;
         let wanted = start.client_hello().server_name().map(str::to_owned);
+
         let stream = start.into_stream(own.server.clone()).await;
         let stream = stream.map_err(|error| {
             let certificate = certificate(&own.certificate, removals.clone());
@@ -189,6 +193,7 @@ fn certificate(der: &CertificateDer<'_>, removals: watch::Receiver<u64>) -> Cert
     let der = der.clone().into_owned();
     let info = CertificateInfo::from_der(&der);
     let names = info.map(|info| info.names).unwrap_or_default();
+
     let is_for = move |name: &str| {
         let Ok(name) = ServerName::try_from(name) else {
             return false;
@@ -204,6 +209,7 @@ fn secured(stream: TlsStream<Socket>, removals: watch::Receiver<u64>) -> Secured
     let (_, connection) = stream.get_ref();
     let first = connection.peer_certificates().and_then(<[_]>::first);
     let certificate = first.map(|der| certificate(der, removals));
+
     Secured {
         // Clients of HTTP may offer no protocol at all, so everything but ours counts.
         http: connection.alpn_protocol() != Some(OURS.as_bytes()),
@@ -221,12 +227,14 @@ impl Kind {
         let Kind::Node { id, http, .. } = self else {
             return CertificateSet::load(dir, times, &[]);
         };
+
         let set = CertificateSet::load(dir, times, http)?;
         let refused = |why: String| TlsError::new(&dir.join(certificate_set::CERTIFICATE), why);
         let Some(own) = &set.own else {
             let why = "the file is missing; a node needs a certificate";
             return Err(refused(why.into()));
         };
+
         // Only for this check, so it need not learn of removed CAs.
         let own = certificate(&own.certificate, watch::channel(0).1);
         // The other side asks for any node if it does not know the id.
@@ -269,10 +277,12 @@ impl Transport for Tls {
             // Renewing replaces one file after the other.
             tracing::debug!(%error, "the certificates were not loaded again");
         }
+
         // Read now, because the handshake takes the socket.
         let remote = socket.tcp()?.peer_addr()?;
         // As in `accept_tls`, before the certificates.
         let removals = self.removals.subscribe();
+
         let name = node.map_or_else(|| ANY_NODE.to_owned(), node_name);
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.set().client.clone());
