@@ -18,7 +18,6 @@ mod data_files;
 mod history;
 mod linearizability_brute_force;
 mod linearizability_histories;
-mod linearizability_revisions;
 mod linearizability_store;
 mod linearizability_transactions;
 mod repair_random_logs;

@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 
 use crate::linearizability_harness::models::{Cas, Counter, Lock, Machine, Of, Register};
-use crate::linearizability_harness::store::{Asks, RealStore, only_key, same_kind, tampered};
+use crate::linearizability_harness::store::{Asks, RealStore, same_kind, tampered};
 use crate::linearizability_harness::{Plan, Random, brute_force, mutated, run_clients};
-use raft_kv_sim::linearizability::{History, Verdict, check, check_by_key, kv};
+use raft_kv_sim::linearizability::{History, Verdict, check, kv};
 
 /// More steps than any history of this size takes.
 const ENOUGH: u64 = 1_000_000;
@@ -74,7 +74,8 @@ fn agrees<M: Machine>(seed: u64) {
         let plan = small_plan(random);
         let good = run_clients(random, &plan, M::any, |input, _| {
             M::carry_out(&mut state, input)
-        });
+        })
+        .history;
         assert!(compare(&good), "{good:#?}");
         tally.count(compare(&mutated(random, &good, |_, _| true)));
     }
@@ -102,16 +103,11 @@ fn a_lock() {
 }
 
 /// Returns histories of the real store, without and with a change.
-fn store_histories(
-    seed: u64,
-    keys: u64,
-    ranges_percent: u64,
-    mut each: impl FnMut(&kv::History, bool),
-) {
-    let random = &mut Random::new(seed);
+fn store_histories(ranges_percent: u64, mut each: impl FnMut(&kv::History, bool)) {
+    let random = &mut Random::new(5);
     for round in 0..2000 {
         let mut asks = Asks {
-            keys: 1 + random.below(keys),
+            keys: 1 + random.below(2),
             ranges_percent,
             unique_values: round % 2 == 0,
             next: 0,
@@ -123,7 +119,8 @@ fn store_histories(
             &plan,
             |random| asks.any(random, store.borrow().revision()),
             |input, _| store.borrow_mut().apply(input),
-        );
+        )
+        .history;
         each(&good, true);
         let mut bad = tampered(random, &good);
         each(&bad, false);
@@ -134,57 +131,18 @@ fn store_histories(
     }
 }
 
-/// With and without ranges, and with and without the facts from later answers.
+/// With and without ranges.
 #[test]
 fn the_whole_store() {
     for ranges_percent in [0, 50] {
         let mut tally = Tally::default();
-        store_histories(5, 2, ranges_percent, |history, untouched| {
-            let expected = brute_force(&kv::StoreModel::default(), history);
+        store_histories(ranges_percent, |history, untouched| {
+            let expected = brute_force(&kv::StoreModel, history);
             assert!(expected || !untouched, "{history:#?}");
-            let plain = check(&kv::StoreModel::default(), history, ENOUGH);
-            assert_eq!(is_good(&plain), expected, "{history:#?}\n{plain}");
-            let verdict = kv::check(history, ENOUGH);
+            let verdict = check(&kv::StoreModel, history, ENOUGH);
             assert_eq!(is_good(&verdict), expected, "{history:#?}\n{verdict}");
             tally.count(expected);
         });
         tally.assert_both(1000);
     }
-}
-
-#[test]
-fn one_key() {
-    let mut tally = Tally::default();
-    store_histories(6, 1, 0, |history, untouched| {
-        let expected = brute_force(&kv::KeyModel::default(), history);
-        assert!(expected || !untouched, "{history:#?}");
-        let verdict = check(&kv::KeyModel::default(), history, ENOUGH);
-        assert_eq!(is_good(&verdict), expected, "{history:#?}\n{verdict}");
-        tally.count(expected);
-    });
-    tally.assert_both(1000);
-}
-
-/// The check of a single key may miss violations, but never reports a wrong one.
-#[test]
-fn key_by_key() {
-    let mut tally = Tally::default();
-    let mut only_whole = 0;
-    store_histories(7, 3, 0, |history, _| {
-        let key = only_key;
-        let plain = check_by_key(&kv::KeyModel::default(), history, key, ENOUGH);
-        let model = kv::KeyModel::new(kv::Evidence::of(history));
-        let verdict = check_by_key(&model, history, key, ENOUGH);
-        let whole = brute_force(&kv::StoreModel::default(), history);
-        assert!(is_good(&verdict) || !whole, "{history:#?}\n{verdict}");
-        assert!(
-            is_good(&plain) || !is_good(&verdict),
-            "{history:#?}\n{plain}"
-        );
-        only_whole += u64::from(is_good(&verdict) && !whole);
-        tally.count(whole);
-    });
-    println!("{tally:?}; {only_whole} are bad only for the whole store");
-    tally.assert_both(1000);
-    assert!(only_whole < tally.bad / 2);
 }

@@ -2,8 +2,8 @@
 
 use crate::linearizability_harness::brute_force;
 use crate::linearizability_harness::models::{Cas, Counter, Lock, Machine, Of, Register};
-use crate::linearizability_harness::store::{only_key, store_history};
-use raft_kv_sim::linearizability::{Verdict, check, check_by_key, kv};
+use crate::linearizability_harness::store::store_history;
+use raft_kv_sim::linearizability::{Verdict, check, kv};
 
 const ENOUGH: u64 = 100_000;
 
@@ -30,34 +30,11 @@ fn bad<M: Machine>(text: &str) {
 }
 
 fn store_verdict(text: &str) -> Verdict {
-    kv::check(&store_history(text), ENOUGH)
+    check(&kv::StoreModel, &store_history(text), ENOUGH)
 }
 
-/// Returns the verdict of the check by key, or `None` if an operation uses several keys.
-fn by_key(text: &str) -> Option<Verdict> {
-    let history = store_history(text);
-    let single = history
-        .operations()
-        .all(|operation| only_key(&operation.input).is_some());
-    single.then(|| check_by_key(&kv::KeyModel::default(), &history, only_key, ENOUGH))
-}
-
-/// All checks accept this history.
 fn good_store(text: &str) {
     assert_eq!(store_verdict(text), Verdict::Linearizable, "{text}");
-    let whole = check(&kv::StoreModel::default(), &store_history(text), ENOUGH);
-    assert_eq!(whole, Verdict::Linearizable, "{text}");
-    let by_key = by_key(text).unwrap_or(Verdict::Linearizable);
-    assert_eq!(by_key, Verdict::Linearizable, "{text}");
-}
-
-/// The check by key finds this violation.
-fn bad_key(text: &str) {
-    bad_store(text);
-    assert!(
-        matches!(by_key(text), Some(Verdict::NotLinearizable(_))),
-        "{text}"
-    );
 }
 
 fn bad_store(text: &str) {
@@ -65,8 +42,6 @@ fn bad_store(text: &str) {
         matches!(store_verdict(text), Verdict::NotLinearizable(_)),
         "{text}"
     );
-    let whole = check(&kv::StoreModel::default(), &store_history(text), ENOUGH);
-    assert!(matches!(whole, Verdict::NotLinearizable(_)), "{text}");
 }
 
 #[test]
@@ -489,36 +464,6 @@ fn a_condition_on_an_unknown_revision() {
 }
 
 #[test]
-fn a_condition_that_held_shows_the_revision() {
-    let with = |seen: &str| {
-        format!(
-            "A put y 1 -> @1                    [0..1]
-             A put y 2 -> @2                    [2..3]
-             A put x 1                          [4..?]
-             A put y 3 -> @4                    [5..6]
-             B put x 2 if x@3 -> @5             [7..8]
-             B get x -> x=2({seen},5,v2) @5     [9..10]"
-        )
-    };
-    good_store(&with("3"));
-    bad_key(&with("4"));
-}
-
-#[test]
-fn a_previous_value_was_written_before() {
-    let with = |revision: u64| {
-        format!(
-            "A put x 1                          [0..?]
-             B put y 1                          [0..?]
-             B count x -> 1 @1                  [1..2]
-             B get x -> x=1({revision},{revision},v1) @2 [3..4]"
-        )
-    };
-    good_store(&with(1));
-    bad_key(&with(2));
-}
-
-#[test]
 fn a_lost_update() {
     bad_store(
         "A get x -> absent @0               [0..1]
@@ -566,17 +511,6 @@ fn a_condition_on_another_key() {
 }
 
 #[test]
-fn an_expired_session_leaves_the_outcome_unknown() {
-    for seen in ["x=1(1,1,v1) @1", "absent @0"] {
-        let text = format!(
-            "A put x 1 -> expired               [0..5]
-             B get x -> {seen}                  [7..8]"
-        );
-        assert_eq!(store_verdict(&text), Verdict::Linearizable);
-    }
-}
-
-#[test]
 fn a_forgotten_reply_means_that_the_write_was_applied() {
     good_store(
         "A put x 1 -> forgotten             [0..5]
@@ -616,16 +550,6 @@ fn a_violation_shows_the_operations_that_do_not_fit() {
         "{text}"
     );
     assert!(lines.last().unwrap().contains("[5..6]"), "{text}");
-    let revisions = store_verdict(
-        "A put x 1 -> @2                    [0..1]
-         B put y 1 -> @1                    [2..3]",
-    );
-    assert!(
-        revisions
-            .to_string()
-            .contains("started after the first had ended"),
-        "{revisions}"
-    );
 }
 
 #[test]
@@ -647,22 +571,6 @@ fn a_search_over_its_budget_is_inconclusive() {
     ));
     assert!(matches!(
         check(&Of(Register), &bad, 100),
-        Verdict::NotLinearizable(_)
-    ));
-}
-
-#[test]
-fn a_violation_is_found_although_another_key_takes_too_long() {
-    let mut text = "A put y 1 -> @1 [0..1]\n".to_owned();
-    for writer in 0..9 {
-        text += &format!("A put x {writer} -> @{} [0..99]\n", writer + 2);
-    }
-    text += "A get x -> x=9(2,10,v9) [100..101]\n";
-    let long = store_history(&text);
-    assert!(matches!(kv::check(&long, 5), Verdict::Inconclusive { .. }));
-    text += "A get y -> y=2(1,1,v1) [2..3]\n";
-    assert!(matches!(
-        kv::check(&store_history(&text), 5),
         Verdict::NotLinearizable(_)
     ));
 }

@@ -1,16 +1,11 @@
-//! Long histories of the real store with many clients and lost answers. The checker has to accept
-//! them, and has to find each of several bugs.
+//! Long histories of the real store with many clients and lost answers. The order of execution has
+//! to explain them, unless the store has one of several bugs.
 
 use std::cell::RefCell;
-use std::time::Instant;
 
 use crate::linearizability_harness::store::{Asks, RealStore};
-use crate::linearizability_harness::{Plan, Random, run_clients};
-use raft_kv_sim::linearizability::Verdict;
-use raft_kv_sim::linearizability::kv::{self, History, Input, Output};
-
-/// Enough for a history of some hundred operations.
-const BUDGET: u64 = 200_000;
+use crate::linearizability_harness::{Plan, Random, Run, run_clients};
+use raft_kv_sim::linearizability::kv::{Input, Output, StoreModel};
 
 /// A bug in the store.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -26,8 +21,8 @@ enum Bug {
     WrongKey,
 }
 
-/// Returns the history of the clients, and how often the bug had an effect.
-fn run(random: &mut Random, plan: &Plan, asks: Asks, bug: Bug) -> (History, u64) {
+/// Returns the run of the clients, and how often the bug had an effect.
+fn run(random: &mut Random, plan: &Plan, asks: Asks, bug: Bug) -> (Run<Input, Output>, u64) {
     let store = RefCell::new(RealStore::new());
     let asks = RefCell::new(asks);
     let mut old: Vec<RealStore> = Vec::new();
@@ -78,8 +73,8 @@ fn run(random: &mut Random, plan: &Plan, asks: Asks, bug: Bug) -> (History, u64)
         }
         store.apply(input)
     };
-    let history = run_clients(random, plan, ask, apply);
-    (history, shown)
+    let run = run_clients(random, plan, ask, apply);
+    (run, shown)
 }
 
 fn asks(keys: u64, ranges_percent: u64, unique_values: bool) -> Asks {
@@ -114,9 +109,8 @@ fn each_kind(mut run: impl FnMut(u64, Asks)) {
 #[test]
 fn histories_of_the_real_store_are_linearizable() {
     each_kind(|seed, asks| {
-        let (history, _) = run(&mut Random::new(seed), &plan(250), asks, Bug::None);
-        let verdict = kv::check(&history, BUDGET);
-        assert!(verdict.is_linearizable(), "{seed}: {verdict}");
+        let (run, _) = run(&mut Random::new(seed), &plan(250), asks, Bug::None);
+        assert_eq!(run.check_order(&StoreModel), Ok(()), "seed {seed}");
     });
 }
 
@@ -129,44 +123,12 @@ fn every_bug_is_found() {
         Bug::WrongKey,
     ] {
         let mut shown = 0;
-        let mut found = 0;
-        let mut inconclusive = 0;
         each_kind(|seed, asks| {
-            let (history, times) = run(&mut Random::new(seed), &plan(400), asks, bug);
-            let verdict = kv::check(&history, BUDGET);
-            assert!(
-                times > 0 || verdict.is_linearizable(),
-                "{bug:?} {seed}: {verdict}"
-            );
+            let (run, times) = run(&mut Random::new(seed), &plan(400), asks, bug);
+            let checked = run.check_order(&StoreModel);
+            assert_eq!(checked.is_err(), times > 0, "{bug:?} {seed}: {checked:?}");
             shown += u64::from(times > 0);
-            found += u64::from(times > 0 && matches!(verdict, Verdict::NotLinearizable(_)));
-            inconclusive += u64::from(matches!(verdict, Verdict::Inconclusive { .. }));
         });
-        println!(
-            "{bug:?}: shows in {shown} histories, found in {found}, inconclusive in {inconclusive}"
-        );
-        // The second application may look like that of another write without an answer.
-        assert!(
-            shown > 12 && found * 100 >= shown * 95,
-            "{bug:?}: {found} of {shown}"
-        );
-    }
-}
-
-#[test]
-fn two_thousand_operations_on_one_key_are_within_the_budget() {
-    for unique_values in [true, false] {
-        for seed in 0..3 {
-            let (history, _) = run(
-                &mut Random::new(seed),
-                &plan(2000),
-                asks(1, 0, unique_values),
-                Bug::None,
-            );
-            let begun = Instant::now();
-            let verdict = kv::check(&history, 1_000_000);
-            println!("2,000 operations: {:?}", begun.elapsed());
-            assert!(verdict.is_linearizable(), "{verdict}");
-        }
+        assert!(shown > 12, "{bug:?} shows in only {shown} histories");
     }
 }

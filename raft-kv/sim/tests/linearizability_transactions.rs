@@ -1,6 +1,5 @@
-//! Histories of the real store with transactions and leases. The checker has to accept them, with
-//! and without a search. It has to find a store that executes only a part of a transaction, or that
-//! ignores fencing tokens.
+//! Histories of the real store with transactions and leases. The order of execution has to explain
+//! them, unless the store executes only a part of a transaction, or ignores fencing tokens.
 
 use std::cell::RefCell;
 
@@ -9,13 +8,11 @@ use raft_kv::api::{
     Condition, Delete, Field, Grant, KeyRange, LeaseRequest, Operation, Put, Query, Relation,
     Revision, Step, Transaction,
 };
-use raft_kv_sim::linearizability::kv::{self, History, Input, StoreModel};
-use raft_kv_sim::linearizability::{Outcome, Verdict, check_order};
+use raft_kv_sim::linearizability::kv::{History, Input, Output, StoreModel};
+use raft_kv_sim::linearizability::{Outcome, check_order};
 
 use crate::linearizability_harness::store::RealStore;
-use crate::linearizability_harness::{Plan, Random, run_clients};
-
-const BUDGET: u64 = 300_000;
+use crate::linearizability_harness::{Plan, Random, Run, run_clients};
 
 /// A bug in the store.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -112,8 +109,8 @@ fn ask(random: &mut Random, number: u64, newest: Revision) -> Input {
     }
 }
 
-/// Returns the history of the clients, and how often the bug had an effect.
-fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (History, u64) {
+/// Returns the run of the clients, and how often the bug had an effect.
+fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (Run<Input, Output>, u64) {
     let mut random = Random::new(seed);
     let mut chance = Random::new(random.below(u64::MAX));
     let store = RefCell::new(RealStore::new());
@@ -168,26 +165,25 @@ fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (History, u
             _ => store.apply(input),
         }
     };
-    let history = run_clients(&mut random, &plan, next, apply);
+    let done = run_clients(&mut random, &plan, next, apply);
     // A client normally cannot use a lease whose grant had no answer. But these clients guess the
     // ids of leases.
-    let unanswered = history.operations().any(|operation| {
+    let unanswered = done.history.operations().any(|operation| {
         let grant = matches!(operation.input, Input::Write(Operation::Grant(_)));
         grant && operation.output().is_none()
     });
     if unanswered {
         run(seed + 1000, clients, unknown_percent, bug)
     } else {
-        (history, shown)
+        (done, shown)
     }
 }
 
 #[test]
 fn histories_of_the_real_store_are_linearizable() {
     for seed in 0..30 {
-        let (history, _) = run(seed, 5, 3, Bug::None);
-        let verdict = kv::check(&history, BUDGET);
-        assert!(verdict.is_linearizable(), "{seed}: {verdict}");
+        let (run, _) = run(seed, 5, 3, Bug::None);
+        assert_eq!(run.check_order(&StoreModel), Ok(()), "seed {seed}");
     }
 }
 
@@ -197,11 +193,11 @@ fn every_bug_is_found() {
         let mut shows = 0;
         let mut found = 0;
         for seed in 0..30 {
-            let (history, shown) = run(seed, 5, 3, bug);
-            let verdict = kv::check(&history, BUDGET);
-            assert!(shown > 0 || verdict.is_linearizable(), "{seed}: {verdict}");
+            let (run, shown) = run(seed, 5, 3, bug);
+            let checked = run.check_order(&StoreModel);
+            assert!(shown > 0 || checked.is_ok(), "{seed}: {checked:?}");
             shows += u64::from(shown > 0);
-            found += u64::from(shown > 0 && matches!(verdict, Verdict::NotLinearizable(_)));
+            found += u64::from(checked.is_err());
         }
         assert!(
             shows > 20 && found * 100 >= shows * 95,
@@ -214,9 +210,9 @@ fn every_bug_is_found() {
 #[test]
 fn the_order_of_execution_explains_the_history() {
     for seed in 0..30 {
-        let (history, _) = run(seed, 1, 0, Bug::None);
-        let mut order: Vec<_> = history.operations().collect();
-        check_order(&StoreModel::default(), &order).unwrap();
+        let (run, _) = run(seed, 1, 0, Bug::None);
+        let mut order: Vec<_> = run.history.operations().collect();
+        check_order(&StoreModel, &order).unwrap();
         let place = order.len() / 2;
         let mut wrong = order[place].clone();
         if let (Outcome::Returned { output, .. }, Some(other)) =
@@ -226,10 +222,7 @@ fn the_order_of_execution_explains_the_history() {
         }
         let differs = wrong.output() != order[place].output();
         order[place] = &wrong;
-        assert_eq!(
-            check_order(&StoreModel::default(), &order).is_err(),
-            differs
-        );
+        assert_eq!(check_order(&StoreModel, &order).is_err(), differs);
     }
 }
 
@@ -260,7 +253,7 @@ fn an_order_that_contradicts_the_times_is_refused() {
     history.complete(early, second, 10);
     let late = history.operation(late).unwrap();
     let early = history.operation(early).unwrap();
-    let violation = check_order(&StoreModel::default(), &[late, early]).unwrap_err();
+    let violation = check_order(&StoreModel, &[late, early]).unwrap_err();
     assert!(
         violation.reason.contains("started only at 20"),
         "{violation}"

@@ -1,20 +1,14 @@
-//! Checks the history of single keys for linearizability, and converts requests and answers for the
-//! checkers.
+//! Converts requests and answers for the checkers, and counts concurrent operations.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::Operation;
-use crate::app::{HistoryResult, concurrent};
-use crate::invariants::{LINEARIZABILITY, Violation};
-use crate::linearizability::Verdict;
-use crate::linearizability::kv::{History, Input, Output, check};
+use crate::app::concurrent;
+use crate::linearizability::kv::{Input, Output};
 use raft_kv::api::{self, CommandReply, Delete, KeyRange, Put, Query, Reply, SessionReply};
 use raft_kv::client::machine::{Ask, End};
-
-/// The maximum number of steps of the search.
-const BUDGET: u64 = 2_000_000;
 
 /// Describes an operation and its outcome in one line.
 pub(super) fn describe(ask: &Ask, end: &End) -> String {
@@ -33,61 +27,6 @@ pub(super) fn describe(ask: &Ask, end: &End) -> String {
         End::NotApplied(_) => format!("{what}: not applied"),
         End::Unknown(_) => format!("{what}: unknown"),
     }
-}
-
-pub(super) fn judge(operations: &[Operation]) -> HistoryResult {
-    match check(&history(operations), BUDGET) {
-        Verdict::Linearizable => HistoryResult::Good,
-        Verdict::NotLinearizable(violation) => HistoryResult::Bad(Violation {
-            invariant: LINEARIZABILITY,
-            what: violation.to_string(),
-        }),
-        inconclusive @ Verdict::Inconclusive { .. } => {
-            HistoryResult::Inconclusive(inconclusive.to_string())
-        }
-    }
-}
-
-/// Converts the history for the checker. Operations that were certainly not applied are left out,
-/// and so are reads without an answer.
-fn history(operations: &[Operation]) -> History {
-    let mut events: Vec<(u64, bool, usize)> = Vec::new();
-    for (number, operation) in operations.iter().enumerate() {
-        let Some(input) = input(&operation.ask) else {
-            continue;
-        };
-        let is_read = matches!(input, Input::Read(_) | Input::Ask(_));
-        let ended = operation.ended.as_ref();
-        let left_out = match ended.map(|(_, end)| end) {
-            Some(End::NotApplied(_)) => true,
-            Some(End::Unknown(_)) | None => is_read,
-            Some(End::Replied { .. }) => false,
-        };
-        if left_out {
-            continue;
-        }
-        events.push((nanos(operation.invoked), false, number));
-        if let Some((at, End::Replied { .. })) = ended {
-            events.push((nanos(*at), true, number));
-        }
-    }
-    // A request at the same time as an answer counts as concurrent, so requests go first.
-    events.sort_unstable();
-    let mut history = History::new();
-    let mut ids = BTreeMap::new();
-    for (at, answered, number) in events {
-        let operation = &operations[number];
-        if !answered {
-            if let Some(input) = input(&operation.ask) {
-                ids.insert(number, history.invoke(operation.client as u64, input, at));
-            }
-        } else if let Some(output) = operation.ended.as_ref().and_then(|(_, end)| output(end))
-            && let Some(&id) = ids.get(&number)
-        {
-            history.complete(id, output, at);
-        }
-    }
-    history
 }
 
 pub(super) fn nanos(time: crate::Time) -> u64 {

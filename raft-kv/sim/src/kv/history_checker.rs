@@ -1,5 +1,8 @@
 //! Compares the answers of the clients with the expected history. The order is known from the log,
 //! so there is no search.
+//!
+//! The check does not trust the log: it verifies this order against the model and the times of the
+//! requests. A wrong order can raise a false alarm, but cannot hide a violation.
 
 use std::collections::BTreeMap;
 
@@ -174,7 +177,7 @@ impl HistoryChecker<'_> {
         }
         all.sort_by_key(|(place, _)| *place);
         let order: Vec<_> = all.iter().map(|(_, operation)| operation).collect();
-        check_order(&StoreModel::default(), &order).map_err(|violation| Violation {
+        check_order(&StoreModel, &order).map_err(|violation| Violation {
             invariant: LINEARIZABILITY,
             what: violation.to_string(),
         })

@@ -84,9 +84,7 @@ pub(crate) struct Kv {
     history: Vec<Operation>,
     /// The operation of each write, by session and number.
     numbers: BTreeMap<(u64, u64), usize>,
-    /// The applied entries. `None` if clients use only single keys: then the check does not need
-    /// them.
-    applied: Option<Applied>,
+    applied: Applied,
     settings: Settings,
     /// Whether a node may lack history that nobody has compacted.
     may_lack_history: bool,
@@ -114,8 +112,7 @@ impl Kv {
                 .collect(),
             history: Vec::new(),
             numbers: BTreeMap::new(),
-            // All other runs are judged by a search, which does not trust the log.
-            applied: (setup.coordination.clients() > 0).then(Applied::default),
+            applied: Applied::default(),
             settings: Settings {
                 history_revisions_max: setup.coordination.history_revisions_max,
                 long_ttl_ms: long_ttl_ms(setup),
@@ -177,6 +174,39 @@ impl Kv {
         };
         act(client, sim.now);
         self.act(number, sim);
+    }
+
+    /// Compares what the clients saw and what the nodes have stored with the expected history.
+    fn judge(&self, stores: &[(Store, Archive)], marks: &mut Marks) -> Result<(), Violation> {
+        let oracle = Oracle::of(&self.applied, &self.settings, self.may_lack_history)?;
+
+        let answers = HistoryChecker {
+            operations: &self.history,
+            numbers: &self.numbers,
+        };
+        answers.judge(&oracle, marks)?;
+
+        let locker = |client| match Client::user(client) {
+            User::Locker(user) => Some(&**user),
+            _ => None,
+        };
+        let holders = LockChecker {
+            lockers: self.clients.iter().filter_map(locker).collect(),
+            operations: &self.history,
+            clocks: &self.clocks,
+            keeps_times: self.settings.long_ttl_ms == TTL_MS_MIN,
+        };
+        holders.judge(&oracle, marks)?;
+
+        let users = self.clients.iter().map(Client::user);
+        for stream in users.flat_map(User::streams) {
+            watch_checker::judge(stream, &oracle, marks)?;
+        }
+
+        for store in stores {
+            stored_history::check(store, &oracle, marks)?;
+        }
+        Ok(())
     }
 }
 
@@ -240,9 +270,7 @@ impl App for Kv {
     }
 
     fn applied(&mut self, now: Time, at: LogId, command: Option<&Bytes>, leader: Option<usize>) {
-        if let Some(applied) = &mut self.applied {
-            applied.note(now, at, command, leader);
-        }
+        self.applied.note(now, at, command, leader);
     }
 
     fn clock_changed(&mut self, now: Time, host: usize, clock: Clock) {
@@ -369,6 +397,7 @@ impl App for Kv {
             let invariant = "I21 a user learns only what it may read";
             return HistoryResult::Bad(Violation { invariant, what });
         }
+
         for _ in 0..self.unknown {
             marks.hit(Mark::Unknown);
         }
@@ -384,39 +413,10 @@ impl App for Kv {
         for _ in 0..newer {
             marks.hit(Mark::NewerCommand);
         }
-        match &self.applied {
-            None => history::judge(&self.history),
-            Some(applied) => {
-                let oracle = Oracle::of(applied, &self.settings, self.may_lack_history);
-                let saw = HistoryChecker {
-                    operations: &self.history,
-                    numbers: &self.numbers,
-                };
-                let locker = |client| match Client::user(client) {
-                    User::Locker(user) => Some(&**user),
-                    _ => None,
-                };
-                let holders = LockChecker {
-                    lockers: self.clients.iter().filter_map(locker).collect(),
-                    operations: &self.history,
-                    clocks: &self.clocks,
-                    keeps_times: self.settings.long_ttl_ms == TTL_MS_MIN,
-                };
-                let judged = oracle.and_then(|oracle| {
-                    saw.judge(&oracle, marks)?;
-                    holders.judge(&oracle, marks)?;
-                    let users = self.clients.iter().map(Client::user);
-                    for stream in users.flat_map(User::streams) {
-                        watch_checker::judge(stream, &oracle, marks)?;
-                    }
-                    let mut stores = stores.iter();
-                    stores.try_for_each(|store| stored_history::check(store, &oracle, marks))
-                });
-                match judged {
-                    Ok(()) => HistoryResult::Good,
-                    Err(violation) => HistoryResult::Bad(violation),
-                }
-            }
+
+        match self.judge(stores, marks) {
+            Ok(()) => HistoryResult::Good,
+            Err(violation) => HistoryResult::Bad(violation),
         }
     }
 }

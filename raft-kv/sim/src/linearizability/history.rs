@@ -134,12 +134,6 @@ impl<I, O> History<I, O> {
         self.operations.get(&id)
     }
 
-    /// Returns all outcomes, to replace those that later answers reveal.
-    pub(super) fn outcomes_mut(&mut self) -> impl Iterator<Item = (&I, u64, &mut Outcome<O>)> {
-        let operations = self.operations.values_mut();
-        operations.map(|operation| (&operation.input, operation.invoked, &mut operation.outcome))
-    }
-
     /// Returns the number of operations.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -54,28 +54,27 @@
 //! [`Verdict::Inconclusive`]. These rules keep it short:
 //!
 //! - The next operation has to start before the first answer that is not placed yet.
-//! - Unanswered operations are tried last, and only if they change the state. Of equivalent ones
-//!   ([`Model::interchangeable`]), the earliest goes first.
-//! - A model can suggest an order ([`Model::hint`]), for example by the revisions in the answers.
-//! - If every operation concerns one key, each key can be checked separately ([`check_by_key`]).
+//! - Unanswered operations are tried last, and only if they change the state. Of equal ones, the
+//!   earliest goes first.
 //!
-//! [`check_order`] checks a given order, without a search. [`kv`] has the models of the key-value
-//! store, and [`revisions`] checks only the revisions in its answers.
+//! # A known order
+//!
+//! [`check_order`] checks a given order, without a search. The simulator takes the order of the
+//! key-value store from its log, and checks it with the model in [`kv`].
 
 mod bits;
 mod history;
 pub mod kv;
 mod order;
-pub mod revisions;
 mod search;
 mod verdict;
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::hash::Hash;
 
 pub use history::{History, Operation, OperationId, Outcome};
 pub use order::check_order;
+pub use search::check;
 pub use verdict::{Line, Verdict, Violation};
 
 /// A sequential specification: what a correct system answers if it executes one operation at a
@@ -106,21 +105,6 @@ pub trait Model {
         output: Option<&Self::Output>,
     ) -> Self::Next;
 
-    /// Returns whether two unanswered operations have the same effect on every answer in the
-    /// history. By default, only equal inputs do.
-    ///
-    /// A model that recognizes more of them makes the search much faster. This must be an
-    /// equivalence relation.
-    fn interchangeable(&self, one: &Self::Input, other: &Self::Input) -> bool {
-        one == other
-    }
-
-    /// Returns the probable position of an answered operation in the order. The search tries lower
-    /// numbers first, and operations without a number last. A wrong hint only costs time.
-    fn hint(&self, _input: &Self::Input, _output: &Self::Output) -> Option<u64> {
-        None
-    }
-
     /// Describes an operation in messages.
     fn describe(&self, input: &Self::Input, output: Option<&Self::Output>) -> String {
         match output {
@@ -128,43 +112,4 @@ pub trait Model {
             None => format!("{input:?} -> ?"),
         }
     }
-}
-
-/// Checks whether a history is linearizable. The search gives up after `budget` steps of the model.
-pub fn check<M: Model>(model: &M, history: &History<M::Input, M::Output>, budget: u64) -> Verdict {
-    search::check(model, &history.operations().collect::<Vec<_>>(), budget).0
-}
-
-/// Checks each key separately, for a model of a single key. The keys share the budget.
-///
-/// If a key takes too long, the other keys are still checked. The result is inconclusive only if no
-/// key has a violation.
-pub fn check_by_key<M: Model, K: Ord>(
-    model: &M,
-    history: &History<M::Input, M::Output>,
-    key: impl Fn(&M::Input) -> K,
-    budget: u64,
-) -> Verdict {
-    let mut parts: BTreeMap<K, Vec<_>> = BTreeMap::new();
-    for operation in history.operations() {
-        parts
-            .entry(key(&operation.input))
-            .or_default()
-            .push(operation);
-    }
-    // Short histories go first, because a long one may use up the budget.
-    let mut parts: Vec<_> = parts.into_values().collect();
-    parts.sort_by_key(Vec::len);
-    let mut whole = Verdict::Linearizable;
-    let mut left = budget;
-    for part in parts {
-        let (verdict, steps) = search::check(model, &part, left);
-        left -= steps;
-        match verdict {
-            Verdict::Linearizable => {}
-            Verdict::NotLinearizable(_) => return verdict,
-            Verdict::Inconclusive { .. } => whole = Verdict::Inconclusive { steps: budget },
-        }
-    }
-    whole
 }

@@ -1,28 +1,23 @@
 //! The search for an order: depth first, without visiting a state twice.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use super::bits::Bits;
 use super::verdict::{Line, Verdict, Violation};
-use super::{Model, Operation};
+use super::{History, Model, Operation};
 
-/// Returns the verdict, and the number of steps that the search took.
-pub(super) fn check<M: Model>(
-    model: &M,
-    operations: &[&Operation<M::Input, M::Output>],
-    budget: u64,
-) -> (Verdict, u64) {
-    let mut search = Search::new(model, operations, budget);
-    let found = search.run();
-    let verdict = match found {
+/// Checks whether a history is linearizable. The search gives up after `budget` steps of the model.
+pub fn check<M: Model>(model: &M, history: &History<M::Input, M::Output>, budget: u64) -> Verdict {
+    let mut search = Search::new(model, history, budget);
+    match search.run() {
         Some(true) => Verdict::Linearizable,
         Some(false) => Verdict::NotLinearizable(Box::new(search.violation())),
         None => Verdict::Inconclusive {
             steps: search.steps,
         },
-    };
-    (verdict, search.steps)
+    }
 }
 
 /// An operation that may be next in the order.
@@ -37,7 +32,7 @@ enum Choice {
 /// An operation without an answer.
 struct Open<'a, I, O> {
     operation: &'a Operation<I, O>,
-    /// An earlier equivalent operation, which has to be placed first.
+    /// An earlier operation with the same input, which has to be placed first.
     before: Option<usize>,
 }
 
@@ -84,21 +79,22 @@ struct Search<'a, M: Model> {
 }
 
 impl<'a, M: Model> Search<'a, M> {
-    fn new(model: &'a M, operations: &[&'a Operation<M::Input, M::Output>], budget: u64) -> Self {
-        let mut operations = operations.to_vec();
+    fn new(model: &'a M, history: &'a History<M::Input, M::Output>, budget: u64) -> Self {
+        let mut operations: Vec<_> = history.operations().collect();
         operations.sort_by_key(|operation| operation.invoked);
         let (answered, unknown): (Vec<_>, Vec<_>) = operations
             .into_iter()
             .partition(|operation| operation.output().is_some());
+
         let mut open: Vec<Open<'a, M::Input, M::Output>> = Vec::new();
         for operation in unknown {
-            // Of operations with the same effect, the search only tries the first unused one.
-            let alike = |other: &Open<'_, M::Input, M::Output>| {
-                model.interchangeable(&other.operation.input, &operation.input)
-            };
-            let before = open.iter().rposition(alike);
+            // Of equal operations, the search only tries the first unused one.
+            let before = open
+                .iter()
+                .rposition(|other| other.operation.input == operation.input);
             open.push(Open { operation, before });
         }
+
         Self {
             model,
             answered,
@@ -139,19 +135,11 @@ impl<'a, M: Model> Search<'a, M> {
 
     fn frame(&self, state: M::State, placed: Option<Choice>) -> Frame<M::State> {
         let (mut answered, deadline) = self.candidates();
-        // The last one is tried first. So the lowest hint is last, and without hints the first
-        // answer.
-        answered.sort_by_cached_key(|&at| {
-            let operation = self.answered.get(at).copied();
-            let output = operation.and_then(Operation::output);
-            let hint = operation
-                .zip(output)
-                .and_then(|(operation, output)| self.model.hint(&operation.input, output));
-            std::cmp::Reverse((
-                hint.unwrap_or(u64::MAX),
-                operation.and_then(Operation::returned),
-            ))
+        // The last one is tried first. That is the one with the earliest answer.
+        answered.sort_by_key(|&at| {
+            Reverse(self.answered.get(at).copied().and_then(Operation::returned))
         });
+
         Frame {
             placed,
             state,

@@ -1,12 +1,12 @@
 //! Tools to test the linearizability checker. They parse histories from text, generate linearizable
 //! histories, and check small histories by brute force.
 
-#![allow(dead_code, reason = "each test binary needs a part of it")]
-
 pub(crate) mod models;
 pub(crate) mod store;
 
-use raft_kv_sim::linearizability::{History, Model, Operation, Outcome};
+use raft_kv_sim::linearizability::{
+    History, Model, Operation, OperationId, Outcome, Violation, check_order,
+};
 
 /// Random choices from a seed.
 pub(crate) struct Random(fastrand::Rng);
@@ -120,8 +120,25 @@ pub(crate) struct Plan {
 /// The progress of a client's operation.
 enum Stage<I, O> {
     Idle,
-    Asked(raft_kv_sim::linearizability::OperationId, I),
-    Applied(raft_kv_sim::linearizability::OperationId, O),
+    Asked(OperationId, I),
+    Applied(OperationId, O),
+}
+
+/// A history, with the order in which the machine has executed its operations.
+pub(crate) struct Run<I, O> {
+    pub(crate) history: History<I, O>,
+    order: Vec<OperationId>,
+}
+
+impl<I, O> Run<I, O> {
+    /// Checks that the order of execution explains the history.
+    pub(crate) fn check_order(
+        &self,
+        model: &impl Model<Input = I, Output = O>,
+    ) -> Result<(), Box<Violation>> {
+        let operation = |&id| self.history.operation(id).unwrap();
+        check_order(model, &self.order.iter().map(operation).collect::<Vec<_>>())
+    }
 }
 
 /// Generates a linearizable history. Several clients use one machine, with one request at a time
@@ -134,17 +151,23 @@ pub(crate) fn run_clients<I: Clone, O>(
     plan: &Plan,
     mut ask: impl FnMut(&mut Random) -> I,
     mut apply: impl FnMut(&I, bool) -> O,
-) -> History<I, O> {
+) -> Run<I, O> {
+    let mut order = Vec::new();
+    let mut execute = |id: OperationId, input: &I, is_answered: bool| {
+        order.push(id);
+        apply(input, is_answered)
+    };
+
     let mut history = History::new();
     let mut clients: Vec<Stage<I, O>> = (0..plan.clients).map(|_| Stage::Idle).collect();
-    let mut wandering: Vec<I> = Vec::new();
+    let mut wandering: Vec<(OperationId, I)> = Vec::new();
     let mut now = 0;
     let mut asked = 0;
     while asked < plan.operations || clients.iter().any(|client| !matches!(client, Stage::Idle)) {
         now += 1;
         if !wandering.is_empty() && random.percent(5) {
-            let late = wandering.swap_remove(random.below(wandering.len() as u64) as usize);
-            apply(&late, false);
+            let (id, late) = wandering.swap_remove(random.below(wandering.len() as u64) as usize);
+            execute(id, &late, false);
         }
         let at = random.below(plan.clients as u64) as usize;
         clients[at] = match std::mem::replace(&mut clients[at], Stage::Idle) {
@@ -155,22 +178,23 @@ pub(crate) fn run_clients<I: Clone, O>(
                 let id = history.invoke(at as u64, input.clone(), now);
                 Stage::Asked(id, input)
             }
-            Stage::Asked(_, input) if random.percent(plan.unknown_percent) => {
+            Stage::Asked(id, input) if random.percent(plan.unknown_percent) => {
                 match random.below(3) {
-                    0 => drop(apply(&input, false)),
-                    1 => wandering.push(input),
+                    0 => drop(execute(id, &input, false)),
+                    1 => wandering.push((id, input)),
                     _ => {}
                 }
                 Stage::Idle
             }
-            Stage::Asked(id, input) => Stage::Applied(id, apply(&input, true)),
+            Stage::Asked(id, input) => Stage::Applied(id, execute(id, &input, true)),
             Stage::Applied(id, output) => {
                 history.complete(id, output, now);
                 Stage::Idle
             }
         };
     }
-    history
+
+    Run { history, order }
 }
 
 /// Changes something that may make the history impossible to explain. An answer is replaced,

@@ -126,7 +126,6 @@ fn answer(input: &Input, text: &str) -> Output {
             revision: made(),
         }),
         (_, "forgotten") => Output::Write(CommandReply::Session(SessionReply::Forgotten)),
-        (_, "expired") => Output::Write(CommandReply::Session(SessionReply::Expired)),
         (Input::Write(Operation::Put(_, _)), _) => Output::Write(CommandReply::Put(PutReply {
             revision: made(),
             previous: None,
@@ -322,27 +321,6 @@ pub(crate) fn tampered(random: &mut Random, history: &History) -> History {
         _ => {}
     }
     super::history(&operations)
-}
-
-/// Returns the key of an operation, if there is exactly one.
-pub(crate) fn only_key(input: &Input) -> Option<Bytes> {
-    let (key, conditions) = match input {
-        Input::Write(Operation::Put(Put { key, .. }, conditions)) => (key, conditions.as_slice()),
-        Input::Write(Operation::Delete(
-            Delete {
-                keys: KeyRange::Key(key),
-                ..
-            },
-            conditions,
-        )) => (key, conditions.as_slice()),
-        Input::Read(Query {
-            keys: KeyRange::Key(key),
-            ..
-        }) => (key, [].as_slice()),
-        _ => return None,
-    };
-    let same = |condition: &Condition| condition.keys.start() == key;
-    conditions.iter().all(same).then(|| key.clone())
 }
 
 /// Returns whether an answer to one of them can be an answer to the other.

@@ -1,7 +1,5 @@
 //! Evaluates the conditions of writes.
 
-use std::cmp::Ordering;
-
 use super::state::Record;
 use raft_kv::api::{Field, Relation};
 
@@ -17,11 +15,7 @@ pub(super) fn compare(record: Option<&Record>, relation: Relation, field: &Field
         Field::Version(wanted) => number(|record| record.version).cmp(wanted),
         Field::Lease(wanted) => number(|record| record.lease).cmp(wanted),
     };
-    relates(order, relation)
-}
 
-/// Returns whether two values that compare as `order` are in this relation.
-pub(super) fn relates(order: Ordering, relation: Relation) -> bool {
     match relation {
         Relation::Equal => order.is_eq(),
         Relation::NotEqual => order.is_ne(),

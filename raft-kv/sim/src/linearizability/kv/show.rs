@@ -95,7 +95,6 @@ fn only_if(conditions: &[Condition]) -> String {
 
 fn answer(output: &Output) -> String {
     match output {
-        Output::Seen { revision } => format!("not answered, but seen @{revision}"),
         Output::Read { reply, revision } => {
             let at = revision.map_or_else(String::new, |revision| format!(" @{revision}"));
             format!("{}{at}", found(reply))
@@ -175,6 +174,6 @@ fn keys(range: &KeyRange) -> String {
     }
 }
 
-pub(super) fn bytes(bytes: &Bytes) -> String {
+fn bytes(bytes: &Bytes) -> String {
     bytes.escape_ascii().to_string()
 }

@@ -283,7 +283,7 @@ impl StoreState {
     }
 }
 
-pub(super) fn contains(keys: &KeyRange, key: &Bytes) -> bool {
+fn contains(keys: &KeyRange, key: &Bytes) -> bool {
     match keys {
         KeyRange::Key(only) => key == only,
         KeyRange::Prefix(prefix) => key.starts_with(prefix),
@@ -292,6 +292,6 @@ pub(super) fn contains(keys: &KeyRange, key: &Bytes) -> bool {
 }
 
 /// Returns whether `cut` is a beginning of `whole`. It may be empty only if `whole` is.
-pub(super) fn is_cut(whole: &[KeyValue], cut: &[KeyValue]) -> bool {
+fn is_cut(whole: &[KeyValue], cut: &[KeyValue]) -> bool {
     whole.starts_with(cut) && (whole.is_empty() || !cut.is_empty())
 }
