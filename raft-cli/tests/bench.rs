@@ -3,8 +3,9 @@
 use std::process::Stdio;
 
 use serde_json::json;
+use xtask_process::{Process, Signal};
 
-use crate::common::{World, command, run, wait_until, words};
+use crate::common::{PATIENCE, World, command, run, wait_until, words};
 
 #[test]
 fn bench_reports_results_and_deletes_its_keys() {
@@ -67,23 +68,20 @@ fn bench_detects_wrong_answers() {
 fn an_interrupted_bench_reports_results_and_deletes_its_keys() {
     for op in ["put", "mix"] {
         let world = World::new(1);
-        let child = command()
+        let mut bench = command();
+        bench
             .args(["-o", "json", "bench", "--op", op, "--seconds", "600"])
             .args(["--warm-up", "0", "--keys", "20"])
             .env("RAFT_ENDPOINTS", world.endpoints())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
+            .stderr(Stdio::piped());
+        let bench = Process::start(&mut bench).unwrap();
         wait_until("all keys are written", || {
             world.cluster.store(|store| store.key_count()) == 20
         });
-        let interrupted = std::process::Command::new("kill")
-            .args(["-INT", &child.id().to_string()])
-            .status()
-            .unwrap();
-        assert!(interrupted.success());
-        let output = child.wait_with_output().unwrap();
+
+        bench.signal(Signal::INT).unwrap();
+        let output = bench.finish(PATIENCE).unwrap();
         let message = String::from_utf8(output.stderr).unwrap();
         assert_eq!((output.status.code(), message.as_str()), (Some(0), ""));
         let figures: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();

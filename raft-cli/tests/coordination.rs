@@ -4,20 +4,20 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{ChildStdout, Stdio};
 
 use serde_json::{Value, json};
+use xtask_process::Process;
 
-use crate::common::{Running, World, command, wait_until};
+use crate::common::{PATIENCE, World, command, wait_until};
 
 /// A running `raft-cli`, and its output.
 struct Lines {
-    process: Running,
+    process: Process,
     stdout: BufReader<ChildStdout>,
 }
 
 impl Lines {
     fn of(world: &World, arguments: &[&str]) -> Lines {
-        let process = world.command(arguments).stdout(Stdio::piped()).spawn();
-        let mut process = Running(process.unwrap());
-        let stdout = BufReader::new(process.0.stdout.take().unwrap());
+        let mut process = Process::start(world.command(arguments).stdout(Stdio::piped())).unwrap();
+        let stdout = BufReader::new(process.stdout.take().unwrap());
         Lines { process, stdout }
     }
 
@@ -214,7 +214,7 @@ fn keep_alive_runs_until_the_lease_ends() {
     assert_eq!(keeper.next(), "6s\n");
     world.cli(&["lease", "revoke", id]).ok("0\n");
     assert_eq!(keeper.next(), "");
-    assert_eq!(keeper.process.wait().code(), Some(3));
+    assert_eq!(keeper.process.wait(PATIENCE).unwrap().code(), Some(3));
 }
 
 /// Known fault F-C11.
@@ -313,7 +313,7 @@ fn a_watch_reports_outages() {
     let mut command = command();
     command.args(["--timeout", "300ms", "watch", "a"]);
     command.env("RAFT_ENDPOINTS", world.endpoints());
-    let mut watch = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut watch = Process::start(command.stderr(Stdio::piped())).unwrap();
     let mut message = BufReader::new(watch.stderr.take().unwrap()).lines();
     let mut line = || message.next().unwrap().unwrap();
     wait_until("the watch has started", || world.cluster.watches() == 1);
@@ -321,8 +321,6 @@ fn a_watch_reports_outages() {
     assert!(line().starts_with("note: the cluster does not answer"));
     world.cluster.silence(1, false);
     assert_eq!(line(), "note: the cluster answers again");
-    watch.kill().unwrap();
-    watch.wait().unwrap();
 }
 
 #[test]
@@ -435,7 +433,7 @@ fn everything_that_waits_ends_when_the_cluster_is_replaced() {
         );
     }
     for mut ended in [held, renewing, status] {
-        assert_eq!(ended.process.wait().code(), Some(6));
+        assert_eq!(ended.process.wait(PATIENCE).unwrap().code(), Some(6));
     }
 }
 

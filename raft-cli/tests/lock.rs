@@ -6,16 +6,17 @@ use std::time::{Duration, Instant};
 
 use raft_kv::api::{KeyRange, KeyValue, Query, SortBy};
 use raft_kv::node::Sessions;
-use rustix::process::{Pid, Signal, test_kill_process_group};
+use rustix::process::{Pid, test_kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use xtask_process::{Process, Signal};
 
-use crate::common::{Running, World, alone, command, run, wait_until, words};
+use crate::common::{PATIENCE, World, alone, command, run, wait_until, words};
 use crate::free_ports::port;
 
 /// A running `raft-cli` in its own directory.
 struct Holder {
-    process: Running,
+    process: Process,
     folder: TempDir,
 }
 
@@ -26,18 +27,16 @@ impl Holder {
 
     fn start_command(world: &World, command: &mut Command) -> Holder {
         let folder = tempfile::tempdir().unwrap();
-        let process = command
-            .env("RAFT_ENDPOINTS", world.endpoints())
-            .current_dir(folder.path())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        Holder {
-            process: Running(process),
-            folder,
-        }
+        let process = Process::start(
+            command
+                .env("RAFT_ENDPOINTS", world.endpoints())
+                .current_dir(folder.path())
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped()),
+        )
+        .unwrap();
+        Holder { process, folder }
     }
 
     /// Runs a script, and waits until it has created the file `ready`.
@@ -55,21 +54,21 @@ impl Holder {
 
     fn line(&mut self) -> String {
         let mut line = String::new();
-        let stdout = self.process.0.stdout.as_mut().unwrap();
+        let stdout = self.process.stdout.as_mut().unwrap();
         // This may lose output after the line, which no test needs.
         BufReader::new(stdout).read_line(&mut line).unwrap();
         line.trim_end().to_owned()
     }
 
     fn signal(&self, signal: Signal) {
-        self.process.signal(signal);
+        self.process.signal(signal).unwrap();
     }
 
     /// Waits for its end. Returns the exit status and the text on standard error.
     fn wait(&mut self) -> (i32, String) {
-        let status = self.process.wait();
+        let status = self.process.wait(PATIENCE).unwrap();
         let mut text = String::new();
-        let mut stderr = self.process.0.stderr.take().unwrap();
+        let mut stderr = self.process.stderr.take().unwrap();
         stderr.read_to_string(&mut text).unwrap();
         (status.code().unwrap(), text)
     }
@@ -226,7 +225,7 @@ fn a_client_that_gives_up_names_the_holder() {
     let holder = queued(&world, "job").remove(0);
     let holder = String::from_utf8(holder.value.to_vec()).unwrap();
     assert!(
-        holder.ends_with(&format!(":{}", held.process.0.id())),
+        holder.ends_with(&format!(":{}", held.process.id())),
         "{holder}"
     );
     let taken = format!("error: the lock is held by {holder}, with token {token}\n");
@@ -339,7 +338,7 @@ fn signals_are_forwarded_to_the_process_group() {
     held.signal(Signal::USR2);
     held.wait_for_file("told");
     held.wait_for_file("child-told");
-    assert!(held.process.0.try_wait().unwrap().is_none());
+    assert!(held.process.reap().unwrap().is_none());
     held.signal(Signal::TERM);
     assert_eq!(held.wait(), (9, String::new()));
     assert_nothing_left(&world);
@@ -444,18 +443,14 @@ fn a_command_can_read_from_the_terminal() {
     let folder = tempfile::tempdir().unwrap();
     let typed = folder.path().join("typed");
     std::fs::write(&typed, "one\ntwo\n").unwrap();
-    let mut process = script
+    script
         .env("RAFT_ENDPOINTS", world.endpoints())
         .stdin(std::fs::File::open(&typed).unwrap())
         .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+        .stderr(Stdio::piped());
+    let mut process = Process::start(&mut script).unwrap();
     let mut stdout = process.stdout.take().unwrap();
-    let mut terminal = Holder {
-        process: Running(process),
-        folder,
-    };
+    let mut terminal = Holder { process, folder };
     let (status, _) = terminal.wait();
     let mut message = String::new();
     stdout.read_to_string(&mut message).unwrap();

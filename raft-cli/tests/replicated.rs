@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use raft_kv::{NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
+use xtask_process::Process;
 
-use crate::common::{Ran, Running, command, run, wait_until};
+use crate::common::{Ran, command, run, wait_until};
 use crate::free_ports::addresses;
 
 /// The numbers that were added, and how often.
@@ -28,8 +29,9 @@ impl State for Numbers {
     }
 }
 
-/// Not a test: `Process::start` runs the test harness with only this function. It adds each number
-/// that it reads, and prints it when it was applied. After an empty line, it prints all numbers.
+/// Not a test: `NodeProcess::start` runs the test harness with only this function. It adds each
+/// number that it reads, and prints it when it was applied. After an empty line, it prints all
+/// numbers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn process() {
     let Ok(config) = std::env::var("NODE") else {
@@ -70,8 +72,8 @@ async fn process() {
 }
 
 /// A node in a process of its own.
-struct Process {
-    running: Running,
+struct NodeProcess {
+    process: Process,
     stdin: Arc<Mutex<ChildStdin>>,
     /// Lines that it has printed.
     printed: Arc<Mutex<Vec<String>>>,
@@ -79,20 +81,21 @@ struct Process {
     reader: thread::JoinHandle<()>,
 }
 
-impl Process {
+impl NodeProcess {
     /// `cluster` is empty for a node that joins.
     fn start(id: u64, dir: &Path, listen: &str, cluster: &str) -> Self {
         let test = "replicated::process";
-        let mut child = Command::new(std::env::current_exe().unwrap())
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command
             .args([test, "--exact", "--nocapture"])
             .env("NODE", format!("{id}|{}|{listen}|{cluster}", dir.display()))
             .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let stdin = Arc::new(Mutex::new(child.stdin.take().unwrap()));
+            .stdout(Stdio::piped());
+        let mut process = Process::start(&mut command).unwrap();
+
+        let stdin = Arc::new(Mutex::new(process.stdin.take().unwrap()));
         let printed = Arc::<Mutex<Vec<String>>>::default();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let keep = printed.clone();
         let reader = thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
@@ -100,7 +103,7 @@ impl Process {
             }
         });
         Self {
-            running: Running(child),
+            process,
             stdin,
             printed,
             reader,
@@ -109,7 +112,7 @@ impl Process {
 
     /// Kills the process, and returns everything that it had acknowledged.
     fn kill(self) -> BTreeSet<u64> {
-        drop(self.running);
+        drop(self.process);
         self.reader.join().unwrap();
         acknowledged(&self.printed)
     }
@@ -162,14 +165,14 @@ fn cli(endpoints: &str, arguments: &[&str]) -> Ran {
 }
 
 /// Sends ever new numbers to all nodes, until it is told to stop.
-fn load(nodes: &[&Process], stop: &Arc<AtomicBool>) -> thread::JoinHandle<()> {
+fn load(nodes: &[&NodeProcess], stop: &Arc<AtomicBool>) -> thread::JoinHandle<()> {
     let nodes: Vec<_> = nodes.iter().map(|node| node.stdin.clone()).collect();
     let stop = stop.clone();
     thread::spawn(move || {
         let mut numbers = 1_u64..;
         while !stop.load(Ordering::Relaxed) {
             for node in &nodes {
-                Process::send(node, &numbers.next().unwrap().to_string());
+                NodeProcess::send(node, &numbers.next().unwrap().to_string());
             }
             thread::sleep(Duration::from_millis(2));
         }
@@ -187,7 +190,7 @@ fn a_dead_leader_is_replaced_under_load_and_nothing_is_lost_or_repeated() {
     let dir = |name: &str| home.path().join(name);
     let start = |id: usize| {
         let data = dir(&id.to_string());
-        Process::start(id as u64, &data, &addresses[id - 1], &cluster.join(","))
+        NodeProcess::start(id as u64, &data, &addresses[id - 1], &cluster.join(","))
     };
     let mut nodes = BTreeMap::from([1, 2, 3].map(|id| (id as u64, start(id))));
     cli(&endpoints, &["health", "--wait", "30s"]);
@@ -198,7 +201,7 @@ fn a_dead_leader_is_replaced_under_load_and_nothing_is_lost_or_repeated() {
 
     let stop = Arc::new(AtomicBool::new(false));
     let loading = load(&nodes.values().collect::<Vec<_>>(), &stop);
-    let total = |nodes: &BTreeMap<u64, Process>| -> usize {
+    let total = |nodes: &BTreeMap<u64, NodeProcess>| -> usize {
         nodes.values().map(|node| node.acknowledged().len()).sum()
     };
     wait_until("commands are applied", || total(&nodes) > 300);
@@ -210,7 +213,7 @@ fn a_dead_leader_is_replaced_under_load_and_nothing_is_lost_or_repeated() {
     wait_until("another node leads", || total(&nodes) > before + 300);
 
     // The same node on a new disk, at another address.
-    let replacement = Process::start(leader, &dir("new"), &addresses[3], "");
+    let replacement = NodeProcess::start(leader, &dir("new"), &addresses[3], "");
     let id = leader.to_string();
     let left = cli(&endpoints, &["member", "remove", &id]);
     assert_eq!(left.json()[0]["members"].as_array().unwrap().len(), 2);

@@ -3,15 +3,15 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use raft_kv::client::backup_file::Backup;
 use raft_kv::node::{NodeConfig, Server};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
+use xtask_process::{Process, Signal};
 
 use crate::common::full_pipe::full_pipe;
-use crate::common::{Running, World, command, run, wait_until};
+use crate::common::{PATIENCE, World, command, run, wait_until};
 use crate::free_ports::port;
 
 #[test]
@@ -20,7 +20,7 @@ fn a_lease_is_renewed_even_if_nobody_reads_the_output() {
     let id = world.cli(&["lease", "grant", "1s"]).out;
     let (_reader, stdout) = full_pipe();
     let mut keep_alive = world.command(&["lease", "keep-alive", id.trim_end(), "--repeat"]);
-    let _running = Running(keep_alive.stdout(stdout).spawn().unwrap());
+    let _running = Process::start(keep_alive.stdout(stdout)).unwrap();
     // Three renewals take as long as the lease lives without one.
     let before = world.cluster.requests(1);
     wait_until("the lease is renewed 12 times", || {
@@ -38,14 +38,18 @@ fn a_signal_ends_a_process_whose_error_nobody_reads() {
     for arguments in [&["--", "true"][..], &[]] {
         let (_reader, stderr) = full_pipe();
         let mut lock = world.command(&[&["lock", "l", "--try"], arguments].concat());
-        let mut lock = Running(lock.stderr(stderr).spawn().unwrap());
-        let waits_for = format!("/proc/{}/wchan", lock.0.id());
+        let mut lock = Process::start(lock.stderr(stderr)).unwrap();
+        let waits_for = format!("/proc/{}/wchan", lock.id());
         wait_until("it writes the error", || {
             let function = std::fs::read_to_string(&waits_for);
             function.unwrap().contains("pipe_write")
         });
-        lock.signal(Signal::TERM);
-        assert_eq!(lock.wait().code(), Some(143), "{arguments:?}");
+        lock.signal(Signal::TERM).unwrap();
+        assert_eq!(
+            lock.wait(PATIENCE).unwrap().code(),
+            Some(143),
+            "{arguments:?}"
+        );
     }
 }
 
@@ -58,10 +62,10 @@ fn process_1() -> Command {
 }
 
 /// The only child of `unshare`.
-fn child_of(unshare: &Child) -> Pid {
+fn child_of(unshare: &Process) -> u32 {
     let id = unshare.id();
     let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
-    Pid::from_raw(children.unwrap().trim().parse().unwrap()).unwrap()
+    children.unwrap().trim().parse().unwrap()
 }
 
 #[test]
@@ -79,19 +83,20 @@ fn signals_end_process_1() {
     ] {
         for (signal, status) in [(Signal::TERM, 143), (Signal::INT, 130)] {
             let mut command = process_1();
-            let process = command
-                .env("RAFT_ENDPOINTS", world.endpoints())
-                .args(arguments)
-                .stdout(Stdio::piped())
-                .spawn();
-            let mut process = Running(process.unwrap());
-            let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
+            let mut process = Process::start(
+                command
+                    .env("RAFT_ENDPOINTS", world.endpoints())
+                    .args(arguments)
+                    .stdout(Stdio::piped()),
+            )
+            .unwrap();
+            let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
             lines.next().unwrap().unwrap();
-            kill_process(child_of(&process.0), signal).unwrap();
+            xtask_process::signal(child_of(&process), signal).unwrap();
             // `lock` succeeds: the signal asks it to release the lock.
             let status = if arguments[0] == "lock" { 0 } else { status };
             assert_eq!(
-                process.wait().code(),
+                process.wait(PATIENCE).unwrap().code(),
                 Some(status),
                 "{arguments:?} {signal:?}"
             );

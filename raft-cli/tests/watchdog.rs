@@ -11,12 +11,13 @@ use std::process::Stdio;
 
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use rustix::process::{Pid, Signal, test_kill_process_group};
+use rustix::process::{Pid, test_kill_process_group};
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use xtask_process::{Process, Signal};
 
-use crate::common::{PATIENCE, Running, command, wait_until};
+use crate::common::{PATIENCE, command, wait_until};
 
 /// Longer than any test, in milliseconds.
 const LATER: u64 = 600_000;
@@ -31,7 +32,7 @@ fn now() -> u64 {
 
 /// A watchdog, and the holder's end of its socket.
 struct Watchdog {
-    process: Running,
+    process: Process,
     socket: BufReader<UnixStream>,
     folder: TempDir,
 }
@@ -63,13 +64,14 @@ impl Watchdog {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_read_timeout(Some(PATIENCE)).unwrap();
         let folder = tempfile::tempdir().unwrap();
-        let process = command()
-            .args(["__lock-watchdog", at_end, "sh", "-c", script])
-            .current_dir(folder.path())
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
-            .process_group(0)
-            .spawn()
-            .unwrap();
+        let process = Process::start(
+            command()
+                .args(["__lock-watchdog", at_end, "sh", "-c", script])
+                .current_dir(folder.path())
+                .stdin(Stdio::from(OwnedFd::from(theirs)))
+                .process_group(0),
+        )
+        .unwrap();
         let line = deadlines(terminate, kill);
         let descriptors = [input.as_fd()];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -78,7 +80,7 @@ impl Watchdog {
         let bytes = [IoSlice::new(line.as_bytes())];
         sendmsg(&ours, &bytes, &mut control, SendFlags::empty()).unwrap();
         Watchdog {
-            process: Running(process),
+            process,
             socket: BufReader::new(ours),
             folder,
         }
@@ -111,7 +113,7 @@ impl Watchdog {
     }
 
     fn signal(&self, signal: Signal) {
-        self.process.signal(signal);
+        self.process.signal(signal).unwrap();
     }
 
     fn path(&self, name: &str) -> std::path::PathBuf {
@@ -160,7 +162,7 @@ fn the_exit_status_is_reported_and_background_processes_are_ended() {
     assert_eq!(watchdog.report(), ended("Exited", 3, "Exit"));
     assert!(is_gone(group));
     assert_eq!(watchdog.report(), Value::Null);
-    assert!(watchdog.process.wait().success());
+    assert!(watchdog.process.wait(PATIENCE).unwrap().success());
 }
 
 /// The command exits, but another process of its group ignores SIGTERM.
@@ -239,7 +241,7 @@ fn the_command_ends_with_the_holder() {
             .shutdown(std::net::Shutdown::Both)
             .unwrap();
         wait_until("the group is gone", || is_gone(group));
-        watchdog.process.wait();
+        watchdog.process.wait(PATIENCE).unwrap();
         assert_eq!(watchdog.path("asked").exists(), script.contains("asked"));
     }
 }
@@ -340,7 +342,7 @@ fn the_command_has_the_standard_input_of_the_holder() {
 fn after_the_deadline_no_command_is_started() {
     let mut watchdog = Watchdog::start("echo > started", 0, 0);
     assert_eq!(watchdog.report(), Value::Null);
-    assert!(watchdog.process.wait().success());
+    assert!(watchdog.process.wait(PATIENCE).unwrap().success());
     assert!(!watchdog.path("started").exists());
 }
 

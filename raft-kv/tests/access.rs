@@ -627,7 +627,7 @@ async fn a_token_is_never_written_down() {
         .args(["--tls-dir", ca.node(1).to_str().unwrap()])
         .env("RUST_LOG", "trace")
         .stderr(File::create(&log).unwrap());
-    let mut node = command.spawn().unwrap();
+    let mut node = xtask_process::Process::start(&mut command).unwrap();
     let endpoint = format!("127.0.0.1:{port}");
     let options = Options {
         timeout: Duration::from_secs(60),
@@ -645,7 +645,6 @@ async fn a_token_is_never_written_down() {
     }
     sleep(Duration::from_millis(100)).await;
     node.kill().unwrap();
-    node.wait().unwrap();
     let secret = token.secret().rsplit_once('_').unwrap().1;
     assert!(contains(&saved, "worker") && !contains(&saved, secret));
     assert!(has_text(&data, "worker") && !has_text(&data, secret));

@@ -13,6 +13,7 @@ use crate::nodes::{client_of, configs, stop};
 use raft_kv::api::{Command, Compact, KeyRange, Operation};
 use raft_kv::wire::encode_command;
 use serde_json::Value;
+use xtask_process::Signal;
 
 /// A value in the log, which must never be shown.
 const SECRET: &str = "the-secret-value";
@@ -24,7 +25,7 @@ struct Stopped {
 }
 
 impl Stopped {
-    async fn by(signal: &str) -> Self {
+    async fn by(signal: Signal) -> Self {
         let home = tempfile::tempdir().unwrap();
         let port = port();
         let arguments = alone(&home.path().join("n1"), port);
@@ -83,7 +84,7 @@ fn entries(lines: &[Value], entry: &str) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_log_of_a_killed_node_is_listed_and_intact() {
-    let killed = Stopped::by("-KILL").await;
+    let killed = Stopped::by(Signal::KILL).await;
     let lines = killed.dump(&[]);
     let membership = &entries(&lines, "membership")[0];
     assert_eq!(membership["index"], 1);
@@ -131,7 +132,7 @@ async fn the_log_of_a_killed_node_is_listed_and_intact() {
     // The inspection has changed nothing, so the node can start.
     let node = start(&killed.arguments);
     node.says("role=\"leader\"");
-    node.signal("-TERM");
+    node.signal(Signal::TERM);
     node.status();
     let verdict = killed.verify();
     assert_eq!(
@@ -166,7 +167,7 @@ fn shown_in_part_and_as_text(killed: &Stopped, count: usize) {
 /// F-L4: `verify` and `serve` report the same position.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn verify_and_serve_report_a_flipped_bit() {
-    let stopped = Stopped::by("-TERM").await;
+    let stopped = Stopped::by(Signal::TERM).await;
     let lines = stopped.dump(&[]);
     let put = lines.iter().find(|line| line["operation"] == "put");
     let index = &put.unwrap()["index"];
@@ -220,7 +221,7 @@ fn state(dir: &Path) -> Vec<(PathBuf, i64, i64, Vec<u8>)> {
 /// Runs the program as a user who may only read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn inspecting_a_log_needs_no_write_permission_and_changes_nothing() {
-    let killed = Stopped::by("-KILL").await;
+    let killed = Stopped::by(Signal::KILL).await;
     let dir = killed.path();
     let chmod = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
     // Copy the program to a place that this user can access.
@@ -249,7 +250,7 @@ async fn inspecting_a_log_needs_no_write_permission_and_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_closed_output_is_no_error_but_a_full_disk_is() {
-    let stopped = Stopped::by("-TERM").await;
+    let stopped = Stopped::by(Signal::TERM).await;
     for verb in ["dump", "verify"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);

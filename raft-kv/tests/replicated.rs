@@ -648,7 +648,7 @@ fn the_program_of_the_readme_runs_as_three_processes() {
 }
 
 /// The test harness itself, which runs only `bank_process`.
-struct Process(std::process::Child);
+struct Process(xtask_process::Process);
 
 impl Process {
     fn start(home: &Path, id: &str) -> Self {
@@ -660,7 +660,7 @@ impl Process {
             .current_dir(home)
             .stdout(std::process::Stdio::piped())
             .spawn();
-        Self(child.unwrap())
+        Self(child.unwrap().into())
     }
 
     /// The balance that the program prints after its deposit.
@@ -672,12 +672,5 @@ impl Process {
         let line = lines.find(|line| line.contains("ann has ")).unwrap();
         let (_, balance) = line.split_once("ann has ").unwrap();
         balance.split_once(',').unwrap().0.parse().unwrap()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }

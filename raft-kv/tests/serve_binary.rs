@@ -8,8 +8,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+
+use xtask_process::{Process, Signal};
 
 use crate::binary::{
     Node, PATIENCE, alone, command, error_of, finish, refused, refused_with, run, start,
@@ -178,7 +180,7 @@ fn connections_leave_files_for_the_log() {
         let put = client.put("a", vec![0; 20_000]);
         runtime.block_on(put.into_future()).unwrap();
     }
-    assert!(node.child.as_mut().unwrap().try_wait().unwrap().is_none());
+    assert!(node.process.reap().unwrap().is_none());
     drop(held);
 }
 
@@ -371,7 +373,7 @@ fn an_unusable_data_directory_causes_exit_status_3() {
     let node = start(&arguments);
     node.says("role=\"leader\"");
     refused_with(&alone(&dir, port()), 3, &["in use by another process"]);
-    node.signal("-TERM");
+    node.signal(Signal::TERM);
     assert_eq!(node.status(), Some(0));
 
     // The directory of another node.
@@ -424,12 +426,12 @@ fn an_unusable_data_directory_causes_exit_status_3() {
 fn a_node_stops_on_a_signal_or_when_its_input_closes_and_restarts() {
     let home = tempfile::tempdir().unwrap();
     let mut arguments = alone(&home.path().join("n1"), port());
-    for signal in ["-TERM", "-INT"] {
+    for signal in [Signal::TERM, Signal::INT] {
         let node = start(&arguments);
         node.says("neither encrypted nor authenticated");
         node.says("role=\"leader\"");
         node.signal(signal);
-        assert_eq!(node.status(), Some(0), "{signal}");
+        assert_eq!(node.status(), Some(0), "{signal:?}");
     }
     // The directory contains the membership now, so the list is not needed.
     let list = arguments
@@ -443,15 +445,13 @@ fn a_node_stops_on_a_signal_or_when_its_input_closes_and_restarts() {
     let mut node = start(&arguments);
     let line = node.says("\"leader\"");
     assert!(line.starts_with('{'), "{line}");
-    node.child
-        .as_mut()
-        .unwrap()
+    node.process
         .stdin
         .as_mut()
         .unwrap()
         .write_all(b"something\n")
         .unwrap();
-    drop(node.child.as_mut().unwrap().stdin.take());
+    drop(node.process.stdin.take());
     assert_eq!(node.status(), Some(0));
 }
 
@@ -571,15 +571,15 @@ fn a_lost_data_directory_causes_exit_status_3() {
 }
 
 /// From now on, every sync of this node takes a minute, until the returned tracer is killed.
-fn hang_the_disk(node: &Node) -> Child {
-    let id = node.child.as_ref().unwrap().id().to_string();
-    let mut tracer = Command::new("strace")
+fn hang_the_disk(node: &Node) -> Process {
+    let id = node.process.id().to_string();
+    let mut strace = Command::new("strace");
+    strace
         .args(["-f", "-o", "/dev/null", "-p", &id])
         .args(["-e", "trace=fsync,fdatasync"])
         .args(["-e", "inject=fsync,fdatasync:delay_enter=60s"])
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+        .stderr(Stdio::piped());
+    let mut tracer = Process::start(&mut strace).unwrap();
     let mut stderr = BufReader::new(tracer.stderr.take().unwrap()).lines();
     let attached = stderr.any(|line| line.unwrap().contains("attached"));
     assert!(attached, "strace cannot attach");
@@ -596,11 +596,11 @@ fn a_hanging_disk_does_not_prevent_a_stop() {
         node.says("membership committed");
         let mut tracer = hang_the_disk(&node);
         let told = Instant::now();
-        node.signal("-TERM");
+        node.signal(Signal::TERM);
         let (status, says) = if again {
             // Sent at once, so that the process ends before the node has begun to close its log.
             // Either signal may be handled first.
-            node.signal("-INT");
+            node.signal(Signal::INT);
             (1, " again: stopped at once")
         } else {
             node.says("SIGTERM: stopping");
@@ -610,8 +610,7 @@ fn a_hanging_disk_does_not_prevent_a_stop() {
         assert!(line.starts_with("error: "), "{line}");
         assert!(told.elapsed() < Duration::from_secs(30), "{line}");
         // A thread that a tracer stops cannot exit, unlike one that waits for a disk.
-        let _ = tracer.kill();
-        let _ = tracer.wait();
+        tracer.kill().unwrap();
         assert_eq!(node.status(), Some(status), "{line}");
     }
 }
@@ -658,7 +657,7 @@ fn the_supervisor_is_notified_of_each_state() {
         assert_eq!(until("READY=1"), [""; 0]);
         until("STATUS=leader in term ");
         until("WATCHDOG=1");
-        node.signal("-STOP");
+        node.signal(Signal::STOP);
         // Discard the messages from before the pause. A paused process sends no more.
         socket
             .set_read_timeout(Some(Duration::from_secs(1)))
@@ -666,9 +665,9 @@ fn the_supervisor_is_notified_of_each_state() {
         while hears().is_some() {}
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
         let continued = Instant::now();
-        node.signal("-CONT");
+        node.signal(Signal::CONT);
         until("WATCHDOG=1");
-        node.signal("-TERM");
+        node.signal(Signal::TERM);
         let more = until("STOPPING=1");
         // They come every 100 ms. The node does not send those that it missed during the pause:
         // they could fill the queue of the socket.

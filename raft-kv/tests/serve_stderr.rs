@@ -4,6 +4,8 @@
 use std::io::{BufRead, BufReader, PipeWriter, Write};
 use std::net::{TcpListener, TcpStream};
 
+use xtask_process::Signal;
+
 use crate::binary::full_pipe::full_pipe;
 use crate::binary::{Node, alone, command};
 use crate::free_ports::port;
@@ -34,7 +36,7 @@ fn a_node_works_and_stops_when_its_log_output_is_not_read() {
         let name = format!("reader-{reader_is_there}");
         let node = start(&alone(&home.path().join(name), port), stderr);
         write(port);
-        node.signal("-TERM");
+        node.signal(Signal::TERM);
         assert_eq!(node.status(), Some(0));
         drop(reader);
     }
@@ -63,7 +65,7 @@ fn clients_cannot_fill_the_log() {
         stream.read_exact(&mut byte).unwrap();
         answer.extend(byte);
     }
-    node.signal("-TERM");
+    node.signal(Signal::TERM);
     let lines = node.log().len();
     assert!(lines < 50, "{lines} lines");
 }
@@ -97,7 +99,7 @@ fn dropped_log_lines_are_counted_and_the_last_ones_are_kept() {
         says_so.contains("dropped=") && says_so.contains("ERROR"),
         "{says_so}"
     );
-    node.signal("-TERM");
+    node.signal(Signal::TERM);
     let last = lines.last().unwrap();
     assert!(last.ends_with("stopped"), "{last}");
     assert_eq!(node.status(), Some(0));

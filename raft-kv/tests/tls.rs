@@ -21,6 +21,7 @@ use tokio::time::sleep;
 use crate::nodes::{config, patient, soon, stop, until};
 use crate::{binary, free_ports};
 use certificates::{Authority, replace};
+use xtask_process::{Process, Signal};
 
 #[path = "../../raft-net-tcp/tests/common/certificates.rs"]
 pub(crate) mod certificates;
@@ -313,15 +314,12 @@ async fn strangers_do_not_block_the_pages() {
                 .unwrap();
             let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
             openssl.stdin.as_mut().unwrap().write_all(request).unwrap();
-            openssl
+            Process::from(openssl)
         });
         let strangers: Vec<_> = strangers.collect();
         std::thread::sleep(Duration::from_secs(1));
         let status = metrics_status(&certificate, &address);
-        for mut stranger in strangers {
-            let _ = stranger.kill();
-            stranger.wait().unwrap();
-        }
+        drop(strangers);
         status
     });
     assert_eq!(asked.await.unwrap(), "200");
@@ -551,7 +549,7 @@ fn an_open_address_needs_certificates_or_consent() {
     node.says("every connection uses TLS");
     // With certificates, this signal does not end the node.
     replace(&certificates.join("ca.crt"), "damaged");
-    node.signal("-HUP");
+    node.signal(Signal::HUP);
     node.says("the new certificates are not used");
 }
 
@@ -614,7 +612,7 @@ impl Processes {
 
     /// The resident memory of a node: `VmRSS` is that of now, and `VmHWM` the highest ever.
     fn memory_bytes(&self, id: u64, which: &str) -> u64 {
-        let pid = self.nodes[id as usize - 1].child.as_ref().unwrap().id();
+        let pid = self.nodes[id as usize - 1].process.id();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let line = status.lines().find(|line| line.starts_with(which));
         let kib = line.unwrap().split_whitespace().nth(1).unwrap();
@@ -731,7 +729,7 @@ async fn many_clients_return_to_a_node_and_cause_no_election() {
     let address = processes.address(follower);
     let dial = dial(&processes.home.path().join("web"));
     let links = connect_all(300, &dial, &address).await;
-    processes.nodes[follower as usize - 1].signal("-KILL");
+    processes.nodes[follower as usize - 1].signal(Signal::KILL);
     let mut open = JoinSet::new();
     for mut link in links {
         open.spawn(async move { while link.receiver.recv().await.is_ok() {} });

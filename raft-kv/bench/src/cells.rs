@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
 use tokio::time::sleep;
+use xtask_process::usage;
 
 use crate::backend::Backend;
 use crate::cluster::{Cluster, Side};
 use crate::load::{Counts, Keys, Load, Op};
 use crate::machine::{self, Stops};
-use crate::process;
 use crate::run::{Part, Run};
 use crate::table::{Sample, Table, quantiles};
 
@@ -161,7 +161,7 @@ async fn cell(
 
 /// The resources that were used so far, by the column that shows them per operation.
 async fn costs(cluster: &Cluster<'_>) -> Result<Sample> {
-    let generator = process::cpu_seconds(std::process::id())?;
+    let generator = usage::processor_time(std::process::id())?.as_secs_f64();
     Ok(vec![
         ("servers' CPU µs/op", cluster.cpu_seconds()? * 1e6),
         ("generator's CPU µs/op", generator * 1e6),

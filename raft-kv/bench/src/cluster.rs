@@ -1,5 +1,6 @@
 //! Runs a cluster of either side on this machine, with the default settings of its program.
 
+use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,11 +11,12 @@ use raft_kv::client::{Client, Options};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
+use xtask_process::{Process, usage};
 
 use crate::backend::{Backend, etcd_options};
 use crate::load::Connection;
-use crate::process::{self, Process};
 use crate::run::{self, Run};
+use crate::server::Server;
 
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 const ASK_WITHIN: Duration = Duration::from_secs(2);
@@ -45,7 +47,7 @@ struct View {
 struct Node {
     client_port: u16,
     peer_port: u16,
-    process: Option<Process>,
+    server: Option<Server>,
 }
 
 /// The processes of a cluster. Dropping it kills them.
@@ -78,7 +80,7 @@ impl Cluster<'_> {
         let nodes = ports.chunks_exact(2).map(|ports| Node {
             client_port: ports[0],
             peer_port: ports[1],
-            process: None,
+            server: None,
         });
         let mut cluster = Cluster {
             run,
@@ -123,7 +125,7 @@ impl Cluster<'_> {
         self.nodes.push(Node {
             client_port: ports[0],
             peer_port: ports[1],
-            process: None,
+            server: None,
         });
         self.start_node(node)?;
 
@@ -163,17 +165,17 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    pub(crate) fn process(&self, node: usize) -> Result<&Process> {
-        let process = self.nodes[node].process.as_ref();
-        process.context("the node does not run")
+    pub(crate) fn server(&self, node: usize) -> Result<&Server> {
+        let server = self.nodes[node].server.as_ref();
+        server.context("the node does not run")
     }
 
     /// Keeps every processor busy, until the result is dropped.
-    pub(crate) fn overload_machine(&self) -> Result<Vec<Process>> {
+    pub(crate) fn overload_machine(&self) -> Result<Vec<Server>> {
         let arguments = ["-c", "while :; do :; done"].map(String::from);
         let log = self.dir.join("overload.log");
         (0..std::thread::available_parallelism()?.get())
-            .map(|_| Process::start("", Path::new("sh"), &arguments, &log))
+            .map(|_| Server::start("", Path::new("sh"), &arguments, &log))
             .collect()
     }
 
@@ -201,8 +203,8 @@ impl Cluster<'_> {
             _ => (&self.run.raft_kv, self.raft_kv_arguments(node)),
         };
         let log = self.dir.join(format!("n{}.log", node + 1));
-        let process = Process::start(wrapper, program, &arguments, &log)?;
-        self.nodes[node].process = Some(process);
+        let server = Server::start(wrapper, program, &arguments, &log)?;
+        self.nodes[node].server = Some(server);
         Ok(())
     }
 
@@ -321,10 +323,10 @@ impl Cluster<'_> {
         let begun = Instant::now();
         loop {
             for node in &mut self.nodes {
-                node.process.as_mut().map_or(Ok(()), Process::check)?;
+                node.server.as_mut().map_or(Ok(()), Server::check)?;
             }
             for node in 0..self.nodes.len() {
-                if self.nodes[node].process.is_some()
+                if self.nodes[node].server.is_some()
                     && self.view(node).await.is_ok_and(|view| view.leads)
                 {
                     return Ok(node);
@@ -405,24 +407,20 @@ impl Cluster<'_> {
 
     /// The processor time of all nodes together.
     pub(crate) fn cpu_seconds(&self) -> Result<f64> {
-        self.processes()
-            .map(Process::pid)
-            .map(process::cpu_seconds)
-            .sum()
+        let each = self.processes().map(Process::id).map(usage::processor_time);
+        Ok(each.sum::<io::Result<Duration>>()?.as_secs_f64())
     }
 
     /// The average memory of a node.
     pub(crate) fn resident_mib(&self) -> Result<f64> {
-        let each = self
-            .processes()
-            .map(Process::pid)
-            .map(process::resident_mib);
-        Ok(each.sum::<Result<f64>>()? / self.len() as f64)
+        let each = self.processes().map(Process::id).map(usage::resident_kib);
+        let kib = each.sum::<io::Result<u64>>()?;
+        Ok(kib as f64 / 1024.0 / self.len() as f64)
     }
 
     /// Suspends all processes until [`resume`](Cluster::resume).
     pub(crate) fn pause(&self) -> Result<()> {
-        self.processes().try_for_each(Process::pause)
+        Ok(self.processes().try_for_each(Process::pause)?)
     }
 
     /// Resumes all processes, and waits until the leader has acknowledged a write.
@@ -447,12 +445,13 @@ impl Cluster<'_> {
     }
 
     fn processes(&self) -> impl Iterator<Item = &Process> {
-        self.nodes.iter().filter_map(|node| node.process.as_ref())
+        let servers = self.nodes.iter().filter_map(|node| node.server.as_ref());
+        servers.map(|server| &server.process)
     }
 
     /// Kills a node (SIGKILL), and waits until it has ended.
     pub(crate) fn kill(&mut self, node: usize) {
-        self.nodes[node].process = None;
+        self.nodes[node].server = None;
     }
 }
 

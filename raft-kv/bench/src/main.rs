@@ -14,9 +14,9 @@ mod failover;
 #[path = "../../../raft-cli/src/commands/bench/load/mod.rs"]
 mod load;
 mod machine;
-mod process;
 mod restart;
 mod run;
+mod server;
 mod slow_node;
 mod table;
 mod transfer;

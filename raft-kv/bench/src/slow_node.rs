@@ -67,7 +67,7 @@ impl Puts<'_> {
         self.healthy = self.measure(run.warm_up, run.time).await?;
 
         let follower = (self.leader().await? + 1) % self.cluster.len();
-        let throttle = self.cluster.process(follower)?.throttle(PERIODS[0])?;
+        let throttle = self.cluster.server(follower)?.throttle(PERIODS[0]);
         let case = "follower: a tenth of the time";
         self.compare(case, run.warm_up, run.time).await?;
         drop(throttle);
@@ -77,7 +77,7 @@ impl Puts<'_> {
         // From the second period on, the slow leader is the successor of a slow one.
         for period in PERIODS {
             let leader = self.leader().await?;
-            let throttle = self.cluster.process(leader)?.throttle(period)?;
+            let throttle = self.cluster.server(leader)?.throttle(period);
             let case = format!("leader: {:?} in {period:?}, after 5 s", period / 10);
             self.compare(&case, SETTLED, run.time).await?;
             drop(throttle);
@@ -93,7 +93,7 @@ impl Puts<'_> {
         self.healthy = self.measure(run.warm_up, run.time).await?;
 
         let leader = self.leader().await?;
-        self.cluster.process(leader)?.lower_priority()?;
+        self.cluster.server(leader)?.lower_priority()?;
         let case = "leader: starved by other processes, after 5 s";
         self.compare(case, SETTLED, run.time).await?;
         Ok(leader)

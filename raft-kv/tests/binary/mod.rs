@@ -9,6 +9,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use xtask_process::{Process, Signal};
+
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(crate) fn command() -> Command {
@@ -31,19 +33,7 @@ pub(crate) fn run(arguments: &[&str]) -> Output {
 }
 
 pub(crate) fn finish(child: Child) -> Output {
-    let id = child.id();
-    let (done, over) = mpsc::channel::<()>();
-    let watchdog = std::thread::spawn(move || {
-        if over.recv_timeout(PATIENCE).is_err() {
-            let _ = Command::new("kill")
-                .args(["-KILL", &id.to_string()])
-                .status();
-        }
-    });
-    let output = child.wait_with_output().unwrap();
-    let _ = done.send(());
-    watchdog.join().unwrap();
-    output
+    Process::from(child).finish(PATIENCE).unwrap()
 }
 
 /// The last line on standard error, without hints. It must be the only one that starts with
@@ -77,7 +67,7 @@ pub(crate) fn refused(arguments: &[&str], status: i32, says: &[&str]) {
 
 /// A running node, with its log.
 pub(crate) struct Node {
-    pub(crate) child: Option<Child>,
+    pub(crate) process: Process,
     lines: mpsc::Receiver<String>,
 }
 
@@ -87,17 +77,14 @@ impl Node {
     }
 
     pub(crate) fn spawn(command: &mut Command) -> Self {
-        let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+        let mut process = Process::start(command.stdin(Stdio::piped())).unwrap();
         let (sender, lines) = mpsc::channel();
         // The test may have given it another place for its log.
-        if let Some(stderr) = child.stderr.take() {
+        if let Some(stderr) = process.stderr.take() {
             let mut lines = BufReader::new(stderr).lines().map_while(Result::ok);
             std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
         }
-        Self {
-            child: Some(child),
-            lines,
-        }
+        Self { process, lines }
     }
 
     /// Waits for a log line that contains `what`, and returns it.
@@ -122,24 +109,13 @@ impl Node {
         self.lines.iter().collect()
     }
 
-    pub(crate) fn signal(&self, signal: &str) {
-        let id = self.child.as_ref().unwrap().id().to_string();
-        let sent = Command::new("kill").args([signal, &id]).status();
-        assert!(sent.unwrap().success());
+    pub(crate) fn signal(&self, signal: Signal) {
+        self.process.signal(signal).unwrap();
     }
 
-    /// Waits for its end. Returns its exit status, or None if it had to be killed.
-    pub(crate) fn status(mut self) -> Option<i32> {
-        finish(self.child.take().unwrap()).status.code()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+    /// Waits for its end. Returns its exit status, or None if a signal has ended it.
+    pub(crate) fn status(self) -> Option<i32> {
+        self.process.finish(PATIENCE).unwrap().status.code()
     }
 }
 

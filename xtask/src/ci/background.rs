@@ -9,10 +9,10 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use rustix::process::{Pid, Signal, kill_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
+use xtask_process::{Process, Signal, signal_group};
 
 /// Runs each program in a process group of its own. So the program can be ended together with the
 /// compilers and simulators that it has started.
@@ -21,7 +21,7 @@ pub(super) struct Background(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    groups: Vec<Pid>,
+    groups: Vec<u32>,
     is_stopped: bool,
 }
 
@@ -90,18 +90,20 @@ impl Background {
         // In a group of its own, so that `stop` also ends what the program has started.
         program.process_group(0).stdin(Stdio::null());
         program.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child = {
+
+        let process = {
             // Started under the lock, so that `stop` cannot miss it.
             let mut state = self.state();
             if state.is_stopped {
                 return Err(io::Error::other("it was not started"));
             }
-            let child = program.spawn()?;
-            state.groups.push(Pid::from_child(&child));
-            child
+            let process = Process::start(&mut program)?;
+            state.groups.push(process.id());
+            process
         };
-        let group = Pid::from_child(&child);
-        let output = child.wait_with_output();
+
+        let group = process.id();
+        let output = process.finish(Duration::MAX);
         self.state().groups.retain(|other| *other != group);
         output
     }
@@ -112,7 +114,7 @@ impl Background {
         state.is_stopped = true;
         for &group in &state.groups {
             // It may have ended by itself just now.
-            let _ = kill_process_group(group, Signal::TERM);
+            let _ = signal_group(group, Signal::TERM);
         }
     }
 

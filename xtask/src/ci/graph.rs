@@ -11,8 +11,8 @@ use serde_json::Value;
 use crate::cargo;
 
 /// The packages of the workspace, each with the packages of the workspace on which it depends.
-/// Tests may also use the simulators, and those of the clients a node.
-const EXPECTED: [(&str, &[&str]); 13] = [
+/// Tests may also use the simulators and `xtask-process`, and those of the clients a node.
+const EXPECTED: [(&str, &[&str]); 14] = [
     ("raft-core", &[]),
     ("raft-core-search", &["raft-core"]),
     ("raft-log", &[]),
@@ -47,8 +47,9 @@ const EXPECTED: [(&str, &[&str]); 13] = [
         "raft-cli",
         &["raft-kv-client", "raft-kv-store", "raft-net-tcp"],
     ),
-    ("xtask", &["xtask-cluster"]),
-    ("xtask-cluster", &[]),
+    ("xtask", &["xtask-cluster", "xtask-process"]),
+    ("xtask-cluster", &["xtask-process"]),
+    ("xtask-process", &[]),
     ("xtask-start", &[]),
 ];
 
@@ -115,9 +116,10 @@ fn package_faults(package: &Value, ours: &BTreeSet<&str>, expected: &[&str]) -> 
                 "{name}: depends on {on} other than by path without a version"
             ));
         }
-        // Tests may also use a simulator, and enable features of their own package. Those of the
-        // clients need a node.
+        // Tests may also use a simulator, start processes, and enable features of their own
+        // package. Those of the clients need a node.
         let is_for_tests = on.ends_with("-sim")
+            || on == "xtask-process"
             || (["raft-kv-client", "raft-cli"].contains(&name) && on == "raft-kv");
         let is_used_by_tests = dependency["kind"].as_str() == Some("dev") && is_for_tests;
         if on != name && !is_used_by_tests {

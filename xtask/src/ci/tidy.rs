@@ -30,7 +30,7 @@ const DOCUMENTS: [&str; 16] = [
 ];
 
 /// The packages of the workspace.
-const PACKAGES: [&str; 13] = [
+const PACKAGES: [&str; 14] = [
     "raft-core",
     "raft-core/search",
     "raft-log",
@@ -43,6 +43,7 @@ const PACKAGES: [&str; 13] = [
     "raft-cli",
     "xtask",
     "xtask/cluster",
+    "xtask/process",
     "xtask/start",
 ];
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
+use xtask_process::usage;
 
 use super::abort;
 use super::api::Api;
@@ -14,9 +15,6 @@ use super::https::{Https, JSON};
 use super::object::{LEASE, NODE, POD};
 use crate::cargo::Binaries;
 use crate::local::{Client, Journal, Node, free_ports};
-
-/// Linux counts processor time in these units.
-const TICK: Duration = Duration::from_millis(10);
 
 /// Creates all certificates in `folder`, and returns their directory.
 pub(super) fn create_certificates(binaries: &Binaries, folder: &Path) -> Result<PathBuf> {
@@ -33,22 +31,22 @@ pub(super) fn create_certificates(binaries: &Binaries, folder: &Path) -> Result<
 }
 
 /// A program that can be killed and started again. Dropping it kills the process.
-struct Process {
+struct Server {
     command: Command,
     node: Node,
     port: u16,
     log: PathBuf,
 }
 
-impl Process {
+impl Server {
     /// Prepares a process that runs in the directory of the certificates. Its log is beside it.
-    fn new(program: &Path, name: &str, port: u16, certs: &Path, flags: &str) -> Result<Process> {
+    fn new(program: &Path, name: &str, port: u16, certs: &Path, flags: &str) -> Result<Server> {
         let found = fs::canonicalize(program);
         let program = found.with_context(|| format!("cannot find {}", program.display()))?;
         let mut command = Command::new(program);
         command.args(flags.split_whitespace()).current_dir(certs);
         let log = certs.with_file_name(format!("{name}.log"));
-        Ok(Process {
+        Ok(Server {
             command,
             node: Node::new(Journal::with_file(0, &log)?),
             port,
@@ -73,30 +71,20 @@ impl Process {
         )))
     }
 
-    /// Reads a file about the process. There is none while it is down, or outside of Linux.
-    fn proc_file(&self, name: &str) -> Option<String> {
-        fs::read_to_string(format!("/proc/{}/{name}", self.node.pid()?)).ok()
-    }
-
+    /// There is none while the process is down.
     fn processor_time(&self) -> Option<Duration> {
-        let stat = self.proc_file("stat")?;
-        let user_and_system = stat.rsplit(") ").next()?.split(' ').skip(11).take(2);
-        user_and_system
-            .map(|ticks| Some(TICK * ticks.parse().ok()?))
-            .sum()
+        usage::processor_time(self.node.pid()?).ok()
     }
 
     fn peak_memory_kib(&self) -> Option<u64> {
-        let status = self.proc_file("status")?;
-        let (_, rest) = status.split_once("VmHWM:")?;
-        rest.split_whitespace().next()?.parse().ok()
+        usage::peak_resident_kib(self.node.pid()?).ok()
     }
 }
 
 /// Three nodes of this store or of etcd. Both get the same requests, except for the set-up.
 pub(super) struct Store {
     pub(super) name: &'static str,
-    nodes: Vec<Process>,
+    nodes: Vec<Server>,
     certs: PathBuf,
     /// The processor time of the processes that were killed.
     time_of_killed: Duration,
@@ -164,7 +152,7 @@ impl Store {
         flags: impl Fn(usize, u16) -> String,
     ) -> Result<Store> {
         let node = |(id, &port)| {
-            Process::new(
+            Server::new(
                 program,
                 &format!("{name}-{id}"),
                 port,
@@ -179,7 +167,7 @@ impl Store {
             time_of_killed: Duration::ZERO,
             kib_of_killed: 0,
         };
-        store.nodes.iter_mut().try_for_each(Process::start)?;
+        store.nodes.iter_mut().try_for_each(Server::start)?;
         store.wait_until_healthy()?;
         Ok(store)
     }
@@ -197,7 +185,7 @@ impl Store {
     }
 
     pub(super) fn all_well(&mut self) -> Result<()> {
-        self.nodes.iter_mut().try_for_each(Process::all_well)
+        self.nodes.iter_mut().try_for_each(Server::all_well)
     }
 
     pub(super) fn wait_until_healthy(&mut self) -> Result<()> {
@@ -212,7 +200,7 @@ impl Store {
 
     /// The index of the leader.
     pub(super) fn leader(&self) -> Result<usize> {
-        let leads = |node: &Process| {
+        let leads = |node: &Server| {
             let https = Https::new(node.port, &self.certs)?;
             let status = https.send("POST /v3/maintenance/status", JSON, b"{}")?;
             let status: Value = serde_json::from_slice(&status.success()?)?;
@@ -237,13 +225,13 @@ impl Store {
 
     /// The processor time of all nodes so far.
     pub(super) fn processor_time(&self) -> Duration {
-        let running = self.nodes.iter().filter_map(Process::processor_time);
+        let running = self.nodes.iter().filter_map(Server::processor_time);
         self.time_of_killed + running.sum::<Duration>()
     }
 
     /// The most memory that a node has used so far.
     pub(super) fn peak_memory_mib(&self) -> u64 {
-        let running = self.nodes.iter().filter_map(Process::peak_memory_kib);
+        let running = self.nodes.iter().filter_map(Server::peak_memory_kib);
         running.fold(self.kib_of_killed, u64::max) / 1024
     }
 }
@@ -257,14 +245,14 @@ fn numbered(ports: &[u16], host: &str) -> String {
 
 /// The process of kube-apiserver.
 pub(super) struct ApiServer {
-    process: Process,
+    process: Server,
     certs: PathBuf,
 }
 
 impl ApiServer {
     pub(super) fn new(program: &Path, store: &Store, compaction_seconds: u32) -> Result<ApiServer> {
         let port = free_ports(1)?.pop().context("no free port")?;
-        let url = |node: &Process| format!("https://127.0.0.1:{}", node.port);
+        let url = |node: &Server| format!("https://127.0.0.1:{}", node.port);
         let servers: Vec<String> = store.nodes.iter().map(url).collect();
         // The first three lines concern the store. The rest lets it run without a cluster around
         // it, with a certificate and a key that it borrows from a node.
@@ -283,7 +271,7 @@ impl ApiServer {
             servers.join(",")
         );
         let name = format!("kube-apiserver-on-{}", store.name);
-        let mut process = Process::new(program, &name, port, &store.certs, &flags)?;
+        let mut process = Server::new(program, &name, port, &store.certs, &flags)?;
         // With this, it ends if a cache differs from the store.
         let checker = "KUBE_WATCHCACHE_CONSISTENCY_CHECKER";
         process.command.env(checker, "true");

@@ -3,10 +3,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 use xtask::local::wait_for;
+use xtask_process::Process;
 
 use crate::harness::PATIENCE;
 
@@ -46,7 +47,7 @@ pub(crate) fn http(
 
 /// A browser with one window. Dropping it closes it.
 pub(crate) struct Browser {
-    driver: Child,
+    _driver: Process,
     port: u16,
     session: String,
 }
@@ -59,7 +60,7 @@ impl Browser {
             .arg("--port=0")
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
-        let mut driver = command.spawn().expect("chromedriver is installed");
+        let mut driver = Process::start(&mut command).expect("chromedriver is installed");
         let mut lines = BufReader::new(driver.stdout.take().unwrap())
             .lines()
             .map(Result::unwrap);
@@ -91,7 +92,7 @@ impl Browser {
         .chain(sandbox)
         .collect();
         let mut browser = Browser {
-            driver,
+            _driver: driver,
             port,
             session: String::new(),
         };
@@ -194,7 +195,5 @@ impl Drop for Browser {
         if !self.session.is_empty() && !std::thread::panicking() {
             self.ask("DELETE", "", &Value::Null);
         }
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
     }
 }

@@ -4,19 +4,19 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
+use std::process::{ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
-use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use xtask::local::{free_ports, wait_for};
+use xtask::local::free_ports;
+use xtask_process::{Process, Signal};
 
 use crate::harness::{PATIENCE, alone, eventually};
 
 /// A running `cargo xtask cluster`. Dropping it kills it.
 pub(crate) struct ClusterCommand {
-    child: Child,
+    process: Process,
     input: Option<ChildStdin>,
     output: Receiver<String>,
     /// The lines on standard error.
@@ -58,12 +58,12 @@ impl ClusterCommand {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap();
-        let output = lines(child.stdout.take().unwrap());
-        let errors = lines(child.stderr.take().unwrap());
-        let input = child.stdin.take();
+        let mut process = Process::start(&mut command).unwrap();
+        let output = lines(process.stdout.take().unwrap());
+        let errors = lines(process.stderr.take().unwrap());
+        let input = process.stdin.take();
         ClusterCommand {
-            child,
+            process,
             input,
             output,
             errors,
@@ -136,7 +136,7 @@ impl ClusterCommand {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        self.process.signal(signal).unwrap();
     }
 
     pub(crate) fn interrupt(&self) {
@@ -144,19 +144,16 @@ impl ClusterCommand {
     }
 
     pub(crate) fn wait(&mut self) -> ExitStatus {
-        wait_for("cargo xtask cluster to end", PATIENCE, || {
-            self.child
-                .try_wait()?
-                .ok_or_else(|| anyhow::anyhow!("it runs"))
-        })
-        .unwrap_or_else(|error| panic!("{error}; standard error:\n{}", self.errors()))
+        self.process
+            .wait(PATIENCE)
+            .unwrap_or_else(|error| panic!("{error}; standard error:\n{}", self.errors()))
     }
 }
 
 impl Drop for ClusterCommand {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        // Its standard error is complete only after its end.
+        let _ = self.process.kill();
         if thread::panicking() {
             eprintln!("{}", self.errors());
         }

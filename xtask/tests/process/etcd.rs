@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
+use xtask_process::Process;
 
-use crate::harness::{PATIENCE, Running, T, TestCluster, eventually, started, started_with};
+use crate::harness::{PATIENCE, T, TestCluster, eventually, started, started_with};
 use crate::hostile_network::peak_memory_bytes;
 
 /// Runs under the lock. Reports if another program is running, too.
@@ -23,7 +24,7 @@ const JSON: &str = "key=$(curl -s $URL/v3/lock/lock -d '{\"name\": \"am9i\"}' | 
 sh section json; curl -s $URL/v3/lock/unlock -d \"{\\\"key\\\": \\\"$key\\\"}\"";
 
 /// Starts a program that waits for the lock `job`, and then runs the section.
-fn start(cluster: &TestCluster, kind: &str) -> Running {
+fn start(cluster: &TestCluster, kind: &str) -> Process {
     let endpoint = cluster.endpoint(2);
     let mut command = match kind {
         "raft-cli" => {
@@ -50,14 +51,13 @@ fn start(cluster: &TestCluster, kind: &str) -> Running {
             command
         }
     };
-    let process = command
+    command
         .env("ETCDCTL_API", "3")
         .env("URL", format!("http://{endpoint}"))
         .current_dir(cluster.path(""))
         .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .spawn();
-    Running(process.unwrap())
+        .stdout(Stdio::null());
+    Process::start(&mut command).unwrap()
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn locks_exclude_programs_of_all_kinds() {
             Ok(())
         });
         fs::write(cluster.path(&format!("{kind}.done")), "").unwrap();
-        assert!(process.wait("the program to end").success());
+        assert!(process.wait(PATIENCE).unwrap().success());
     }
     wait_for_queue(0);
 }
@@ -182,7 +182,7 @@ fn flood(endpoint: &str, number: u32, ends: &AtomicBool) {
         if is_sending {
             while socket.read(&mut received).is_ok_and(|count| count > 0) {}
         } else {
-            thread::sleep(Duration::from_millis(50))
+            thread::sleep(Duration::from_millis(50));
         }
     }
 }

@@ -3,12 +3,10 @@
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::Context;
 use tempfile::TempDir;
 use xtask::cargo::Binaries;
 use xtask::ci::PROGRAMS_FOLDER;
@@ -121,26 +119,6 @@ pub(crate) fn started_with(
     cluster.start_all().unwrap();
     cluster.wait_ready(PATIENCE).unwrap();
     cluster
-}
-
-/// A program that is killed when the test ends.
-pub(crate) struct Running(pub(crate) Child);
-
-impl Running {
-    pub(crate) fn wait(&mut self, what: &str) -> ExitStatus {
-        let ended = wait_for(what, PATIENCE, || {
-            self.0.try_wait()?.context("it still runs")
-        });
-        ended.unwrap()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // These fail if it has ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 impl TestCluster {

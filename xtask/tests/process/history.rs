@@ -5,20 +5,21 @@ use std::process::{Command, Stdio};
 
 use anyhow::ensure;
 use xtask::local::wait_for;
+use xtask_process::Process;
 
-use crate::harness::{PATIENCE, Running, T, TestCluster, started_with};
+use crate::harness::{PATIENCE, T, TestCluster, started_with};
 use crate::observe::put;
 
 /// Runs `etcdctl` with only this node. Its output goes to the file `name`.
-fn etcdctl(cluster: &TestCluster, node: u8, name: &str, arguments: &[&str]) -> Running {
-    let process = Command::new("etcdctl")
+fn etcdctl(cluster: &TestCluster, node: u8, name: &str, arguments: &[&str]) -> Process {
+    let mut command = Command::new("etcdctl");
+    command
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &cluster.endpoint(node)])
         .args(arguments)
         .stdin(Stdio::null())
-        .stdout(File::create(cluster.path(name)).unwrap())
-        .spawn();
-    Running(process.unwrap())
+        .stdout(File::create(cluster.path(name)).unwrap());
+    Process::start(&mut command).unwrap()
 }
 
 fn wait_for_output(cluster: &TestCluster, name: &str, text: &str) {

@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process, test_kill_process_group};
+use rustix::process::{Pid, test_kill_process_group};
+use xtask_process::{Process, Signal, signal};
 
-use crate::harness::{PATIENCE, Running, TestCluster, eventually, started};
+use crate::harness::{PATIENCE, TestCluster, eventually, started};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -25,7 +26,7 @@ const UNTIL_DONE: &str = "while echo $ME >> log; [ ! -e $ME.done ]; do sleep 0.0
 
 /// A running `raft-cli lock job -- sh -c …`. Dropping it kills it, and so ends its command.
 struct Holder {
-    process: Running,
+    process: Process,
     folder: PathBuf,
     name: &'static str,
 }
@@ -40,15 +41,14 @@ impl Holder {
         );
         let ttl = format!("{}ms", TTL.as_millis());
         let mut command = cluster.client().command();
-        let process = command
+        command
             .args(["lock", "job", "--ttl", &ttl, "--", "sh", "-c", &script])
             .env("ME", name)
             .current_dir(cluster.path(""))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn();
-        let process = Running(process.unwrap());
+            .stderr(Stdio::piped());
+        let process = Process::start(&mut command).unwrap();
         eventually("the command to run", || {
             let log = fs::read_to_string(cluster.path("log"))?;
             ensure!(log.lines().any(|line| line == name), "{log}");
@@ -66,25 +66,26 @@ impl Holder {
         text.trim_end().to_owned()
     }
 
-    fn pid(&self, what: &str) -> Pid {
-        Pid::from_raw(self.file(what).parse().unwrap()).unwrap()
+    fn pid(&self, what: &str) -> u32 {
+        self.file(what).parse().unwrap()
     }
 
     /// Sends a signal only to the holder.
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.process.0), signal).unwrap();
+        self.process.signal(signal).unwrap();
     }
 
     /// Whether the process group of the command is gone.
     fn is_gone(&self) -> bool {
-        test_kill_process_group(self.pid("pid")) == Err(Errno::SRCH)
+        let group = Pid::from_raw(self.pid("pid").cast_signed()).unwrap();
+        test_kill_process_group(group) == Err(Errno::SRCH)
     }
 
     /// Waits for its end. Returns the exit status and the text on standard error.
     fn wait(&mut self) -> (Option<i32>, String) {
-        let status = self.process.wait("the holder to end");
+        let status = self.process.wait(PATIENCE).unwrap();
         let mut message = String::new();
-        let mut stderr = self.process.0.stderr.take().unwrap();
+        let mut stderr = self.process.stderr.take().unwrap();
         stderr.read_to_string(&mut message).unwrap();
         (status.code(), message)
     }
@@ -141,7 +142,7 @@ fn a_stopped_holders_command_ends_before_the_next_starts() {
 fn a_holder_wakes_its_stopped_watchdog() {
     let cluster = started(3);
     let mut first = Holder::running(&cluster, "first", "next", STUBBORN);
-    kill_process(first.pid("watchdog"), Signal::STOP).unwrap();
+    signal(first.pid("watchdog"), Signal::STOP).unwrap();
     first.signal(Signal::STOP);
     let mut next = Holder::running(&cluster, "next", "none", UNTIL_DONE);
     first.signal(Signal::CONT);
@@ -160,7 +161,7 @@ fn if_the_watchdog_is_killed_the_holder_ends_the_command() {
     let cluster = started(3);
     let script = format!("({STUBBORN}) & {STUBBORN}");
     let mut first = Holder::running(&cluster, "first", "next", &script);
-    kill_process(first.pid("watchdog"), Signal::KILL).unwrap();
+    signal(first.pid("watchdog"), Signal::KILL).unwrap();
     let killed = Instant::now();
     let (status, message) = first.wait();
     println!("{message}");

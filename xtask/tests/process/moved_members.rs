@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::Context;
 use tempfile::TempDir;
 use xtask::local::{Client, Echo, Journal, Node, free_ports};
+use xtask_process::Process;
 
-use crate::harness::{PATIENCE, Running, T, alone, binaries, election_arguments, eventually};
+use crate::harness::{PATIENCE, T, alone, binaries, election_arguments, eventually};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -87,8 +88,8 @@ impl Drop for Nodes {
     }
 }
 
-fn start(command: &mut Command) -> Running {
-    Running(command.spawn().unwrap())
+fn start(command: &mut Command) -> Process {
+    Process::start(command).unwrap()
 }
 
 fn addresses() -> Vec<String> {
@@ -160,11 +161,11 @@ fn clients_follow_members_that_all_move() {
         Some(3),
         "{answer}"
     );
-    assert!(watch.wait("the watch to be told").success());
+    assert!(watch.wait(PATIENCE).unwrap().success());
     // If the lease was not renewed, the lock would be lost by now.
     thread::sleep(TTL * 5 / 4);
     std::fs::write(done, "").unwrap();
-    let ended = lock.wait("the lock's command to end");
+    let ended = lock.wait(PATIENCE).unwrap();
     assert!(ended.success(), "the lock was lost");
-    assert!(next.wait("the next command to end").success());
+    assert!(next.wait(PATIENCE).unwrap().success());
 }

@@ -96,9 +96,9 @@ impl TestCluster {
         for name in names(&dir) {
             let bytes = fs::metadata(dir.join(&name)).map_or(0, |metadata| metadata.len());
             if name.contains(".snap") {
-                snapshots += bytes
+                snapshots += bytes;
             } else {
-                log += bytes
+                log += bytes;
             }
         }
         (log, snapshots)

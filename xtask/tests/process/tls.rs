@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use xtask::local::CliOutput;
+use xtask_process::{Signal, signal};
 
 use crate::harness::{T, TestCluster, binaries, eventually, prepared_with};
 
@@ -160,8 +160,7 @@ fn a_certificate_that_ends_soon_is_reported_until_it_is_renewed() {
     let before = metric(&node);
     create(node.certificates.path(), &["node", "1"]);
     let pid = node.cluster.node(1).unwrap().pid().unwrap();
-    let pid = Pid::from_raw(pid.try_into().unwrap()).unwrap();
-    kill_process(pid, Signal::HUP).unwrap();
+    signal(pid, Signal::HUP).unwrap();
     // The metrics may be a second old.
     eventually("the new certificate", || -> Result<()> {
         ensure!(node.cli(&["health"]).status == Some(0));

@@ -10,12 +10,12 @@ mod watches;
 use std::time::Instant;
 
 use anyhow::Result;
+use xtask_process::usage;
 
 use self::watches::Watched;
 use crate::cells::errors;
 use crate::cluster::Cluster;
 use crate::load::Counts;
-use crate::process;
 use crate::run::Run;
 use crate::table::{Sample, Table};
 
@@ -58,7 +58,7 @@ impl Meter {
         Ok(Meter {
             begun: Instant::now(),
             servers: cluster.cpu_seconds()?,
-            generator: process::cpu_seconds(std::process::id())?,
+            generator: usage::processor_time(std::process::id())?.as_secs_f64(),
         })
     }
 

@@ -1,12 +1,13 @@
 //! Reports changes of the leader.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
+use xtask_process::Process;
 
 use crate::local::Client;
 
@@ -16,7 +17,7 @@ const LEADERLESS_POLLS_MIN: u32 = 3;
 
 /// A running `raft-cli status --watch`. Dropping it ends the process.
 pub(super) struct LeaderWatch {
-    child: Child,
+    _process: Process,
     changes: Receiver<Option<u64>>,
 }
 
@@ -26,15 +27,15 @@ impl LeaderWatch {
     /// # Errors
     /// If `raft-cli` cannot be started.
     pub(super) fn start(client: &Client, leader: u64) -> Result<LeaderWatch> {
-        let mut child = client
-            .command()
+        let mut command = client.command();
+        command
             .args(["-o", "json", "status", "--watch"])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .context("cannot start raft-cli")?;
-        let output = child.stdout.take().context("raft-cli has no output")?;
+            .stderr(Stdio::null());
+        let mut process = Process::start(&mut command)?;
+
+        let output = process.stdout.take().context("raft-cli has no output")?;
         let (sender, changes) = mpsc::channel();
         thread::spawn(move || {
             let mut debounce = Debounce::new(leader);
@@ -48,19 +49,15 @@ impl LeaderWatch {
                 }
             }
         });
-        Ok(LeaderWatch { child, changes })
+        Ok(LeaderWatch {
+            _process: process,
+            changes,
+        })
     }
 
     /// The next change: the new leader, or `Some(None)` if there is none.
     pub(super) fn next(&self) -> Option<Option<u64>> {
         self.changes.try_recv().ok()
-    }
-}
-
-impl Drop for LeaderWatch {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -1,17 +1,16 @@
 //! Runs `raft-cli`: one process per command, or a shell for many commands.
 
 use std::ffi::OsStr;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use serde_json::Value;
-
-use super::wait_for;
+use xtask_process::Process;
 
 /// A key that does not exist. Deleting it is a write that must be committed, but it does not change
 /// the revision.
@@ -195,22 +194,20 @@ fn roles(members: &[Value]) -> String {
 
 /// A running `raft-cli shell` with JSON output. Dropping it kills the process.
 pub struct Shell {
-    child: Child,
-    input: Option<ChildStdin>,
+    process: Process,
     answers: Receiver<String>,
     patience: Duration,
 }
 
 impl Shell {
     fn start(command: &mut Command, patience: Duration) -> Result<Shell> {
-        let mut child = command
+        command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .with_context(|| format!("cannot start {}", command.get_program().display()))?;
-        let input = child.stdin.take();
-        let output = child
+            .stderr(Stdio::null());
+        let mut process = Process::start(command)?;
+
+        let output = process
             .stdout
             .take()
             .context("the shell has no standard output")?;
@@ -223,8 +220,7 @@ impl Shell {
             }
         });
         Ok(Shell {
-            child,
-            input,
+            process,
             answers,
             patience,
         })
@@ -235,7 +231,11 @@ impl Shell {
     /// # Errors
     /// If the shell has ended, does not answer within its time limit, or prints no JSON.
     pub fn ask(&mut self, line: &str) -> Result<Value> {
-        let input = self.input.as_mut().context("the shell was closed")?;
+        let input = self
+            .process
+            .stdin
+            .as_mut()
+            .context("the shell was closed")?;
         writeln!(input, "{line}")
             .and_then(|()| input.flush())
             .context("the shell has ended")?;
@@ -254,52 +254,23 @@ impl Shell {
     /// # Errors
     /// If it does not end.
     pub fn finish(mut self) -> Result<ExitStatus> {
-        self.input = None;
-        wait_for("the shell to end", self.patience, || {
-            self.child.try_wait()?.context("it still runs")
-        })
-    }
-}
-
-impl Drop for Shell {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.stdin = None;
+        let ended = self.process.wait(self.patience);
+        ended.context("the shell does not end")
     }
 }
 
 /// Runs a command, and returns its output. Kills it if it takes longer than `within`.
 fn run_to_end(command: &mut Command, within: Duration) -> Result<CliOutput> {
-    let mut child = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .with_context(|| format!("cannot start {}", command.get_program().display()))?;
-    // Read both pipes on threads, because the child blocks when one of them is full.
-    let collect = |source: Option<Box<dyn Read + Send>>| {
-        thread::spawn(move || {
-            let mut bytes = Vec::new();
-            let _ = source.map(|mut source| source.read_to_end(&mut bytes));
-            String::from_utf8_lossy(&bytes).into_owned()
-        })
-    };
-    let stdout = collect(child.stdout.take().map(|stdout| Box::new(stdout) as _));
-    let stderr = collect(child.stderr.take().map(|stderr| Box::new(stderr) as _));
-    let ended = wait_for("raft-cli to end", within, || {
-        child.try_wait()?.context("it still runs")
-    });
-    // Kill the child before joining the threads, which end only when its pipes close.
-    if ended.is_err() {
-        let _ = child.kill();
-        let _ = child.wait();
-    }
-    let stdout = stdout.join().unwrap_or_default();
-    let stderr = stderr.join().unwrap_or_default();
-    let status = ended.with_context(|| format!("{command:?} wrote {stdout:?} and {stderr:?}"))?;
+    let process = Process::start(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+    let output = process
+        .finish(within)
+        .with_context(|| format!("{command:?} does not end"))?;
+
     Ok(CliOutput {
-        status: status.code(),
-        stdout,
-        stderr,
+        status: output.status.code(),
+        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
     })
 }
 

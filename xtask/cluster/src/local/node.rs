@@ -2,14 +2,14 @@
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use anyhow::{Context, Result, bail};
+use xtask_process::{Process, Signal};
 
-use super::{Journal, wait_for};
+use super::Journal;
 
 /// The state of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,15 +26,11 @@ pub enum NodeState {
 pub struct Node {
     /// The output of its processes.
     pub journal: Journal,
+    /// Its standard input stays open, because a node started with `--exit-with-stdin` ends when
+    /// that closes. That also happens if this process is killed.
     process: Option<Process>,
-}
-
-struct Process {
-    child: Child,
-    paused: bool,
-    /// Kept open, because a node started with `--exit-with-stdin` ends when this closes. That also
-    /// happens if this process is killed.
-    _stdin: Option<ChildStdin>,
+    is_paused: bool,
+    /// The threads that copy the output of the process to the journal.
     readers: Vec<JoinHandle<()>>,
 }
 
@@ -45,6 +41,8 @@ impl Node {
         Node {
             journal,
             process: None,
+            is_paused: false,
+            readers: Vec::new(),
         }
     }
 
@@ -66,35 +64,20 @@ impl Node {
         if self.state() != NodeState::Down {
             bail!("it runs already");
         }
-        let mut child = command
+
+        command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             // Use a separate process group. So Ctrl-C reaches only this process, which stops the
             // nodes gracefully.
-            .process_group(0)
-            .spawn()
-            .with_context(|| format!("cannot start {}", command.get_program().display()))?;
-        let mut readers = Vec::new();
-        readers.extend(
-            child
-                .stdout
-                .take()
-                .map(|stdout| self.journal.follow(stdout)),
-        );
-        readers.extend(
-            child
-                .stderr
-                .take()
-                .map(|stderr| self.journal.follow(stderr)),
-        );
-        let stdin = child.stdin.take();
-        self.process = Some(Process {
-            child,
-            paused: false,
-            _stdin: stdin,
-            readers,
-        });
+            .process_group(0);
+        let mut process = Process::start(command)?;
+
+        let stdout = process.stdout.take().expect("it is a pipe");
+        let stderr = process.stderr.take().expect("it is a pipe");
+        self.readers = vec![self.journal.follow(stdout), self.journal.follow(stderr)];
+        self.process = Some(process);
         Ok(())
     }
 
@@ -103,7 +86,7 @@ impl Node {
     pub fn state(&self) -> NodeState {
         match &self.process {
             None => NodeState::Down,
-            Some(process) if process.paused => NodeState::Paused,
+            Some(_) if self.is_paused => NodeState::Paused,
             Some(_) => NodeState::Running,
         }
     }
@@ -111,7 +94,7 @@ impl Node {
     /// The id of the process.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
-        self.process.as_ref().map(|process| process.child.id())
+        self.process.as_ref().map(Process::id)
     }
 
     /// Checks whether the process has ended. If so, its output is complete.
@@ -122,7 +105,7 @@ impl Node {
         let Some(process) = &mut self.process else {
             return Ok(None);
         };
-        let status = process.child.try_wait()?;
+        let status = process.reap()?;
         if status.is_some() {
             self.forget();
         }
@@ -134,9 +117,7 @@ impl Node {
     /// # Errors
     /// If there is none.
     pub fn kill(&mut self) -> Result<()> {
-        let process = self.running()?;
-        process.child.kill()?;
-        process.child.wait()?;
+        self.running()?.kill()?;
         self.forget();
         Ok(())
     }
@@ -146,20 +127,12 @@ impl Node {
     /// # Errors
     /// If there is none, or it is already paused.
     pub fn pause(&mut self) -> Result<()> {
-        let process = self.running()?;
-        if process.paused {
+        if self.is_paused {
             bail!("it is paused already");
         }
-        process.signal(Signal::STOP)?;
-        process.paused = true;
-        // All of its threads must have stopped. Otherwise, if this program is killed now, the
-        // kernel does not wake the node, which would then stay forever.
-        let pid = Pid::from_child(&process.child);
-        let change = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        let status = waitid(WaitId::Pid(pid), change)?;
-        if !status.is_some_and(|status| status.stopped()) {
-            bail!("it has ended");
-        }
+
+        self.running()?.pause()?;
+        self.is_paused = true;
         Ok(())
     }
 
@@ -168,12 +141,12 @@ impl Node {
     /// # Errors
     /// If there is none, or it is not paused.
     pub fn resume(&mut self) -> Result<()> {
-        let process = self.running()?;
-        if !process.paused {
+        if self.state() == NodeState::Running {
             bail!("it is not paused");
         }
-        process.signal(Signal::CONT)?;
-        process.paused = false;
+
+        self.running()?.resume()?;
+        self.is_paused = false;
         Ok(())
     }
 
@@ -182,11 +155,9 @@ impl Node {
     /// # Errors
     /// If there is no process.
     pub fn ask_to_stop(&mut self) -> Result<()> {
-        let process = self.running()?;
-        process.signal(Signal::TERM)?;
-        if process.paused {
-            process.signal(Signal::CONT)?;
-            process.paused = false;
+        self.running()?.signal(Signal::TERM)?;
+        if self.is_paused {
+            self.resume()?;
         }
         Ok(())
     }
@@ -196,16 +167,9 @@ impl Node {
     /// # Errors
     /// If it is still running after `within`, or there is none.
     pub fn wait(&mut self, within: Duration) -> Result<ExitStatus> {
-        self.running()?;
-        let begun = Instant::now();
-        wait_for("the process to end", within, || match self.reap() {
-            Ok(Some(status)) => Ok(status),
-            Ok(None) => Err(anyhow!(
-                "it still runs after {:.1} s",
-                begun.elapsed().as_secs_f64()
-            )),
-            Err(error) => Err(error),
-        })
+        let status = self.running()?.wait(within)?;
+        self.forget();
+        Ok(status)
     }
 
     fn running(&mut self) -> Result<&mut Process> {
@@ -214,12 +178,9 @@ impl Node {
 
     /// Reads the rest of the output of a process that has ended.
     fn forget(&mut self) {
-        for reader in self
-            .process
-            .take()
-            .into_iter()
-            .flat_map(|process| process.readers)
-        {
+        self.process = None;
+        self.is_paused = false;
+        for reader in self.readers.drain(..) {
             let _ = reader.join();
         }
     }
@@ -227,25 +188,14 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // This fails if there is no process.
+        // This also waits for the rest of the output. It fails if there is no process.
         let _ = self.kill();
-    }
-}
-
-impl Process {
-    fn signal(&self, signal: Signal) -> Result<()> {
-        let pid = i32::try_from(self.child.id())
-            .ok()
-            .and_then(Pid::from_raw)
-            .context("the process has no id")?;
-        // The id is still that of the child, because nobody has waited for it.
-        kill_process(pid, signal).with_context(|| format!("cannot send signal {}", signal.as_raw()))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Echo;
+    use super::super::{Echo, wait_for};
     use super::*;
 
     fn shell(script: &str) -> Node {

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use super::PATIENCE;
-use crate::local::{CliOutput, Client, Echo, Journal, Node, free_ports, wait_for};
+use crate::local::{CliOutput, Client, Echo, Journal, Node, free_ports};
 use crate::writers::Writers;
 
 /// How many writes show that the cluster works.
@@ -89,9 +89,7 @@ impl Nodes {
             node.ask_to_stop()?;
         }
         for node in &mut self.nodes {
-            wait_for("a node to end", PATIENCE, || {
-                node.reap()?.context("it still runs")
-            })?;
+            node.wait(PATIENCE)?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use xtask_process::{Process, Signal};
 
 use super::super::output;
 use super::nodes::Nodes;
@@ -86,16 +86,10 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
     let mut node = serve(machine, &settings)?;
     node.env("NOTIFY_SOCKET", "/run/notify")
         .env("WATCHDOG_USEC", "300000");
-    let mut node = node.stdin(Stdio::null()).stderr(Stdio::null()).spawn()?;
-    let pid = i32::try_from(node.id()).ok().and_then(Pid::from_raw);
-    let pid = pid.context("the node has no process id")?;
-    let reported = reports_in_order(&socket, pid);
-    if reported.is_err() {
-        // It may have ended already.
-        let _ = node.kill();
-    }
-    let status = node.wait()?;
-    reported?;
+
+    let mut node = Process::start(node.stdin(Stdio::null()).stderr(Stdio::null()))?;
+    reports_in_order(&socket, &node)?;
+    let status = node.wait(PATIENCE)?;
     ensure!(status.success(), "the node ended with {status}");
     fs::remove_dir_all(machine.path("/var/lib/raft-kv/node-9"))?;
     fs::remove_file(machine.path(&settings))?;
@@ -103,7 +97,7 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
 }
 
 /// Expects the messages of a node from its start to its end.
-fn reports_in_order(socket: &UnixDatagram, pid: Pid) -> Result<()> {
+fn reports_in_order(socket: &UnixDatagram, node: &Process) -> Result<()> {
     let until = |wanted: &str| -> Result<()> {
         let mut message = [0; 256];
         while !message.starts_with(wanted.as_bytes()) {
@@ -118,10 +112,10 @@ fn reports_in_order(socket: &UnixDatagram, pid: Pid) -> Result<()> {
     until("STATUS=leader")?;
     until("WATCHDOG=1")?;
     // `systemctl reload` sends this. It must not end the node, even without certificates.
-    kill_process(pid, Signal::HUP)?;
+    node.signal(Signal::HUP)?;
     until("WATCHDOG=1")?;
     until("WATCHDOG=1")?;
-    kill_process(pid, Signal::TERM)?;
+    node.signal(Signal::TERM)?;
     until("STOPPING=1")
 }
 

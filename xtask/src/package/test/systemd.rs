@@ -1,9 +1,10 @@
 //! Runs the installed services under a real systemd.
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use xtask_process::Process;
 
 use super::super::output;
 use super::service::{SETTINGS, configure};
@@ -15,7 +16,7 @@ const CLIENT: &str = "env RAFT_TLS_DIR=/etc/raft-kv/admin RAFT_ENDPOINTS=localho
 
 /// systemd, on the copy of this machine, with its own network. Dropping it ends everything in it.
 struct Systemd {
-    container: Child,
+    container: Process,
     /// The first process in the container.
     init: String,
 }
@@ -47,9 +48,9 @@ impl Systemd {
         nspawn
             .args(["--console=pipe", "--link-journal=no", "--directory"])
             .arg(root);
-        let container = nspawn.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
+        nspawn.stdin(Stdio::null()).stdout(Stdio::null());
         let mut systemd = Systemd {
-            container: container.context("cannot run systemd-nspawn")?,
+            container: Process::start(&mut nspawn)?,
             init: String::new(),
         };
         let outer = systemd.container.id();
@@ -93,13 +94,6 @@ impl Systemd {
                 |log| String::from_utf8_lossy(&log.stdout).into(),
             )
         })
-    }
-}
-
-impl Drop for Systemd {
-    fn drop(&mut self) {
-        let _ = self.container.kill();
-        let _ = self.container.wait();
     }
 }
 

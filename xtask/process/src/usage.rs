@@ -1,0 +1,74 @@
+//! The processor time and the memory of a process. Each function fails if there is no process with
+//! this id.
+
+use std::time::Duration;
+use std::{fs, io};
+
+/// Linux reports processor time in these units, on every platform.
+const TICK: Duration = Duration::from_millis(10);
+
+/// The user and system time that a process has used.
+pub fn processor_time(id: u32) -> io::Result<Duration> {
+    let stat = read(id, "stat")?;
+
+    // The name of the process may contain any characters. After it, the times are the 12th and 13th
+    // field.
+    let fields = stat.rsplit(')').next().unwrap_or_default();
+    let times = fields.split_whitespace().skip(11).take(2);
+    times
+        .map(|ticks| Ok(TICK * ticks.parse().map_err(io::Error::other)?))
+        .sum()
+}
+
+/// The resident memory of a process.
+pub fn resident_kib(id: u32) -> io::Result<u64> {
+    status_kib(id, "VmRSS:")
+}
+
+/// The most resident memory that a process has ever had.
+pub fn peak_resident_kib(id: u32) -> io::Result<u64> {
+    status_kib(id, "VmHWM:")
+}
+
+fn status_kib(id: u32, label: &str) -> io::Result<u64> {
+    let status = read(id, "status")?;
+    let Some(amount) = status.lines().find_map(|line| line.strip_prefix(label)) else {
+        return Err(has_ended(id));
+    };
+
+    let kib = amount.trim().trim_end_matches(" kB");
+    kib.parse().map_err(io::Error::other)
+}
+
+fn read(id: u32, file: &str) -> io::Result<String> {
+    fs::read_to_string(format!("/proc/{id}/{file}")).map_err(|_| has_ended(id))
+}
+
+fn has_ended(id: u32) -> io::Error {
+    io::Error::other(format!("process {id} has ended"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_peak_includes_memory_that_was_freed() {
+        let id = std::process::id();
+        drop(std::hint::black_box(vec![1_u8; 64 << 20]));
+
+        assert!(peak_resident_kib(id).unwrap() > 60 << 10);
+        assert!(resident_kib(id).unwrap() < 60 << 10);
+    }
+
+    #[test]
+    fn a_process_that_only_sleeps_uses_little_time() {
+        let mut sleep = std::process::Command::new("sleep");
+        let process = crate::Process::start(sleep.arg("1000")).unwrap();
+        let id = process.id();
+        assert!(processor_time(id).unwrap() < Duration::from_secs(1));
+
+        drop(process);
+        assert!(processor_time(id).is_err());
+    }
+}
