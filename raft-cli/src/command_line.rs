@@ -102,17 +102,16 @@ pub(crate) fn usage_failure(error: &clap::Error) -> Failure {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         return Failure::usage("a command is missing");
     }
+
     let text = error.render().to_string();
     // The parser adds the usage and tips after an empty line.
     let message = text.split("\n\n").next().unwrap_or_default().trim();
     let message = message.trim_start_matches("error: ");
     let mut words: Vec<String> = message.split_whitespace().map(str::to_owned).collect();
     if let Some(ContextValue::StyledStrs(suggestions)) = error.get(ContextKind::Suggested) {
-        words.extend(
-            suggestions
-                .iter()
-                .map(|suggestion| format!("({suggestion})")),
-        );
+        for suggestion in suggestions {
+            words.push(format!("({suggestion})"));
+        }
     }
     Failure::usage(words.join(" ")).hint("`help` lists the commands, `help COMMAND` explains one")
 }
@@ -147,6 +146,7 @@ fn parse_with_hints<L: CommandLine>(words: &[OsString]) -> Result<L, clap::Error
             ),
         ));
     }
+
     try_parse::<L>(words).map_err(|mut error| {
         if let Some(hint) = prefix_hint::<L>(words, &error) {
             let hint = ContextValue::StyledStrs(vec![hint.into()]);
@@ -172,15 +172,16 @@ fn watch_with_command<L: CommandLine>(words: &[OsString]) -> Option<String> {
         ShellCommand::Watch(watch) if watch.to.is_none() => {}
         _ => return None,
     }
+
     // A key that starts with a hyphen needs the `--`.
     if after.get(1)?.as_encoded_bytes().starts_with(b"-") {
         return None;
     }
+
     // A line of the shell has no program name.
     let program_name = usize::from(!L::command().is_no_binary_name_set());
-    let before = before.iter().skip(program_name);
-    let before = before.map(quote);
-    let words: Vec<String> = ["raft-cli".to_owned()].into_iter().chain(before).collect();
+    let mut words = vec!["raft-cli".to_owned()];
+    words.extend(before.iter().skip(program_name).map(quote));
     Some(words.join(" "))
 }
 
@@ -196,6 +197,7 @@ fn prefix_hint<L: CommandLine>(words: &[OsString], error: &clap::Error) -> Optio
         let others = words.iter().filter(|word| *word != "--prefix");
         try_parse::<L>(others).ok().and_then(L::shell_command)
     };
+
     match (error.kind(), text(ContextKind::InvalidArg)) {
         // clap only reports that the value is missing. Most likely it came before the option.
         (ErrorKind::InvalidValue, "--prefix <PREFIX>") => {
@@ -237,6 +239,7 @@ fn full_usage(error: &clap::Error) -> Option<ContextValue> {
     let Some(ContextValue::StyledStr(usage)) = error.get(ContextKind::Usage) else {
         return None;
     };
+
     let mut command = Cli::command();
     // Adds the global options to the subcommands.
     command.build();

@@ -102,17 +102,18 @@ pub(crate) struct Context {
 
 /// Creates a client for the members in `--endpoints`. Must be called within a tokio runtime.
 pub(crate) fn connect(global: &Global) -> Result<Client, Failure> {
-    let without_certificate = |dir: &&PathBuf| !dir.join("tls.crt").exists();
     let token = global.token_file.as_ref().map(|path| read_token(path));
     // With a token, `ca.crt` is enough.
     if token.is_none()
-        && let Some(dir) = global.tls_dir.as_ref().filter(without_certificate)
+        && let Some(dir) = &global.tls_dir
+        && !dir.join("tls.crt").exists()
     {
         return Err(Failure::from(ConnectError::Tls(format!(
             "{} has no tls.crt; use the directory of a user, such as certs/admin",
             dir.display()
         ))));
     }
+
     let options = Options {
         timeout: global.timeout,
         connect_timeout: CONNECT_TIMEOUT * distance(global),
@@ -140,12 +141,14 @@ fn read_token(path: &Path) -> Result<Token, Failure> {
             path.display()
         ))
     };
+
     let mode = fs::metadata(path).map_err(unreadable)?.mode();
     // The group may read it, because Kubernetes needs that for its secrets.
     if mode & 0o007 != 0 {
         let message = format!("all users of this machine can read {}", path.display());
         return Err(Failure::usage(message).hint("run `chmod 600` on it"));
     }
+
     let text = fs::read_to_string(path).map_err(unreadable)?;
     Token::parse(&text).ok_or_else(|| {
         let message = format!("{} does not contain a token", path.display());
@@ -214,6 +217,7 @@ impl Context {
         if path == "-" {
             return self.read_input("give a FILE");
         }
+
         let name = path.display().to_string();
         let file = File::open(path);
         let file = file.map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
@@ -226,6 +230,7 @@ impl Context {
             let message = "the shell reads its commands from standard input";
             return Err(Failure::usage(format!("{message}; {instead}")));
         }
+
         let value = read_all(io::stdin().lock(), "standard input");
         // The time limit is for the cluster, not for the program that writes the value.
         self.restart_deadline();
@@ -240,6 +245,7 @@ fn read_all(source: impl Read, name: &str) -> Result<Bytes, Failure> {
         .take(VALUE_BYTES_MAX + 1)
         .read_to_end(&mut value)
         .map_err(|error| Failure::new(Exit::Other, format!("cannot read {name}: {error}")))?;
+
     if value.len() as u64 > VALUE_BYTES_MAX {
         return Err(Failure::new(
             Exit::Refused,

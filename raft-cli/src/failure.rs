@@ -129,6 +129,7 @@ impl Failure {
             let mut states = failure.endpoints.iter().map(|report| &report.state);
             states.any(is)
         };
+
         let hint = if failure.cause == Cause::OtherCluster {
             Some(OTHER_CLUSTER_HINT)
         } else if !matches!(failure.cause, Cause::Deadline | Cause::Refusing) {
@@ -161,6 +162,7 @@ impl Failure {
             let states = failure.endpoints.iter().map(|report| &report.state);
             Some(no_answer_hint(states))
         };
+
         Failure {
             hint: hint.map(Cow::Borrowed),
             ..Failure::new(Exit::Unavailable, failure.to_string())
@@ -191,6 +193,7 @@ impl Failure {
         // Print the results of the command before the error. If that fails, the error still
         // matters.
         let printed = printed.and_then(|()| output.flush());
+
         // If standard error cannot be written, there is no other place to report that.
         let mut stderr = io::stderr().lock();
         let _ = writeln!(stderr, "error: {}", printable(&self.message));
@@ -260,6 +263,7 @@ impl Conditions {
             WriteError::ConditionFailed { current, .. } => self.reason(key, current.as_ref()),
             _ => None,
         };
+
         let mut failure = Failure::from(error);
         if let Some(reason) = reason {
             failure.message = format!("the condition does not hold: {reason}");
@@ -287,17 +291,24 @@ impl Conditions {
                 (no_key, no_lock) => no_key.or(no_lock),
             };
         };
+
         let at = current.mod_revision;
         if self.absent || self.revision == Some(0) {
             return Some(format!("key {key} already exists (revision {at})"));
         }
-        match self.revision {
-            Some(revision) if revision != at => {
-                Some(format!("key {key} is at revision {at}, not {revision}"))
-            }
-            _ => (self.value.as_ref()? != &current.value)
-                .then(|| format!("key {key} has another value (revision {at})")),
+        if let Some(revision) = self.revision
+            && revision != at
+        {
+            return Some(format!("key {key} is at revision {at}, not {revision}"));
         }
+        if self
+            .value
+            .as_ref()
+            .is_some_and(|value| *value != current.value)
+        {
+            return Some(format!("key {key} has another value (revision {at})"));
+        }
+        None
     }
 }
 
@@ -406,6 +417,7 @@ fn denied_hint(denied: &Denied) -> String {
         }
         _ => return "use --tls-dir with the certificate of the user admin".to_owned(),
     };
+
     // A key can contain characters that the shell would interpret.
     let grant = quote(grant);
     format!("an admin can allow it: raft-cli user allow {user} {grant}")
@@ -456,6 +468,7 @@ pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>
     let mut is_unknown = false;
     let mut has_tls_problem = false;
     let mut is_other_cluster = false;
+
     for state in states {
         match state {
             EndpointState::Unidentified(_)
@@ -467,6 +480,7 @@ pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>
             _ => {}
         }
     }
+
     // From the most specific reason to the most general one.
     if is_other_cluster {
         OTHER_CLUSTER_HINT

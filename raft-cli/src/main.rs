@@ -38,12 +38,14 @@ fn main() -> ExitCode {
     if let Some(code) = lock::run_helper(std::env::args_os()) {
         return code;
     }
+
     let words: Vec<OsString> = std::env::args_os().collect();
     let Cli { global, command } = match parse(&words) {
         Ok(cli) => cli,
         Err(error) => return report_usage(&error),
     };
     let mut output = Output::new(global.output);
+
     // These commands need no cluster, so nothing is started for them.
     let command = match command {
         Command::Completions { shell } => {
@@ -68,6 +70,7 @@ fn main() -> ExitCode {
         }
         command => command,
     };
+
     // One thread may wait for a prompt or a pipe while the other keeps the connections alive.
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -80,6 +83,7 @@ fn main() -> ExitCode {
             return finish(Err(failure), &mut output);
         }
     };
+
     // The client starts its tasks in the current runtime.
     let guard = runtime.enter();
     let client = match connect(&global) {
@@ -94,6 +98,7 @@ fn main() -> ExitCode {
         return finish(Err(failure), &mut context.output);
     }
     drop(guard);
+
     let result = run(&runtime, &mut context, command);
     runtime.block_on(context.close());
     let code = finish(result, &mut context.output);
@@ -144,6 +149,7 @@ fn report_usage(error: &clap::Error) -> ExitCode {
     if !error.use_stderr() {
         return ExitCode::SUCCESS;
     }
+
     // The command line could not be parsed, so look for the option in its words.
     if wants_json(std::env::args_os().skip(1)) {
         let mut output = Output::new(Format::Json);
@@ -184,6 +190,7 @@ fn finish(result: Result<u8, Failure>, output: &mut Output) -> ExitCode {
     if failure.is_broken_pipe() {
         return ExitCode::SUCCESS;
     }
+
     match failure.print(output) {
         Ok(()) => ExitCode::from(failure.exit as u8),
         // The reader has gone, so only the exit status can still tell the result.

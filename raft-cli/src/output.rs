@@ -64,6 +64,7 @@ impl Output {
         if !self.is_terminal {
             return self.raw(text);
         }
+
         for part in text.split_inclusive(|byte| b"\n\t".contains(byte)) {
             let end = usize::from(part.ends_with(b"\n") || part.ends_with(b"\t"));
             let (part, end) = part.split_at(part.len() - end);
@@ -200,6 +201,7 @@ impl fmt::Display for DisplayKey<'_> {
 pub(crate) fn table(heading: &[&str], numeric: &[&str], rows: &[Vec<String>]) -> String {
     let widths = column_widths(heading, rows);
     let heading_row: Vec<String> = heading.iter().map(|name| (*name).to_owned()).collect();
+
     let mut text = String::new();
     for row in std::iter::once(&heading_row).chain(rows) {
         let columns = row.iter().zip(&widths).zip(heading);

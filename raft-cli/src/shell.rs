@@ -47,6 +47,7 @@ fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
     let mut number = 0_u64;
     let mut input = io::stdin().lock();
     let mut line = Vec::new();
+
     loop {
         line.clear();
         let unreadable =
@@ -62,6 +63,7 @@ fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
             let message = format!("it is longer than {LINE_BYTES_MAX} bytes");
             return Err(Failure::new(Exit::Other, message).in_line(number));
         }
+
         let outcome = match std::str::from_utf8(&line) {
             Ok(line) => run_line(runtime, context, line),
             Err(_) => Err(Failure::usage(
@@ -74,6 +76,7 @@ fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
         {
             first_failed.get_or_insert(failure.exit as u8);
         }
+
         match report(context, outcome) {
             Ok(Next::Continue) => {}
             Ok(Next::Exit) => break,
@@ -92,11 +95,13 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
     };
     let mut editor = Editor::<Completions, FileHistory>::new().map_err(unreadable)?;
     editor.set_helper(Some(Completions));
+
     let history = history_file();
     if let Some(history) = &history {
         // The file does not exist before the first use.
         let _ = editor.load_history(history);
     }
+
     loop {
         match editor.readline(PROMPT) {
             Ok(line) => {
@@ -113,6 +118,7 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
             Err(error) => return Err(unreadable(error)),
         }
     }
+
     if let Some(history) = &history {
         let _ = editor.save_history(history);
     }
@@ -139,6 +145,7 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next
     if line.is_empty() || line.starts_with('#') {
         return Ok(Next::Continue);
     }
+
     let words = shell_words::split(line).map_err(|_| Failure::usage("unclosed quotation mark"))?;
     match words.first().map(String::as_str) {
         None => return Ok(Next::Continue),
@@ -151,6 +158,7 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next
         }
         Some(_) => {}
     }
+
     let words: Vec<OsString> = words.into_iter().map(OsString::from).collect();
     match parse_line(&words) {
         Ok(ShellLine { command }) => {
@@ -175,14 +183,17 @@ async fn run_command(context: &mut Context, command: ShellCommand) -> Outcome {
         return command.run(context).await;
     }
     // An endless command has no other end, so an interrupt is no failure.
-    let interrupted = match (command.is_endless(), command.changes_data()) {
-        (true, _) => Ok(()),
-        (false, true) => Err(Failure::new(
+    let interrupted = if command.is_endless() {
+        Ok(())
+    } else if command.changes_data() {
+        Err(Failure::new(
             Exit::Unknown,
             "interrupted; the change may have been applied, or may be applied later",
-        )),
-        (false, false) => Err(Failure::new(Exit::Other, "interrupted")),
+        ))
+    } else {
+        Err(Failure::new(Exit::Other, "interrupted"))
     };
+
     let caught = context.interrupt.catch();
     tokio::select! {
         outcome = command.run(context) => outcome,
@@ -195,6 +206,7 @@ fn history_file() -> Option<PathBuf> {
     let state = variable("XDG_STATE_HOME").map(PathBuf::from);
     let state = state.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".local/state")))?;
     std::fs::create_dir_all(&state).ok()?;
+
     let file = state.join("raft-cli-history");
     // Saving makes the file private. If it is a link to /dev/null, nobody else could use that
     // device any more.
@@ -231,6 +243,7 @@ impl Helper for Completions {}
 fn complete(line: &str) -> (usize, Vec<String>) {
     let start = line.trim_end_matches(|it: char| !it.is_whitespace()).len();
     let word = line.get(start..).unwrap_or_default();
+
     let shell = ShellLine::command();
     // The first word of the line is the command.
     let before = line
@@ -244,35 +257,25 @@ fn complete(line: &str) -> (usize, Vec<String>) {
             .flat_map(|command| command.get_name_and_visible_aliases());
         names.map(str::to_owned)
     };
-    let candidates: Vec<String> = match before {
+
+    let mut candidates: Vec<String> = match before {
         // The parser adds `help` only later, and does not know `exit`.
         None => commands()
             .chain(["help".to_owned(), "exit".to_owned()])
             .collect(),
         Some("help") => commands().collect(),
-        Some(name) => {
-            let options = shell.find_subcommand(name).map(|command| {
-                command
-                    .get_arguments()
-                    .filter_map(|a| a.get_long())
-                    .map(|long| format!("--{long}"))
-                    .collect()
-            });
+        Some(name) => match shell.find_subcommand(name) {
             // Only options are completed. Other arguments are keys and values.
-            if word.starts_with('-') {
-                options.unwrap_or_default()
-            } else {
-                Vec::new()
+            Some(command) if word.starts_with('-') => {
+                let options = command.get_arguments().filter_map(clap::Arg::get_long);
+                options.map(|long| format!("--{long}")).collect()
             }
-        }
+            _ => Vec::new(),
+        },
     };
-    (
-        start,
-        candidates
-            .into_iter()
-            .filter(|candidate| candidate.starts_with(word))
-            .collect(),
-    )
+
+    candidates.retain(|candidate| candidate.starts_with(word));
+    (start, candidates)
 }
 
 #[cfg(test)]

@@ -61,10 +61,10 @@ pub(crate) fn lease_id(text: &str) -> Result<LeaseId, String> {
 pub(crate) fn parse_lease_id(text: &str) -> Option<LeaseId> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     // The standard library also accepts a sign.
-    let is_number = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    LeaseId::from_str_radix(digits, 16)
-        .ok()
-        .filter(|_| is_number)
+    if !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    LeaseId::from_str_radix(digits, 16).ok()
 }
 
 /// Formats the id of a lease so that it can be used as an argument.
@@ -80,6 +80,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         .unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let number: u64 = number.parse().map_err(|_| FORM.to_owned())?;
+
     let millis = match unit {
         "ms" => Some(number),
         "s" => number.checked_mul(1000),
@@ -88,6 +89,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         "d" => number.checked_mul(86_400_000),
         _ => return Err(FORM.to_owned()),
     };
+
     match millis {
         Some(0) => Err("must be longer than zero".to_owned()),
         // A duration can become the time to live of a lease, so it has that limit.

@@ -41,6 +41,7 @@ pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
         lock: args.lock.if_lock,
         ..Conditions::default()
     };
+
     let client = context.client();
     let mut swap = client.compare_and_swap(key.clone(), old, new);
     if let Some(condition) = conditions.lock() {
@@ -50,6 +51,7 @@ pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
         Ok(written) => return print_written(context, &written, false, None),
         Err(error) => error,
     };
+
     // In JSON, the error object has the current value.
     if let WriteError::ConditionFailed {
         current: Some(current),

@@ -60,6 +60,7 @@ fn difference(compared: &Comparison) -> Option<Failure> {
     if compared.is_equal() {
         return None;
     }
+
     let hashes: Vec<String> = compared
         .hashes
         .iter()
@@ -85,6 +86,7 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
         not_compared,
     } = compared;
     let output = &mut context.output;
+
     if output.is_json() {
         let members: Vec<Value> = hashes
             .iter()
@@ -99,9 +101,11 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
         // The object already says that the data differs.
         return difference.map_or(Ok(()), |failure| Err(failure.answered()));
     }
+
     if let Some(failure) = difference {
         return Err(failure);
     }
+
     let rest = match not_compared {
         0 => String::new(),
         missing => format!("; {missing} could not be asked"),

@@ -63,7 +63,9 @@ pub(super) async fn check_files(context: &mut Context, args: &FileArgs) -> Outco
             });
         }
     }
-    if let Some(id) = args.node.filter(|_| checks.is_empty()) {
+    if checks.is_empty()
+        && let Some(id) = args.node
+    {
         let failure = Failure::new(Exit::NotFound, format!("node {id} is not a member"));
         return Err(failure.hint("see `raft-cli member list`"));
     }

@@ -48,6 +48,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
             "KEY is missing; to delete every key, use --all",
         ));
     }
+
     let key = Bytes::from(args.key.unwrap_or_default().into_vec());
     if args.all && !key.is_empty() {
         return Err(Failure::usage("--all cannot be combined with a KEY"));
@@ -60,6 +61,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     if key.is_empty() && !args.all {
         return Err(Failure::usage("a key must not be empty"));
     }
+
     let keys = if args.prefix || args.all {
         KeyRange::Prefix(key.clone())
     } else {
@@ -70,6 +72,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
         lock: args.lock.if_lock,
         ..Conditions::default()
     };
+
     let client = context.client();
     // One command can delete only a limited number of keys, so `delete_all` may send several.
     // Conditions and --prev need a single one.
@@ -90,6 +93,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
         client.delete_all(keys).await
     };
     let deleted = deleted.map_err(|error| conditions.failure(&key, error))?;
+
     let output = &mut context.output;
     if output.is_json() {
         let mut answer = json!({ "deleted": deleted.count, "revision": deleted.revision });

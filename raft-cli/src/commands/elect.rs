@@ -67,18 +67,20 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
         let message = "the shell can only observe an election; to lead one, run `raft-cli elect`";
         return Err(Failure::usage(message));
     }
+
     let mut observer = context.patient_client().observe(args.name.into_vec());
     let mut outages = OutageReporter::new(context);
     let mut leader = observer.next().await?;
     loop {
         print_leader(context, leader.as_ref())?;
         context.output.flush()?;
-        if args.once {
-            return match leader {
-                Some(_) => Ok(()),
-                None => Err(Failure::new(Exit::NotFound, "this election has no leader").answered()),
-            };
+        if args.once && leader.is_none() {
+            return Err(Failure::new(Exit::NotFound, "this election has no leader").answered());
         }
+        if args.once {
+            return Ok(());
+        }
+
         let next = async {
             loop {
                 match observer.next().await {
@@ -110,6 +112,7 @@ fn print_leader(context: &mut Context, leader: Option<&KeyValue>) -> Outcome {
         output.json(&json!({ "leader": leader }))?;
         return Ok(());
     }
+
     match leader {
         Some(kv) => {
             let token = kv.create_revision.to_string();

@@ -43,6 +43,7 @@ pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
         get = get.at(revision);
     }
     let found = get.await?;
+
     let revision = found.header.revision;
     let output = &mut context.output;
     let Some(kv) = found.kv else {
@@ -54,6 +55,7 @@ pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
         // In JSON, the answer already says that there is no such key.
         return Err(Failure::new(Exit::NotFound, message).answered());
     };
+
     if output.is_json() {
         let mut answer = kv_json(&kv);
         add(&mut answer, "found", json!(true));

@@ -56,6 +56,7 @@ pub(super) async fn health(context: &mut Context, args: &HealthArgs) -> Outcome 
         let report = check(context, None).await;
         return print(context, report);
     };
+
     let end = Instant::now() + wait;
     loop {
         // Give the last check enough time for all requests. Otherwise it would always fail.
@@ -67,6 +68,7 @@ pub(super) async fn health(context: &mut Context, args: &HealthArgs) -> Outcome 
                     .max(2 * context.status_timeout())
                     .min(context.global.timeout);
         }
+
         let report = check(context, args.all.then_some(&mut committed)).await;
         let is_healthy = report.health.works() && report.problems.is_empty();
         if is_healthy || Instant::now() + RETRY_INTERVAL >= end {
@@ -87,6 +89,7 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
         0 => no_answer(&overview).hint.unwrap_or_default(),
         _ => "`raft-cli status` shows every member".into(),
     };
+
     let mut warnings = Vec::new();
     // Without a leader or a majority, a read would only wait until it fails.
     if health.works() {
@@ -104,6 +107,7 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
     if committed.is_none() {
         warnings.extend(overview.disk_faults());
     }
+
     let mut problems: Vec<String> = overview.ending_certificates().collect();
     problems.extend(overview.different_data());
     if let Some(committed) = committed {
@@ -112,6 +116,7 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
         let found = overview.member_problems(committed.unwrap_or(0));
         problems.extend(found.into_iter().map(|problem| problem.what));
     }
+
     Report {
         health,
         problems,
@@ -138,6 +143,7 @@ async fn find_warnings(context: &Context, overview: &Overview, leader: NodeStatu
         let lags = heard.map(|member| (member.id, committed.saturating_sub(member.match_index)));
         lags.filter(|(_, lag)| *lag > 0).collect::<Vec<_>>()
     };
+
     let mut lagging = find_lagging(&leader);
     if !lagging.is_empty() {
         // Under load, the newest entries are still on their way. Look again when they have arrived.
@@ -151,15 +157,15 @@ async fn find_warnings(context: &Context, overview: &Overview, leader: NodeStatu
 
 /// `lagging` has the ids of members with the number of entries that they lack.
 fn warnings(leader: &NodeStatus, lagging: Vec<(u64, u64)>) -> Vec<String> {
-    let silent = leader.members.iter().filter(|member| !leader.hears(member));
-    let silent = silent.map(|member| format!("node {}: {}", member.id, member.silence()));
-    let lagging = lagging
-        .into_iter()
-        .map(|(id, lag)| format!("node {id} is {} behind", counted(lag, "entry")));
-    silent
-        .chain(lagging)
-        .chain(leader.state_warning())
-        .collect()
+    let mut warnings = Vec::new();
+    for member in leader.members.iter().filter(|member| !leader.hears(member)) {
+        warnings.push(format!("node {}: {}", member.id, member.silence()));
+    }
+    for (id, lag) in lagging {
+        warnings.push(format!("node {id} is {} behind", counted(lag, "entry")));
+    }
+    warnings.extend(leader.state_warning());
+    warnings
 }
 
 fn print(context: &mut Context, report: Report) -> Outcome {
@@ -171,6 +177,7 @@ fn print(context: &mut Context, report: Report) -> Outcome {
     } = report;
     let reasons: Vec<String> = health.failures.iter().cloned().chain(problems).collect();
     let is_healthy = reasons.is_empty();
+
     let output = &mut context.output;
     if output.is_json() {
         output.json(&json!({
@@ -186,6 +193,7 @@ fn print(context: &mut Context, report: Report) -> Outcome {
         let parts: Vec<String> = [summary].into_iter().chain(warnings).collect();
         output.line(parts.join("; "))?;
     }
+
     if is_healthy {
         return Ok(());
     }

@@ -43,21 +43,21 @@ pub(super) async fn leader(context: &mut Context, args: LeaderArgs) -> Outcome {
 /// Transfers leadership, and waits until the new leader says that it leads.
 async fn transfer(context: &mut Context, to: Option<u64>) -> Outcome {
     // 0 lets the leader choose.
-    let to = to.unwrap_or(0);
-    let to = match context
-        .client()
-        .admin(Admin::TransferLeadership { to })
-        .await?
-    {
+    let transfer = Admin::TransferLeadership {
+        to: to.unwrap_or(0),
+    };
+    let to = match context.client().admin(transfer).await? {
         AdminReply::Transferring { to } => to,
         other => return Err(unexpected_answer(&other)),
     };
+
     loop {
         let overview = overview(context, context.status_timeout()).await;
         let leader = overview.leader().map(|leader| leader.id);
         if leader == Some(to) {
             return print(context, &overview);
         }
+
         if Instant::now() + RETRY_INTERVAL >= context.deadline {
             let message = match leader {
                 Some(id) => format!("node {to} did not take over; node {id} leads"),
@@ -80,6 +80,7 @@ fn print(context: &mut Context, overview: &Overview) -> Outcome {
     let Some(leader) = overview.leader() else {
         return Ok(());
     };
+
     let id = leader.id;
     let term = leader.term;
     let known = leader.members.iter().find(|member| member.id == id);
@@ -88,6 +89,7 @@ fn print(context: &mut Context, overview: &Overview) -> Outcome {
     let address = known.map(|member| &member.address);
     let address = address.or(asked.map(|member| &member.address));
     let address = address.map_or("", String::as_str);
+
     let json = json!({ "id": id, "address": address, "term": term });
     Ok(context.output.result(format!("{id} {address}"), &json)?)
 }
@@ -99,6 +101,7 @@ pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failu
         if overview.leader().is_some() {
             return Ok(overview);
         }
+
         let is_late = Instant::now() + RETRY_INTERVAL >= context.deadline;
         // If the cluster refuses this client, waiting longer does not help.
         if is_late || context.client().reason_to_stop().is_some() {
@@ -112,6 +115,7 @@ fn no_leader(overview: &Overview) -> Failure {
     if overview.members.iter().all(|member| member.status.is_err()) {
         return no_answer(overview);
     }
+
     let answers = overview.members.iter();
     let answers = answers.map(|member| format!("{}: {}", member.address, answer(member)));
     let answers = answers.collect::<Vec<_>>().join("; ");

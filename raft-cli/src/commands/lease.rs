@@ -83,6 +83,7 @@ async fn keep_alive(context: &mut Context, id: LeaseId, repeat: bool) -> Outcome
     if !repeat {
         return print_renewal(context, id, ttl);
     }
+
     // Renew in a task. Printing waits while nobody reads the output, and the lease could end.
     let (renewed, mut renewals) = watch::channel(ttl);
     let mut task = JoinSet::new();
@@ -92,11 +93,13 @@ async fn keep_alive(context: &mut Context, id: LeaseId, repeat: bool) -> Outcome
         id,
         renewed,
     ));
+
     print_renewal(context, id, ttl)?;
     while renewals.changed().await.is_ok() {
         let ttl = *renewals.borrow_and_update();
         print_renewal(context, id, ttl)?;
     }
+
     // The task ends only with a failure.
     match task.join_next().await {
         Some(Ok(failure)) => Err(failure),
@@ -122,6 +125,7 @@ async fn renew_until_ended(
         let ttl = *renewed.borrow();
         // The next renewal may be days away, and the lease ends with its cluster.
         let _ = tokio::time::timeout(ttl / 3, client.stopped()).await;
+
         // A request that hangs must leave time for another one before the lease ends.
         let client = client.timeout(timeout.min(ttl / 3));
         let ttl = loop {
@@ -154,6 +158,7 @@ async fn revoke(context: &mut Context, id: LeaseId) -> Outcome {
             error.into()
         }
     })?;
+
     let count = revoked.count;
     let revision = revoked.revision;
     let json = json!({ "lease": format_lease_id(id), "ended": count, "revision": revision });
@@ -164,11 +169,13 @@ async fn show(context: &mut Context, id: LeaseId) -> Outcome {
     let Some(info) = context.client().lease_info(id).await? else {
         return Err(not_found(id));
     };
+
     let output = &mut context.output;
     if output.is_json() {
         output.json(&info_json(&info))?;
         return Ok(());
     }
+
     let ttl = Duration::from_millis(info.ttl_ms);
     output.line(format_args!("ttl\t{}", format_duration(ttl)))?;
     if let Some(remaining_ms) = info.remaining_ms {
@@ -190,6 +197,7 @@ async fn list(context: &mut Context) -> Outcome {
         output.json(&json!({ "leases": leases }))?;
         return Ok(());
     }
+
     for (id, ttl) in leases {
         let id = format_lease_id(id);
         output.line(format_args!("{id}\t{}", format_duration(ttl)))?;

@@ -227,6 +227,7 @@ async fn wait_for_promotion(
     let votes =
         |members: &[MemberStatus]| members.iter().any(|member| member.id == id && member.voter);
     let mut errors = String::new();
+
     while !votes(&members) && Instant::now() + RETRY_INTERVAL < context.deadline {
         sleep(RETRY_INTERVAL).await;
         let overview = overview(context, context.status_timeout()).await;
@@ -236,11 +237,13 @@ async fn wait_for_promotion(
             errors = errors_of(&overview, [id, leader.id]);
         }
     }
+
     // Printed in any case, because the membership may have changed.
     print(context, Some(changed), &members)?;
     if votes(&members) {
         return Ok(());
     }
+
     let message = format!("node {id} cannot vote yet: it has not caught up{errors}");
     Err(Failure::new(Exit::Other, message).hint(
         "the leader makes it a voter automatically; wait for it with a longer --timeout, or see `raft-cli member list`",
@@ -263,11 +266,14 @@ fn errors_of(overview: &Overview, nodes: [u64; 2]) -> String {
 }
 
 fn role(member: &MemberStatus) -> &'static str {
-    match (member.voter, member.promotable) {
-        (true, _) => "voter",
-        (false, true) => "learner, becomes a voter when it has caught up",
-        (false, false) if member.standby => "standby",
-        (false, false) => "learner",
+    if member.voter {
+        "voter"
+    } else if member.promotable {
+        "learner, becomes a voter when it has caught up"
+    } else if member.standby {
+        "standby"
+    } else {
+        "learner"
     }
 }
 
@@ -294,6 +300,7 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberStatus])
         output.json(&object)?;
         return Ok(());
     }
+
     let row = |member: &MemberStatus| {
         let mut role = role(member).to_owned();
         if member.is_unstarted() {

@@ -70,6 +70,7 @@ pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
         value: args.if_value.map(|value| value.into_vec().into()),
         lock: args.lock.if_lock,
     };
+
     let mut put: Put = context.client().put(key.clone(), value);
     if conditions.absent {
         put = put.if_absent();
@@ -86,6 +87,7 @@ pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
     if args.prev {
         put = put.previous();
     }
+
     // Granted only now, so that an unreadable value leaves no lease behind.
     let lease = match args.ttl {
         Some(ttl) => Some(grant_for_write(context, ttl).await?),
@@ -94,6 +96,7 @@ pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
     if let Some(lease) = lease.as_ref().map(Lease::id).or(args.lease) {
         put = put.lease(lease);
     }
+
     match put.await {
         Ok(written) => print_written(context, &written, args.prev, lease),
         Err(error) => {
@@ -117,6 +120,7 @@ pub(super) fn print_written(
     // The lease must outlive this command, so it is not revoked here.
     let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));
     let output = &mut context.output;
+
     if output.is_json() {
         let mut answer = json!({ "revision": written.revision });
         if with_previous {
@@ -129,6 +133,7 @@ pub(super) fn print_written(
         output.json(&answer)?;
         return Ok(());
     }
+
     match lease {
         Some((_, id)) => {
             let id = format_lease_id(id);

@@ -71,6 +71,7 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
         (None, None, _) => KeyRange::Prefix(Bytes::new()),
         (None, Some(from), to) => key_range(bytes(from), to.as_ref().map(bytes))?,
     };
+
     let mut limit = args.limit;
     let mut listed: Vec<Value> = Vec::new();
     let mut count = None;
@@ -80,10 +81,12 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
         // pager.
         context.restart_deadline();
         let part = request(context, &args, rest.clone(), limit).await?;
+
         // The first answer has the number of all keys.
         count.get_or_insert(part.count);
         // With --stale, another node may answer, whose data is older.
         revision = revision.max(part.header.revision);
+
         for kv in &part.kvs {
             if context.output.is_json() {
                 listed.push(listed_json(kv, args.keys_only));
@@ -93,6 +96,7 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
                 context.output.fields(&[&kv.key, &kv.value])?;
             }
         }
+
         // --limit applies to all parts together.
         limit = limit.map(|limit| limit.saturating_sub(part.kvs.len() as u64));
         match part.kvs.last() {
@@ -102,6 +106,7 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
             _ => break part.more,
         }
     };
+
     let count = count.unwrap_or(0);
     if context.output.is_json() {
         let more = more && !args.count;
@@ -141,7 +146,7 @@ async fn request(
 
 fn listed_json(kv: &KeyValue, keys_only: bool) -> Value {
     let mut value = kv_json(kv);
-    if let (true, Some(fields)) = (keys_only, value.as_object_mut()) {
+    if keys_only && let Some(fields) = value.as_object_mut() {
         fields.remove("value");
     }
     value

@@ -69,6 +69,7 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
                     return Err(Failure::new(Exit::Refused, message)
                         .hint("change it with `raft-cli role allow` and `role deny`"));
                 }
+
                 let mut role = Role::default();
                 // This merges grants for the same keys.
                 allow(&mut role.grants, &more);
@@ -110,6 +111,7 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
                         "take it away first: raft-cli user deny {user} --role {name}"
                     )));
                 }
+
                 access.roles.remove(&name);
                 Ok(format!("removed role {name}"))
             };
@@ -128,6 +130,7 @@ async fn list(context: &mut Context) -> Outcome {
     let (_, access) = read(context).await?;
     let roles = access.roles.iter();
     let output = &mut context.output;
+
     if output.is_json() {
         let roles = roles.map(|(name, role)| {
             let grants: Vec<String> = role.grants.iter().map(KeyGrant::to_string).collect();
@@ -136,6 +139,7 @@ async fn list(context: &mut Context) -> Outcome {
         output.json(&json!({ "roles": roles.collect::<Vec<Value>>() }))?;
         return Ok(());
     }
+
     let rows = roles.map(|(name, role)| {
         let limit = format_limit(role.data_percent);
         vec![name.clone(), format_grants(&role.grants), limit]

@@ -105,6 +105,7 @@ async fn save(
         );
         return Err(Failure::usage(message).hint("choose another name, or leave out --base"));
     }
+
     let interrupted = || Failure::new(Exit::Other, "interrupted; nothing was saved");
     // Create the file first. If that is impossible, the user learns it before a long transfer.
     let mut draft = BackupWriter::create(file, force)?;
@@ -113,6 +114,7 @@ async fn save(
         base = blocking(move || Backup::read_chain(&bases)) => base??,
         () = caught.signal() => return Err(interrupted()),
     };
+
     // The time limit is for the first answer, and then for each part of the backup.
     let client = context.client();
     let fetched = async {
@@ -126,6 +128,7 @@ async fn save(
         fetched = fetched => fetched?,
         () = caught.signal() => return Err(interrupted()),
     }
+
     let part = BackupWriter::part_of(file);
     let mut finished = pin!(blocking(move || draft.finish_after(base.as_ref())));
     let backup = tokio::select! {
@@ -163,6 +166,7 @@ fn progress_bar() -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
+
     let bar = ProgressBar::new_spinner();
     if let Ok(style) = ProgressStyle::with_template("{spinner} {bytes} ({bytes_per_sec}) {elapsed}")
     {
@@ -198,6 +202,7 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
     } = *summary;
     let state_hash = format!("{state_hash:016x}");
     let checksum = format!("{checksum:08x}");
+
     if context.output.is_json() {
         context.output.json(&json!({
             "cluster": cluster.to_string(),
@@ -213,6 +218,7 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
         }))?;
         return Ok(());
     }
+
     let kind = match base_revision {
         Some(base) => format!("incremental; needs a base at revision {base}"),
         None => "full".to_owned(),

@@ -45,6 +45,7 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
             context.restart_deadline();
         }
         let overview = overview(context, context.status_timeout()).await;
+
         let output = &mut context.output;
         if output.is_json() {
             output.json(&overview_json(&overview))?;
@@ -56,14 +57,14 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
             output.text(render(&overview, args.wide))?;
         }
         output.flush()?;
+
         if !args.watch {
             // One answer is enough, because it shows what is wrong with the others.
             let any_answer = overview.members.iter().any(|member| member.status.is_ok());
-            return if any_answer {
-                Ok(())
-            } else {
-                Err(no_answer(&overview).answered())
-            };
+            if !any_answer {
+                return Err(no_answer(&overview).answered());
+            }
+            return Ok(());
         }
         // Waiting for this cluster is of no use any more.
         if let Some(cause) = context.client().reason_to_stop() {
@@ -116,6 +117,7 @@ fn render(overview: &Overview, wide: bool) -> String {
     if !wide {
         shorten_addresses(heading, &mut rows);
     }
+
     let mut text = table(heading, &NUMBER_COLUMNS, &rows);
     let notes = overview.notes();
     if !notes.is_empty() {
@@ -134,6 +136,7 @@ fn shorten_addresses(heading: &[&str], rows: &mut [Vec<String>]) {
     let Some(column) = heading.iter().position(|name| *name == "ADDRESS") else {
         return;
     };
+
     let widths = column_widths(heading, rows);
     let total = widths.iter().sum::<usize>() + 2 * (widths.len() - 1);
     let width = widths.get(column).copied().unwrap_or(0);
@@ -149,6 +152,7 @@ fn shorten(address: &str, width: usize) -> String {
     if address.chars().count() <= width {
         return address.to_owned();
     }
+
     let port = address.rfind(':').and_then(|colon| address.get(colon..));
     let port = port.unwrap_or_default();
     // One column is for the `…`.
@@ -164,6 +168,7 @@ fn wrap(line: &str) -> String {
         in_command ^= c == '`';
         c == ' ' && !in_command
     });
+
     let mut text = String::new();
     let mut column = 0;
     for word in words {

@@ -104,10 +104,12 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
             let change = |access: &mut Access| {
                 let user = find(access, name)?;
                 deny(&mut user.grants, &rights.grants, &format!("user {name}"))?;
-                let missing = rights.role.iter().find(|&role| !user.roles.remove(role));
-                if let Some(role) = missing {
-                    return Err(not_found(format!("user {name} has no role {role}")));
+                for role in &rights.role {
+                    if !user.roles.remove(role) {
+                        return Err(not_found(format!("user {name} has no role {role}")));
+                    }
                 }
+
                 // A role or another grant may still cover the same keys.
                 let roles = user.roles.iter().map(|role| format!("role {role}"));
                 let grants = user.grants.iter().map(KeyGrant::to_string);
@@ -168,6 +170,7 @@ async fn add(
             let message = format!("user {name} was removed, and the old certificate would fit");
             return Err(Failure::new(Exit::Refused, message).hint("choose another name"));
         }
+
         let mut user = User {
             roles: roles.iter().cloned().collect(),
             ..User::default()
@@ -204,6 +207,7 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
         expires_seconds: days.map(|days| now + days * DAY_SECONDS),
         password_salt: None,
     };
+
     let change = |access: &mut Access| {
         let user = match name {
             // It has no entry before its first token.
@@ -215,6 +219,7 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
     };
     // Printed only after this, when the cluster knows the token.
     replace(context, change).await?;
+
     let json = json!({
         "token": token.secret(),
         "id": known.hash.id(),
@@ -226,16 +231,11 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
 async fn revoke(context: &mut Context, name: &str, id: &str) -> Outcome {
     let change = |access: &mut Access| {
         // `find` would refuse `admin`, which can have tokens too.
-        let user = access.users.get_mut(name);
-        let tokens = user.map(|user| &mut user.tokens);
-        let found = tokens.and_then(|tokens| {
-            let at = tokens.iter().position(|token| token.hash.id() == id)?;
-            Some(tokens.remove(at))
-        });
-        match found {
-            Some(_) => Ok(format!("revoked token {id} of user {name}")),
-            None => Err(not_found(format!("user {name} has no token {id}"))),
-        }
+        let missing = || not_found(format!("user {name} has no token {id}"));
+        let tokens = &mut access.users.get_mut(name).ok_or_else(missing)?.tokens;
+        let at = tokens.iter().position(|token| token.hash.id() == id);
+        tokens.remove(at.ok_or_else(missing)?);
+        Ok(format!("revoked token {id} of user {name}"))
     };
     update(context, change).await
 }
@@ -245,6 +245,7 @@ async fn list(context: &mut Context) -> Outcome {
     // Without tokens, this user has no entry, but it always exists.
     access.users.entry(ADMIN.to_owned()).or_default();
     let mut data: BTreeMap<String, u64> = reply.data_bytes.into_iter().collect();
+
     let output = &mut context.output;
     if output.is_json() {
         let users: Vec<Value> = access.users.iter().map(user_json).collect();
@@ -255,6 +256,7 @@ async fn list(context: &mut Context) -> Outcome {
         }))?;
         return Ok(());
     }
+
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let rows = access.users.iter().map(|(name, user)| {
         let or_dash = |text: String| {
@@ -280,6 +282,7 @@ async fn list(context: &mut Context) -> Outcome {
         ]
     });
     let mut rows: Vec<Vec<String>> = rows.collect();
+
     // Removed users, and those that are not defined yet. Clients without TLS have no name.
     rows.extend(data.into_iter().map(|(name, bytes)| {
         let name = match name.as_str() {
@@ -289,6 +292,7 @@ async fn list(context: &mut Context) -> Outcome {
         let none = || "–".to_owned();
         vec![name, none(), none(), none(), bytes_text(bytes), none()]
     }));
+
     let heading = ["NAME", "ROLES", "GRANTS", "TOKENS", "DATA", "LIMIT"];
     output.text(table(&heading, &[], &rows))?;
     Ok(())

@@ -55,15 +55,17 @@ pub(crate) struct WatchArgs {
 
 pub(super) async fn watch(context: &mut Context, args: WatchArgs) -> Outcome {
     let key = Bytes::from(args.key.into_vec());
-    let keys = match (args.prefix, args.to) {
-        (true, _) => KeyRange::Prefix(key),
-        (false, Some(to)) => key_range(key, Some(to.into_vec().into()))?,
-        (false, None) if key.is_empty() => {
-            let failure = Failure::usage("a key must not be empty");
-            return Err(failure.hint("to watch every key, use `watch --prefix ''`"));
-        }
-        (false, None) => KeyRange::Key(key),
+    let keys = if args.prefix {
+        KeyRange::Prefix(key)
+    } else if let Some(to) = args.to {
+        key_range(key, Some(to.into_vec().into()))?
+    } else if key.is_empty() {
+        let failure = Failure::usage("a key must not be empty");
+        return Err(failure.hint("to watch every key, use `watch --prefix ''`"));
+    } else {
+        KeyRange::Key(key)
     };
+
     let mut watch = context.client().watch(keys);
     if let Some(revision) = args.rev {
         watch = watch.from(revision);
@@ -72,6 +74,7 @@ pub(super) async fn watch(context: &mut Context, args: WatchArgs) -> Outcome {
         watch = watch.previous();
     }
     let mut watch = watch.await?;
+
     let mut remaining = args.count;
     let mut outages = OutageReporter::new(context);
     loop {
@@ -84,6 +87,7 @@ pub(super) async fn watch(context: &mut Context, args: WatchArgs) -> Outcome {
             remaining = remaining.map(|remaining| remaining - 1);
             print_event(context, update.revision, event, args.prev)?;
         }
+
         // A program that reads from a pipe must see each change at once.
         context.output.flush()?;
         if remaining == Some(0) {
@@ -103,6 +107,7 @@ fn print_event(
         // The deleted key-value is also the previous one.
         Event::Deleted { previous } => ("delete", previous, Some(previous)),
     };
+
     let output = &mut context.output;
     if output.is_json() {
         let mut answer = match event {
@@ -120,6 +125,7 @@ fn print_event(
         output.json(&answer)?;
         return Ok(());
     }
+
     let revision = revision.to_string();
     let change = [revision.as_bytes(), kind.as_bytes(), &kv.key];
     match event {
@@ -165,8 +171,10 @@ impl OutageReporter {
                 next = &mut next => (Some(next), true),
                 read = check => (None, !matches!(read, Err(ReadError::Unavailable(_)))),
             };
+
             // Only changes are reported, and not each check.
-            if is_reachable != std::mem::replace(&mut self.is_reachable, is_reachable) {
+            if is_reachable != self.is_reachable {
+                self.is_reachable = is_reachable;
                 let note = if is_reachable {
                     "the cluster answers again"
                 } else {
@@ -174,6 +182,7 @@ impl OutageReporter {
                 };
                 let _ = writeln!(io::stderr(), "note: {note}");
             }
+
             if let Some(done) = done {
                 return done;
             }

@@ -120,6 +120,7 @@ pub(super) fn to_json(access: &Access) -> Value {
         };
         (name.clone(), role)
     };
+
     let document = JsonAccess {
         closed: Some(access.closed),
         users: access.users.iter().map(user).collect(),
@@ -135,6 +136,7 @@ pub(super) fn to_json(access: &Access) -> Value {
 /// made from, if it names one.
 pub(super) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u64>), String> {
     let document: JsonAccess = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+
     let token = |token: JsonToken| {
         let hash = TokenHash::from_hex(&token.sha256);
         let salt = |hex: String| {
@@ -147,6 +149,7 @@ pub(super) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
             password_salt: token.password_salt.map(salt).transpose()?,
         })
     };
+
     let user = |(name, user): (String, JsonUser)| {
         let tokens: Result<_, String> = match user.tokens {
             Some(tokens) => tokens.into_iter().map(token).collect(),
@@ -164,6 +167,7 @@ pub(super) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
         };
         Ok((name, user))
     };
+
     let role = |(name, role): (String, JsonRole)| {
         let role = Role {
             grants: parse_grants(&role.grants)?,
@@ -171,9 +175,11 @@ pub(super) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
         };
         Ok((name, role))
     };
+
     let users: Result<_, String> = document.users.into_iter().map(user).collect();
     let roles: Result<_, String> = document.roles.into_iter().map(role).collect();
     let users: BTreeMap<String, User> = users?;
+
     // An old file would bring back the user with its tokens, which may be stolen.
     let is_gone =
         |name: &&String| known.removed.contains(*name) && !known.users.contains_key(*name);
@@ -182,6 +188,7 @@ pub(super) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
             "user {name} was removed; move the name from `users` to `removed`"
         ));
     }
+
     let access = Access {
         closed: document.closed.unwrap_or(known.closed),
         users,

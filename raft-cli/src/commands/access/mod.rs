@@ -72,6 +72,7 @@ async fn show(context: &mut Context) -> Outcome {
     let (reply, access) = read(context).await?;
     let output = &mut context.output;
     let refused = &reply.would_refuse;
+
     if output.is_json() {
         let refused = refused.iter().map(|refused| {
             json!({
@@ -89,6 +90,7 @@ async fn show(context: &mut Context) -> Outcome {
         output.json(&document)?;
         return Ok(());
     }
+
     output.line(state(&access))?;
     // The rest is about requests that are only allowed while access is open.
     if access.closed {
@@ -105,6 +107,7 @@ async fn show(context: &mut Context) -> Outcome {
         ))?;
         return Ok(());
     }
+
     output.line("if it were closed, these would have been refused:")?;
     for refused in refused {
         let ago = duration(refused.ago_ms);
@@ -141,6 +144,7 @@ async fn close(context: &mut Context, force: bool) -> Outcome {
             check_closing(context, &known, &access).await?;
         }
     }
+
     let close = |access: &mut Access| {
         access.closed = true;
         Ok(CLOSED.to_owned())
@@ -154,6 +158,7 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
         let failure = Failure::new(Exit::Refused, message);
         Err(failure.hint(hint))
     };
+
     if next.users.is_empty() {
         let hint = "add users with `raft-cli user add`, or use --force";
         return refuse(
@@ -168,12 +173,14 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
             "see `raft-cli access show`, and allow what is missing, or use --force",
         );
     }
+
     // When access closes, connections without TLS end.
     for member in overview(context, context.status_timeout()).await.members {
         // It can be started with TLS.
         if member.is_unstarted() {
             continue;
         }
+
         let name = member.id.map_or(member.address, |id| format!("node {id}"));
         let (what, hint) = match member.status {
             Ok(status) if !status.takes_plain => continue,
@@ -201,6 +208,7 @@ async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
         let users = counted(next.users.len(), "user");
         let roles = counted(next.roles.len(), "role");
         let summary = format!("{users}, {roles}\n{}", state(&next));
+
         // The file is in force, also if the command is repeated and its version is old by now.
         if next == access {
             return print(context, known.version, &summary);
@@ -209,6 +217,7 @@ async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
         if next.closed && !access.closed && !force {
             check_closing(context, &known, &next).await?;
         }
+
         // Otherwise, an old file would bring back rights and tokens that were taken away since.
         let expected = made_from.unwrap_or(known.version);
         match context.client().set_access(expected, &next).await {
@@ -243,6 +252,7 @@ pub(super) async fn replace<T>(
         if access == before {
             return Ok((known.version, result));
         }
+
         match context.client().set_access(known.version, &access).await {
             Err(WriteError::Refused(WriteRefusal::Store(Refusal::AccessChanged { .. }))) => {}
             changed => return Ok((changed?, result)),
@@ -293,6 +303,7 @@ pub(super) fn deny(grants: &mut Vec<KeyGrant>, less: &[KeyGrant], whose: &str) -
             return Err(Failure::new(Exit::NotFound, message)
                 .hint("take rights away for the same keys for which they were granted"));
         };
+
         // The grant keeps its position, if any of its rights remain.
         let mut known = grants.remove(at);
         let read = known.rights.read() && !grant.rights.read();

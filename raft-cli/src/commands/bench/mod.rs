@@ -114,12 +114,14 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
     let Some(first) = connections.first() else {
         return Ok(());
     };
+
     let op = match args.op {
         OpArg::Put => Op::Put,
         OpArg::Get => Op::Get,
         OpArg::Mix => Op::Mix,
     };
     let keys = Arc::new(Keys::new(args.keys, args.value_size as usize));
+
     let interrupted = Arc::new(AtomicBool::new(false));
     // Ctrl-C only ends the test early, because its keys must still be deleted.
     let caught = context.interrupt.catch();
@@ -141,6 +143,7 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         Ok(()) => Ok(measure(&connections, &keys, op, &args, &interrupted).await),
         Err(error) => Err(error),
     };
+
     // Also after an error, because some keys may have been written.
     let deleted = first
         .client
@@ -161,12 +164,14 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         interrupted: interrupted.load(Ordering::Relaxed),
         results,
     };
+
     let output = &mut context.output;
     if output.is_json() {
         output.json(&report.json())?;
     } else {
         output.text(report.text())?;
     }
+
     if let Some(failure) = report.failure() {
         return Err(failure.answered());
     }
@@ -187,6 +192,7 @@ fn connect(
         .min(CONNECTIONS_MAX);
     // More connections than clients would stay unused.
     let connections = args.connections.unwrap_or(default).clamp(1, args.clients);
+
     let global = Global {
         timeout: args.timeout.unwrap_or(context.global.timeout),
         ..context.global.clone()
@@ -219,6 +225,7 @@ async fn measure(
     if let Ok(style) = ProgressStyle::with_template("{bar:40} {msg}") {
         bar.set_style(style);
     }
+
     // The rate must not include the requests for warming up.
     let answered = load.answered();
     let show_progress = |elapsed: Duration| {
@@ -232,6 +239,7 @@ async fn measure(
         show_progress,
     )
     .await;
+
     bar.finish_and_clear();
     load.finish().await
 }

@@ -35,27 +35,31 @@ impl Report {
             let message = format!("{count}; the first: {wrong}");
             return Some(Failure::new(Exit::Other, message));
         }
+
         let failed = counts.errors + counts.unknown;
         let exit = match counts.unknown {
             0 => Exit::Unavailable,
             _ => Exit::Other,
         };
         let first_error = counts.first_error.as_deref();
+
         // A run that was interrupted early may have no results without any error.
         if counts.ops == 0 && !(self.interrupted && failed == 0) {
             let reason = first_error.unwrap_or("too little time");
             let message = format!("no request was answered during the measurement: {reason}");
             return Some(Failure::new(exit, message));
         }
-        (failed > counts.ops).then(|| {
-            let message = format!(
-                "only {} of {} requests succeeded, so the results are not meaningful; first error: {}",
-                counts.ops,
-                failed + counts.ops,
-                first_error.unwrap_or_default()
-            );
-            Failure::new(exit, message)
-        })
+
+        if failed <= counts.ops {
+            return None;
+        }
+        let message = format!(
+            "only {} of {} requests succeeded, so the results are not meaningful; first error: {}",
+            counts.ops,
+            failed + counts.ops,
+            first_error.unwrap_or_default()
+        );
+        Some(Failure::new(exit, message))
     }
 
     pub(super) fn json(&self) -> Value {
@@ -111,6 +115,7 @@ impl Report {
             counted(self.keys, "key"),
         );
         text += &format!("{:.0} per second\n\n", self.ops_per_second());
+
         for (name, quantile) in [
             ("p50", 0.5),
             ("p90", 0.9),
@@ -122,6 +127,7 @@ impl Report {
         }
         text.push('\n');
         text += &self.histogram();
+
         let Counts {
             errors,
             unknown,
@@ -147,6 +153,7 @@ impl Report {
         if latencies.is_empty() {
             return String::new();
         }
+
         let mut bars: Vec<(u64, u64)> = Vec::new();
         let mut low = 1;
         while low <= latencies.max() {
@@ -155,6 +162,7 @@ impl Report {
         }
         let highest = bars.iter().map(|(_, count)| *count).max();
         let highest = highest.unwrap_or(0).max(1);
+
         let mut text = String::new();
         // Only the first empty bars are left out, because a gap further down is of interest.
         for (low, count) in bars.iter().skip_while(|(_, count)| *count == 0) {

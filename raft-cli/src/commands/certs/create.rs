@@ -43,10 +43,12 @@ pub(super) fn ca(dir: &Path, days: u32) -> Result<PathBuf, Failure> {
             return Err(Failure::usage(message).hint(CHANGE_CA));
         }
     }
+
     let key = new_key()?;
     let mut params = ca_params(&key)?;
     set_validity(&mut params, now() + u64::from(days) * 86_400);
     let certificate = params.self_signed(&key).map_err(not_created)?;
+
     let files = [
         ("ca.key", key.serialize_pem(), PRIVATE),
         ("ca.crt", certificate.pem(), PUBLIC),
@@ -74,11 +76,13 @@ impl Ca {
             let message = format!("{} {what}", key_file.display());
             Failure::new(Exit::Other, message)
         };
+
         let key = KeyPair::from_pem(&read_ca_file(&key_file)?);
         let key = key.map_err(|_| wrong("has no valid private key in PEM format"))?;
         let params = ca_params(&key)?;
         let own = params.self_signed(&key).map_err(not_created)?;
         let own = CertificateInfo::from_der(own.der()).map(|own| own.subject);
+
         let certificates = show::read(&certificate_file)?;
         // While a cluster changes its CA, the file has two. Find the one for this key.
         let ca = certificates
@@ -89,6 +93,7 @@ impl Ca {
             let message = format!("the CA in {} has ended", certificate_file.display());
             return Err(Failure::new(Exit::Other, message).hint(CHANGE_CA));
         }
+
         Ok(Ca {
             issuer: Issuer::new(params, key),
             pem,
@@ -111,6 +116,7 @@ impl Ca {
         };
         let home = dir.join(home);
         let old = home.join("tls.crt");
+
         let mut names = vec![format!("{label}.{ANY_NODE}"), ANY_NODE.to_owned()];
         names.extend(LOCAL_HOSTS.map(str::to_owned));
         // Renewing a certificate must not take away the names under which the node is reached.
@@ -123,6 +129,7 @@ impl Ca {
             hosts.to_vec()
         };
         names.extend(hosts);
+
         // Nodes connect to each other, so each one is also a client.
         let usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
@@ -158,6 +165,7 @@ impl Ca {
                 unique.push(name);
             }
         }
+
         let mut params = CertificateParams::new(unique).map_err(not_created)?;
         params.distinguished_name.push(DnType::CommonName, subject);
         // The owner of this certificate must not be able to sign others.
@@ -168,8 +176,10 @@ impl Ca {
         // A certificate is useless when its CA has expired.
         let ends = now() + u64::from(days) * 86_400;
         set_validity(&mut params, ends.min(self.ends));
+
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(not_created)?;
+
         let files = [
             ("ca.crt", self.pem.clone(), PUBLIC),
             ("tls.key", key.serialize_pem(), PRIVATE),
@@ -253,12 +263,14 @@ fn write_files(dir: &Path, files: &[(&str, String, u32)]) -> Outcome {
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
         }
+
         for (name, _, _) in files {
             fs::rename(draft(name), dir.join(name))?;
         }
         // Otherwise, the renames could get lost in a power failure.
         File::open(dir)?.sync_all()
     };
+
     write().map_err(|error| {
         let message = format!("cannot write certificates to {}: {error}", dir.display());
         Failure::new(Exit::Other, message)

@@ -135,6 +135,7 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
             return show::warn(&found);
         }
     };
+
     // Read from the new files, so the output shows what they really contain.
     show::print(&show::find(&created)?, output)
 }
@@ -175,10 +176,9 @@ fn user(name: &str) -> Result<String, &'static str> {
         );
     }
     if name == "ca" || name.starts_with("node-") {
-        Err("the CA and the nodes use directories with such names")
-    } else {
-        Ok(name.to_owned())
+        return Err("the CA and the nodes use directories with such names");
     }
+    Ok(name.to_owned())
 }
 
 /// Parses a host name, which may start with `*.`, or an IP address. Names that tell nodes and users
@@ -187,6 +187,7 @@ fn host(name: &str) -> Result<String, String> {
     if name.parse::<IpAddr>().is_ok() {
         return Ok(name.to_owned());
     }
+
     // Names ignore case, so capitals must not get around the reserved names below.
     let name = name.to_ascii_lowercase();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
@@ -197,11 +198,11 @@ fn host(name: &str) -> Result<String, String> {
     {
         return Err("expected a host name or an IP address, without a port".to_owned());
     }
+
     if name.ends_with("raft-kv.internal") {
-        Err("names that end in raft-kv.internal are reserved".to_owned())
-    } else {
-        Ok(name)
+        return Err("names that end in raft-kv.internal are reserved".to_owned());
     }
+    Ok(name)
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ pub(super) fn find(paths: &[PathBuf]) -> Result<Vec<Found>, Failure> {
             }
         }
     }
+
     if found.is_empty() {
         let message = format!("there are no certificates in {}", join(paths));
         return Err(Failure::new(Exit::NotFound, message)
@@ -59,6 +60,7 @@ fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.metadata()?.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
+
     let certificates = |dir: &Path| {
         let files = ["ca.crt", "tls.crt"].map(|name| dir.join(name));
         files.into_iter().filter(|file| file.exists())
@@ -67,6 +69,7 @@ fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !own.is_empty() {
         return Ok(own);
     }
+
     let entries = fs::read_dir(path)?;
     let mut dirs: Vec<PathBuf> = entries
         .map(|entry| Ok(entry?.path()))
@@ -142,6 +145,7 @@ pub(super) fn warn(found: &[Found]) -> Outcome {
     if ending.is_empty() {
         return Ok(());
     }
+
     let failure = Failure::new(Exit::Unhealthy, ending.join("; ")).answered();
     Err(failure.hint("renew it with `raft-cli certs node` or `raft-cli certs client`, and copy it to its machine; for a CA, see \"Change the CA\" in docs/operations.md"))
 }

@@ -81,6 +81,7 @@ pub(super) async fn run(
         Some(end) => end,
         None => holder.end_without_watchdog().await,
     };
+
     // In a script, the next program may need the terminal that the command had.
     if let (Some(terminal), Some(group)) = (&holder.terminal, holder.group) {
         terminal.take_back(group.id());
@@ -105,11 +106,13 @@ impl Holder {
         // If the watchdog is killed, this process has to end the command.
         adopt_orphans()?;
         let (ours, theirs) = StdUnixStream::pair()?;
+
         // These variables show that this process runs under another lock. When that lock ends,
         // there is no time left for a grace period.
         let is_nested = ["RAFT_LOCK_TOKEN", "RAFT_ELECTION_TOKEN"]
             .iter()
             .any(|name| std::env::var_os(name).is_some_and(|token| !token.is_empty()));
+
         let mut command = this_program();
         command
             .arg(WATCHDOG)
@@ -126,11 +129,13 @@ impl Holder {
         let watchdog = command.spawn()?;
         // Close our copy of the watchdog's end, so that the socket closes when the watchdog ends.
         drop(command);
+
         let until = *held_until.borrow_and_update();
         let order = Order::SetDeadlines(deadlines(until, task.ttl));
         // If the watchdog has ended already, `serve_watchdog` notices it.
         let _ = send_with(&ours, &to_line(order), io::stdin());
         ours.set_nonblocking(true)?;
+
         Ok(Holder {
             held_until,
             ttl: task.ttl,
@@ -212,6 +217,7 @@ impl Holder {
         let (Some(terminal), Some(group)) = (&self.terminal, self.group) else {
             return;
         };
+
         match signal {
             // The command uses the terminal from the background: move it to the foreground.
             Signal::TTIN | Signal::TTOU if terminal.give(group.id()) => {
@@ -245,11 +251,14 @@ impl Holder {
         if now < self.lock_end {
             return;
         }
+
         let id = i32::try_from(self.watchdog.id())
             .ok()
             .and_then(Pid::from_raw);
         // The id still belongs to the watchdog, because nobody has waited for it.
-        let _ = id.map(|id| kill_process(id, Signal::CONT));
+        if let Some(id) = id {
+            let _ = kill_process(id, Signal::CONT);
+        }
         if now >= self.lock_end.plus(WATCHDOG_TIMEOUT) {
             let _ = self.watchdog.kill();
         }
@@ -270,21 +279,25 @@ impl Holder {
         let Some(group) = self.group else {
             // The watchdog starts no command after this time.
             let terminate = deadlines(Some(self.lock_end), self.ttl).terminate;
-            let reason = match (was_killed, Moment::now() >= terminate) {
-                (true, _) => EndReason::WatchdogKilled,
-                (false, true) => EndReason::LockLost,
-                (false, false) => EndReason::NotStarted,
+            let reason = if was_killed {
+                EndReason::WatchdogKilled
+            } else if Moment::now() >= terminate {
+                EndReason::LockLost
+            } else {
+                EndReason::NotStarted
             };
             // A killed watchdog may have started the command without reporting it.
             let gone = !was_killed;
             return End { reason, gone };
         };
+
         let give_up = Moment::now().plus(KILL_TIMEOUT);
         loop {
             // Sent each time, because `signal` does nothing until a process of the group is a child
             // of this one.
             group.signal(Signal::KILL);
             group.reap();
+
             let gone = group.is_gone();
             let now = Moment::now();
             if gone || now >= give_up {
@@ -341,6 +354,7 @@ impl Terminal {
         if !self.has_foreground(group) {
             return;
         }
+
         // A background process that changes the foreground group is stopped by SIGTTOU, unless it
         // blocks the signal.
         let mut blocked = SigSet::empty();

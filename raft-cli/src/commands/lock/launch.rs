@@ -58,6 +58,7 @@ pub(super) fn execute(parent: &OsStr, words: &[OsString]) -> ExitCode {
     let (Some((program, arguments)), Some(parent)) = (words.split_first(), parent) else {
         return ExitCode::from(FAILED);
     };
+
     #[cfg(target_os = "linux")]
     if let Err(error) =
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
@@ -68,6 +69,7 @@ pub(super) fn execute(parent: &OsStr, words: &[OsString]) -> ExitCode {
     if getppid() != Some(parent) {
         return ExitCode::from(FAILED);
     }
+
     let error = Command::new(program).args(arguments).exec();
     let code = match error.kind() {
         io::ErrorKind::NotFound => NOT_FOUND,

@@ -101,6 +101,7 @@ pub(super) fn send_with(socket: &UnixStream, line: &str, descriptor: impl AsFd) 
     let mut control = SendAncillaryBuffer::new(&mut space);
     let pushed = control.push(SendAncillaryMessage::ScmRights(&descriptors));
     assert!(pushed, "there is room for one descriptor");
+
     let bytes = [IoSlice::new(line.as_bytes())];
     let sent = sendmsg(socket, &bytes, &mut control, SendFlags::empty())?;
     // A short line always fits the buffer of a new socket.
@@ -126,6 +127,7 @@ pub(super) fn receive(
     #[cfg(not(target_os = "linux"))]
     let flags = RecvFlags::empty();
     let received = recvmsg(socket, &mut parts, &mut control, flags)?;
+
     let mut descriptor = None;
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(descriptors) = message {

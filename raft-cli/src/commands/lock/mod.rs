@@ -163,14 +163,12 @@ impl Request {
     pub(super) async fn run(self, context: &mut Context) -> ExitResult {
         let has_command = !self.hold.command.is_empty();
         // Without this check, a script whose variable is not set would hold the lock forever.
-        if !has_command
-            && std::env::args_os()
-                .next_back()
-                .is_some_and(|last| last == "--")
-        {
+        let last_argument = std::env::args_os().next_back();
+        if !has_command && last_argument.is_some_and(|last| last == "--") {
             return Err(Failure::usage("there is no command after `--`")
                 .hint("check that your variable is set; to hold the lock without a command, leave out `--`"));
         }
+
         // Caught before the request, because a killed process keeps its place until the lease
         // expires.
         let acquired = match Signals::ending(has_command) {
@@ -180,6 +178,7 @@ impl Request {
             }
             Err(error) => Err(cannot("catch signals", error)),
         };
+
         match acquired {
             Ok((Acquired::Interrupted(status), _)) => Ok(status),
             Ok((Acquired::Lock(lock), signals)) if has_command => {
@@ -225,6 +224,7 @@ impl Request {
         if self.hold.try_once {
             acquire = acquire.try_once();
         }
+
         let mut interrupt = None;
         // A dropped future would leave the queue in a background task, which may not finish before
         // the process ends. `acquire_unless` waits for that.
@@ -251,6 +251,7 @@ impl Request {
             lock.release().await?;
             return Err(error.into());
         }
+
         tokio::select! {
             () = lock.lost() => {
                 abandon(lock).await;
@@ -297,6 +298,7 @@ impl Request {
             return Ok(status_of_signal(signal));
         }
         drop(early_signals);
+
         let task = Task {
             words: &self.hold.command,
             environment: self.environment(&lock, context),
@@ -311,6 +313,7 @@ impl Request {
                 () = report_renewals(&lock, &renewals) => run.await,
             }
         };
+
         let End { reason, gone } = match end {
             Ok(end) => end,
             Err(error) => {
@@ -318,6 +321,7 @@ impl Request {
                 return Err(cannot("start the watchdog of the command", error));
             }
         };
+
         let released = match (gone, reason) {
             // A process may still run, so the lock is held until its lease expires.
             (false, _) => {
@@ -330,6 +334,7 @@ impl Request {
             }
             (true, _) => lock.release().await.map(drop),
         };
+
         end_at_signals(context);
         if !gone {
             let message =
@@ -339,6 +344,7 @@ impl Request {
             );
             failure.print(&mut context.output)?;
         }
+
         match reason {
             EndReason::Exited(status) => {
                 // The command has succeeded, even if the lock is only free when its lease expires.
@@ -367,9 +373,7 @@ impl Request {
         let mut known = context.client().known_addresses();
         known.retain(|address| !endpoints.contains(address));
         endpoints.append(&mut known);
-        let name = self.name.clone();
-        let key = OsString::from_vec(lock.key().into());
-        let token = lock.token().to_string().into();
+
         // With these variables, a `raft-cli` in the command uses the same cluster.
         let mut environment = vec![("RAFT_ENDPOINTS", endpoints.join(",").into())];
         let files = [
@@ -377,11 +381,16 @@ impl Request {
             ("RAFT_TOKEN_FILE", &context.global.token_file),
         ];
         for (name, path) in files {
-            // The command may change its directory.
-            let path = path.as_ref();
-            let path = path.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
-            environment.extend(path.map(|path| (name, path.into())));
+            if let Some(path) = path {
+                // The command may change its directory.
+                let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+                environment.push((name, path.into()));
+            }
         }
+
+        let name = self.name.clone();
+        let key = OsString::from_vec(lock.key().into());
+        let token = lock.token().to_string().into();
         environment.extend(match &self.value {
             None => vec![
                 ("RAFT_LOCK_NAME", name),
@@ -456,7 +465,7 @@ async fn report_renewals(lock: &Lock, renewals: &watch::Sender<HeldUntil>) {
     let mut last = None;
     while !lock.is_lost() {
         let until = held_until(lock);
-        if until > last {
+        if until.is_some_and(|until| last.is_none_or(|last| until > last)) {
             last = until;
             renewals.send_replace(until);
         }

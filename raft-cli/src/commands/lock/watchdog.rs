@@ -81,19 +81,23 @@ fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>>
     // Catch signals before the command starts, because its end is reported by a signal too.
     let signals = catch_signals()?;
     adopt_orphans()?;
+
     let mut lines = LineBuffer::default();
     let Some((deadlines, input)) = first_order(&holder, &mut lines)? else {
         return Ok(None);
     };
     holder.set_nonblocking(true)?;
+
     // The holder may have been paused since it got the lock. A command must not start when it would
     // have to end.
     if Moment::now() >= deadlines.terminate {
         return Ok(None);
     }
+
     let child = launcher(words).stdin(Stdio::from(input)).spawn()?;
     let id = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     let id = id.ok_or_else(|| io::Error::other("it has no process id"))?;
+
     let mut watchdog = Watchdog {
         holder,
         lines,
@@ -140,6 +144,7 @@ fn first_order(
         if count == 0 {
             return Ok(None);
         }
+
         lines.push(bytes.get(..count).unwrap_or_default())?;
         if let Some(line) = lines.next() {
             return match (parse(&line), input) {
@@ -163,11 +168,13 @@ impl Watchdog {
                 }
                 None => {}
             }
+
             let now = Moment::now();
             if now >= self.deadlines.terminate {
                 self.terminate(Cause::Deadline);
             }
             self.kill_if_due(now);
+
             if let Some(cause) = self.finished_by(now) {
                 let killed = Status::Signaled(Signal::KILL.as_raw());
                 return self.report(Report::Ended {
@@ -186,6 +193,7 @@ impl Watchdog {
         if self.ending.is_some() {
             return;
         }
+
         self.group.signal(Signal::TERM);
         // A stopped process handles SIGTERM only when it continues.
         self.group.signal(Signal::CONT);
@@ -232,6 +240,7 @@ impl Watchdog {
             tv_sec: 0,
             tv_nsec: time.as_nanos().try_into().unwrap_or(0),
         };
+
         let mut sources = vec![PollFd::new(&self.signals, PollFlags::IN)];
         // A closed socket is always readable, so `poll` would not wait.
         if !self.holder_gone {
@@ -239,6 +248,7 @@ impl Watchdog {
         }
         // Whatever the result is, the caller checks everything.
         let _ = poll(&mut sources, Some(&timeout));
+
         while matches!(self.signals.read(&mut [0; 64]), Ok(1..)) {}
         self.read_orders();
         if self.holder_gone {

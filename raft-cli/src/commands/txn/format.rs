@@ -97,6 +97,7 @@ fn transaction(value: &Value, place: &str) -> Result<Transaction, String> {
         otherwise: fields.list("else", step)?,
     };
     fields.end()?;
+
     // It would do nothing, so it is probably a mistake.
     if transaction == Transaction::default() {
         return Err(format!("{place} is empty"));
@@ -108,6 +109,7 @@ fn condition(value: &Value, place: &str) -> Result<Condition, String> {
     let mut fields = Fields::new(value, place)?;
     let key = fields.key("key")?;
     let key = key.ok_or(format!("{place}: \"key\" is missing"))?;
+
     let relation = match fields.text("is")?.as_deref() {
         None | Some("=") => Relation::Equal,
         Some("!=") => Relation::NotEqual,
@@ -119,6 +121,7 @@ fn condition(value: &Value, place: &str) -> Result<Condition, String> {
             ));
         }
     };
+
     let mut compared = Vec::new();
     compared.extend(fields.bytes("value")?.map(Field::Value));
     for (name, field) in [
@@ -132,12 +135,12 @@ fn condition(value: &Value, place: &str) -> Result<Condition, String> {
     let exists = fields.flag("exists")?;
     // A misspelled field must not be ignored, because that would change the condition.
     fields.end()?;
-    let relation_given = relation != Relation::Equal;
-    // `pop` runs before `is_empty`, which then tells whether there was only one field.
-    match (exists, compared.pop(), compared.is_empty()) {
-        (Some(true), None, _) if !relation_given => Ok(Condition::exists(key)),
-        (Some(false), None, _) if !relation_given => Ok(Condition::absent(key)),
-        (None, Some(field), true) => Ok(Condition::new(key, relation, field)),
+
+    let is_plain = relation == Relation::Equal;
+    match (exists, compared.as_slice()) {
+        (Some(true), []) if is_plain => Ok(Condition::exists(key)),
+        (Some(false), []) if is_plain => Ok(Condition::absent(key)),
+        (None, [field]) => Ok(Condition::new(key, relation, field.clone())),
         _ => Err(format!(
             "{place}: give exactly one of \"value\", \"create_revision\", \"mod_revision\", \"version\", \"lease\" and \"exists\""
         )),
@@ -177,6 +180,7 @@ fn step(value: &Value, place: &str) -> Result<Step, String> {
             "{place}: \"put\", \"delete\", \"get\" or \"txn\" is missing"
         ));
     };
+
     // A field that is left over is misspelled, or belongs to another kind of step.
     fields.end()?;
     Ok(step)
@@ -215,6 +219,7 @@ impl<'a> Fields<'a> {
         let Some(value) = self.take(name) else {
             return Ok(None);
         };
+
         let bytes = match value {
             Value::String(text) => Some(text.clone().into_bytes()),
             Value::Object(object) if object.len() == 1 => object

@@ -70,16 +70,15 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         let message = "the transaction is read from a file or standard input, not from an argument";
         return Err(Failure::usage(message).hint("type: echo '{…}' | raft-cli txn"));
     }
+
     let text = context.read_file(&file)?;
     let mut parsed = format::parse(&text)
         .map_err(|error| Failure::usage(error).hint("`txn --help` shows the format"))?;
-    // Whether the branches `then` and `else` use the lease of --ttl.
-    let uses_lease = (
-        !unbound(&mut parsed.then).is_empty(),
-        !unbound(&mut parsed.otherwise).is_empty(),
-    );
+
+    let then_uses_lease = !unbound(&mut parsed.then).is_empty();
+    let else_uses_lease = !unbound(&mut parsed.otherwise).is_empty();
     let lease = match args.ttl {
-        Some(_) if uses_lease == (false, false) => {
+        Some(_) if !then_uses_lease && !else_uses_lease => {
             let message = "--ttl has no effect: no step puts a key without a lease of its own";
             return Err(Failure::usage(message));
         }
@@ -93,6 +92,7 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         }
         None => None,
     };
+
     let mut transaction = context.client().transaction();
     for condition in parsed.conditions {
         transaction = transaction.only_if(condition);
@@ -103,6 +103,7 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     for step in parsed.otherwise {
         transaction = transaction.otherwise(step);
     }
+
     let done = match transaction.await {
         Ok(done) => done,
         Err(error) => {
@@ -110,10 +111,11 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
             return Err(error.into());
         }
     };
+
     let uses_lease = if done.succeeded {
-        uses_lease.0
+        then_uses_lease
     } else {
-        uses_lease.1
+        else_uses_lease
     };
     match lease {
         // Only the branch that did not run would have used it.
@@ -145,6 +147,7 @@ fn unbound(steps: &mut [Step]) -> Vec<&mut LeaseId> {
 fn print(context: &mut Context, done: &Transacted, lease: Option<Lease>) -> Outcome {
     // The lease must outlive this command, so it is not revoked here.
     let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));
+
     if context.output.is_json() {
         let mut answer = done_json(done);
         if let Some((ttl, id)) = lease {
@@ -153,6 +156,7 @@ fn print(context: &mut Context, done: &Transacted, lease: Option<Lease>) -> Outc
         context.output.json(&answer)?;
         return Ok(());
     }
+
     let of_lease = lease.map_or(String::new(), |(_, id)| {
         format!(" lease {}", format_lease_id(id))
     });
@@ -189,6 +193,7 @@ fn print_step(context: &mut Context, number: &str, step: &StepReply) -> Outcome 
             return print_steps(context, &format!("{number}."), steps);
         }
     };
+
     context.output.line(format_args!("{number} {result}"))?;
     for kv in kvs {
         context.output.fields(&[&kv.key, &kv.value])?;

@@ -147,6 +147,7 @@ impl Keys {
         let acknowledged = self.acknowledged(key);
         let oldest = acknowledged.map_or(0, |revision| revision.load(Ordering::SeqCst));
         let found = connection.get(key).await?;
+
         Ok(match found {
             None if oldest == 0 => None,
             None => Some(format!(
@@ -195,6 +196,7 @@ impl Keys {
                 Ok(())
             });
         }
+
         let results = writers.join_all().await;
         results.into_iter().collect()
     }
@@ -292,11 +294,13 @@ impl Load {
             answered: AtomicU64::new(0),
             latencies: latencies.collect(),
         });
+
         let mut tasks = JoinSet::new();
         let connections = connections.iter().enumerate().cycle();
         for (number, (index, connection)) in (0..u64::from(clients)).zip(connections) {
             tasks.spawn(run_client(connection.clone(), state.clone(), index, number));
         }
+
         Load {
             state,
             clients: tasks,
@@ -321,6 +325,7 @@ impl Load {
         // Taken before the clients end, because their last answers do not count.
         let elapsed = self.started.elapsed();
         self.state.stop.store(true, Ordering::Relaxed);
+
         let mut counts = Counts::default();
         while let Some(client) = self.clients.join_next().await {
             match client {
@@ -328,11 +333,13 @@ impl Load {
                 Err(error) => counts.add_wrong(format!("a client stopped: {error}")),
             }
         }
+
         let mut latencies = latency_histogram();
         for part in &self.state.latencies {
             let part = part.lock().unwrap_or_else(PoisonError::into_inner);
             latencies.add(&*part).expect("all bounds are the same");
         }
+
         Results {
             counts,
             latencies,
@@ -351,6 +358,7 @@ async fn run_client(
     // With fixed seeds, all measurements send the same requests.
     let mut random = Rng::with_seed(number);
     let mut last_revision = 0;
+
     while !state.stop.load(Ordering::Relaxed) {
         let key = random.u64(0..state.keys.count());
         let is_put = match state.op {
@@ -358,6 +366,7 @@ async fn run_client(
             Op::Get => false,
             Op::Mix => random.u8(0..10) == 0,
         };
+
         let sent = Instant::now();
         let checked = if is_put {
             let revision = state.keys.put(&mut connection, key).await;
@@ -366,6 +375,7 @@ async fn run_client(
         } else {
             state.keys.check(&mut connection, key).await
         };
+
         match checked {
             Err(failure) => {
                 counts.add_failure(failure);
@@ -375,13 +385,16 @@ async fn run_client(
             Ok(Some(wrong)) => counts.add_wrong(wrong),
             Ok(None) => {}
         }
+
         state.answered.fetch_add(1, Ordering::Relaxed);
         counts.total_ops += 1;
         // Count a request even if it was sent before the measurement. Otherwise slow answers would
         // be missing, and a slow cluster would look better.
         if state.is_measuring.load(Ordering::Relaxed) {
             counts.ops += 1;
-            counts.puts += u64::from(is_put);
+            if is_put {
+                counts.puts += 1;
+            }
             state.record(connection_index, sent.elapsed());
         }
     }
@@ -391,8 +404,12 @@ async fn run_client(
 /// Checks that the revisions of a client's puts rise. Returns the error, if any.
 fn check_order(last: &mut u64, revision: u64) -> Option<String> {
     let previous = std::mem::replace(last, revision);
-    (revision <= previous)
-        .then(|| format!("a put has revision {revision}, but an earlier one has {previous}"))
+    if revision > previous {
+        return None;
+    }
+    Some(format!(
+        "a put has revision {revision}, but an earlier one has {previous}"
+    ))
 }
 
 impl State {

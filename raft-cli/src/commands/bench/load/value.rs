@@ -14,6 +14,7 @@ pub(crate) fn encode(key: u64, write: u64, size: usize) -> Vec<u8> {
         // Random bytes, so that nothing on the way can compress them.
         Rng::with_seed(key ^ write.rotate_left(32)).fill(filler);
     }
+
     let sum = checksum(key, &value);
     value.extend_from_slice(&sum.to_le_bytes());
     value
@@ -33,6 +34,7 @@ fn checksum(key: u64, bytes: &[u8]) -> u64 {
         let sum = (sum ^ word).wrapping_mul(PRIME);
         sum ^ (sum >> 29)
     };
+
     let start = mix(mix(0xcbf2_9ce4_8422_2325, key), bytes.len() as u64);
     let (words, rest) = bytes.as_chunks::<8>();
     let sum = words
