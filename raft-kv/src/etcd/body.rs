@@ -108,6 +108,7 @@ impl Requests {
         timeout(ARRIVAL_MAX, arrival)
             .await
             .map_err(|_| TIMED_OUT)??;
+
         let format = self.format.clone();
         let check = self.check;
         let mut received = std::mem::take(&mut self.received);
@@ -121,9 +122,11 @@ impl Requests {
             check(&message)?;
             R::decode(message).map_err(Status::invalid)
         };
+
         if !is_large {
             return decode();
         }
+
         // This takes milliseconds, in which all others would have to wait.
         let permit = self.decoding.clone().acquire_owned().await;
         // A client can cancel its request, but not this thread, which needs its permit and its
@@ -151,12 +154,14 @@ impl Requests {
                     }
                 }
             };
+
             if let Some(message) = message {
                 return R::decode(message).map(Some).map_err(Status::invalid);
             }
             if let Some(error) = self.failed.take() {
                 return Err(error);
             }
+
             // Some clients send a line break after each JSON document.
             let is_idle = self.received.iter().all(u8::is_ascii_whitespace);
             if is_idle || self.is_ended {
@@ -171,6 +176,7 @@ impl Requests {
             if self.received.len() > STREAM_MESSAGE_BYTES_MAX {
                 return Err(REQUEST_TOO_LARGE);
             }
+
             if is_idle {
                 self.receive().await?;
                 ends = Instant::now() + ARRIVAL_MAX;
@@ -234,16 +240,19 @@ impl Requests {
             self.is_ended = true;
             return Ok(());
         };
+
         let frame = frame.map_err(Status::invalid)?;
         // Trailers have no meaning in a request.
         let Ok(data) = frame.into_data() else {
             return Ok(());
         };
+
         let bytes = self.received.len() + data.len();
         if bytes > self.bytes_max + HEAD_BYTES {
             discard(&mut self.body).await;
             return Err(REQUEST_TOO_LARGE);
         }
+
         // Given back first, because the next permit includes these bytes.
         self.held = None;
         if bytes > SMALL_BYTES {
@@ -251,6 +260,7 @@ impl Requests {
             let held = self.capacity.clone().try_acquire_many_owned(bytes);
             self.held = Some(held.map_err(|_| TOO_MANY_REQUESTS)?);
         }
+
         self.received.extend_from_slice(&data);
         Ok(())
     }
@@ -262,9 +272,11 @@ fn take_frame(received: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>
     let Some((&[is_compressed, a, b, c, d], rest)) = received.split_first_chunk() else {
         return Ok(None);
     };
+
     if is_compressed != 0 {
         return Err(Status::invalid("compressed requests are not supported"));
     }
+
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if length > bytes_max {
         return Err(REQUEST_TOO_LARGE);
@@ -272,6 +284,7 @@ fn take_frame(received: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>
     if rest.len() < length {
         return Ok(None);
     }
+
     received.advance(HEAD_BYTES);
     Ok(Some(received.split_to(length).freeze()))
 }
@@ -483,6 +496,7 @@ impl hyper::body::Body for Body {
                 if *is_one_message && matches!(message, Some(Err(_))) {
                     return Poll::Ready(Some(Err(interrupted())));
                 }
+
                 // An error ends the stream, too.
                 *is_ended = !matches!(message, Some(Ok(_)));
                 format.stream_frame(message)
@@ -532,6 +546,7 @@ impl Format {
                 let mut rest = json::answer(method.as_ref(), without_head(message.clone()));
                 let mut part = Vec::new();
                 rest.write(&mut part, DOCUMENT_PART_BYTES);
+
                 // The message holds the memory of the answer.
                 let held = (message, slot);
                 if rest.is_complete() {
@@ -563,11 +578,13 @@ impl Format {
             }
             (_, Ok((Messages::Stream(messages), slot))) => self.stream(None, messages, slot),
         };
+
         let kind = match self {
             Self::Grpc => GRPC,
             Self::Json(_) => HeaderValue::from_static("application/json"),
         };
         headers.insert(header::CONTENT_TYPE, kind);
+
         let mut response = Response::new(body);
         *response.status_mut() = status;
         *response.headers_mut() = headers;

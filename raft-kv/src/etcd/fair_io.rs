@@ -74,6 +74,7 @@ impl Groups {
     /// Takes a slot for a new connection. None if the client must not have another one.
     pub(crate) fn join(&self, security: &Security, is_proven: bool) -> Option<GroupSlot> {
         let slot = self.capacity.clone().try_acquire_owned().ok()?;
+
         // Without TLS, there are no users, and no limit for each of them.
         let user = is_proven.then(|| certified_user(security).unwrap_or_default());
         let group = self.of(user.as_deref()).ok()?;
@@ -90,6 +91,7 @@ impl Groups {
         if user.is_some_and(|user| !has_limited_share(user.as_bytes())) {
             return Ok(None);
         }
+
         let user = user.map(str::to_owned);
         let mut by_user = lock(&self.by_user);
         let open = by_user.get(&user);
@@ -99,12 +101,12 @@ impl Groups {
             let left = self.capacity.available_permits();
             let is_fair = |user: String| is_fair(user.as_bytes(), connections, left);
             // The number of connections without a proof is limited elsewhere.
-            return if user.is_none_or(is_fair) {
-                Ok(Some(Group(group)))
-            } else {
-                Err(TOO_MANY_REQUESTS)
-            };
+            if !user.is_none_or(is_fair) {
+                return Err(TOO_MANY_REQUESTS);
+            }
+            return Ok(Some(Group(group)));
         }
+
         by_user.retain(|_, group| group.strong_count() > 0);
         let group = Group::new();
         by_user.insert(user, group.0.downgrade());
@@ -183,6 +185,7 @@ impl<S> FairIo<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         self.has_read = true;
         Poll::Ready(())
     }
@@ -195,6 +198,7 @@ impl<S: AsyncBufRead + Unpin> AsyncRead for FairIo<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+
         // Wait for a turn only when there is something to read. Otherwise, connections could save
         // their turns, and then use them all at once.
         match Pin::new(&mut this.stream).poll_fill_buf(cx)? {
@@ -205,7 +209,9 @@ impl<S: AsyncBufRead + Unpin> AsyncRead for FairIo<S> {
                 return Poll::Pending;
             }
         }
+
         ready!(this.poll_turn(cx));
+
         let bytes_max = if this.is_proven.load(Ordering::Relaxed) {
             READ_BYTES_MAX
         } else {

@@ -23,6 +23,7 @@ pub(super) fn method_name(path: &str) -> Option<&'static str> {
     let path = path
         .strip_prefix("/v3/")
         .or_else(|| path.strip_prefix("/v3beta/"))?;
+
     Some(match path {
         "kv/range" => "etcdserverpb.KV/Range",
         "kv/put" => "etcdserverpb.KV/Put",
@@ -101,19 +102,21 @@ pub(super) fn to_protobuf(
     method: Option<&MethodDescriptor>,
     document: &[u8],
 ) -> Result<Bytes, Status> {
-    let mut out = Vec::new();
-    if let Some(method) = method
-        && !document.trim_ascii().is_empty()
-    {
-        let message = &method.input();
-        let object = Object {
-            message,
-            out: &mut out,
-        };
-        object
-            .deserialize(&mut Deserializer::from_slice(document))
-            .map_err(Status::invalid)?;
+    let Some(method) = method else {
+        return Ok(Bytes::new());
+    };
+    if document.trim_ascii().is_empty() {
+        return Ok(Bytes::new());
     }
+
+    let mut out = Vec::new();
+    let object = Object {
+        message: &method.input(),
+        out: &mut out,
+    };
+    object
+        .deserialize(&mut Deserializer::from_slice(document))
+        .map_err(Status::invalid)?;
     Ok(out.into())
 }
 

@@ -73,6 +73,7 @@ impl<'de> Visitor<'de> for Object<'_> {
                 fields.next_value::<IgnoredAny>()?;
                 continue;
             };
+
             let start = self.out.len();
             fields.next_value_seed(FieldValue {
                 number: field.number(),
@@ -84,12 +85,14 @@ impl<'de> Visitor<'de> for Object<'_> {
                 },
                 out: self.out,
             })?;
+
             // No message has more than one `oneof`, so one flag is enough.
             let is_choice = field.containing_oneof().is_some() && self.out.len() > start;
-            if is_choice && std::mem::replace(&mut has_choice, true) {
+            if is_choice && has_choice {
                 let name = field.name();
                 return Err(Error::custom(format!("{name:?} excludes an earlier field")));
             }
+            has_choice |= is_choice;
         }
         Ok(())
     }
@@ -150,6 +153,7 @@ impl FieldValue<'_> {
         if !(min..=max).contains(&value) {
             return Err(E::custom(format!("the number {value} is out of range")));
         }
+
         #[allow(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
@@ -203,11 +207,11 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
 
     /// Some clients send large integers with an exponent.
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
-        match value.fract() == 0.0 {
-            #[allow(clippy::cast_possible_truncation, reason = "the range is checked")]
-            true => self.integer(value as i128),
-            false => self.wrong(),
+        if value.fract() != 0.0 {
+            return self.wrong();
         }
+        #[allow(clippy::cast_possible_truncation, reason = "the range is checked")]
+        self.integer(value as i128)
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
@@ -234,12 +238,11 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
         if self.form != Form::List {
             return self.wrong();
         }
-        let number = self.number;
-        let kind = self.kind;
+
         loop {
             let element = FieldValue {
-                number,
-                kind,
+                number: self.number,
+                kind: self.kind,
                 form: Form::Element,
                 out: &mut *self.out,
             };
@@ -253,12 +256,14 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
         let (Form::Single | Form::Element, Kind::Message(message)) = (self.form, self.kind) else {
             return self.wrong();
         };
+
         let out = self.out;
         encode_key(self.number, WireType::LengthDelimited, out);
         // The length is known only at the end, so leave room for it.
         let start = out.len() + LENGTH_BYTES;
         out.resize(start, 0);
         Object { message, out }.visit_map(fields)?;
+
         // A number may have more bytes than it needs, if all except the last one have the high bit.
         let length = out.len() - start;
         let bytes = out.iter_mut().skip(start - LENGTH_BYTES).take(LENGTH_BYTES);

@@ -89,6 +89,7 @@ impl Document {
             drop(self.open.pop());
             return Some(());
         }
+
         let (number, _) = decode_key(&mut open.left).ok()?;
         // The elements of a list follow each other, so the last field tells whether the list goes
         // on.
@@ -106,6 +107,7 @@ impl Document {
                 open.last = Some(field);
             }
         }
+
         let kind = open.last.as_ref()?.kind();
         // For fields with a length, this is the length.
         let value = decode_varint(&mut open.left).ok()?;
@@ -113,6 +115,7 @@ impl Document {
             let length = usize::try_from(value).ok()?;
             (length <= open.left.remaining()).then(|| open.left.split_to(length))
         };
+
         match kind {
             Kind::Message(kind) => {
                 let message = text()?;

@@ -45,12 +45,9 @@ pub(super) fn key_value(kv: KeyValue) -> PbKeyValue {
 
 pub(super) fn query(request: RangeRequest) -> Result<Query, Status> {
     let keys = key_range(request.key, request.range_end)?;
-    let (Ok(order), Ok(target)) = (
-        SortOrder::try_from(request.sort_order),
-        SortTarget::try_from(request.sort_target),
-    ) else {
-        return Err(INVALID_SORT);
-    };
+    let order = SortOrder::try_from(request.sort_order).map_err(|_| INVALID_SORT)?;
+    let target = SortTarget::try_from(request.sort_target).map_err(|_| INVALID_SORT)?;
+
     Ok(Query {
         keys,
         limit: at_least_0(request.limit),
@@ -93,6 +90,7 @@ pub(super) fn put_command(request: PutRequest) -> Result<Put, Status> {
     if request.ignore_lease && request.lease != 0 {
         return Err(LEASE_PROVIDED);
     }
+
     Ok(Put {
         key: request.key,
         value: request.value,
@@ -149,6 +147,7 @@ pub(super) async fn compact(
     if revision == 0 {
         return Err(COMPACTED);
     }
+
     let operation = Operation::Compact(Compact { revision });
     match write(&call.client, operation).await? {
         // A new store begins as if it were compacted at revision 1, but etcd does not.

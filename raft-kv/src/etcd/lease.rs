@@ -40,6 +40,7 @@ pub(super) async fn grant_lease(
     if ttl_ms > TTL_MS_MAX {
         return Err(TTL_TOO_LARGE);
     }
+
     let operation = Operation::Grant(Grant {
         ttl_ms,
         lease: id.cast_unsigned(),
@@ -72,10 +73,12 @@ pub(super) async fn revoke(
     if lease == 0 {
         return Err(NO_SUCH_LEASE);
     }
+
     let operation = Operation::Revoke(Revoke { lease });
     let (header, CommandReply::Revoked(reply)) = write(&call.client, operation).await? else {
         return Err(UNEXPECTED);
     };
+
     let header = call.header(&header, reply.revision);
     Ok(LeaseRevokeResponse { header })
 }
@@ -96,6 +99,7 @@ pub(super) async fn keep_alive(
         {
             renewals.spawn(renew(call.clone(), lease));
         }
+
         tokio::select! {
             Some(renewed) = renewals.join_next() => {
                 let renewed = renewed.map_err(|_| UNEXPECTED)??;
@@ -122,12 +126,14 @@ async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let lease = id.cast_unsigned();
     // The semaphore is never closed.
     let _permit = call.front_end.renewals.acquire().await;
+
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),
         Err(ReadError::Refused(RequestError::NoSuchLease)) => (call.now().await?, 0),
         Ok(_) => return Err(UNEXPECTED),
         Err(error) => return Err(error.into()),
     };
+
     Ok(LeaseKeepAliveResponse {
         header: call.header(&header, header.revision),
         id,
@@ -143,12 +149,14 @@ pub(super) async fn time_to_live(
     let mut keys = Vec::new();
     let mut bytes = 0;
     let mut permit = None;
+
     loop {
         let after = keys.last().cloned().unwrap_or_default();
         let query = LeaseRequest::Info { lease, after };
         let (header, LeaseReply::Info(found)) = lease_request(&call.client, query).await? else {
             return Err(UNEXPECTED);
         };
+
         let mut answer = LeaseTimeToLiveResponse {
             header: call.header(&header, header.revision),
             id: request.id,
@@ -159,6 +167,7 @@ pub(super) async fn time_to_live(
         let Some(found) = found else {
             return Ok(answer);
         };
+
         let has_more = request.keys && found.more && !found.keys.is_empty();
         if request.keys {
             let sizes = found.keys.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES);
@@ -168,6 +177,7 @@ pub(super) async fn time_to_live(
             }
             keys.extend(found.keys);
         }
+
         if !has_more {
             let seconds = |ms: u64| Duration::from_millis(ms).as_secs().cast_signed();
             // Some time has passed since the grant or the renewal, even if the clock of the store
@@ -178,6 +188,7 @@ pub(super) async fn time_to_live(
             answer.keys = keys;
             return Ok(answer);
         }
+
         // The answer may need a lot of memory.
         if permit.is_none() {
             permit = Some(call.large_read().await);

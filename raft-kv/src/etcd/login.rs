@@ -92,14 +92,15 @@ impl Login {
     ) -> Result<Identity, Status> {
         let token = metadata(headers, "token").or_else(|| metadata(headers, "authorization"));
         if !connection.security.tls {
-            return match token {
-                // Anyone could read the token, and anyone could send the request.
-                _ if !(self.takes_plain)() => Err(USER_EMPTY),
-                // etcd refuses tokens while authentication is off. Clients then continue without
-                // one.
-                Some(_) => Err(INVALID_TOKEN),
-                None => Ok(Identity::Node),
-            };
+            // Anyone could read the token, and anyone could send the request.
+            if !(self.takes_plain)() {
+                return Err(USER_EMPTY);
+            }
+            // etcd refuses tokens while authentication is off. Clients then continue without one.
+            if token.is_some() {
+                return Err(INVALID_TOKEN);
+            }
+            return Ok(Identity::Node);
         }
 
         let may_lack_users = (self.may_lack_users)();
@@ -110,12 +111,12 @@ impl Login {
                 user: user.to_owned().into(),
                 ..Caller::default()
             };
-            return if (self.admits)(&caller) {
-                Ok(Identity::User(user.to_owned()))
-            } else {
-                Err(denied(PERMISSION_DENIED))
-            };
+            if !(self.admits)(&caller) {
+                return Err(denied(PERMISSION_DENIED));
+            }
+            return Ok(Identity::User(user.to_owned()));
         };
+
         let text = token.to_str().unwrap_or_default();
         let token = Token::parse(text.strip_prefix("Bearer ").unwrap_or(text));
         // A wrong token is refused, even if the certificate is good.
@@ -186,6 +187,7 @@ impl Clients {
         if *sender == Identity::Node || (self.login.takes_plain)() {
             return Ok(self.node.clone());
         }
+
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         // A client that is used moves to the end, because the first one is dropped.
         let known = users.iter().position(|(known, _)| known == sender);
@@ -196,6 +198,7 @@ impl Clients {
                 .map(Agent::new)
                 .ok_or(NO_LEADER)?,
         };
+
         if users.len() >= CLIENTS_MAX {
             users.pop_front();
         }
@@ -249,6 +252,7 @@ pub(super) async fn authenticate(
         Some(_) => None,
         None => password::check(&call, name, password).await?,
     };
+
     let Some(token) = token else {
         // After `AUTH_NOT_ENABLED`, clients continue without a token.
         return Err(if (login.is_closed)() {
@@ -257,10 +261,12 @@ pub(super) async fn authenticate(
             AUTH_NOT_ENABLED
         });
     };
+
     // The leader knows a new password before this node does.
     let is_known = status_when(&clients.node.client, |_| (login.has_token)(&token));
     let is_known = timeout_at(call.ends, is_known).await;
     is_known.map_err(|_| TIMED_OUT)??;
+
     let text = token.secret().to_owned();
     let call = Call {
         client: clients.of(&Identity::Token(token))?.client.until(call.ends),

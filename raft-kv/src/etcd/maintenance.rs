@@ -91,14 +91,21 @@ pub(super) async fn until_status_is_shown(call: &Call) -> Result<(), Status> {
 pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
     until_status_is_shown(&call).await?;
     let is_behind = call.readability() == Readability::CatchingUp;
-    let behind = is_behind.then(|| CATCHING_UP.text.into_owned());
-
     let (header, status) = own_status(&call.client).await?;
     let leader = status.leader.as_ref().map_or(0, |leader| leader.node);
-    let no_leader = (leader == 0).then(|| NO_LEADER.text.into_owned());
-    // Scripts search for etcd's form.
-    let describe = |Alarm { member, kind }| format!("memberID:{member} alarm:{}", kind.name());
-    let alarms = status.alarms_in_force().into_iter().map(describe);
+
+    let mut errors = Vec::new();
+    if leader == 0 {
+        errors.push(NO_LEADER.text.into_owned());
+    }
+    if is_behind {
+        errors.push(CATCHING_UP.text.into_owned());
+    }
+    for Alarm { member, kind } in status.alarms_in_force() {
+        // Scripts search for etcd's form.
+        errors.push(format!("memberID:{member} alarm:{}", kind.name()));
+    }
+
     let quota = status.quota_use();
     let is_learner = |member: &crate::api::MemberStatus| member.id == status.id && !member.voter;
     Ok(StatusResponse {
@@ -110,7 +117,7 @@ pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
         raft_index: status.last.max(1),
         raft_term: status.term,
         raft_applied_index: status.applied.max(1),
-        errors: no_leader.into_iter().chain(behind).chain(alarms).collect(),
+        errors,
         db_size_in_use: status.state_bytes.max(1).cast_signed(),
         is_learner: status.members.iter().any(is_learner),
         storage_version: VERSION.to_owned(),
@@ -126,6 +133,7 @@ pub(super) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
         AlarmType::Nospace => Some(AlarmKind::NoSpace),
         AlarmType::Corrupt => Some(AlarmKind::Corrupt),
     };
+
     let (header, alarms) = match (action, kind) {
         (AlarmAction::Get, _) => {
             let header = call.now().await?;
@@ -145,11 +153,16 @@ pub(super) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
             else {
                 return Err(UNEXPECTED);
             };
+
             // A raised alarm is always listed. A disarmed one is listed only if it had been raised.
-            let alarm = (is_raised || changed).then_some(alarm);
-            (header, alarm.into_iter().collect())
+            let mut listed = BTreeSet::new();
+            if is_raised || changed {
+                listed.insert(alarm);
+            }
+            (header, listed)
         }
     };
+
     let alarms = alarms.into_iter().map(|alarm| AlarmMember {
         member_id: alarm.member,
         alarm: match alarm.kind {
@@ -188,6 +201,7 @@ pub(super) async fn hash_keys(
     if (call.front_end.clients.login().is_closed)() {
         call.count(all.keys.clone()).await?;
     }
+
     let mut parts = Parts::new(all, Source::ThisNode);
     // As in etcd, so an empty store has the same hash. JSON would leave out a hash of 0.
     let mut hash = crc32c::crc32c(b"key");
@@ -200,6 +214,7 @@ pub(super) async fn hash_keys(
             hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
         }
     }
+
     // The error for the first revision names the oldest one.
     let first = Query {
         revision: 1,
@@ -209,6 +224,7 @@ pub(super) async fn hash_keys(
         Err(ReadError::Revision(RevisionError::Compacted { oldest })) => oldest.cast_signed(),
         _ => -1,
     };
+
     let (header, _) = parts.answer(Vec::new());
     Ok(HashKvResponse {
         header: call.header(&header, header.revision),
@@ -237,6 +253,7 @@ async fn send_backup(mut backup: BackupStream, replies: Replies) -> Result<(), S
         blob,
         version: VERSION.to_owned(),
     };
+
     let mut sha256 = hmac_sha256::Hash::new();
     while let Some(chunk) = backup.next().await? {
         let hashed = chunk.clone();
@@ -249,6 +266,7 @@ async fn send_backup(mut backup: BackupStream, replies: Replies) -> Result<(), S
         replies.send(&message(chunk, 1)).await;
         sha256 = hashing.await.map_err(|_| STOPPING)?;
     }
+
     let mut end = etcd_padding(backup.received());
     sha256.update(&end);
     end.extend(sha256.finalize());
@@ -277,18 +295,17 @@ pub(super) async fn move_leader(
         return Err(NOT_LEADER);
     }
     let to = request.target_id;
-    if !status
-        .members
-        .iter()
-        .any(|member| member.id == to && member.voter)
-    {
+    let mut members = status.members.iter();
+    if !members.any(|member| member.id == to && member.voter) {
         return Err(BAD_TRANSFEREE);
     }
+
     let done = MoveLeaderResponse { header: None };
     // As in etcd, this is no error.
     if to == status.id {
         return Ok(done);
     }
+
     call.client.admin(Admin::TransferLeadership { to }).await?;
     // The leader answers when the transfer begins, and etcd when it is complete.
     let transferred = async {
@@ -324,6 +341,7 @@ pub(super) async fn defragment(
         is_done = is_done => is_done.map_err(|_| STOPPING)?,
         true = call.is_removed_later() => return Err(REMOVED),
     };
+
     if !is_done {
         return Err(NOT_DEFRAGMENTED);
     }

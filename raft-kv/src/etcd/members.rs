@@ -62,6 +62,7 @@ pub(super) async fn add(
         force: false,
     };
     let members = change(&call, add).await?;
+
     let added = members.iter().find(|member| member.address == address);
     let MemberListResponse { header, members } = response(&call, &header, &members);
     Ok(MemberAddResponse {
@@ -93,9 +94,11 @@ pub(super) async fn update(
     let address = address(&request.peer_ur_ls)?;
     let (header, before) = current(&call).await?;
     find(&before, id)?;
-    if (before.iter()).any(|other| other.address == address && other.id != id) {
+    let mut others = before.iter().filter(|other| other.id != id);
+    if others.any(|other| other.address == address) {
         return Err(PEER_URL_EXISTS);
     }
+
     // Operators of etcd change the address first, and then restart the member there.
     let force = true;
     let members = change(&call, Admin::UpdateMember { id, address, force }).await?;
@@ -116,6 +119,7 @@ pub(super) async fn promote(
     if !leader.hears(learner) || learner.match_index + LAG_MAX < leader.commit {
         return Err(LEARNER_NOT_READY);
     }
+
     change(&call, Admin::PromoteMember { id }).await?;
     let promoted = status_when(&call.client, |now| {
         find(&now.members, id).is_ok_and(|member| member.voter)

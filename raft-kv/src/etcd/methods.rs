@@ -39,6 +39,7 @@ pub(super) async fn dispatch(
         }
         sleep(LOOK_EVERY).await;
     }
+
     match method.split_once('/').unwrap_or_default() {
         ("etcdserverpb.KV", name) => dispatch_keys(call, name, requests).await,
         ("etcdserverpb.Watch", "Watch") => Ok(stream(call, requests, watch::watch)),
@@ -57,11 +58,16 @@ pub(super) async fn dispatch(
 }
 
 async fn dispatch_keys(call: Call, name: &str, mut requests: Requests) -> Result<Messages, Status> {
-    let queue = |read: &RangeRequest| match (read.range_end.is_empty(), read.serializable) {
-        (false, _) if !read.count_only => Queue::Lists,
-        (_, true) => Queue::Node,
-        (_, false) => Queue::Cluster,
+    let queue = |read: &RangeRequest| {
+        if !read.range_end.is_empty() && !read.count_only {
+            Queue::Lists
+        } else if read.serializable {
+            Queue::Node
+        } else {
+            Queue::Cluster
+        }
     };
+
     match name {
         "Range" => queued(queue, call, requests, range::range).await,
         "RangeStream" => queued(queue, call, requests, range::range_stream).await,
@@ -102,6 +108,7 @@ async fn dispatch_members(call: Call, name: &str, requests: Requests) -> Result<
             Queue::Node
         }
     };
+
     match name {
         "MemberList" => queued(queue, call, requests, members::list).await,
         "MemberAdd" => one(call, requests, members::add).await,

@@ -303,11 +303,13 @@ impl FrontEnd {
             Ok(admitted) => admitted,
             Err(answer) => return at_once(answer, &head.headers, body),
         };
+
         let mut requests = Requests::new(body, format.clone(), capacity, call.decoding.clone());
         // Anyone may send these requests, so they must not take much memory.
         if method == AUTHENTICATE || method == AUTH_STATUS {
             requests.only_small();
         }
+
         Box::pin(async move {
             let answer = methods::dispatch(call, &method, requests).await;
             format.response(answer.map(|answer| (answer, slot)))
@@ -327,6 +329,7 @@ impl FrontEnd {
     ) -> Result<Admitted, Response<Body>> {
         let path = head.uri.path();
         let headers = &head.headers;
+
         // Browsers add these headers to every POST of a page, and other programs do not. Refusing
         // them keeps web pages from writing to a local store.
         let from = headers.get("sec-fetch-site");
@@ -334,11 +337,13 @@ impl FrontEnd {
             let why = "requests of web pages are refused";
             return Err(plain(StatusCode::FORBIDDEN, why));
         }
+
         // As in etcd, everyone may ask for the version.
         if path == "/version" {
             let version = format!(r#"{{"etcdserver":"{VERSION}","etcdcluster":"{VERSION}"}}"#);
             return Err(json_text(version));
         }
+
         let is_grpc = is_grpc(headers);
         // Some clients of gRPC name another endpoint here. Browsers cannot use gRPC.
         if !(is_grpc && head.version == Version::HTTP_2) {
@@ -346,6 +351,7 @@ impl FrontEnd {
             let refused = |why| plain(StatusCode::MISDIRECTED_REQUEST, why);
             knows_host(&head.uri, headers).map_err(refused)?;
         }
+
         let (method, format) = match (is_grpc, json::method_name(path)) {
             (true, _) => (path.trim_start_matches('/'), Format::Grpc),
             (false, Some(method)) => (method, Format::Json(json::method(method))),
@@ -355,6 +361,7 @@ impl FrontEnd {
             let why = "only POST is allowed";
             return Err(plain(StatusCode::METHOD_NOT_ALLOWED, why));
         }
+
         match self.admit(method, headers, connection) {
             Ok((call, slot)) => Ok(Admitted {
                 method: method.to_owned(),
@@ -374,33 +381,44 @@ impl FrontEnd {
         connection: &ClientConnection,
     ) -> Result<(Call, OwnedSemaphorePermit), Status> {
         let slot = connection.slots.clone().try_acquire_owned();
-        let (sender, slot) = if method == AUTHENTICATE {
-            // Anyone may send this, so it must not take the slots of others.
-            (Identity::Node, slot)
-        } else {
-            let mut sender = self.clients.login().identify(headers, connection);
-            if let Ok(Identity::Token(token)) = &sender
-                && let Err(refused) = connection.group.change(token.user(), &self.groups)
-            {
-                sender = Err(refused);
+        // Anyone may send this, so it must not take the slots of others.
+        if method == AUTHENTICATE {
+            let slot = slot.map_err(|_| TOO_MANY_REQUESTS)?;
+            return Ok((self.call(Identity::Node, headers, connection)?, slot));
+        }
+
+        let sender = self.identify(headers, connection);
+        connection
+            .is_proven
+            .store(sender.is_ok(), Ordering::Relaxed);
+
+        // When a connection has used all of its slots, it can take one that all share.
+        let shared = |_| self.slots.clone().try_acquire_owned();
+        let (sender, slot) = match sender {
+            Ok(sender) => (sender, slot.or_else(shared)),
+            Err(refused) if refused == USER_EMPTY && method == AUTH_STATUS => {
+                (Identity::Node, slot)
             }
-            connection
-                .is_proven
-                .store(sender.is_ok(), Ordering::Relaxed);
-            // When a connection has used all of its slots, it can take one that all share.
-            let shared = |_| self.slots.clone().try_acquire_owned();
-            match sender {
-                Err(refused) if refused == USER_EMPTY && method == AUTH_STATUS => {
-                    (Identity::Node, slot)
-                }
-                Err(refused) if refused == CATCHING_UP => {
-                    return Err(methods::send_away(method, refused));
-                }
-                sender => (sender?, slot.or_else(shared)),
+            Err(refused) if refused == CATCHING_UP => {
+                return Err(methods::send_away(method, refused));
             }
+            Err(refused) => return Err(refused),
         };
         let slot = slot.map_err(|_| TOO_MANY_REQUESTS)?;
         Ok((self.call(sender, headers, connection)?, slot))
+    }
+
+    /// Decides who sends a request. A token moves the connection to the group of its user.
+    fn identify(
+        &self,
+        headers: &HeaderMap,
+        connection: &ClientConnection,
+    ) -> Result<Identity, Status> {
+        let sender = self.clients.login().identify(headers, connection)?;
+        if let Identity::Token(token) = &sender {
+            connection.group.change(token.user(), &self.groups)?;
+        }
+        Ok(sender)
     }
 
     fn call(
@@ -417,6 +435,7 @@ impl FrontEnd {
             decoding,
             lists,
         } = self.clients.of(&sender)?;
+
         Ok(Call {
             client: client.until(ends),
             decoding,
@@ -449,6 +468,7 @@ impl FrontEnd {
         {
             return is_known;
         }
+
         let status = maintenance::own_status(&self.clients.node.client).await;
         let is_known = status.is_ok_and(|(_, status)| status.leader.is_some());
         *known = Some((Instant::now(), is_known));
@@ -543,6 +563,7 @@ impl Call {
         if !self.needs_leader {
             return std::future::pending().await;
         }
+
         let mut known = Instant::now();
         while known.elapsed() < WITHOUT_LEADER_MAX {
             sleep(LOOK_EVERY).await;
@@ -595,6 +616,7 @@ where
     let front_end = call.front_end.clone();
     let response_capacity = call.response_capacity.clone();
     let request = requests.only().await?;
+
     let (_permit, _share) = match queue(&request) {
         Queue::Cluster => (call.permit(&front_end.permits).await?, None),
         Queue::Node => (call.permit(&front_end.local_permits).await?, None),
@@ -605,6 +627,7 @@ where
         }
         Queue::None => (None, None),
     };
+
     let answer = Box::pin(method(call, request)).await?;
     answer.into_messages(&response_capacity)
 }
@@ -676,6 +699,7 @@ where
         capacity: call.response_capacity.clone(),
     };
     let serving = method(call.clone(), sender);
+
     tokio::spawn(async move {
         let mut closing = call.closing.clone();
         let ended = tokio::select! {
@@ -713,6 +737,7 @@ fn duration(header: &HeaderValue) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     // The limit on the digits also keeps the products below from overflowing.
     let count: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+
     Some(match unit {
         "H" => Duration::from_secs(count * 3600),
         "M" => Duration::from_secs(count * 60),

@@ -21,9 +21,10 @@ use super::{Call, ClientConnection, FrontEnd, TIMEOUT};
 use crate::access::{AccessToken, Token};
 use crate::api::base64;
 
-/// The memory in KiB, the passes and the lanes of Argon2id, as OWASP recommends. A change would
-/// invalidate all passwords.
-const COST: (u32, u32, u32) = (19 * 1024, 2, 1);
+// The cost of Argon2id, as OWASP recommends. A change would invalidate all passwords.
+const MEMORY_KIB: u32 = 19 * 1024;
+const PASSES: u32 = 2;
+const LANES: u32 = 1;
 
 /// The token for a new password. None if the password is empty.
 pub(super) async fn new_token(
@@ -34,6 +35,7 @@ pub(super) async fn new_token(
     if password.is_empty() {
         return Ok(None);
     }
+
     let user = user.to_owned();
     let turn = turn(call).await?;
     let derived = spawn_blocking(move || {
@@ -42,6 +44,7 @@ pub(super) async fn new_token(
         let random = File::open("/dev/urandom");
         random.ok()?.read_exact(&mut salt).ok()?;
         let salt = u128::from_le_bytes(salt);
+
         Some(AccessToken {
             hash: derive(&user, &password, salt)?.hash(),
             created_seconds: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
@@ -49,6 +52,7 @@ pub(super) async fn new_token(
             password_salt: Some(salt),
         })
     });
+
     let token = derived.await.map_err(|_| STOPPING)?;
     token.ok_or(UNEXPECTED).map(Some)
 }
@@ -62,6 +66,7 @@ pub(super) async fn check(
     let turn = turn(call).await?;
     // While access is closed, only admins may read the salt. The sender learns nothing of it.
     let known = call.as_admin()?.access().await?;
+
     let checked = spawn_blocking(move || {
         let _turn = turn;
         let access = known.access().ok()?;
@@ -71,10 +76,12 @@ pub(super) async fn check(
             .into_iter()
             .flat_map(|it| &it.tokens);
         let known = tokens.find_map(|token| Some((token.hash, token.password_salt?)));
+
         // Also without a password, so that the time does not tell which users exist.
         let token = derive(&user, &password, known.map_or(0, |(_, salt)| salt))?;
         (token.hash() == known?.0).then_some(token)
     });
+
     checked.await.map_err(|_| STOPPING)
 }
 
@@ -147,8 +154,7 @@ async fn turn(call: &Call) -> Result<OwnedSemaphorePermit, Status> {
 }
 
 fn derive(user: &str, password: &str, salt: u128) -> Option<Token> {
-    let (memory, passes, lanes) = COST;
-    let cost = Params::new(memory, passes, lanes, None).ok()?;
+    let cost = Params::new(MEMORY_KIB, PASSES, LANES, None).ok()?;
     let mut hash = [0; _];
     let salt = salt.to_le_bytes();
     let blocks = vec![Block::default(); cost.block_count()];

@@ -130,12 +130,17 @@ impl Parts {
         let Some(keys) = self.rest.take() else {
             return Ok(None);
         };
+
         let left = (self.query.limit != 0).then(|| self.query.limit - self.returned);
         // The store filters only a limited number of keys, so that happens here.
         let is_filtered = self.query.looks_at_all();
         let reverse = self.query.is_key_order_reversed();
         let part = Query {
-            limit: left.filter(|_| !is_filtered).unwrap_or(0),
+            limit: match left {
+                Some(left) if !is_filtered => left,
+                // No limit.
+                _ => 0,
+            },
             keys_only: self.query.keys_only,
             count_only: self.query.count_only,
             reverse,
@@ -143,17 +148,20 @@ impl Parts {
             ..Query::new(keys.clone())
         };
         let QueryReply { mut kvs, more, .. } = self.read(call, part).await?;
-        if let Some(last) = kvs.last().filter(|_| more) {
+        if more && let Some(last) = kvs.last() {
             self.rest = Some(keys.after(&last.key, reverse));
         }
+
         let query = &self.query;
         kvs.retain(|kv| query.is_within_bounds(kv.create_revision, kv.mod_revision));
         if is_filtered {
             // A single slice would keep the whole reply in memory.
-            let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
-            kvs.iter_mut()
-                .for_each(|kv| (kv.key, kv.value) = (copy(&kv.key), copy(&kv.value)));
+            for kv in &mut kvs {
+                kv.key = Bytes::copy_from_slice(&kv.key);
+                kv.value = Bytes::copy_from_slice(&kv.value);
+            }
         }
+
         match left {
             Some(left) if kvs.len() as u64 > left => {
                 kvs.truncate(usize::try_from(left).unwrap_or(usize::MAX));
@@ -184,6 +192,7 @@ impl Parts {
                 Err(_) => self.is_local = false,
             }
         }
+
         let (header, found) = self.source.read(call, part).await?;
         self.first.get_or_insert((header, found.count));
         // All parts must show the same state.
@@ -226,6 +235,7 @@ pub(super) async fn range(call: Call, request: RangeRequest) -> Result<Messages,
         SortBy::Key => by_store(&call, &query, source).await?,
         _ => Some(read_all(&call, &query, source).await?),
     };
+
     match answer {
         Some(answer) => whole(&call, &response(&call, answer)),
         None => {
@@ -241,6 +251,7 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
     if parts.is_complete() {
         return whole(&call, &response(&call, parts.answer(kvs)));
     }
+
     let turn = call.large_read().await;
     let mut bytes = only_keys(kvs.clone()).encoded_len();
     while bytes <= WHOLE_BYTES_MAX
@@ -249,6 +260,7 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
         bytes += only_keys(part.clone()).encoded_len();
         kvs.extend(part);
     }
+
     // If the memory for answers is used up, parts can wait for it without holding any.
     let answer = response(&call, parts.answer(kvs));
     if bytes <= WHOLE_BYTES_MAX
@@ -257,12 +269,18 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
         return Ok(message);
     }
     drop((answer, turn));
+
     // One turn for each part, so that shorter lists do not wait for the end of this one.
-    while let (_turn, Some(part)) = (call.large_read().await, parts.next(&call).await?) {
+    loop {
+        let _turn = call.large_read().await;
+        let Some(part) = parts.next(&call).await? else {
+            break;
+        };
         bytes += only_keys(part).encoded_len();
         // gRPC cannot send it, so reading the rest would only delay the error.
         u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
     }
+
     let answer = response(&call, parts.answer(Vec::new()));
     // Protobuf merges the fields of messages that follow each other.
     let first = first_part(&answer, bytes).ok_or(MESSAGE_TOO_LARGE)?;
@@ -365,6 +383,7 @@ async fn send_parts<M: Message>(
             return Ok(());
         };
         drop(turn);
+
         let encoded = replies.capacity.hold(&message(kvs), memory);
         replies.send_encoded(frame(encoded)).await;
     }
@@ -379,6 +398,7 @@ pub(super) async fn read_all(
     if let Some(answer) = by_store(call, query, source).await? {
         return Ok(answer);
     }
+
     let sorts = query.sort_by != SortBy::Key && !query.count_only;
     let unsorted = Query {
         // Only the sorted keys tell which are within the limit.
@@ -386,6 +406,7 @@ pub(super) async fn read_all(
         keys_only: query.keys_only && query.sort_by != SortBy::Value,
         ..query.clone()
     };
+
     let mut parts = Parts::new(unsorted, source);
     let mut kvs = Vec::new();
     let mut bytes = 0;
@@ -401,6 +422,7 @@ pub(super) async fn read_all(
             turn = Some(call.large_read().await);
         }
     }
+
     let (header, mut found) = parts.answer(kvs);
     if sorts {
         sort(&mut found, query);
@@ -438,13 +460,16 @@ fn sort(found: &mut QueryReply, query: &Query) {
             order(a, b, query.sort_by)
         }
     });
+
     found.more = query.limit != 0 && kvs.len() as u64 > query.limit;
     if found.more {
         kvs.truncate(usize::try_from(query.limit).unwrap_or(usize::MAX));
     }
     // They were only needed for sorting.
     if query.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        for kv in kvs {
+            kv.value = Bytes::new();
+        }
     }
 }
 

@@ -61,14 +61,11 @@ impl QueuedKey {
         let keys = KeyRange::Key(self.key.clone());
         // Another client may have created the key again.
         let is_own = Condition::create_revision(self.key.clone(), self.revision);
-        let want_previous = false;
-        Operation::Delete(
-            Delete {
-                keys,
-                want_previous,
-            },
-            vec![is_own],
-        )
+        let delete = Delete {
+            keys,
+            want_previous: false,
+        };
+        Operation::Delete(delete, vec![is_own])
     }
 
     /// Waits until all keys before this one are deleted.
@@ -82,6 +79,7 @@ impl QueuedKey {
             keys_only: true,
             ..Query::new(lock_queue::keys(name))
         };
+
         loop {
             let (header, found) = self.read_patiently(&before).await?;
             let Some(before) = found.kvs.first() else {
@@ -141,6 +139,7 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
         0 => grant_lease(&call, TTL, 0).await?.1,
         lease => lease.cast_unsigned(),
     };
+
     let key = lock_queue::key(&name, lease);
     let own = || Step::Get(Query::new(KeyRange::Key(key.clone())));
     let holder = || Step::Get(lock_queue::holder_query(&name));
@@ -154,6 +153,7 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
         otherwise: vec![own(), holder()],
     };
     let (_, reply) = execute(&call.client, enter).await?;
+
     let [.., StepReply::Got(own), StepReply::Got(holder)] = reply.steps.as_slice() else {
         return Err(UNEXPECTED);
     };
@@ -181,6 +181,7 @@ async fn acquire(
     // `QueuedKey`, which deletes the key.
     let entered = tokio::spawn(enter(call.clone(), name.clone(), lease, value.clone()));
     let queued = entered.await.map_err(|_| UNEXPECTED)??;
+
     let mut closing = call.closing.clone();
     let too_late = async {
         match call.deadline {
@@ -222,6 +223,7 @@ pub(super) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockR
     if request.key.is_empty() {
         return Err(KEY_NOT_PROVIDED);
     }
+
     let keys = KeyRange::Key(request.key);
     let deleted = call.client.delete(keys).await?;
     let header = call.header(&deleted.header, deleted.revision);
@@ -234,6 +236,7 @@ pub(super) async fn campaign(
 ) -> Result<CampaignResponse, Status> {
     let CampaignRequest { name, lease, value } = request;
     let (mut header, mut queued) = acquire(&call, &name, lease, &value).await?;
+
     // The time for the first requests may be over.
     let call = call.lasting();
     let leader = LeaderKey {
@@ -242,12 +245,14 @@ pub(super) async fn campaign(
         rev: queued.revision.cast_signed(),
         lease: queued.lease.cast_signed(),
     };
+
     // A client that campaigns again with the same lease may have another value now.
     if queued.value != value {
         header = change(&call, &leader, Some(value))
             .await?
             .ok_or(ELECTION_NOT_LEADER)?;
     }
+
     queued.is_kept = true;
     Ok(CampaignResponse {
         header: call.header(&header, header.revision),
@@ -265,6 +270,7 @@ async fn change(
     if key.is_empty() {
         return Err(KEY_NOT_PROVIDED);
     }
+
     let step = match value {
         Some(value) => Step::Put(Put {
             // Without its lease, the key would remain after the leader has died.
@@ -276,6 +282,7 @@ async fn change(
             want_previous: false,
         }),
     };
+
     // The create revision tells this leader's key from a later one with the same name.
     let transaction = Transaction {
         conditions: vec![
@@ -286,6 +293,7 @@ async fn change(
         then: vec![step],
         otherwise: Vec::new(),
     };
+
     let (header, reply) = execute(&call.client, transaction).await?;
     let revision = reply.revision;
     Ok(reply.succeeded.then_some(Header { revision, ..header }))
@@ -340,6 +348,7 @@ pub(super) async fn observe(
             Ok(None) | Err(WatchError::Compacted { .. }) => continue,
             Err(error) => return Err(Status::from(error).of_recipe()),
         };
+
         let header = call.now().await?;
         let response = LeaderResponse {
             header: call.header(&header, header.revision),

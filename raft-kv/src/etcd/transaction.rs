@@ -160,6 +160,7 @@ async fn txn_then_read(
     let has_changed = has_changes(&reply.steps);
     // Without a change, the transaction has no revision of its own.
     let before = reply.revision - u64::from(has_changed);
+
     let mut reads = Vec::new();
     collect_reads(&transaction, reply.succeeded, &mut reply.steps, &mut reads);
     let too_large = if has_changed {
@@ -167,6 +168,7 @@ async fn txn_then_read(
     } else {
         READ_TOO_LARGE
     };
+
     let mut bytes = 0;
     for (query, found) in reads.into_iter().filter(|(query, _)| comes_later(query)) {
         let is_now = query.revision == 0;
@@ -180,6 +182,7 @@ async fn txn_then_read(
             Err(_) if has_changed => return Err(too_large),
             Err(error) => return Err(interrupted(error, is_now)),
         };
+
         bytes += size(&found.kvs);
         if bytes > READ_BYTES_MAX {
             return Err(too_large);
@@ -207,10 +210,12 @@ fn translate(
     if depth > DEPTH_MAX {
         return Err(TOO_MANY_OPERATIONS);
     }
+
     let mut conditions = Vec::new();
     for compare in compare {
         add_conditions(compare, &mut conditions)?;
     }
+
     let steps = |steps: Vec<RequestOp>| -> Result<Vec<Step>, Status> {
         let step = |step: RequestOp| {
             Ok(match step.request.ok_or(KEY_NOT_FOUND)? {
@@ -224,6 +229,7 @@ fn translate(
         };
         steps.into_iter().map(step).collect()
     };
+
     Ok(Transaction {
         conditions,
         then: steps(success)?,
@@ -240,6 +246,7 @@ fn add_conditions(compare: Compare, conditions: &mut Vec<Condition>) -> Result<(
         Ok(CompareResult::NotEqual) => Relation::NotEqual,
         Err(error) => return Err(Status::invalid(error)),
     };
+
     // An operand for another field than the target counts as a missing one: 0, or an empty value.
     let operand = compare.target_union;
     let number = |field: fn(u64) -> Field, operand: i64| match (u64::try_from(operand), relation) {
@@ -248,6 +255,7 @@ fn add_conditions(compare: Compare, conditions: &mut Vec<Condition>) -> Result<(
         (Err(_), Relation::Greater | Relation::NotEqual) => None,
         (Err(_), _) => Some(Condition::new(keys.clone(), Relation::Less, field(0))),
     };
+
     let condition = match (CompareTarget::try_from(compare.target), operand) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(operand))) => {
             number(Field::Version, operand)
@@ -279,9 +287,10 @@ fn add_conditions(compare: Compare, conditions: &mut Vec<Condition>) -> Result<(
             };
             // In etcd, every comparison with the value of a missing key is false. The store says
             // that the value is not equal.
-            let exists = relation == Relation::NotEqual;
-            let version = || Condition::new(keys.clone(), Relation::Greater, Field::Version(0));
-            conditions.extend(exists.then(version));
+            if relation == Relation::NotEqual {
+                let exists = Condition::new(keys.clone(), Relation::Greater, Field::Version(0));
+                conditions.push(exists);
+            }
             Some(Condition::new(keys.clone(), relation, Field::Value(value)))
         }
         (Err(error), _) => return Err(Status::invalid(error)),
@@ -332,6 +341,7 @@ impl Writes {
                 Step::Transaction(nested) => Self::of(nested)?,
                 Step::Get(_) => continue,
             };
+
             let is_put_again = |key: &Bytes| all.puts.contains(key) || all.deleted.contains(key);
             let is_deleted_again = own.deleted.iter().any(|keys| all.puts_in(&keys));
             if is_deleted_again || own.puts.iter().any(is_put_again) {
@@ -384,16 +394,20 @@ fn old_revisions(transaction: &Transaction) -> Option<[Revision; 2]> {
 /// before the transaction.
 fn reads_come_first(transaction: &Transaction, earlier: &mut Writes) -> bool {
     let come_first = |steps: &[Step], earlier: &mut Writes| {
-        steps.iter().all(|step| {
-            match step {
-                Step::Get(query) => return query.revision != 0 || !earlier.touches(&query.keys),
-                Step::Transaction(nested) => return reads_come_first(nested, earlier),
-                Step::Put(put) => drop(earlier.puts.insert(put.key.clone())),
-                Step::Delete(delete) => earlier.deleted.add(&delete.keys),
+        steps.iter().all(|step| match step {
+            Step::Get(query) => query.revision != 0 || !earlier.touches(&query.keys),
+            Step::Transaction(nested) => reads_come_first(nested, earlier),
+            Step::Put(put) => {
+                earlier.puts.insert(put.key.clone());
+                true
             }
-            true
+            Step::Delete(delete) => {
+                earlier.deleted.add(&delete.keys);
+                true
+            }
         })
     };
+
     // Only one of the branches is executed.
     let mut otherwise = earlier.clone();
     if !come_first(&transaction.then, earlier)
@@ -408,11 +422,10 @@ fn reads_come_first(transaction: &Transaction, earlier: &mut Writes) -> bool {
 /// Replaces some reads by counts at the newest revision. These take little space, and need the same
 /// rights.
 fn count_only(transaction: &mut Transaction, is_replaced: &impl Fn(&Query) -> bool) {
-    for step in transaction
-        .then
-        .iter_mut()
-        .chain(&mut transaction.otherwise)
-    {
+    let Transaction {
+        then, otherwise, ..
+    } = transaction;
+    for step in then.iter_mut().chain(otherwise) {
         match step {
             Step::Get(query) if is_replaced(query) => {
                 query.count_only = true;
@@ -476,6 +489,7 @@ fn responses(replies: Vec<StepReply>, revision: &mut Revision, after: Revision) 
         {
             *revision = after;
         }
+
         let header = Some(ResponseHeader {
             revision: revision.cast_signed(),
             ..ResponseHeader::default()

@@ -64,10 +64,12 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
         let known = call.client.access().await?;
         let mut access = known.access().map_err(|_| UNEXPECTED)?;
         edit(&mut access)?;
+
         // Without TLS, anybody could claim to be an admin.
         if !call.uses_tls {
             return Err(NEEDS_TLS);
         }
+
         let set = Operation::SetAccess(SetAccess::new(known.version, &access));
         match write(&call.client, set).await {
             Ok((header, CommandReply::AccessSet(_))) => break header,
@@ -76,11 +78,13 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
             Err(error) => return Err(error.into()),
         }
     };
+
     // The next request of the client expects that this node knows the change. The sender may just
     // have lost the right to ask.
     let node = &call.front_end.clients.node.client;
     let applied = status_when(node, |now| now.applied >= header.applied);
     let _ = timeout_at(call.ends, applied).await;
+
     let header = call.header(&header, header.revision);
     Ok(HeaderResponse { header })
 }
@@ -97,6 +101,7 @@ pub(super) async fn enable(call: Call, _: EmptyRequest) -> Changed {
     let started = members.iter().filter(|member| !member.is_unstarted());
     let mut statuses = started.map(|member| member.status.as_ref());
     let takes_plain = !statuses.all(|status| status.is_ok_and(|status| !status.takes_plain));
+
     change(&call, |access| {
         let root = access.users.get(ROOT).ok_or(NO_ROOT_USER)?;
         if !root.roles.contains(ROOT) {
@@ -118,6 +123,7 @@ pub(super) async fn disable(call: Call, _: EmptyRequest) -> Changed {
     if !access.closed {
         return Ok(HeaderResponse { header });
     }
+
     change(&call, |access| {
         access.closed = false;
         Ok(())
@@ -138,6 +144,7 @@ pub(super) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed
     } else {
         password::new_token(&call, &name, request.password).await?
     };
+
     change(&call, |access| {
         if access.users.contains_key(&name) {
             return Err(USER_EXISTS);
@@ -187,8 +194,7 @@ pub(super) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -
 }
 
 pub(super) async fn change_password(call: Call, request: AuthUserChangePasswordRequest) -> Changed {
-    let name = request.name;
-    let password = request.password;
+    let AuthUserChangePasswordRequest { name, password, .. } = request;
     check_not_admin(&name)?;
 
     let unchanged = password::check(&call, name.clone(), password.clone()).await?;
@@ -232,8 +238,10 @@ pub(super) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) 
         if access.closed && request.name == ROOT && request.role == ROOT {
             return Err(INVALID_MANAGEMENT);
         }
-        let had_role = user(access, &request.name)?.roles.remove(&request.role);
-        had_role.then_some(()).ok_or(ROLE_NOT_GRANTED)
+        if !user(access, &request.name)?.roles.remove(&request.role) {
+            return Err(ROLE_NOT_GRANTED);
+        }
+        Ok(())
     })
     .await
 }
@@ -243,6 +251,7 @@ pub(super) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> C
         return Err(ROLE_EMPTY);
     }
     check_name(&name).map_err(Status::invalid)?;
+
     change(&call, |access| {
         if access.roles.contains_key(&name) {
             return Err(ROLE_EXISTS);
@@ -259,6 +268,7 @@ pub(super) async fn get_role(
 ) -> Result<AuthRoleGetResponse, Status> {
     let is_own = |_: &str, sender: &User| sender.roles.contains(&request.role);
     let (header, mut access) = read_own(&call, is_own).await?;
+
     let mut grants = role(&mut access, &request.role)?.grants.clone();
     // The root role may read and write all keys, whatever grants it has.
     if request.role == ROOT {
@@ -267,6 +277,7 @@ pub(super) async fn get_role(
             keys: KeyRange::Prefix(Bytes::new()),
         }];
     }
+
     grants.sort_by(|a, b| a.keys.start().cmp(b.keys.start()));
     let perm = grants.iter().map(permission).collect();
     Ok(AuthRoleGetResponse { header, perm })
@@ -307,6 +318,7 @@ pub(super) async fn grant_permission(
         Type::Readwrite => Rights::ReadWrite,
     };
     let keys = granted_keys(permission.key, permission.range_end).ok_or(INVALID_MANAGEMENT)?;
+
     change(&call, |access| {
         let grants = &mut role(access, &request.name)?.grants;
         let is_replaced = |grant: &KeyGrant| grant.keys.bounds() == keys.bounds();
@@ -332,8 +344,10 @@ pub(super) async fn revoke_permission(
         let grants = &mut role(access, &request.role)?.grants;
         let count = grants.len();
         grants.retain(|grant| grant.keys.bounds() != keys.bounds());
-        let was_granted = grants.len() < count;
-        was_granted.then_some(()).ok_or(PERMISSION_NOT_GRANTED)
+        if grants.len() == count {
+            return Err(PERMISSION_NOT_GRANTED);
+        }
+        Ok(())
     })
     .await
 }
@@ -361,6 +375,7 @@ fn granted_keys(key: Bytes, range_end: Bytes) -> Option<KeyRange> {
     if matches!((&*key, &*range_end), ([] | [0], [0])) {
         return Some(KeyRange::Prefix(Bytes::new()));
     }
+
     let prefix = KeyRange::Prefix(key.clone());
     let keys = key_range(key, range_end).ok()?;
     let is_prefix = Some(keys.bounds()?) == prefix.bounds();
@@ -377,8 +392,12 @@ fn permission(grant: &KeyGrant) -> Permission {
         KeyRange::Key(_) => Bytes::new(),
         KeyRange::Range(_, Some(end)) => end.clone(),
         // A zero byte means the end of all keys.
-        keys => (keys.bounds().and_then(|(_, end)| end)).unwrap_or(Bytes::from_static(&[0])),
+        keys => {
+            let end = keys.bounds().and_then(|(_, end)| end);
+            end.unwrap_or(Bytes::from_static(&[0]))
+        }
     };
+
     Permission {
         perm_type: perm_type as i32,
         key: grant.keys.start().clone(),

@@ -54,6 +54,7 @@ pub(super) async fn watch(
         watches: HashMap::new(),
         next_id: 0,
     };
+
     while let Some(request) = requests.next::<WatchRequest>().await? {
         let served = async {
             match request.request_union {
@@ -65,12 +66,24 @@ pub(super) async fn watch(
         };
         requests.receive_during(served).await?;
     }
+
     // The watches continue after the client has sent its last request. A stream without watches
     // ends here, so that it frees its slot.
     for mut task in stream.watches.into_values() {
         while task.join_next().await.is_some() {}
     }
     Ok(())
+}
+
+/// The keys that a watch is about.
+fn watched_keys(request: &WatchCreateRequest) -> Result<KeyRange, Status> {
+    // etcd takes an empty key for the first possible one.
+    let key = if request.key.is_empty() {
+        Bytes::from_static(b"\0")
+    } else {
+        request.key.clone()
+    };
+    key_range(key, request.range_end.clone())
 }
 
 /// The present state, if the sender may read these keys. It is the leader's, so that a new watch
@@ -130,13 +143,18 @@ impl Sent {
             return false;
         };
 
+        self.send_progress(&reached).await;
+        true
+    }
+
+    /// Tells the client that all watches of the stream have reached a revision.
+    async fn send_progress(&mut self, reached: &Header) {
         let progress = WatchResponse {
-            header: self.call.header(&reached, reached.revision),
+            header: self.call.header(reached, reached.revision),
             watch_id: -1,
             ..WatchResponse::default()
         };
         self.send(&progress).await;
-        true
     }
 
     /// Sends the last message of a watch.
@@ -149,13 +167,7 @@ impl Sent {
 
 impl WatchStream {
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
-        // etcd takes an empty key for the first possible one.
-        let key = if request.key.is_empty() {
-            Bytes::from_static(b"\0")
-        } else {
-            request.key.clone()
-        };
-        let keys = key_range(key, request.range_end.clone())?;
+        let keys = watched_keys(&request)?;
         let (now, is_allowed) = match present(&self.call, keys.clone()).await {
             Err(error) if error == PERMISSION_DENIED => (self.call.now().await?, false),
             now => (now?, true),
@@ -207,6 +219,7 @@ impl WatchStream {
             wants_progress: request.progress_notify,
             wants_fragments: request.fragment,
         };
+
         let mut task = JoinSet::new();
         task.spawn(sender.run(watch, self.sent.clone()));
         self.watches.insert(watch_id, task);
@@ -399,8 +412,13 @@ impl EventSender {
     }
 
     fn event(&self, event: Event, revision: Revision) -> Option<PbEvent> {
-        let previous =
-            |kv: KeyValue| (self.wants_previous && !kv.is_compacted()).then(|| key_value(kv));
+        let previous = |kv: KeyValue| {
+            if !self.wants_previous || kv.is_compacted() {
+                return None;
+            }
+            Some(key_value(kv))
+        };
+
         match event {
             Event::Put {
                 kv,

@@ -44,7 +44,9 @@ impl Progress {
     pub(super) fn add(&mut self, id: i64, start: Revision) -> watch::Receiver<Option<Header>> {
         let seen = start - 1;
         self.watches.insert(id, Position { start, seen });
-        self.behind += usize::from(seen < self.wanted());
+        if seen < self.wanted() {
+            self.behind += 1;
+        }
 
         let mut requested = self.requested.subscribe();
         // The client may already wait for progress.
@@ -55,15 +57,21 @@ impl Progress {
     /// Records that a watch has sent all events up to a revision.
     pub(super) fn advance(&mut self, id: i64, seen: Revision) {
         let wanted = self.wanted();
-        if let Some(position) = self.watches.get_mut(&id) {
-            self.behind -= usize::from(position.seen < wanted && wanted <= seen);
-            position.seen = position.seen.max(seen);
+        let Some(position) = self.watches.get_mut(&id) else {
+            return;
+        };
+
+        if position.seen < wanted && wanted <= seen {
+            self.behind -= 1;
         }
+        position.seen = position.seen.max(seen);
     }
 
     pub(super) fn remove(&mut self, id: i64) {
-        if let Some(position) = self.watches.remove(&id) {
-            self.behind -= usize::from(position.seen < self.wanted());
+        if let Some(position) = self.watches.remove(&id)
+            && position.seen < self.wanted()
+        {
+            self.behind -= 1;
         }
     }
 
@@ -94,15 +102,22 @@ impl Progress {
             return self.take_answer();
         }
 
-        // Without waking the watches, because there is nothing new for them.
+        self.clear_request();
+
+        // As in etcd, there is no answer while a watch is in the future. The client asks again.
+        let is_in_future = |position: &Position| position.start > requested.revision + 1;
+        if self.watches.values().any(is_in_future) {
+            return None;
+        }
+        Some(requested)
+    }
+
+    /// Forgets the request without waking the watches, because there is nothing new for them.
+    fn clear_request(&self) {
         self.requested.send_if_modified(|requested| {
             *requested = None;
             false
         });
-
-        // As in etcd, there is no answer while a watch is in the future. The client asks again.
-        let is_in_future = |position: &Position| position.start > requested.revision + 1;
-        (!self.watches.values().any(is_in_future)).then_some(requested)
     }
 
     /// The requested revision. Without a request it is 0, which every watch has reached.

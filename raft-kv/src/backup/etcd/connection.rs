@@ -67,6 +67,7 @@ impl Connection {
             stream.set_nodelay(true)?;
             start(stream, &endpoint, options).await?
         };
+
         let mut connection = Self {
             endpoint,
             requests,
@@ -119,6 +120,7 @@ impl Connection {
                 answer => answer,
             }
         };
+
         let answer = within(limit, answer).await;
         answer.map_err(|why| MoveError::Etcd {
             url: self.endpoint.to_string(),
@@ -202,6 +204,7 @@ async fn start(
     if !endpoint.uses_tls {
         return start_http(stream).await;
     }
+
     #[cfg(feature = "tls")]
     return start_http(super::tls::connect(stream, endpoint.host(), options).await?).await;
     #[cfg(not(feature = "tls"))]

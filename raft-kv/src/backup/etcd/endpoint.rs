@@ -112,7 +112,10 @@ impl Endpoint {
         } else {
             host_and_port(rest, uses_tls)?
         };
-        (!address.is_empty()).then_some(Self {
+        if address.is_empty() {
+            return None;
+        }
+        Some(Self {
             address,
             is_unix,
             uses_tls,
@@ -141,9 +144,11 @@ fn host_and_port(rest: &str, uses_tls: bool) -> Option<String> {
     let uri: hyper::Uri = format!("http://{rest}").parse().ok()?;
     let host = uri.host().filter(|host| !host.is_empty())?;
     let has_no_port = uri.authority()?.as_str().ends_with(host);
-    let port = uri
-        .port_u16()
-        .or((uses_tls && has_no_port).then_some(443))?;
+    let port = match uri.port_u16() {
+        Some(port) => port,
+        None if uses_tls && has_no_port => 443,
+        None => return None,
+    };
     Some(format!("{host}:{port}"))
 }
 

@@ -19,9 +19,10 @@ use crate::etcd::proto::etcdserverpb::{
 use crate::store::{Import, StateMachine};
 use crate::wire::{self, SnapshotHead};
 
-/// The fewest and the most keys of a page. etcd counts all remaining keys for each page, so small
-/// pages are slow.
-const PAGE_KEYS: (usize, usize) = (100, 10_000);
+/// The fewest keys of a page. etcd counts all remaining keys for each page, so small pages are
+/// slow.
+const PAGE_KEYS_MIN: usize = 100;
+const PAGE_KEYS_MAX: usize = 10_000;
 /// Pages grow while they are smaller than this, in bytes.
 const PAGE_BYTES: usize = 16 << 20;
 
@@ -43,12 +44,16 @@ pub async fn from_etcd(
     let draft = BackupWriter::create(out, force)?;
     let etcd = &mut Connection::open(options).await?;
     let (revision, keys) = count(etcd).await?;
+
     let mut import = Import::new(revision).map_err(|why| unfit("the revision".into(), &why))?;
     // Leases come first, because the import leaves out a key whose lease it does not know.
     copy_leases(etcd, &mut import).await?;
+
     let mut unleased = BTreeSet::new();
     let copy = |kv: KeyValue| {
-        unleased.extend((kv.lease == 0).then(|| kv.key.to_vec()));
+        if kv.lease == 0 {
+            unleased.insert(kv.key.to_vec());
+        }
         let added = import.add_key(&kv).map(drop);
         added.map_err(|why| unfit(format!("the key \"{}\"", KeyRange::Key(kv.key)), &why))
     };
@@ -56,6 +61,7 @@ pub async fn from_etcd(
     if !allow_writes {
         check_unwritten(etcd, revision, unleased).await?;
     }
+
     let store = import.finish();
     let written = write_backup(draft, &head(revision), store.snapshot());
     let draft = written.map_err(|source| BackupWriteError::Io {
@@ -70,6 +76,7 @@ pub async fn from_etcd(
         revision,
         state_bytes: store.state_bytes(),
     };
+
     // Verifying the file needs as much memory again.
     drop(store);
     draft.finish()?;
@@ -86,6 +93,7 @@ async fn copy_leases(etcd: &mut Connection, import: &mut Import) -> Result<(), M
         let Ok(remaining) = u64::try_from(found.ttl) else {
             continue;
         };
+
         let ttl_ms = found.granted_ttl.cast_unsigned().saturating_mul(1000);
         // etcd rounds down, and a lease must not end early.
         let remaining_ms = (remaining + 1).saturating_mul(1000);
@@ -103,7 +111,7 @@ async fn read_keys(
     mut each: impl FnMut(KeyValue) -> Result<(), MoveError>,
 ) -> Result<(), MoveError> {
     let mut from = all_keys().key;
-    let mut limit = PAGE_KEYS.0;
+    let mut limit = PAGE_KEYS_MIN;
     loop {
         let request = RangeRequest {
             key: from,
@@ -114,6 +122,7 @@ async fn read_keys(
             ..all_keys()
         };
         let page: RangeResponse = etcd.call("KV/Range", &request).await?;
+
         for kv in &page.kvs {
             each(KeyValue {
                 key: kv.key.clone(),
@@ -124,6 +133,7 @@ async fn read_keys(
                 lease: kv.lease.cast_unsigned(),
             })?;
         }
+
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return Ok(());
         };
@@ -134,7 +144,7 @@ async fn read_keys(
         } else {
             limit / 4
         };
-        limit = limit.clamp(PAGE_KEYS.0, PAGE_KEYS.1);
+        limit = limit.clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
     }
 }
 
@@ -149,6 +159,7 @@ async fn check_unwritten(
     if newest == revision {
         return Ok(());
     }
+
     let written = |key| MoveError::Written {
         key: KeyRange::Key(key).to_string(),
     };
@@ -161,8 +172,11 @@ async fn check_unwritten(
         }
     };
     read_keys(etcd, newest, true, check).await?;
-    let deleted = unleased.pop_first();
-    deleted.map_or(Ok(()), |key| Err(written(key.into())))
+
+    match unleased.pop_first() {
+        Some(deleted) => Err(written(deleted.into())),
+        None => Ok(()),
+    }
 }
 
 /// The header of the backup. It must name a cluster, so this invents one with a single member.

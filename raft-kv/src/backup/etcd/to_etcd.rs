@@ -15,8 +15,10 @@ use crate::etcd::proto::etcdserverpb::{
 use crate::store::Item;
 use crate::store::large_value::with_evicted;
 
-/// The most keys of a transaction, and their bytes. etcd's default limits allow that.
-const BATCH_MAX: (usize, usize) = (128, 1 << 20);
+/// The most keys of a transaction. etcd's default limits allow that.
+const BATCH_KEYS_MAX: usize = 128;
+/// The most bytes of their keys and values.
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Writes the keys and leases of a backup to an empty etcd, in the order in which the keys were
 /// created. They get new revisions. Leases keep their ids, and start again with their full time.
@@ -35,18 +37,21 @@ pub async fn to_etcd(
         let why = "it has the state of another program, and no keys";
         return Err(MoveError::Usage(format!("{}: {why}", backup.display())));
     };
+
     let etcd = &mut Connection::open(options).await?;
     let needed = store.revision();
-    match count(etcd).await? {
-        (_, keys @ 1..) => return Err(MoveError::NotEmpty { keys }),
-        (found, _) if found < needed && !allow_lower_revisions => {
-            return Err(MoveError::LowerRevision { found, needed });
-        }
-        _ => {}
+    let (found, keys) = count(etcd).await?;
+    if keys > 0 {
+        return Err(MoveError::NotEmpty { keys });
     }
-    let (mut items, mut ungranted): (Vec<_>, _) =
-        (store.items().collect(), store.leases(0).collect());
+    if found < needed && !allow_lower_revisions {
+        return Err(MoveError::LowerRevision { found, needed });
+    }
+
+    let mut items: Vec<_> = store.items().collect();
     items.sort_by_key(|item| item.metadata().create_revision);
+    let mut ungranted = store.leases(0).collect();
+
     let mut rest = &items[..];
     let mut expired_keys = 0;
     while let Some(batch) = rest.split_off(..batch_length(rest)) {
@@ -61,13 +66,19 @@ pub async fn to_etcd(
             file: backup.to_path_buf(),
             what: error.to_string(),
         })?;
+
         match &kvs[..] {
             [] => break,
             // A key with a lease is always alone in its batch, so only this case grants leases.
-            [kv] => expired_keys += u64::from(!put(etcd, kv, &mut ungranted).await?),
+            [kv] => {
+                if !put(etcd, kv, &mut ungranted).await? {
+                    expired_keys += 1;
+                }
+            }
             batch => put_all(etcd, batch).await?,
         }
     }
+
     // The remaining leases have no keys, but their clients may still renew them.
     for (lease, ttl_ms) in ungranted {
         grant(etcd, lease, ttl_ms).await?;
@@ -87,9 +98,9 @@ fn batch_length(items: &[&Item]) -> usize {
     let mut bytes = 0;
     let fits = |item: &&&Item| {
         bytes += item.key().len() + item.value_len();
-        item.metadata().lease == 0 && bytes <= BATCH_MAX.1
+        item.metadata().lease == 0 && bytes <= BATCH_BYTES_MAX
     };
-    let length = items.iter().take(BATCH_MAX.0).take_while(fits).count();
+    let length = items.iter().take(BATCH_KEYS_MAX).take_while(fits).count();
     length.max(items.len().min(1))
 }
 
@@ -103,6 +114,7 @@ async fn put(
     if let Some(ttl_ms) = ungranted.remove(&kv.lease) {
         grant(etcd, kv.lease, ttl_ms).await?;
     }
+
     match etcd.call::<PutResponse>("KV/Put", &put_request(kv)).await {
         Err(MoveError::Etcd { why, .. }) if why.ends_with("lease not found") => Ok(false),
         written => written.map(|_| true),

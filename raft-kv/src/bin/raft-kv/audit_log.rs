@@ -22,6 +22,7 @@ pub(crate) static NODE: OnceLock<Server> = OnceLock::new();
 pub(crate) fn write_to(path: &Path) -> io::Result<()> {
     // Reports a wrong path before the node starts.
     open(path)?;
+
     let path = path.to_owned();
     thread::Builder::new()
         .name("audit-log".into())

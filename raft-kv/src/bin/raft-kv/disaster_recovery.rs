@@ -24,10 +24,12 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
         revision_jump: flags.revision_jump,
         open_access: flags.open_access,
     };
+
     let dir = options.data_dir.display().to_string();
     exit_on_signal(move || {
         format!("{dir} may be incomplete: remove it and run the command again")
     })?;
+
     let restored = restore(&options).map_err(|error| {
         // By the exit status, scripts tell a wrong argument from a damaged backup.
         let status = match &error {
@@ -41,6 +43,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
         };
         Failure::new(status, with_options(&error.to_string(), None))
     })?;
+
     let mut out = io::stdout().lock();
     let done = match flags.output {
         LogFormat::Json => writeln!(out, "{}", restored_json(&options, &restored)),
@@ -55,6 +58,7 @@ fn restored_text(
     restored: &Restored,
 ) -> io::Result<()> {
     recovery_report::summary(out, &restored.backup)?;
+
     let id = options.id;
     let dir = options.data_dir.display();
     writeln!(
@@ -74,6 +78,7 @@ fn restored_text(
         "log from index {} on; sessions of the old cluster have ended",
         restored.state.file.last.index.0 + 1,
     )?;
+
     let address = options.cluster.get(&id).map_or("", String::as_str);
     // Without TLS, a node listens only on its own machine, and cannot authenticate users.
     let tls = if is_local(address) && !restored.is_closed {
@@ -117,6 +122,7 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
         let _ = part.map(std::fs::remove_file);
         "nothing was written, and the directories are unchanged".into()
     })?;
+
     let to_stdout = is_stdout(&flags.out);
     let recovered = recover(&flags.dirs, &flags.out, flags.force).map_err(|error| {
         let status = match &error {
@@ -134,6 +140,7 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
             error => Failure::new(status, error.to_string()),
         }
     })?;
+
     // The reader of standard output expects only the backup.
     let mut out: Box<dyn Write> = if to_stdout {
         Box::new(io::stderr())

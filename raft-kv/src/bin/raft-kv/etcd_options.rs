@@ -141,21 +141,30 @@ pub(crate) fn refusal(words: &[String], is_ours: impl Fn(&str) -> bool) -> Optio
         // etcd accepts one hyphen too. Names in a file have underscores.
         let name = word.trim_start_matches('-').split('=').next()?;
         let name = name.replace('_', "-");
-        if let Some(advice) = advice(&name).filter(|_| !is_ours(&name)) {
+        if let Some(advice) = advice(&name)
+            && !is_ours(&name)
+        {
             let line = format!("--{name} is an option of etcd: {advice}");
             if !lines.contains(&line) {
                 lines.push(line);
             }
         }
     }
-    (!lines.is_empty()).then(|| lines.join(". "))
+
+    if lines.is_empty() {
+        return None;
+    }
+    Some(lines.join(". "))
 }
 
 /// A warning for each variable that sets an option of etcd. It has no value, which may be a secret.
 /// Kubernetes sets other variables that start with `ETCD_`, such as `ETCD_SERVICE_HOST`.
 pub(crate) fn warnings() -> impl Iterator<Item = String> {
     std::env::vars_os().filter_map(|(name, value)| {
-        let name = name.into_string().ok().filter(|_| !value.is_empty())?;
+        if value.is_empty() {
+            return None;
+        }
+        let name = name.to_str()?;
         let option = name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-");
         let advice = advice(&option)?;
         Some(format!(

@@ -322,11 +322,8 @@ impl FromStr for Addresses {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut addresses = BTreeMap::new();
-        for part in text
-            .split(',')
-            .map(str::trim)
-            .filter(|part| !part.is_empty())
-        {
+        let parts = text.split(',').map(str::trim);
+        for part in parts.filter(|part| !part.is_empty()) {
             let wrong = || format!("{part:?} is not ID=HOST:PORT");
             let (id, address) = part.split_once('=').ok_or_else(wrong)?;
             let id: u64 = id.trim().parse().map_err(|_| wrong())?;
@@ -334,6 +331,7 @@ impl FromStr for Addresses {
                 return Err(format!("node {id} is listed twice"));
             }
         }
+
         if addresses.is_empty() {
             return Err("the list is empty; use ID=HOST:PORT,…".into());
         }

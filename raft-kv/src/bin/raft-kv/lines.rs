@@ -67,12 +67,15 @@ impl LineQueue {
             let waiting = |queued: &mut Queued| queued.lines.is_empty();
             let queued = self.changed.wait_while(self.queued(), waiting);
             let mut queued = queued.unwrap_or_else(PoisonError::into_inner);
+
             let lines = mem::take(&mut queued.lines);
             let dropped = mem::take(&mut queued.dropped);
             queued.is_writing = true;
             // Unlocked first, because `write` may block.
             drop(queued);
+
             write(&lines, dropped);
+
             self.queued().is_writing = false;
             self.changed.notify_all();
         }

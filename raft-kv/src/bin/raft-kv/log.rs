@@ -33,6 +33,7 @@ pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
         let message = format!("--from {from} is higher than --to {to}: no entry is in this range");
         return Err(Failure::new(EXIT_USAGE, message));
     }
+
     let inspection = open(&flags.dir)?;
     let verified = match inspection.verify() {
         Ok(verified) => verified,
@@ -44,6 +45,7 @@ pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
         // A read error is ignored here, because the listing below reports it if it gets that far.
         entries::owner(records(&verified, 0).map_while(Result::ok))
     };
+
     let mut out = BufWriter::new(io::stdout().lock());
     for record in records(&verified, from) {
         let record = record.map_err(|error| Failure::new(EXIT_DATA, error.to_string()))?;
@@ -121,6 +123,7 @@ pub(crate) fn not_open(error: InspectError) -> Failure {
         ),
         error => return Failure::new(EXIT_DATA, error.to_string()),
     };
+
     Failure {
         hint: Some(hint.into()),
         ..Failure::new(status, message)
@@ -227,19 +230,23 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
             "the log is intact, but does not belong to raft-kv: its identity is {identity}"
         ));
     }
+
     let identity = wire::decode_identity(verified.identity.clone().into())
         .map_err(|error| format!("the log is intact, but does not belong to a node: {error}"))?;
+
     let recovery = &verified.recovery;
     let snapshot = verified.snapshot.take();
     let mut ids = None;
     let head = |_| {
-        let head;
-        (head, ids) = wire::read_head_and_ids(&mut snapshot.ok_or(io::ErrorKind::NotFound)?)?;
+        let mut snapshot = snapshot.ok_or(io::ErrorKind::NotFound)?;
+        let (head, found_ids) = wire::read_head_and_ids(&mut snapshot)?;
+        ids = found_ids;
         Ok(head)
     };
     let disk = raft_kv::node::recovered(recovery, &verified.reader, head).map_err(|error| {
         format!("the log is intact, but its content does not belong to a node: {error}")
     })?;
+
     let log = IntactLog {
         incarnation: identity.incarnation,
         items: ids,
@@ -248,6 +255,16 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
         has_one_voter: disk.as_ref().is_some_and(FormedDisk::has_one_voter),
     };
 
+    Ok((summary(verified, &identity, disk), log))
+}
+
+/// The line that describes the intact log of a node.
+fn summary(
+    verified: &Verified<OsFiles>,
+    identity: &wire::DirectoryIdentity,
+    disk: Option<FormedDisk>,
+) -> Line {
+    let recovery = &verified.recovery;
     let mut line = Line::new("log");
     line.add("sound", true);
     line.add("node", identity.node.0);
@@ -258,6 +275,7 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
         line.add("voted_for", disk.hard_state.voted_for.map(entries::member));
         line.add("commit", disk.hard_state.commit.0);
     }
+
     line.add("first_index", recovery.first_index);
     line.add("last_index", recovery.last_index);
     let snapshot = recovery.snapshot;
@@ -265,6 +283,7 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
         "snapshot",
         snapshot.map(|id| json!({ "index": id.index, "term": id.term })),
     );
+
     // This is the number of the next start.
     line.add("boots", recovery.boot - 1);
     line.add("segments", numbers(&verified.segments));
@@ -273,13 +292,14 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
     line.add("durable", position(verified.durable));
     line.add("clean", recovery.clean);
     line.add("superblock_copies", verified.superblock_copies);
+
     let trimmed = recovery.trimmed.as_ref().map(|tail| {
         json!({
             "file": tail.file.display().to_string(), "offset": tail.offset, "bytes": tail.bytes, "records": tail.records
         })
     });
     line.add("trimmed", trimmed);
-    Ok((line, log))
+    line
 }
 
 /// The identity of a node starts with its version, which is less than any printable byte.

@@ -75,6 +75,7 @@ fn main() -> ExitCode {
             if let Some(hint) = &failure.hint {
                 lines += &format!("hint: {}\n", line(hint));
             }
+
             stderr::write_last(&lines);
             audit_log::LINES.flush();
             ExitCode::from(failure.status)
@@ -87,6 +88,7 @@ fn run() -> Result<(), Failure> {
     let matches = raft_kv::client::command_line::environment::parse(Cli::command(), &words)
         .map_err(|error| wrong_usage(&error))?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| wrong_usage(&error))?;
+
     match cli.verb {
         // The configuration file may set more options.
         Verb::Serve(_) => serve::serve(Settings::gather().inspect_err(|_| warn_about_etcd())?),
@@ -179,12 +181,14 @@ fn wrong_usage(error: &clap::Error) -> Failure {
     let mut parts = text.split("\n\n");
     let message = parts.next().unwrap_or_default().trim();
     let message = message.trim_start_matches("error: ");
+
     // For example, the right spelling.
     let tips = parts.next().into_iter().flat_map(str::lines);
     let hint = tips
         .filter_map(|line| line.trim().strip_prefix("tip: "))
         .collect::<Vec<_>>()
         .join("; ");
+
     Failure {
         hint: (!hint.is_empty()).then_some(hint),
         ..Failure::new(EXIT_USAGE, format!("{message}; see `{command} --help`"))
@@ -217,10 +221,12 @@ pub(crate) fn exit_on_signal(
         .enable_io()
         .build()
         .map_err(unwatched)?;
+
     let guard = runtime.enter();
     let mut interrupted = signal(SignalKind::interrupt()).map_err(unwatched)?;
     let mut terminated = signal(SignalKind::terminate()).map_err(unwatched)?;
     drop(guard);
+
     thread::spawn(move || {
         let number = runtime.block_on(async {
             tokio::select! {
@@ -228,6 +234,7 @@ pub(crate) fn exit_on_signal(
                 _ = terminated.recv() => 15,
             }
         });
+
         let result = clean();
         // Do not block if standard error is a pipe that is not being read.
         let _ = stderr::queue_lines();

@@ -118,6 +118,7 @@ impl EtcdFlags {
             let message = "members are not looked up in DNS; give a client URL from `etcdctl member list` as an argument";
             return Err(Failure::new(EXIT_USAGE, message));
         }
+
         let urls = self.urls.or(self.endpoints);
         let urls = urls.as_deref().unwrap_or("127.0.0.1:2379");
         let default = EtcdOptions::new(urls.split(',').map(str::to_owned).collect());
@@ -185,13 +186,16 @@ fn go_duration(text: &str) -> Result<Duration, &'static str> {
 pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
     let options = flags.etcd.options()?;
     let out = &flags.out;
+
     let part = BackupWriter::part_of(out);
     exit_on_signal(move || {
         // This fails if there is no file yet.
         let _ = part.map(std::fs::remove_file);
         "nothing was written, and etcd is unchanged".into()
     })?;
+
     let moved = run(from_etcd(&options, out, flags.force, flags.allow_writes))?;
+
     let mut text = summary(&moved);
     // A restored cluster would refuse new keys at once, or soon.
     if moved.state_bytes > NodeConfig::joining(0, "", "").state_max / 2 {
@@ -202,6 +206,7 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
     text += &format!(
         "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster\n"
     );
+
     // The reader of standard output expects only the backup.
     let _ = if is_stdout(out) {
         std::io::stderr().write_all(text.as_bytes())

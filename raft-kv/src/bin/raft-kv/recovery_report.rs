@@ -108,6 +108,7 @@ fn lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
         let keys = counted(lost.unnamed, "key");
         writeln!(out, "LOST: up to {keys} whose names could not be read")?;
     }
+
     for (from, to) in lost.ranges.iter().filter_map(KeyRange::bounds) {
         // The range begins directly after a key that was saved.
         let after = from.strip_suffix(&[0]).map(<[u8]>::escape_ascii);
@@ -177,7 +178,8 @@ fn older_state(out: &mut dyn Write, older: &OlderState) -> io::Result<()> {
 
 /// The voters whose logs have an unknown end, and those whose directories were not used.
 fn damaged_and_absent(recovered: &Recovered) -> (Vec<u64>, Vec<u64>) {
-    let is_given = |member: &_| (recovered.candidates.iter()).any(|it| it.member == Some(*member));
+    let candidates = &recovered.candidates;
+    let is_given = |member: &_| candidates.iter().any(|it| it.member == Some(*member));
     let (damaged, absent): (Vec<_>, Vec<_>) = recovered.missing().partition(is_given);
     let nodes = |members: Vec<MemberId>| members.iter().map(|member| member.node.0).collect();
     (nodes(damaged), nodes(absent))
@@ -211,6 +213,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
             "if these are the latest directories of the nodes and their files are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"
         );
     }
+
     if recovered.lost.is_empty() && recovered.unapplied.is_none() {
         writeln!(
             out,
@@ -243,10 +246,12 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
             "member": member.is_some_and(|it| recovered.membership.contains(it)),
         })
     });
-    let unused = (recovered.unused.iter())
-        .map(|it| json!({ "path": it.path.display().to_string(), "reason": it.why }));
-    let corrected = (recovered.corrected.iter())
-        .map(|it| json!({ "file": it.file.display().to_string(), "offset": it.offset }));
+    let unused = recovered.unused.iter();
+    let unused =
+        unused.map(|it| json!({ "path": it.path.display().to_string(), "reason": it.why }));
+    let corrected = recovered.corrected.iter();
+    let corrected =
+        corrected.map(|it| json!({ "file": it.file.display().to_string(), "offset": it.offset }));
 
     let lost = &recovered.lost;
     let keys = |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|it| it.escape_ascii().to_string()));

@@ -35,6 +35,7 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     #[cfg(target_os = "linux")]
     raise_open_files_limit();
+
     // Connections and the node loop share one thread. They wait for each other most of the time,
     // and waking another thread would take longer than its work. See docs/performance.md. The log
     // and snapshots have their own threads.
@@ -43,6 +44,7 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
         .build()
         .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))?;
     let result = runtime.block_on(run(settings));
+
     // The process ends now. Dropping the runtime would drop a node that was stopped at once, and
     // its log would wait for a thread that may hang in a broken disk.
     std::mem::forget(runtime);
@@ -75,10 +77,12 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     };
     let stdin_ended = stdin_ended(settings.exit_with_stdin);
     tokio::pin!(stdin_ended);
+
     let server = Server::start(settings.node)
         .await
         .map_err(|error| not_started(&error, &settings.given))?;
     audit_log::NODE.get_or_init(|| server.clone());
+
     let supervisor = Arc::new(Supervisor::from_environment());
     // The log is replayed and the port is open. Do not wait for a leader: systemd may start the
     // next node only after this one is ready.
@@ -86,6 +90,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     let informed = supervisor.clone();
     let node = server.clone();
     let informer = tokio::spawn(async move { informed.inform(&node).await });
+
     let mut stopping = false;
     let mut signalled = false;
     let exit = loop {
@@ -101,6 +106,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
                 continue;
             }
         };
+
         match signal {
             Some(name) if signalled => {
                 return Err(Failure::new(
@@ -113,6 +119,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             Some(name) => info!("{name}: stopping; repeat the signal to stop at once"),
             None => info!("standard input was closed: stopping"),
         }
+
         if !stopping {
             informer.abort();
             supervisor.notify("STOPPING=1");
@@ -121,6 +128,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
         signalled |= signal.is_some();
         server.stop();
     };
+
     match exit {
         Exit::Stopped => {
             info!("stopped");
@@ -193,18 +201,18 @@ fn exit_status(exit: &Exit) -> u8 {
 
 /// Waits until standard input is closed. Waits forever if that is not `wanted`.
 async fn stdin_ended(wanted: bool) {
-    let (sender, ended) = oneshot::channel::<()>();
-    if wanted {
-        // Use a thread, because a blocking read cannot be cancelled.
-        std::thread::spawn(move || {
-            let mut buffer = [0; 1024];
-            while matches!(std::io::stdin().read(&mut buffer), Ok(1..)) {}
-            drop(sender);
-        });
-        let _ = ended.await;
-    } else {
-        std::future::pending::<()>().await;
+    if !wanted {
+        return std::future::pending().await;
     }
+
+    // Use a thread, because a blocking read cannot be cancelled.
+    let (sender, ended) = oneshot::channel::<()>();
+    std::thread::spawn(move || {
+        let mut buffer = [0; 1024];
+        while matches!(std::io::stdin().read(&mut buffer), Ok(1..)) {}
+        drop(sender);
+    });
+    let _ = ended.await;
 }
 
 fn start_log(settings: &Settings) -> Result<(), Failure> {
@@ -218,8 +226,10 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
     let filter: Targets = format!("h2=error,{levels}")
         .parse()
         .map_err(|error: ParseError| Failure::new(EXIT_USAGE, format!("RUST_LOG: {error}")))?;
+
     stderr::queue_lines()
         .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))?;
+
     let lines = || {
         // Errors of the layer would go directly to standard error, which may block.
         fmt::layer().log_internal_errors(false)
@@ -233,6 +243,7 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
         LogFormat::Json => log.json().boxed(),
     };
     let mut layers = vec![log.with_filter(filter).boxed()];
+
     if let Some(path) = &settings.audit_log {
         audit_log::write_to(path).map_err(|error| {
             let message = format!("--audit-log: cannot open {}: {error}", path.display());
@@ -248,6 +259,7 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
         let only_audit = Targets::new().with_target(AUDIT, level);
         layers.push(records.with_target(false).with_filter(only_audit).boxed());
     }
+
     tracing_subscriber::registry().with(layers).init();
     Ok(())
 }

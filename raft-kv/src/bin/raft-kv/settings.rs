@@ -36,6 +36,7 @@ impl Settings {
         let words: Vec<_> = std::env::args_os().skip(1).collect();
         let parse = |serve| environment::parse(serve, &words).map_err(|error| wrong_usage(&error));
         let serve = Flags::augment_args(Command::new("serve"));
+
         // The first time, this is only needed to find the file.
         let mut given = parse(serve.clone())?;
         let mut file = Table::new();
@@ -44,6 +45,7 @@ impl Settings {
             let serve = with_defaults(serve, &file).map_err(|error| wrong_line(path, &error))?;
             given = parse(serve)?;
         }
+
         let flags = Flags::from_arg_matches(&given).map_err(|error| wrong_usage(&error))?;
         let settings = Self {
             log_format: flags.log_format,
@@ -54,6 +56,7 @@ impl Settings {
             given,
             file,
         };
+
         check(&settings.node).map_err(|message| invalid(&message, &settings.given))?;
         if settings.audit_keys && settings.audit_log.is_none() {
             let message = "`audit_keys` has no effect without `audit_log`";
@@ -86,6 +89,7 @@ fn with_defaults(mut serve: Command, file: &Table) -> Result<Command, clap::Erro
         let name = option.get_id().to_string();
         option.clone().long(name).action(ArgAction::Set)
     }));
+
     for (name, value) in file {
         let value = match value {
             Value::String(text) => text.clone(),
@@ -95,6 +99,7 @@ fn with_defaults(mut serve: Command, file: &Table) -> Result<Command, clap::Erro
             }
             value => value.to_string(),
         };
+
         let words = ["serve".into(), format!("--{name}={value}").into()];
         environment::parse(line.clone(), &words)?;
         serve = serve.mut_arg(name, |option| option.default_value(value));
@@ -115,10 +120,13 @@ fn wrong_line(path: &Path, error: &clap::Error) -> Failure {
 }
 
 fn node(flags: Flags) -> Result<NodeConfig, Failure> {
-    let has_address = flags.cluster.is_some() || flags.listen.is_some();
-    let (Some(id), Some(data_dir), true) = (flags.id, &flags.data_dir, has_address) else {
+    let (Some(id), Some(data_dir)) = (flags.id, &flags.data_dir) else {
         return Err(missing(&flags));
     };
+    if flags.cluster.is_none() && flags.listen.is_none() {
+        return Err(missing(&flags));
+    }
+
     let cluster = flags.cluster.unwrap_or_default().0;
     let hosts = flags.http_hosts.iter().flat_map(|hosts| hosts.split(','));
     let default = NodeConfig::new(id, data_dir, cluster);
@@ -148,22 +156,17 @@ fn node(flags: Flags) -> Result<NodeConfig, Failure> {
 
 /// The error if options are missing. It names all of them at once.
 fn missing(flags: &Flags) -> Failure {
-    let needed = [
-        (
-            flags.id.is_none(),
-            "--id or RAFT_KV_ID, the number of this node",
-        ),
-        (
-            flags.data_dir.is_none(),
-            "--data-dir or RAFT_KV_DATA_DIR, the directory for its data",
-        ),
-        (
-            flags.cluster.is_none() && flags.listen.is_none(),
-            "--cluster or RAFT_KV_CLUSTER, the members of a new cluster (or --listen, if the node joins one or has been in one)",
-        ),
-    ];
-    let missing = needed.into_iter().filter(|(is_missing, _)| *is_missing);
-    let missing: Vec<&str> = missing.map(|(_, what)| what).collect();
+    let mut missing = Vec::new();
+    if flags.id.is_none() {
+        missing.push("--id or RAFT_KV_ID, the number of this node");
+    }
+    if flags.data_dir.is_none() {
+        missing.push("--data-dir or RAFT_KV_DATA_DIR, the directory for its data");
+    }
+    if flags.cluster.is_none() && flags.listen.is_none() {
+        missing.push("--cluster or RAFT_KV_CLUSTER, the members of a new cluster (or --listen, if the node joins one or has been in one)");
+    }
+
     // A command line that works on one machine.
     let example = if flags.join {
         "raft-kv serve --id 4 --data-dir data/4 --join --listen 127.0.0.1:7104"
@@ -217,6 +220,7 @@ impl Settings {
         if let Ok(Some(number)) = self.given.try_get_one::<u64>(name) {
             return number.to_string();
         }
+
         let mut given = self.given.get_raw(name).into_iter().flatten();
         let text = given.next().map(|text| text.to_string_lossy().into_owned());
         Value::String(text.unwrap_or_else(|| self.node.listen.clone())).to_string()

@@ -20,6 +20,7 @@ pub(crate) fn queue_lines() -> io::Result<()> {
         .name("stderr".into())
         .spawn(|| LINES.write_all(write))?;
     IS_QUEUED.store(true, Ordering::Relaxed);
+
     // The default hook would block, but a node that panics must end.
     panic::set_hook(Box::new(|panic| {
         let name = thread::current().name().unwrap_or("?").to_owned();
@@ -41,6 +42,7 @@ fn write(lines: &[u8], dropped: u64) {
             "log lines were dropped, because standard error was not read"
         );
     }
+
     // This fails if standard error is closed.
     let _ = io::stderr().write_all(lines);
 }

@@ -20,15 +20,15 @@ impl Supervisor {
         let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
             return Self(None);
         };
+
         let socket = name
             .to_str()
             .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidFilename))
             .and_then(connect);
-        Self(
-            socket
-                .inspect_err(|error| warn!(%error, "NOTIFY_SOCKET cannot be used"))
-                .ok(),
-        )
+        if let Err(error) = &socket {
+            warn!(%error, "NOTIFY_SOCKET cannot be used");
+        }
+        Self(socket.ok())
     }
 
     /// Sends a message. Errors are ignored, because the node works without its supervisor too.
@@ -44,6 +44,7 @@ impl Supervisor {
         if self.0.is_none() {
             return;
         }
+
         let report = async {
             let mut reported = String::new();
             while let Some(summary) = node.summary().await {
@@ -54,12 +55,14 @@ impl Supervisor {
                 sleep(STATUS_EVERY).await;
             }
         };
+
         let feed = async {
             let Some(patience) = watchdog() else { return };
             let mut third = interval(patience / 3);
             // After a pause, many messages at once could fill the supervisor's queue. Then the next
             // one, such as `STOPPING=1`, would be lost.
             third.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
             loop {
                 third.tick().await;
                 if node.is_live() {
@@ -67,6 +70,7 @@ impl Supervisor {
                 }
             }
         };
+
         tokio::join!(report, feed);
     }
 }
@@ -77,6 +81,7 @@ fn connect(name: &str) -> io::Result<UnixDatagram> {
         Some(name) => <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(name)?,
     };
+
     let socket = UnixDatagram::unbound()?;
     // A supervisor that does not read its messages must not block the node.
     socket.set_nonblocking(true)?;

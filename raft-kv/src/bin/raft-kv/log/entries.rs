@@ -80,10 +80,15 @@ fn entry(line: &mut Line, record: &OwnedRecord, owner: Owner) {
                 Owner::OtherMachine => wire::decode_custom(&bytes).ok(),
                 Owner::Store | Owner::Other => None,
             };
-            let decoded = custom.map_or_else(|| wire::decode_command(bytes), Ok);
-            decoded.map(|decoded| command(line, &decoded))
+            let decoded = match custom {
+                Some(custom) => custom,
+                None => wire::decode_command(bytes)?,
+            };
+            command(line, &decoded);
+            Ok(())
         }
     });
+
     // An entry that cannot be decoded gets a note, so that the listing continues.
     if let Err(error) = decoded {
         line.add("problem", error.to_string());
@@ -127,6 +132,7 @@ fn command(line: &mut Line, command: &Command) {
         line.add("version", custom.version);
         excerpt(line, &custom.command);
     }
+
     let keys = match &command.operation {
         // This command has no keys, so the field shows the new version instead.
         Some(Operation::SetClusterVersion(raise)) => {
@@ -140,6 +146,7 @@ fn command(line: &mut Line, command: &Command) {
     if let Some(keys) = keys {
         line.add("keys", keys);
     }
+
     line.add("session", command.session);
     line.add("sequence", command.sequence);
 }
