@@ -449,7 +449,7 @@ fn next_message(teller: &mut Teller, draw: &mut impl FnMut(u64) -> u64) -> Optio
         if unfinished {
             teller.told = to;
         } else {
-            teller.revision = teller.revision + 1;
+            teller.revision += 1;
             teller.told = 0;
         }
     }

@@ -65,18 +65,17 @@ fn what_is_packed_is_every_line_of_the_trace() {
     let mut written = Vec::new();
     trace_json::write(&REPORT.records, &mut written).unwrap();
     let text = String::from_utf8(written).unwrap();
-    let mut step = data["about"]["first_step"].as_u64().unwrap();
+    let first_step = data["about"]["first_step"].as_u64().unwrap();
     let mut time = 0;
     let mut states: BTreeMap<u64, Value> = BTreeMap::new();
     let mut packed = data["records"].as_array().unwrap().iter();
-    for line in text.lines() {
+    for (step, line) in (first_step..).zip(text.lines()) {
         let line: Value = serde_json::from_str(line).unwrap();
         let mut record = unpack(packed.next().unwrap(), &data);
         let fields = record.as_object_mut().unwrap();
         time += fields.remove("since_ns").unwrap().as_u64().unwrap();
         fields.insert("time_ns".into(), time.into());
         fields.insert("step".into(), step.into());
-        step += 1;
         if let Some(node) = fields["node"].as_u64() {
             let state = states.entry(node).or_default();
             match &fields["state"] {

@@ -243,9 +243,9 @@ impl Keeper {
         // One task at a time, because the result of a write decides where the next file starts.
         if self.pending.is_none() && self.retry_at_ms.is_none_or(|at| now_ms >= at) {
             if self.is_open {
-                self.write(store.history())
+                self.write(store.history());
             } else {
-                self.start(Pending::Open, HistoryTask::Open(cluster))
+                self.start(Pending::Open, HistoryTask::Open(cluster));
             }
         }
         self.release(store);

@@ -221,10 +221,10 @@ pub(super) fn with_remote(
 /// Waits until a connection should end, because it may not be secure any more.
 async fn outdated(node: &NodeSecurity, security: &Security) {
     if security.tls {
-        node.client_outdated(security).await
+        node.client_outdated(security).await;
     } else {
         // A new connection without TLS gets an error that says why it does not work.
-        node.closes().await
+        node.closes().await;
     }
 }
 

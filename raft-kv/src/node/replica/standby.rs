@@ -88,9 +88,9 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
         let membership = &status.membership;
         let mut pinged: Vec<MemberId> = standbys(membership).collect();
         if !pinged.is_empty() && membership.is_voter(me) {
-            pinged.extend(voters(membership).filter(|voter| *voter != me))
+            pinged.extend(voters(membership).filter(|voter| *voter != me));
         } else {
-            pinged.clear()
+            pinged.clear();
         }
         self.send_pings(&pinged, status.last.index);
         if status.role != RoleName::Leader {

@@ -149,9 +149,9 @@ fn a_revoked_or_expired_token_is_refused_at_once() {
             });
             let asked = node.ask(Some(&caller), &Request::Status);
             if is_valid {
-                assert_eq!(asked, Ok(None))
+                assert_eq!(asked, Ok(None));
             } else {
-                assert_eq!(asked, Err(RequestError::Unauthenticated))
+                assert_eq!(asked, Err(RequestError::Unauthenticated));
             }
         }
     }
