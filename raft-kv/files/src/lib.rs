@@ -1,0 +1,1 @@
+//! The history files and data files of the key-value store.

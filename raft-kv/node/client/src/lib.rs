@@ -1,0 +1,1 @@
+//! Finds the leader of any cluster, and repeats requests safely.

@@ -1,0 +1,1 @@
+//! The data directory of a node: opens, checks, repairs and restores it.

@@ -1,0 +1,1 @@
+//! The state machines that a node replicates, with sessions, snapshots and backups.

@@ -1,0 +1,1 @@
+//! What any client and any node exchange: requests, replies, status and errors.

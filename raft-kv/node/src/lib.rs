@@ -1,0 +1,1 @@
+//! Replicates any state machine with Raft.

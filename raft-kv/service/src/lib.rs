@@ -1,0 +1,1 @@
+//! Serves the key-value store on a node: rights, reads, watches and limits.
