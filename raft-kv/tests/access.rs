@@ -13,7 +13,7 @@ use raft_kv::client::{
     Cause, Client, ConnectError, LockError, Options, ReadError, WatchError, WriteError,
     WriteRefusal,
 };
-use raft_kv::node::NodeConfig;
+use raft_kv::node::ServerConfig;
 use raft_kv::wire::{self, NOT_ASKED, kind};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Config, Dial, Identity, Link, Local, Role};
@@ -72,12 +72,10 @@ fn by_token(endpoints: Vec<String>, home: &Path, ca: &Authority, token: &Token) 
     let dir = home.join("ca-only");
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("ca.crt"), ca.pem()).unwrap();
-    let options = Options {
-        timeout: Duration::from_secs(30),
-        tls_dir: Some(dir),
-        token: Some(token.clone()),
-        ..Options::default()
-    };
+    let mut options = Options::default();
+options.timeout = Duration::from_secs(30);
+options.tls_dir = Some(dir);
+options.token = Some(token.clone());
     Client::connect(endpoints, options).unwrap()
 }
 
@@ -205,11 +203,11 @@ fn read(keys: KeyRange, min_applied: u64) -> Request {
 /// The newest snapshot of a node may be from before the closing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
-    let early = |config| NodeConfig {
-        snapshot_every: 40,
-        snapshot_tail: 0,
-        ..config
-    };
+    let early = |mut config: ServerConfig| {
+config.node.snapshot_every = 40;
+config.node.snapshot_tail = 0;
+config
+};
     let mut nodes = Nodes::start(early).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     soon(admin.put("/secret", "1")).await.unwrap();
@@ -230,7 +228,7 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
         access.closed = true;
     })
     .await;
-    let note = nodes.config(alone).data_dir.join("access-closed");
+    let note = nodes.config(alone).node.data_dir.join("access-closed");
     while !note.exists() {
         sleep(Duration::from_millis(20)).await;
     }
@@ -249,11 +247,9 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     let started = status().await;
     assert_eq!((started.keys, started.access.as_str()), (Some(2), ""));
     let at_node = |user| {
-        let options = Options {
-            timeout: Duration::from_secs(2),
-            tls_dir: Some(nodes.ca.user(user)),
-            ..Options::default()
-        };
+        let mut options = Options::default();
+options.timeout = Duration::from_secs(2);
+options.tls_dir = Some(nodes.ca.user(user));
         Client::connect([address.clone()], options).unwrap()
     };
     for user in ["web", "stranger"] {
@@ -366,11 +362,9 @@ async fn the_certificate_of_a_removed_node_is_refused() {
     // The other member may learn of the removal a moment later.
     soon(async { while pages(other).await != "401" {} }).await;
     // The removed node itself still accepts its certificate, so ask only the members.
-    let options = Options {
-        timeout: Duration::from_secs(60),
-        tls_dir: Some(certificate),
-        ..Options::default()
-    };
+    let mut options = Options::default();
+options.timeout = Duration::from_secs(60);
+options.tls_dir = Some(certificate);
     let members = [leader, other].map(|id| nodes.cluster[&id].clone());
     let new = Client::connect(members, options).unwrap();
     let refused = ReadError::Refused(RequestError::Unauthenticated);
@@ -586,10 +580,8 @@ async fn only_monitors_see_how_much_data_there_is() {
 
 #[tokio::test]
 async fn a_client_does_not_send_its_token_without_tls() {
-    let options = Options {
-        token: Some(Token::generate("web").unwrap()),
-        ..Options::default()
-    };
+    let mut options = Options::default();
+options.token = Some(Token::generate("web").unwrap());
     let refused = Client::connect(["127.0.0.1:1"], options).unwrap_err();
     assert_eq!(refused, ConnectError::TokenWithoutTls);
 }
@@ -629,11 +621,9 @@ async fn a_token_is_never_written_down() {
         .stderr(File::create(&log).unwrap());
     let mut node = xtask_process::Process::start(&mut command).unwrap();
     let endpoint = format!("127.0.0.1:{port}");
-    let options = Options {
-        timeout: Duration::from_secs(60),
-        tls_dir: Some(ca.user("admin")),
-        ..Options::default()
-    };
+    let mut options = Options::default();
+options.timeout = Duration::from_secs(60);
+options.tls_dir = Some(ca.user("admin"));
     let admin = Client::connect([endpoint.clone()], options).unwrap();
     let token = add_worker(&admin).await;
     let worker = by_token(vec![endpoint], home.path(), &ca, &token);
@@ -671,10 +661,10 @@ async fn a_token_is_never_written_down() {
 /// One user could fill `--state-max`, and nobody else could write or lock.
 #[tokio::test]
 async fn a_user_who_writes_without_end_leaves_room_for_others() {
-    let nodes = Nodes::start(|config| NodeConfig {
-        state_max: 1 << 20,
-        ..config
-    })
+    let nodes = Nodes::start(|mut config: ServerConfig| {
+config.state_max = 1 << 20;
+config
+})
     .await;
     let [admin, eve, web] =
         ["admin", "eve", "web"].map(|user| nodes.client(Some(nodes.ca.user(user))));

@@ -13,9 +13,6 @@
 mod binary;
 mod free_ports;
 mod nodes;
-mod store_machine;
-mod wire_samples;
-mod wire_transfers;
 
 #[cfg(feature = "tls")]
 mod access;
@@ -26,8 +23,6 @@ mod client_coordination;
 mod client_examples;
 #[cfg(feature = "test-util")]
 mod client_fake_cluster;
-mod client_machine;
-mod client_property;
 mod diverged;
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -41,23 +36,12 @@ mod metrics;
 mod node_embedded;
 mod node_snapshots;
 mod node_upgrade;
-mod replicated;
 mod serve_binary;
 mod serve_clients;
 mod serve_cluster;
 mod serve_stderr;
-mod store_admission;
-mod store_history;
-mod store_leases;
-mod store_model;
-mod store_operations;
-mod store_sessions;
-mod store_snapshot;
-mod store_transactions;
 #[cfg(feature = "tls")]
 mod tls;
 mod unstarted_members;
 #[cfg(feature = "tls")]
 mod unusable_leader;
-mod wire_golden;
-mod wire_roundtrip;

@@ -49,10 +49,8 @@ async fn the_audit_log_says_who_has_changed_what() {
     let node = Node::start(&arguments);
     node.says("role=\"leader\"");
     let connect = |name: &str| {
-        let options = Options {
-            tls_dir: Some(ca.user(name)),
-            ..patient()
-        };
+        let mut options = patient();
+options.tls_dir = Some(ca.user(name));
         Client::connect([format!("127.0.0.1:{port}")], options).unwrap()
     };
     let admin = connect("admin");

@@ -11,7 +11,7 @@ use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply};
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
 use raft_kv::client::Client;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
-use raft_kv::node::{NodeConfig, Server, Sessions, StateMachine};
+use raft_kv::node::{ServerConfig, Server, Sessions, StateMachine};
 use raft_kv::store::{self, Settings, Store};
 use raft_kv::wire::{self, SnapshotHead};
 use raft_log::SnapshotEncoder;
@@ -327,7 +327,7 @@ fn a_session_of_the_old_cluster_has_ended_after_a_restore() {
 
 async fn cluster_of_one(dir: &Path) -> (Server, Client) {
     let cluster = free_ports::addresses(1);
-    let config = NodeConfig::new(1, dir, cluster.clone());
+    let config = ServerConfig::new(1, dir, cluster.clone());
     let server = Server::start(config).await.unwrap();
     let client = client_of(&cluster[&1]);
     (server, client)

@@ -16,11 +16,10 @@ use raft_kv::fake::{FakeCluster, Fault};
 use raft_kv::node::Sessions;
 
 fn options(timeout_ms: u64) -> Options {
-    Options {
-        timeout: Duration::from_millis(timeout_ms),
-        seed: Some(1),
-        ..Options::default()
-    }
+    let mut options = Options::default();
+options.timeout = Duration::from_millis(timeout_ms);
+options.seed = Some(1);
+options
 }
 
 fn client(cluster: &FakeCluster, timeout_ms: u64) -> Client {
@@ -103,10 +102,8 @@ async fn a_cluster_far_away_is_reached() {
             });
         }
     });
-    let options = Options {
-        connect_timeout: Duration::from_millis(200),
-        ..options(30_000)
-    };
+    let mut options = options(30_000);
+options.connect_timeout = Duration::from_millis(200);
     let client = Client::connect([address], options).unwrap();
     client.put("a", "1").await.unwrap();
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_kv::api::{NodeStatus, Operation, Put};
 use raft_kv::client::Client;
-use raft_kv::node::NodeConfig;
+use raft_kv::node::ServerConfig;
 use raft_kv::wire;
 use raft_log::{Batch, Log, Record};
 
@@ -15,10 +15,10 @@ use crate::nodes::{Nodes, found};
 
 /// Replaces the values in the last put and in all entries after it. The entries keep their indexes
 /// and terms.
-fn falsify(config: &NodeConfig) {
-    let dir = &config.data_dir;
+fn falsify(config: &ServerConfig) {
+    let dir = &config.node.data_dir;
     let options = raft_log::Options {
-        segment_bytes: config.segment_bytes,
+        segment_bytes: config.node.segment_bytes,
         identity: raft_log::peek_identity(dir).unwrap().unwrap(),
         ..raft_log::Options::default()
     };

@@ -10,27 +10,24 @@ use raft_kv::api::{Event, KeyRange, SortBy, StepReply};
 use raft_kv::backup::recover;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
 use raft_kv::client::{Client, WriteError};
-use raft_kv::node::{Exit, NodeConfig, Server};
+use raft_kv::node::{Exit, ServerConfig, Server};
 
 use crate::binary::{refused, run};
 use crate::nodes::{Nodes, client_of, restore_node, soon, until};
 
 const KEYS: u8 = 20;
 
-fn evicting(config: NodeConfig) -> NodeConfig {
-    NodeConfig {
-        value_memory: 0,
-        snapshot_every: 10,
-        snapshot_tail: 0,
-        ..config
-    }
+fn evicting(mut config: ServerConfig) -> ServerConfig {
+    config.value_memory = 0;
+config.node.snapshot_every = 10;
+config.node.snapshot_tail = 0;
+config
 }
 
-fn loading(config: NodeConfig) -> NodeConfig {
-    NodeConfig {
-        value_memory: 64 << 20,
-        ..evicting(config)
-    }
+fn loading(config: ServerConfig) -> ServerConfig {
+    let mut config = evicting(config);
+config.value_memory = 64 << 20;
+config
 }
 
 fn key(number: u8) -> String {
@@ -66,7 +63,7 @@ async fn filled(count: u64) -> (Nodes, Client) {
     }
     evict(&client).await;
     for id in 1..=count {
-        until(async || file_with(&nodes.config(id).data_dir, &value(KEYS - 1)).is_some()).await;
+        until(async || file_with(&nodes.config(id).node.data_dir, &value(KEYS - 1)).is_some()).await;
     }
     (nodes, client)
 }
@@ -176,7 +173,7 @@ async fn reads_commands_and_watches_get_evicted_values() {
 async fn verify_names_the_file_with_a_damaged_value() {
     let (mut nodes, _client) = filled(1).await;
     nodes.stop_all().await;
-    let dir = nodes.config(1).data_dir;
+    let dir = nodes.config(1).node.data_dir;
     let verify = ["log", "verify", dir.to_str().unwrap()];
     assert!(run(&verify).status.success());
     let file = damage(&dir, 0);
@@ -188,11 +185,12 @@ async fn verify_names_the_file_with_a_damaged_value() {
 async fn a_damaged_value_of_a_small_state_is_fetched_before_a_command_reads_it() {
     let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
-    damage(&nodes.config(1).data_dir, 0);
-    let roomy = |config| NodeConfig {
-        value_memory: 1 << 20,
-        ..evicting(config)
-    };
+    damage(&nodes.config(1).node.data_dir, 0);
+    let roomy = |config| {
+let mut config = evicting(config);
+config.value_memory = 1 << 20;
+config
+};
     nodes.start_all(roomy).await;
     let swapped = client.put(key(0), "new").if_value(value(0));
     swapped.await.unwrap();
@@ -211,7 +209,7 @@ async fn running_nodes_fetch_their_damaged_values_from_each_other() {
     nodes.stop_all().await;
     // Key 0 is left only on node 3.
     let damages = [(1, 0), (2, 0), (3, 1)];
-    let files = damages.map(|(id, number)| damage(&nodes.config(id).data_dir, number));
+    let files = damages.map(|(id, number)| damage(&nodes.config(id).node.data_dir, number));
     nodes.start_all(evicting).await;
     // This command cannot be applied without the value.
     let unchanged = client.put(key(0), value(0)).if_value(value(0));
@@ -261,10 +259,10 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
     let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
     let mut files = [1, 2, 3]
-        .map(|id| damage(&nodes.config(id).data_dir, 0))
+        .map(|id| damage(&nodes.config(id).node.data_dir, 0))
         .to_vec();
     // This one has a copy, and comes later in the search.
-    files.push(damage(&nodes.config(1).data_dir, 1));
+    files.push(damage(&nodes.config(1).node.data_dir, 1));
     // With memory for all values, a start finds the damage.
     nodes.start_all(loading).await;
     evict(&client).await;
@@ -296,7 +294,7 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
     for count in [1, 3] {
         let (mut nodes, client) = filled(count).await;
         nodes.stop_all().await;
-        let dirs: Vec<_> = (1..=count).map(|id| nodes.config(id).data_dir).collect();
+        let dirs: Vec<_> = (1..=count).map(|id| nodes.config(id).node.data_dir).collect();
         for dir in &dirs {
             damage(dir, 0);
         }
@@ -335,10 +333,11 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
 async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_needs() {
     let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
-    let with_long_log = |config| NodeConfig {
-        snapshot_tail: 10_000,
-        ..evicting(config)
-    };
+    let with_long_log = |config| {
+let mut config = evicting(config);
+config.node.snapshot_tail = 10_000;
+config
+};
     nodes.start_all(with_long_log).await;
     // If node 3 were behind, it would get a snapshot, and would never need the value.
     client.put("other", "before").await.unwrap();
@@ -356,9 +355,9 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
     client.compact(revision).await.unwrap();
     evict(&client).await;
     for id in [1, 2] {
-        damage_copies(&nodes.config(id).data_dir, 0);
+        damage_copies(&nodes.config(id).node.data_dir, 0);
     }
-    assert!(!damage_copies(&nodes.config(3).data_dir, 0).is_empty());
+    assert!(!damage_copies(&nodes.config(3).node.data_dir, 0).is_empty());
     let config = with_long_log(nodes.config(3));
     let exit = soon(Server::start(config.clone()).await.unwrap().ended()).await;
     assert!(
@@ -377,7 +376,7 @@ async fn a_missing_data_file_can_be_put_back() {
     let (mut nodes, _) = filled(3).await;
     nodes.stop(1).await;
     let config = evicting(nodes.config(1));
-    let (file, _) = file_with(&config.data_dir, &value(0)).unwrap();
+    let (file, _) = file_with(&config.node.data_dir, &value(0)).unwrap();
     let aside = nodes.home.path().join("aside");
     fs::rename(&file, &aside).unwrap();
     let Err(refused) = Server::start(config.clone()).await else {
@@ -397,7 +396,7 @@ async fn a_backup_of_data_files_is_restored() {
     let (mut nodes, _) = filled(1).await;
     nodes.stop_all().await;
     let backup = nodes.home.path().join("backup");
-    recover(&[nodes.config(1).data_dir], &backup, false).unwrap();
+    recover(&[nodes.config(1).node.data_dir], &backup, false).unwrap();
 
     let mut new = Nodes::new(1);
     restore_node(&new.config(1), &backup, &[]);
@@ -413,7 +412,7 @@ async fn a_backup_of_data_files_is_restored() {
 async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
     let (mut nodes, _) = filled(2).await;
     nodes.stop_all().await;
-    let dirs = [1, 2].map(|id| nodes.config(id).data_dir);
+    let dirs = [1, 2].map(|id| nodes.config(id).node.data_dir);
     for (dir, number) in [(0, 1), (1, 2), (0, 3), (1, 3)] {
         damage(&dirs[dir], number);
     }
@@ -429,11 +428,9 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
     let dirs = ["1", "copy"].map(|name| nodes.home.path().join(name));
     // Each start adds the same no-op to the log of its directory.
     let start = async |nodes: &mut Nodes, dir: usize, snapshot_every| {
-        let config = NodeConfig {
-            data_dir: dirs[dir].clone(),
-            snapshot_every,
-            ..evicting(nodes.config(1))
-        };
+        let mut config = evicting(nodes.config(1));
+config.node.data_dir = dirs[dir].clone();
+config.node.snapshot_every = snapshot_every;
         nodes.run(config).await;
         client.get("other").await.unwrap();
     };
@@ -524,7 +521,7 @@ async fn incremental_backups_have_only_the_changes_and_restore_everything() {
 async fn a_running_node_replaces_files_that_were_deleted() {
     for kind in ["/data-", ".snap", ".seg"] {
         let (mut nodes, client) = filled(1).await;
-        let dir = nodes.config(1).data_dir;
+        let dir = nodes.config(1).node.data_dir;
         // Otherwise, a checkpoint in progress could replace the files by chance.
         nodes.run(evicting(nodes.config(1))).await;
         client.put("other", "last").await.unwrap();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use raft_kv::api::{FileCheck, FileKind};
 use raft_kv::client::Client;
-use raft_kv::node::{NodeConfig, Server};
+use raft_kv::node::{ServerConfig, Server};
 use serde_json::Value;
 use tokio::task::block_in_place;
 
@@ -16,13 +16,11 @@ use crate::http::get;
 use crate::nodes::{Nodes, found, until};
 
 /// With these limits, a little data makes files of all kinds.
-fn small(config: NodeConfig) -> NodeConfig {
-    NodeConfig {
-        value_memory: 0,
-        snapshot_every: 10,
-        history_max: 32 << 20,
-        ..config
-    }
+fn small(mut config: ServerConfig) -> ServerConfig {
+    config.value_memory = 0;
+config.node.snapshot_every = 10;
+config.history_max = 32 << 20;
+config
 }
 
 /// The complete files whose names contain a text, in the order of their names.
@@ -52,17 +50,16 @@ async fn filled(count: u64) -> (Nodes, Client, PathBuf) {
         client.put(format!("k{number}"), value).await.unwrap();
     }
 
-    let dir = nodes.config(1).data_dir;
+    let dir = nodes.config(1).node.data_dir;
     until(async || !files(&dir, "history-").is_empty() && files(&dir, "data-").len() > 1).await;
     nodes.stop_all().await;
     (nodes, client, dir)
 }
 
-fn unhurried(config: NodeConfig) -> NodeConfig {
-    NodeConfig {
-        snapshot_every: 100_000,
-        ..small(config)
-    }
+fn unhurried(config: ServerConfig) -> ServerConfig {
+    let mut config = small(config);
+config.node.snapshot_every = 100_000;
+config
 }
 
 /// Damages files of all kinds, and returns their names.
@@ -192,7 +189,7 @@ async fn a_cluster_works_although_all_its_segments_have_a_wrong_length() {
     nodes.stop_all().await;
 
     for (id, change) in [(1, 1), (2, -5000)] {
-        for path in files(&nodes.config(id).data_dir, ".seg") {
+        for path in files(&nodes.config(id).node.data_dir, ".seg") {
             let file = File::options().write(true).open(path).unwrap();
             let length = file.metadata().unwrap().len();
             file.set_len(length.saturating_add_signed(change)).unwrap();
@@ -211,12 +208,12 @@ async fn a_cluster_works_although_all_its_segments_have_a_wrong_length() {
 async fn the_advice_for_a_segment_of_another_node_works() {
     let (mut nodes, _) = Nodes::working(2).await;
     nodes.stop_all().await;
-    let [own, other] = [1, 2].map(|id| files(&nodes.config(id).data_dir, ".seg").remove(0));
+    let [own, other] = [1, 2].map(|id| files(&nodes.config(id).node.data_dir, ".seg").remove(0));
     let bytes = fs::read(&own).unwrap();
     fs::copy(other, &own).unwrap();
 
     let advice = "put this node's own file back";
-    advises(&nodes.config(1).data_dir, advice);
+    advises(&nodes.config(1).node.data_dir, advice);
     let error = Server::start(nodes.config(1)).await.err().unwrap();
     assert!(error.to_string().contains(advice), "{error}");
 

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use raft_kv::client::Client;
-use raft_kv::node::NodeConfig;
+use raft_kv::node::ServerConfig;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
@@ -193,7 +193,7 @@ async fn connections_above_the_limit_get_status_503() {
 async fn a_node_answers_under_the_added_host_names() {
     let mut nodes = Nodes::new(1);
     let mut config = nodes.config(1);
-    config.http_hosts = vec!["etcd".into()];
+    config.node.http_hosts = vec!["etcd".into()];
     let address = nodes.run(config).await;
     nodes.client().put("k", "v").await.unwrap();
 
@@ -311,10 +311,10 @@ async fn a_full_store_is_ready_but_not_healthy() {
     let mut nodes = Nodes::new(1);
     let state_max = 10_000;
     nodes
-        .start_all(|config| NodeConfig {
-            state_max,
-            ..config
-        })
+        .start_all(|mut config: ServerConfig| {
+config.state_max = state_max;
+config
+})
         .await;
     let client = nodes.client();
     let mut keys = 0;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use raft_kv::node::NodeConfig;
+use raft_kv::node::ServerConfig;
 use tokio::task::spawn_blocking;
 
 use crate::http::get;
@@ -50,10 +50,10 @@ fn described() -> BTreeMap<String, String> {
 async fn metrics_of_a_leader() -> String {
     let mut nodes = Nodes::new(3);
     // After an election, another node would have counted the requests.
-    let steady = |config| NodeConfig {
-        election_timeout: Duration::from_secs(2),
-        ..config
-    };
+    let steady = |mut config: ServerConfig| {
+config.node.election_timeout = Duration::from_secs(2);
+config
+};
     nodes.start_all(steady).await;
     let client = nodes.client();
     for key in 0..20 {

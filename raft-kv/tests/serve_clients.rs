@@ -8,7 +8,7 @@ use raft_kv::api::{
     Request, RequestError, Response, SessionReply, Step, Watch, WatchReply,
 };
 use raft_kv::client::{WriteError, WriteRefusal};
-use raft_kv::node::{Node, NodeConfig};
+use raft_kv::node::{Node, ServerConfig};
 use raft_kv::store::{Settings, Store};
 use raft_kv::wire::{self, kind};
 use raft_net_tcp::{Config, Dial, Link, Local, Role};
@@ -77,10 +77,8 @@ async fn a_retry_gets_its_reply(address: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     let mut nodes = Nodes::new(1);
-    let config = NodeConfig {
-        state_max: 50_000,
-        ..nodes.config(1)
-    };
+    let mut config = nodes.config(1);
+config.state_max = 50_000;
     let address = nodes.run(config).await;
     let client = nodes.client();
     let full = WriteError::Refused(WriteRefusal::Request(RequestError::StateFull));

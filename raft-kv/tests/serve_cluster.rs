@@ -7,7 +7,7 @@ use raft_kv::api::Admin;
 use raft_kv::client::{Client, Options};
 use raft_kv::node::bootstrap::BootstrapError;
 use raft_kv::node::replica::Fatal;
-use raft_kv::node::{Exit, NodeConfig, Server};
+use raft_kv::node::{Exit, ServerConfig, Server};
 use raft_kv::wire::PROTOCOL;
 use raft_net_tcp::{AdmitAll, Config, Identity, Listener, Local};
 
@@ -20,11 +20,9 @@ async fn until_it_says(client: &Client, address: &str, what: impl Fn(&str) -> bo
 }
 
 /// Settings for a node that has the membership in its directory, and so needs no list.
-fn without_list(config: NodeConfig) -> NodeConfig {
-    NodeConfig {
-        cluster: BTreeMap::new(),
-        ..config
-    }
+fn without_list(mut config: ServerConfig) -> ServerConfig {
+    config.node.cluster = BTreeMap::new();
+config
 }
 
 fn add(id: u64, address: &str, voter: bool, force: bool) -> Admin {
@@ -172,7 +170,7 @@ async fn a_node_that_bootstraps_reports_which_nodes_it_waits_for() {
 async fn a_wiped_node_does_not_start_and_the_others_continue() {
     let (mut nodes, client) = Nodes::working(3).await;
     nodes.stop(2).await;
-    std::fs::remove_dir_all(nodes.config(2).data_dir).unwrap();
+    std::fs::remove_dir_all(nodes.config(2).node.data_dir).unwrap();
     let wiped = Server::start(nodes.config(2)).await.unwrap();
     let exit = soon(wiped.ended()).await;
     let Exit::Fatal(Fatal::CannotBootstrap(BootstrapError::OtherIncarnation { member, .. })) = exit
@@ -261,10 +259,8 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
     let (mut nodes, client) = Nodes::working(1).await;
     let address = format!("127.0.0.1:{}", port());
     nodes.cluster.insert(2, address.clone());
-    let joining = NodeConfig {
-        join: true,
-        ..without_list(nodes.config(2))
-    };
+    let mut joining = without_list(nodes.config(2));
+joining.node.join = true;
     nodes.run(joining.clone()).await;
     client.admin(add(2, &address, false, false)).await.unwrap();
     let id = 2;
@@ -286,11 +282,9 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     let (mut nodes, client) = Nodes::working(3).await;
-    let second = NodeConfig {
-        listen: "127.0.0.1:0".to_owned(),
-        data_dir: nodes.home.path().join("second"),
-        ..nodes.config(2)
-    };
+    let mut second = nodes.config(2);
+second.node.listen = "127.0.0.1:0".to_owned();
+second.node.data_dir = nodes.home.path().join("second");
     let second = Server::start(second).await.unwrap();
     let address = second.local_addr().to_string();
     let expected = "already belongs to a cluster, and expects node 2 at another address";
@@ -310,13 +304,11 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
 async fn a_member_that_answers_is_not_replaced_by_mistake() {
     let (mut nodes, client) = Nodes::working(3).await;
     let id = 1 + nodes.leader(&client).await % 3;
-    let other = NodeConfig {
-        data_dir: nodes.home.path().join("other"),
-        listen: "127.0.0.1:0".to_owned(),
-        cluster: BTreeMap::new(),
-        join: true,
-        ..nodes.config(id)
-    };
+    let mut other = nodes.config(id);
+other.node.data_dir = nodes.home.path().join("other");
+other.node.listen = "127.0.0.1:0".to_owned();
+other.node.cluster = BTreeMap::new();
+other.node.join = true;
     let other = Server::start(other).await.unwrap();
     let address = other.local_addr().to_string();
     let add = |force| add(id, &address, false, force);
@@ -346,11 +338,9 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreachable_node_reports_how_to_set_its_address() {
     let (mut nodes, client) = Nodes::working(3).await;
-    let moved = NodeConfig {
-        listen: "127.0.0.1:0".to_owned(),
-        advertise: Some("127.0.0.1:1".to_owned()),
-        ..nodes.config(3)
-    };
+    let mut moved = nodes.config(3);
+moved.node.listen = "127.0.0.1:0".to_owned();
+moved.node.advertise = Some("127.0.0.1:1".to_owned());
     let address = nodes.run(moved).await;
     let expected = format!(
         "no member can reach this node at {}, its address in the membership",
@@ -365,8 +355,8 @@ async fn an_unreachable_node_reports_how_to_set_its_address() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_cluster_is_not_added_and_the_error_explains_how() {
     let mut nodes = Nodes::new(2);
-    let alone = |mut config: NodeConfig| {
-        config.cluster.retain(|id, _| *id == config.id);
+    let alone = |mut config: ServerConfig| {
+        config.node.cluster.retain(|id, _| *id == config.node.id);
         config
     };
     nodes.start_all(alone).await;
@@ -429,11 +419,9 @@ async fn a_node_at_a_new_address_is_found_and_the_others_show_the_command() {
     let (mut nodes, client) = Nodes::working(2).await;
     let elsewhere = addresses(1).remove(&1).unwrap();
     let address = elsewhere.replace("127.0.0.1", "localhost");
-    let moved = NodeConfig {
-        listen: elsewhere,
-        advertise: Some(address.clone()),
-        ..without_list(nodes.config(2))
-    };
+    let mut moved = without_list(nodes.config(2));
+moved.node.listen = elsewhere;
+moved.node.advertise = Some(address.clone());
     nodes.run(moved).await;
     correct(&client, &nodes.cluster[&1], 2, &address).await;
     until_it_says(&client, &nodes.cluster[&1], str::is_empty).await;
@@ -483,16 +471,12 @@ impl FoundedOnLocalhost {
         nodes.again(1).await;
         let one = format!("127.0.0.2:{one}");
         let two = format!("127.0.0.2:{two}");
-        let first = NodeConfig {
-            listen: one.clone(),
-            advertise,
-            ..nodes.config(1)
-        };
-        let second = NodeConfig {
-            listen: two.clone(),
-            join: true,
-            ..without_list(nodes.config(2))
-        };
+        let mut first = nodes.config(1);
+first.node.listen = one.clone();
+first.node.advertise = advertise;
+        let mut second = without_list(nodes.config(2));
+second.node.listen = two.clone();
+second.node.join = true;
         nodes.run(first).await;
         nodes.run(second).await;
         let client = client_of(&one);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use raft_kv::access::encode_hello;
 use raft_kv::api::Admin;
 use raft_kv::client::{Client, Options, WriteError};
-use raft_kv::node::{NodeConfig, Server};
+use raft_kv::node::{ServerConfig, Server};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{CloseReason, Config, Dial, Identity, Link, Local, Refusal, Role};
 use tempfile::TempDir;
@@ -35,7 +35,7 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    pub(crate) async fn start(change: impl Fn(NodeConfig) -> NodeConfig) -> Nodes {
+    pub(crate) async fn start(change: impl Fn(ServerConfig) -> ServerConfig) -> Nodes {
         let home = tempfile::tempdir().unwrap();
         let mut nodes = Nodes {
             ca: Authority::new(&home.path().join("certs")),
@@ -55,15 +55,14 @@ impl Nodes {
     }
 
     /// The settings of a node with TLS.
-    pub(crate) fn config(&self, id: u64) -> NodeConfig {
-        NodeConfig {
-            tls_dir: Some(self.certificates(&format!("node-{id}"))),
-            ..config(self.home.path(), id, &self.cluster)
-        }
+    pub(crate) fn config(&self, id: u64) -> ServerConfig {
+        let mut config = config(self.home.path(), id, &self.cluster);
+config.node.tls_dir = Some(self.certificates(&format!("node-{id}")));
+config
     }
 
     /// Starts a node for the first time or again.
-    pub(crate) async fn again(&mut self, id: u64, config: NodeConfig) {
+    pub(crate) async fn again(&mut self, id: u64, config: ServerConfig) {
         self.stop(id).await;
         let server = Server::start(config).await.unwrap();
         self.running.insert(id, server);
@@ -77,7 +76,7 @@ impl Nodes {
     }
 
     /// Restarts one node after the other. Each has to know a leader before the next one stops.
-    async fn restart(&mut self, change: impl Fn(NodeConfig) -> NodeConfig) {
+    async fn restart(&mut self, change: impl Fn(ServerConfig) -> ServerConfig) {
         for id in 1..=3 {
             self.again(id, change(self.config(id))).await;
             soon(self.running[&id].ready()).await.unwrap();
@@ -92,26 +91,20 @@ impl Nodes {
     }
 
     pub(crate) fn client(&self, certificates: Option<PathBuf>) -> Client {
-        let options = Options {
-            tls_dir: certificates,
-            ..patient()
-        };
+        let mut options = patient();
+options.tls_dir = certificates;
         Client::connect(self.cluster.values().cloned(), options).unwrap()
     }
 }
 
-pub(crate) fn plain(config: NodeConfig) -> NodeConfig {
-    NodeConfig {
-        tls_dir: None,
-        ..config
-    }
+pub(crate) fn plain(mut config: ServerConfig) -> ServerConfig {
+    config.node.tls_dir = None;
+config
 }
 
-pub(crate) fn migrating(config: NodeConfig) -> NodeConfig {
-    NodeConfig {
-        tls_migrate: true,
-        ..config
-    }
+pub(crate) fn migrating(mut config: ServerConfig) -> ServerConfig {
+    config.node.tls_migrate = true;
+config
 }
 
 /// Counts to the end in one key, by comparing and swapping. Every error ends the test.
@@ -214,15 +207,16 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
 async fn a_new_node_needs_the_certificate_of_its_id() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
-    let join = |id: u64, certificate: PathBuf| NodeConfig {
-        cluster: BTreeMap::new(),
-        join: true,
-        listen: "127.0.0.1:0".into(),
-        tls_dir: Some(certificate),
-        data_dir: nodes.home.path().join(format!("new-{id}")),
-        id,
-        ..nodes.config(1)
-    };
+    let join = |id: u64, certificate: PathBuf| {
+let mut config = nodes.config(1);
+config.node.cluster = BTreeMap::new();
+config.node.join = true;
+config.node.listen = "127.0.0.1:0".into();
+config.node.tls_dir = Some(certificate);
+config.node.data_dir = nodes.home.path().join(format!("new-{id}"));
+config.node.id = id;
+config
+};
     // The node itself refuses a certificate for another id.
     let error = Server::start(join(4, nodes.certificates("node-3"))).await;
     let error = error.unwrap_err().to_string();
@@ -250,11 +244,9 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
     soon(admin.admin(add(5, &other))).await.unwrap();
     soon(other.ready()).await.unwrap();
     // Embedded nodes are as careful as the program.
-    let open = NodeConfig {
-        listen: "0.0.0.0:0".into(),
-        tls_dir: None,
-        ..join(6, PathBuf::new())
-    };
+    let mut open = join(6, PathBuf::new());
+open.node.listen = "0.0.0.0:0".into();
+open.node.tls_dir = None;
     let error = Server::start(open).await.unwrap_err().to_string();
     assert!(error.contains("can be reached by others"), "{error}");
 }
@@ -352,11 +344,9 @@ async fn clients_refuse_an_impostor_at_every_address() {
     let port = address.rsplit_once(':').unwrap().1;
     let other = Authority::new(&nodes.certificates("other"));
     // A client that no node accepts does not wait until its time is over.
-    let options = Options {
-        timeout: Duration::from_secs(3600),
-        tls_dir: Some(other.user("web")),
-        ..Options::default()
-    };
+    let mut options = Options::default();
+options.timeout = Duration::from_secs(3600);
+options.tls_dir = Some(other.user("web"));
     let says = "no CA in ca.crt has signed";
     for endpoint in [address.clone(), format!("localhost:{port}")] {
         let client = Client::connect([endpoint], options.clone()).unwrap();
@@ -440,10 +430,10 @@ async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_no_member_keeps_no_member_out() {
     // Otherwise, the nodes would close the connections of a slow thief.
-    let slow = |config| NodeConfig {
-        election_timeout: Duration::from_secs(3),
-        ..config
-    };
+    let slow = |mut config: ServerConfig| {
+config.node.election_timeout = Duration::from_secs(3);
+config
+};
     let mut nodes = Nodes::start(slow).await;
     let client = nodes.client(Some(nodes.ca.user("web")));
     soon(client.put("a", "1")).await.unwrap();
@@ -603,10 +593,8 @@ impl Processes {
     }
 
     fn client(&self) -> Client {
-        let options = Options {
-            tls_dir: Some(self.ca.user("web")),
-            ..patient()
-        };
+        let mut options = patient();
+options.tls_dir = Some(self.ca.user("web"));
         Client::connect((1..=3).map(|id| self.address(id)), options).unwrap()
     }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId};
 use raft_kv::api::{Admin, AdminReply, MemberStatus};
 use raft_kv::client::Client;
-use raft_kv::node::NodeConfig;
+use raft_kv::node::ServerConfig;
 use raft_kv::node::bootstrap::{Bootstrap, Formed, Verdict};
 use raft_kv::wire::cluster_id;
 use raft_net_tcp::Role;
@@ -51,10 +51,10 @@ fn plan_node(nodes: &mut Nodes, id: u64) -> String {
     address
 }
 
-fn joining(nodes: &Nodes, id: u64) -> NodeConfig {
+fn joining(nodes: &Nodes, id: u64) -> ServerConfig {
     let mut config = nodes.config(id);
-    config.cluster.clear();
-    config.join = true;
+    config.node.cluster.clear();
+    config.node.join = true;
     config
 }
 
@@ -100,7 +100,7 @@ async fn a_member_is_bound_to_one_data_directory() {
     let quick = client.timeout(Duration::from_secs(2));
     quick.admin(add(2, &address, false)).await.unwrap_err();
 
-    std::fs::remove_dir_all(nodes.config(2).data_dir).unwrap();
+    std::fs::remove_dir_all(nodes.config(2).node.data_dir).unwrap();
     nodes.run(joining(&nodes, 2)).await;
     until(async || {
         let status = client.status(&nodes.cluster[&1]).await.unwrap();
@@ -134,7 +134,7 @@ async fn a_member_is_not_bound_to_a_removed_node_that_still_runs() {
     }
 
     let mut config = joining(&nodes, id);
-    config.data_dir = nodes.home.path().join("new");
+    config.node.data_dir = nodes.home.path().join("new");
     nodes.run(config).await;
     let new = member_when(&client, id, |member| member.voter).await;
     assert_ne!(new.incarnation, old.incarnation);

@@ -278,11 +278,10 @@ impl Cluster<'_> {
 
     /// The options of our clients.
     fn options(&self, timeout: Duration) -> Options {
-        Options {
-            timeout,
-            tls_dir: (self.side == Side::Tls).then(|| self.run.certificate("bench")),
-            ..Options::default()
-        }
+        let mut options = Options::default();
+options.timeout = timeout;
+options.tls_dir = (self.side == Side::Tls).then(|| self.run.certificate("bench"));
+options
     }
 
     /// Opens connections to the leader.

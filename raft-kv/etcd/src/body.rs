@@ -18,9 +18,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::error::{REQUEST_TOO_LARGE, STOPPING, Status, TIMED_OUT, TOO_MANY_REQUESTS};
-use super::json_response::Document;
-use super::{CAPACITY_BYTES, discard, json};
+use crate::error::{REQUEST_TOO_LARGE, STOPPING, Status, TIMED_OUT, TOO_MANY_REQUESTS};
+use crate::json_response::Document;
+use crate::{CAPACITY_BYTES, discard, json};
 
 /// The largest request. The largest command of the store fits, also as Base64.
 const REQUEST_BYTES_MAX: usize = 3 << 20;
@@ -38,7 +38,7 @@ const READING_MAX: Duration = Duration::from_secs(60);
 /// A JSON answer is made in parts of about this length.
 const DOCUMENT_PART_BYTES: usize = 64 << 10;
 /// The length of the head of a gRPC message: whether it is compressed, and its length.
-pub(crate) const HEAD_BYTES: usize = 5;
+pub const HEAD_BYTES: usize = 5;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -373,7 +373,7 @@ fn large_bytes(message: &impl Message) -> Option<u32> {
 }
 
 /// Encodes a message for gRPC.
-pub(crate) fn frame(message: &impl Message) -> Bytes {
+pub fn frame(message: &impl Message) -> Bytes {
     // Whole messages are much shorter than 4 GiB.
     first_part(message, 0).unwrap_or_default()
 }
@@ -392,7 +392,7 @@ pub(super) fn first_part(fields: &impl Message, rest_bytes: usize) -> Option<Byt
 }
 
 /// The body of an HTTP answer.
-pub(crate) struct Body {
+pub struct Body {
     content: Content,
     _request: Option<Incoming>,
 }
@@ -426,7 +426,7 @@ enum Content {
 
 impl Body {
     /// A body with this content.
-    pub(crate) fn whole(data: impl Into<Bytes>) -> Self {
+    pub fn whole(data: impl Into<Bytes>) -> Self {
         Self::with_trailers(data.into(), None)
     }
 

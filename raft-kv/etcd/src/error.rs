@@ -3,12 +3,8 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
-
-use crate::api::{AlarmKind, Refusal, RequestError, RevisionError};
-use crate::client::{
-    AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError,
-    WriteError, WriteRefusal,
-};
+use raft_kv_api::{AlarmKind, Refusal, RequestError, RevisionError};
+use raft_kv_client::{AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError, WriteError, WriteRefusal};
 
 /// The codes of gRPC that this API uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -153,7 +149,7 @@ pub(super) const UNEXPECTED: Status = TIMED_OUT;
 
 /// The error of a request that was not applied.
 fn not_applied(failure: Failure) -> Status {
-    let has_full_disk = |report: &crate::client::EndpointReport| {
+    let has_full_disk = |report: &raft_kv_client::EndpointReport| {
         report.state == EndpointState::Error(RequestError::DiskFull)
     };
     match failure.cause {

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use raft_net_tcp::Security;
+use raft_kv_api::{has_limited_share, is_fair};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
-use super::error::{Status, TOO_MANY_REQUESTS};
-use super::login::certified_user;
-use crate::access::{has_limited_share, is_fair};
+use crate::error::{Status, TOO_MANY_REQUESTS};
+use crate::login::certified_user;
 
 /// The most bytes of a turn. They can be a hundred requests, and all other clients wait for them.
 ///
@@ -29,7 +29,7 @@ type Turn = oneshot::Sender<()>;
 /// Connections that share their turns. While the thread runs all other tasks once, only one of them
 /// reads. Otherwise, a user could get more time with more connections.
 #[derive(Clone, Debug)]
-pub(crate) struct Group(mpsc::UnboundedSender<Turn>);
+pub struct Group(mpsc::UnboundedSender<Turn>);
 
 impl Group {
     fn new() -> Self {
@@ -57,14 +57,14 @@ impl Group {
 /// The open connections, in groups: one for each user, and one for all clients that have not proven
 /// who they are.
 #[derive(Debug)]
-pub(crate) struct Groups {
+pub struct Groups {
     /// The slots for further connections.
     capacity: Arc<Semaphore>,
     by_user: Mutex<BTreeMap<Option<String>, mpsc::WeakUnboundedSender<Turn>>>,
 }
 
 impl Groups {
-    pub(crate) fn new(connections_max: usize) -> Self {
+    pub fn new(connections_max: usize) -> Self {
         Self {
             capacity: Arc::new(Semaphore::new(connections_max)),
             by_user: Mutex::default(),
@@ -72,7 +72,7 @@ impl Groups {
     }
 
     /// Takes a slot for a new connection. None if the client must not have another one.
-    pub(crate) fn join(&self, security: &Security, is_proven: bool) -> Option<GroupSlot> {
+    pub fn join(&self, security: &Security, is_proven: bool) -> Option<GroupSlot> {
         let slot = self.capacity.clone().try_acquire_owned().ok()?;
 
         // Without TLS, there are no users, and no limit for each of them.
@@ -116,7 +116,7 @@ impl Groups {
 
 /// The slot of a connection in its group. All clones are for the same connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GroupSlot(Arc<Mutex<Current>>);
+pub struct GroupSlot(Arc<Mutex<Current>>);
 
 #[derive(Debug, Default)]
 struct Current {
@@ -150,7 +150,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// A connection whose task lets others run after each read. Otherwise, a client that sends requests
 /// without a pause would keep the thread busy, because HTTP/2 reads on while there is data.
-pub(crate) struct FairIo<S> {
+pub struct FairIo<S> {
     stream: S,
     is_proven: Arc<AtomicBool>,
     group: GroupSlot,
@@ -162,7 +162,7 @@ pub(crate) struct FairIo<S> {
 
 impl<S> FairIo<S> {
     /// `is_proven` tells whether the client has proven who it is.
-    pub(crate) fn new(stream: S, is_proven: Arc<AtomicBool>, group: GroupSlot) -> Self {
+    pub fn new(stream: S, is_proven: Arc<AtomicBool>, group: GroupSlot) -> Self {
         Self {
             stream,
             is_proven,

@@ -7,9 +7,9 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde::de::{DeserializeSeed, IgnoredAny};
 use serde_json::{Deserializer, json};
 
-use super::error::Status;
-use super::json_request::Object;
-use super::json_response::Document;
+use crate::error::Status;
+use crate::json_request::Object;
+use crate::json_response::Document;
 
 /// Describes all messages and methods.
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {

@@ -4,12 +4,11 @@
 use std::fmt;
 
 use prost::encoding::{WireType, encode_key, encode_varint};
+use raft_kv_api::base64;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{
     DeserializeSeed, Deserializer, Error, Expected, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
-
-use crate::api::base64;
 
 /// The bytes of the length of an inner message, which is known only after its content. This is
 /// enough for 256 MiB.

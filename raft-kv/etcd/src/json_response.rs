@@ -4,10 +4,9 @@
 use std::io::Write;
 
 use bytes::{Buf, Bytes};
+use raft_kv_api::base64;
 use prost::encoding::{decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
-
-use crate::api::base64;
 
 /// A message that this program has encoded, and that becomes a JSON object.
 #[derive(Default)]

@@ -1,20 +1,18 @@
 //! Writes and compactions, and the translation of ranges and key-values.
 
 use bytes::Bytes;
+use raft_kv_api::{CommandReply, Compact, Delete, KeyRange, KeyValue, Operation, Put, Query, QueryReply, SortBy};
+use raft_kv_client::raw::write;
 
-use super::Call;
-use super::error::{
+use crate::Call;
+use crate::error::{
     COMPACTED, INVALID_SORT, KEY_NOT_PROVIDED, LEASE_PROVIDED, Status, UNEXPECTED, VALUE_PROVIDED,
 };
-use super::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use super::proto::etcdserverpb::{
+use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
     KeyValue as PbKeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
 };
-use crate::api::{
-    CommandReply, Compact, Delete, KeyRange, KeyValue, Operation, Put, Query, QueryReply, SortBy,
-};
-use crate::client::raw::write;
 
 /// The keys that a request is about.
 pub(super) fn key_range(key: Bytes, range_end: Bytes) -> Result<KeyRange, Status> {

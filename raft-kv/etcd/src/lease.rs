@@ -4,22 +4,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use raft_kv_api::{CommandReply, Grant, Header, LeaseId, LeaseReply, LeaseRequest, Operation, RequestError, Revoke, TTL_MS_MAX};
+use raft_kv_client::ReadError;
+use raft_kv_client::raw::{all_leases, lease_request, write};
 
-use super::error::{NO_SUCH_LEASE, READ_TOO_LARGE, Status, TTL_TOO_LARGE, UNEXPECTED};
-use super::keys::at_least_0;
-use super::proto::etcdserverpb::{
+use crate::error::{NO_SUCH_LEASE, READ_TOO_LARGE, Status, TTL_TOO_LARGE, UNEXPECTED};
+use crate::keys::at_least_0;
+use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use super::range::READ_BYTES_MAX;
-use super::{Call, Replies, Requests};
-use crate::api::{
-    CommandReply, Grant, Header, LeaseId, LeaseReply, LeaseRequest, Operation, RequestError,
-    Revoke, TTL_MS_MAX,
-};
-use crate::client::ReadError;
-use crate::client::raw::{all_leases, lease_request, write};
+use crate::range::READ_BYTES_MAX;
+use crate::{Call, Replies, Requests};
 
 /// The shortest time to live in etcd, in seconds.
 const TTL_MIN: i64 = 2;

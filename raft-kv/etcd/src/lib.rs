@@ -21,7 +21,7 @@ mod maintenance;
 mod members;
 mod methods;
 mod password;
-pub(crate) mod proto;
+pub mod proto;
 mod range;
 mod recipes;
 mod transaction;
@@ -36,6 +36,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api::{Header, KeyRange, Query, Readability, Revision};
+use raft_kv_client::Client;
+use raft_kv_client::raw::{NO_KEYS, read};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -46,9 +49,6 @@ use raft_net_tcp::Security;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::api::{Header, KeyRange, Query, Readability, Revision};
-use crate::client::Client;
-use crate::client::raw::{NO_KEYS, read};
 use body::{Encoded, Format, Messages, Requests, ResponseCapacity, encode, encode_later};
 use error::{
     CATCHING_UP, INVALID_TOKEN, NO_LEADER, REMOVED, STOPPING, Status, TOO_MANY_REQUESTS, USER_EMPTY,
@@ -56,9 +56,9 @@ use error::{
 use login::{Agent, Clients};
 use proto::etcdserverpb::ResponseHeader;
 
-pub(crate) use body::{Body, HEAD_BYTES, frame};
-pub(crate) use fair_io::{FairIo, GroupSlot, Groups};
-pub(crate) use login::{Identity, Login, PasswordSalt};
+pub use body::{Body, HEAD_BYTES, frame};
+pub use fair_io::{FairIo, GroupSlot, Groups};
+pub use login::{Identity, Login, PasswordSalt};
 
 /// The release of etcd whose requests this API answers.
 const VERSION: &str = "3.7.0";
@@ -91,7 +91,7 @@ const WITHOUT_LEADER_MAX: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// The answer to a request.
-pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
 /// Waits until a request that is refused has arrived. Some clients ignore an answer that arrives
 /// while they are sending.
@@ -115,10 +115,10 @@ fn at_once(answer: Response<Body>, headers: &HeaderMap, mut request: Incoming) -
 
 /// Lets the node free the space of everything that is compacted at a log index. It answers whether
 /// that has succeeded.
-pub(crate) type Defragment = Box<dyn Fn(u64, oneshot::Sender<bool>) + Send + Sync>;
+pub type Defragment = Box<dyn Fn(u64, oneshot::Sender<bool>) + Send + Sync>;
 
 /// Answers etcd's clients at one node.
-pub(crate) struct FrontEnd {
+pub struct FrontEnd {
     /// The first endpoint of each client is the node itself.
     clients: Clients,
     node: u64,
@@ -145,13 +145,13 @@ pub(crate) struct FrontEnd {
 }
 
 /// Ends when the node stops.
-pub(crate) type Closing = tokio::sync::watch::Receiver<()>;
+pub type Closing = tokio::sync::watch::Receiver<()>;
 
 /// What the requests of one connection have in common.
-pub(crate) struct ClientConnection {
-    pub(crate) security: Security,
+pub struct ClientConnection {
+    pub security: Security,
     /// The address of the client, if it is known.
-    pub(crate) remote: Option<IpAddr>,
+    pub remote: Option<IpAddr>,
     closing: Closing,
     slots: Arc<Semaphore>,
     /// The user of the certificate.
@@ -167,7 +167,7 @@ pub(crate) struct ClientConnection {
 
 impl ClientConnection {
     /// `is_proven` tells whether the client has proven who it is. It is updated, like the `group`.
-    pub(crate) fn new(
+    pub fn new(
         security: Security,
         closing: Closing,
         is_proven: Arc<AtomicBool>,
@@ -187,26 +187,26 @@ impl ClientConnection {
     }
 
     /// Counts a request, if it comes from somebody who has not proven who it is.
-    pub(crate) fn begin_request(&self) {
+    pub fn begin_request(&self) {
         if !self.is_proven.load(Ordering::Relaxed) {
             self.unproven.send_modify(|count| *count += 1);
         }
     }
 
     /// Waits until there were this many such requests.
-    pub(crate) async fn sends_unproven(&self, count: usize) {
+    pub async fn sends_unproven(&self, count: usize) {
         let mut unproven = self.unproven.subscribe();
         // This cannot fail, because the sender lives as long.
         let _ = unproven.wait_for(|now| *now >= count).await;
     }
 
     /// One of the slots that are only for this connection. None if all of them are taken.
-    pub(crate) fn own_slot(&self) -> Option<OwnedSemaphorePermit> {
+    pub fn own_slot(&self) -> Option<OwnedSemaphorePermit> {
         self.slots.clone().try_acquire_owned().ok()
     }
 
     /// Waits until the client has not read an answer for too long.
-    pub(crate) async fn stops_reading(&self) {
+    pub async fn stops_reading(&self) {
         self.unread.notified().await;
     }
 
@@ -249,7 +249,7 @@ struct Call {
 
 impl FrontEnd {
     /// The front end of a node. None if it cannot connect.
-    pub(crate) fn new(
+    pub fn new(
         node: u64,
         login: Login,
         defragment: Defragment,
@@ -280,14 +280,14 @@ impl FrontEnd {
     }
 
     /// Whether a request is for the etcd API.
-    pub(crate) fn serves<B>(request: &Request<B>) -> bool {
+    pub fn serves<B>(request: &Request<B>) -> bool {
         let path = request.uri().path();
         is_grpc(request.headers()) || path.starts_with("/v3") || path == "/version"
     }
 
     /// Answers a request. Its head decides whether it may be sent at all. If not, its messages are
     /// thrown away, so that a flood of requests does little harm.
-    pub(crate) fn answer(
+    pub fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
         connection: &ClientConnection,

@@ -8,24 +8,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::Uri;
+use raft_kv_api::{ADMIN, Caller, Header, Token, encode_hello};
+use raft_kv_client::Client;
 use hyper::header::HeaderMap;
 use raft_net_tcp::Security;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout_at};
 
-use super::error::{
+use crate::error::{
     AUTH_FAILED, AUTH_NOT_ENABLED, CATCHING_UP, INVALID_TOKEN, NO_LEADER, PERMISSION_DENIED,
     Status, TIMED_OUT, USER_EMPTY,
 };
-use super::maintenance::status_when;
-use super::proto::etcdserverpb::{
+use crate::maintenance::status_when;
+use crate::proto::etcdserverpb::{
     AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse,
     ResponseHeader,
 };
-use super::{Call, ClientConnection, RUNNING_MAX, metadata, password};
-use crate::access::{ADMIN, Caller, Token, encode_hello};
-use crate::api::Header;
-use crate::client::Client;
+use crate::{Call, ClientConnection, RUNNING_MAX, metadata, password};
 
 /// The most clients that are kept for further requests. The one that was used least recently is
 /// dropped first.
@@ -35,7 +34,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// For whom a client acts.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Identity {
+pub enum Identity {
     /// For this node, which has no rights of its own. That is enough while access is open.
     Node,
     /// For the user of a certificate.
@@ -56,7 +55,7 @@ impl Identity {
 }
 
 /// Finds the salt of a user's password, as far as this node knows it.
-pub(crate) type PasswordSalt = dyn Fn(&str) -> Option<u128> + Send + Sync;
+pub type PasswordSalt = dyn Fn(&str) -> Option<u128> + Send + Sync;
 
 /// Makes a client for a user, or none if that is not possible.
 type Connect = dyn Fn(&Identity) -> Option<Client> + Send + Sync;
@@ -65,22 +64,22 @@ type Connect = dyn Fn(&Identity) -> Option<Client> + Send + Sync;
 type KnowsHost = dyn Fn(&Uri, &HeaderMap) -> Result<(), &'static str> + Send + Sync;
 
 /// What the front end needs to know from its node.
-pub(crate) struct Login {
+pub struct Login {
     /// Whether a request is for a host name that belongs to the node.
-    pub(crate) knows_host: Box<KnowsHost>,
+    pub knows_host: Box<KnowsHost>,
     /// Whether the next two may deny a valid user, because the node has not caught up. Ask this
     /// first.
-    pub(crate) may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
+    pub may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether the user of a certificate may send requests now.
-    pub(crate) admits: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
+    pub admits: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
     /// Whether a token is valid now.
-    pub(crate) has_token: Box<dyn Fn(&Token) -> bool + Send + Sync>,
-    pub(crate) password_salt: Arc<PasswordSalt>,
+    pub has_token: Box<dyn Fn(&Token) -> bool + Send + Sync>,
+    pub password_salt: Arc<PasswordSalt>,
     /// Whether users may do only what is granted to them.
-    pub(crate) is_closed: Box<dyn Fn() -> bool + Send + Sync>,
+    pub is_closed: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether connections without TLS are possible.
-    pub(crate) takes_plain: Box<dyn Fn() -> bool + Send + Sync>,
-    pub(crate) connect: Box<Connect>,
+    pub takes_plain: Box<dyn Fn() -> bool + Send + Sync>,
+    pub connect: Box<Connect>,
 }
 
 impl Login {
@@ -319,7 +318,7 @@ mod tests {
 
     use super::super::GroupSlot;
     use super::*;
-    use crate::client::Options;
+    use raft_kv_client::Options;
 
     /// A login that knows one token, and counts the clients that it makes.
     fn login(known: &Token, takes_plain: &Arc<AtomicBool>, made: &Arc<AtomicUsize>) -> Login {

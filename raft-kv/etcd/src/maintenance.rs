@@ -4,36 +4,33 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api::{Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation, Query, Readability, RevisionError, SetAlarm};
+use raft_kv_client::{BackupStream, Client, EndpointState, ReadError};
+use raft_kv_client::backup_file::etcd_padding;
+use raft_kv_client::raw::{NO_KEYS, read_first, write};
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::body::Messages;
-use super::error::{
+use crate::body::Messages;
+use crate::error::{
     BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER, NOT_DEFRAGMENTED,
     NOT_LEADER, REMOVED, STOPPING, Status, TRANSFER_TIMED_OUT, UNEXPECTED,
 };
-use super::keys::{at_least_0, key_value};
-use super::proto::etcdserverpb::alarm_request::AlarmAction;
-use super::proto::etcdserverpb::downgrade_request::DowngradeAction;
-use super::proto::etcdserverpb::{
+use crate::keys::{at_least_0, key_value};
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
+use crate::proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
     DowngradeRequest, HashKvRequest, HashKvResponse, HashRequest, HashResponse, HeaderResponse,
     MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
     StatusResponse,
 };
-use super::proto::health::health_check_response::ServingStatus;
-use super::proto::health::{HealthCheckRequest, HealthCheckResponse};
-use super::range::{Parts, Source};
-use super::{Call, Replies, VERSION, spawn_stream};
-use crate::api::{
-    Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
-    Query, Readability, RevisionError, SetAlarm,
-};
-use crate::client::backup_file::etcd_padding;
-use crate::client::raw::{NO_KEYS, read_first, write};
-use crate::client::{BackupStream, Client, EndpointState, ReadError};
+use crate::proto::health::health_check_response::ServingStatus;
+use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
+use crate::range::{Parts, Source};
+use crate::{Call, Replies, VERSION, spawn_stream};
 
 /// The pause before another look at the status of this node.
 const STATUS_PAUSE: Duration = Duration::from_millis(5);
@@ -107,7 +104,7 @@ pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
     }
 
     let quota = status.quota_use();
-    let is_learner = |member: &crate::api::MemberStatus| member.id == status.id && !member.voter;
+    let is_learner = |member: &raft_kv_api::MemberStatus| member.id == status.id && !member.voter;
     Ok(StatusResponse {
         header: call.header(&header, header.revision),
         version: VERSION.to_owned(),

@@ -1,19 +1,19 @@
 //! Lists and changes members. A peer URL is the address of a node, with a scheme before it.
 
 use tokio::time::{Instant, timeout_at};
+use raft_kv_api::{Admin, AdminReply, Header, MemberStatus, NodeStatus, RequestError};
+use raft_kv_client::AdminError;
 
-use super::Call;
-use super::error::{
+use crate::Call;
+use crate::error::{
     BAD_URLS, Code, LEARNER_NOT_READY, MEMBER_NOT_FOUND, NO_LEADER, NOT_A_LEARNER,
     NOT_ENOUGH_MEMBERS, PEER_URL_EXISTS, Status, TIMED_OUT, UNEXPECTED, UNHEALTHY,
 };
-use super::maintenance::{own_status, status_when, until_status_is_shown};
-use super::proto::etcdserverpb::{
+use crate::maintenance::{own_status, status_when, until_status_is_shown};
+use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
-use crate::api::{Admin, AdminReply, Header, MemberStatus, NodeStatus, RequestError};
-use crate::client::AdminError;
 
 /// A learner that lacks more committed entries is not promoted.
 const LAG_MAX: u64 = 5_000;

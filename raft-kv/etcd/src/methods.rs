@@ -1,15 +1,15 @@
 //! Which function answers which method.
 
 use tokio::time::sleep;
+use raft_kv_api::Readability;
 
-use super::body::{Messages, Requests};
-use super::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
-use super::proto::etcdserverpb::{MemberListRequest, RangeRequest, TxnRequest};
-use super::{
+use crate::body::{Messages, Requests};
+use crate::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
+use crate::proto::etcdserverpb::{MemberListRequest, RangeRequest, TxnRequest};
+use crate::{
     Call, LOOK_EVERY, Queue, WITHOUT_LEADER_MAX, keys, lease, login, maintenance, members, one,
     queued, range, recipes, stream, transaction, users, watch,
 };
-use crate::api::Readability;
 
 /// The error for a request that this node has not begun, so that the client tries another one.
 pub(super) fn send_away(method: &str, why: Status) -> Status {

@@ -11,15 +11,14 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use raft_kv_api::{AccessToken, Token, base64};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{timeout, timeout_at};
 
-use super::error::{STOPPING, Status, TOO_MANY_REQUESTS, UNEXPECTED};
-use super::{Call, ClientConnection, FrontEnd, TIMEOUT};
-use crate::access::{AccessToken, Token};
-use crate::api::base64;
+use crate::error::{STOPPING, Status, TOO_MANY_REQUESTS, UNEXPECTED};
+use crate::{Call, ClientConnection, FrontEnd, TIMEOUT};
 
 // The cost of Argon2id, as OWASP recommends. A change would invalidate all passwords.
 const MEMORY_KIB: u32 = 19 * 1024;
@@ -89,7 +88,7 @@ impl FrontEnd {
     /// Replaces the password in a request for a page by the token that is derived from it. The page
     /// checks that token like any other. This needs no leader, because metrics matter most without
     /// one.
-    pub(crate) async fn replace_password(
+    pub async fn replace_password(
         &self,
         headers: &mut HeaderMap,
         connection: &ClientConnection,

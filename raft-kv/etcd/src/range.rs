@@ -8,25 +8,22 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api::{Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Readability, RequestError, RevisionError, SortBy, VALUE_BYTES_MAX};
+use raft_kv_client::ReadError;
+use raft_kv_client::raw::{Readable, read, read_first};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::body::{Messages, encode, first_part, without_head};
-use super::error::{
+use crate::body::{Messages, encode, first_part, without_head};
+use crate::error::{
     COMPACTED, COMPACTED_MEANWHILE, MESSAGE_TOO_LARGE, READ_TOO_LARGE, STREAM_FILTER, STREAM_ORDER,
     Status,
 };
-use super::keys::{key_value, query, range_response};
-use super::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use super::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
-use super::{Call, Replies, spawn_stream};
-use crate::api::{
-    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Readability, RequestError,
-    RevisionError, SortBy, VALUE_BYTES_MAX,
-};
-use crate::client::ReadError;
-use crate::client::raw::{Readable, read, read_first};
+use crate::keys::{key_value, query, range_response};
+use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
+use crate::{Call, Replies, spawn_stream};
 
 /// The largest answer that has to be in memory as a whole, in bytes of keys and values.
 pub(super) const READ_BYTES_MAX: usize = 64 << 20;

@@ -1,30 +1,27 @@
 //! Locks and elections on behalf of clients. They use the same keys as the recipe of etcd's Go
-//! clients and [`crate::client::Lock`], so all of them exclude each other.
+//! clients and [`raft_kv_client::Lock`], so all of them exclude each other.
 
 use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api::{CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Query, QueryReply, RequestError, Revision, SortBy, Step, StepReply, Transaction, TransactionReply};
+use raft_kv_client::{Client, LeaseError, ReadError, WatchError, lock_queue};
+use raft_kv_client::raw::{key_changed, read, write};
 use tokio::time::{sleep, sleep_until};
 
-use super::error::{
+use crate::error::{
     ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, LEADER_NOT_PROVIDED,
     NO_SUCH_LEASE, REMOVED, STOPPING, Status, TIMED_OUT, UNEXPECTED,
 };
-use super::keys::{at_least_0, key_value};
-use super::lease::grant_lease;
-use super::proto::v3electionpb::{
+use crate::keys::{at_least_0, key_value};
+use crate::lease::grant_lease;
+use crate::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use super::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use super::{Call, Replies, Requests};
-use crate::api::{
-    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Query,
-    QueryReply, RequestError, Revision, SortBy, Step, StepReply, Transaction, TransactionReply,
-};
-use crate::client::raw::{key_changed, read, write};
-use crate::client::{Client, LeaseError, ReadError, WatchError, lock_queue};
+use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use crate::{Call, Replies, Requests};
 
 /// The time to live of a lease for a client that brings none, in seconds.
 const TTL: i64 = 60;

@@ -4,28 +4,25 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use raft_kv_api::{CommandReply, Condition, Delete, Field, Header, KeyRange, Operation, Query, QueryReply, RangeSet, Refusal, Relation, Revision, Step, StepReply, Transaction, TransactionReply};
+use raft_kv_client::{WriteError, WriteRefusal};
+use raft_kv_client::raw::{NO_KEYS, write};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-use super::Call;
-use super::error::{
+use crate::Call;
+use crate::error::{
     APPLIED_WITHOUT_READS, DUPLICATE_KEY, KEY_NOT_FOUND, READ_TOO_LARGE, Status,
     TOO_MANY_OPERATIONS, UNEXPECTED,
 };
-use super::keys::{delete_command, key_range, key_value, put_command, query, range_response};
-use super::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use super::proto::etcdserverpb::request_op::Request;
-use super::proto::etcdserverpb::response_op::Response;
-use super::proto::etcdserverpb::{
+use crate::keys::{delete_command, key_range, key_value, put_command, query, range_response};
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{
     Compare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use super::range::{READ_BYTES_MAX, Source, interrupted, read_all, size};
-use crate::api::{
-    CommandReply, Condition, Delete, Field, Header, KeyRange, Operation, Query, QueryReply,
-    RangeSet, Refusal, Relation, Revision, Step, StepReply, Transaction, TransactionReply,
-};
-use crate::client::raw::{NO_KEYS, write};
-use crate::client::{WriteError, WriteRefusal};
+use crate::range::{READ_BYTES_MAX, Source, interrupted, read_all, size};
 
 /// The most comparisons, and the most steps in each branch.
 const OPERATIONS_MAX: usize = 128;

@@ -1,27 +1,26 @@
 //! Manages users and roles. They are those of the store, and a permission is a grant of a role.
 
 use bytes::Bytes;
+use raft_kv_api::{ADMIN, Access, CommandReply, KeyGrant, KeyRange, Operation, ROOT, Refusal, Rights, Role, SetAccess, User, check_name};
+use raft_kv_client::{WriteError, WriteRefusal};
+use raft_kv_client::raw::write;
 use tokio::time::timeout_at;
 
-use super::error::{
+use crate::error::{
     ADMIN_IS_RESERVED, INVALID_MANAGEMENT, NEEDS_TLS, NO_ROOT_ROLE, NO_ROOT_USER, NODE_WITHOUT_TLS,
     PERMISSION_DENIED, PERMISSION_NOT_GIVEN, PERMISSION_NOT_GRANTED, ROLE_EMPTY, ROLE_EXISTS,
     ROLE_NOT_FOUND, ROLE_NOT_GRANTED, Status, UNEXPECTED, USER_EMPTY, USER_EXISTS, USER_NOT_FOUND,
 };
-use super::keys::key_range;
-use super::maintenance::status_when;
-use super::proto::etcdserverpb::permission::Type;
-use super::proto::etcdserverpb::{
+use crate::keys::key_range;
+use crate::maintenance::status_when;
+use crate::proto::etcdserverpb::permission::Type;
+use crate::proto::etcdserverpb::{
     AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleListResponse,
     AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
     AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
     EmptyRequest, HeaderResponse, NameRequest, Permission, ResponseHeader, RoleRequest,
 };
-use super::{Call, password};
-use crate::access::{ADMIN, Access, KeyGrant, ROOT, Rights, Role, User, check_name};
-use crate::api::{CommandReply, KeyRange, Operation, Refusal, SetAccess};
-use crate::client::raw::write;
-use crate::client::{WriteError, WriteRefusal};
+use crate::{Call, password};
 
 type Changed = Result<HeaderResponse, Status>;
 

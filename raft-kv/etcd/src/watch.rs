@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api::{Event, Header, KeyRange, KeyValue, Query, Revision};
+use raft_kv_client::{BeginWatch, Watch, WatchError};
+use raft_kv_client::raw::{NO_KEYS, read};
 use prost::Message;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::error::{COMPACTED, PERMISSION_DENIED, Status};
-use super::keys::{key_range, key_value};
-use super::proto::etcdserverpb::event::EventType;
-use super::proto::etcdserverpb::watch_create_request::FilterType;
-use super::proto::etcdserverpb::watch_request::RequestUnion;
-use super::proto::etcdserverpb::{
+use crate::error::{COMPACTED, PERMISSION_DENIED, Status};
+use crate::keys::{key_range, key_value};
+use crate::proto::etcdserverpb::event::EventType;
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{
     Event as PbEvent, KeyValue as PbKeyValue, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use super::range::Source;
-use super::watch_progress::Progress;
-use super::{Call, Replies, Requests, TIMEOUT};
-use crate::api::{Event, Header, KeyRange, KeyValue, Query, Revision};
-use crate::client::raw::{NO_KEYS, read};
-use crate::client::{BeginWatch, Watch, WatchError};
+use crate::range::Source;
+use crate::watch_progress::Progress;
+use crate::{Call, Replies, Requests, TIMEOUT};
 
 /// The events of a revision come in one message, up to this size in bytes. Beyond it, they come in
 /// fragments, also for a client that has not asked for them.

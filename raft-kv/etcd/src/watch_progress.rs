@@ -9,8 +9,7 @@
 use std::collections::HashMap;
 
 use tokio::sync::watch;
-
-use crate::api::{Header, Revision};
+use raft_kv_api::{Header, Revision};
 
 /// The progress of the watches of a stream.
 pub(super) struct Progress {

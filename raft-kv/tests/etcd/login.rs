@@ -6,7 +6,7 @@ use std::process::Command;
 
 use raft_kv::access::Token;
 use raft_kv::api::Rights;
-use raft_kv::node::NodeConfig;
+use raft_kv::node::ServerConfig;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
@@ -558,10 +558,10 @@ async fn certificates_work_while_the_leader_has_no_tls_yet() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn only_the_user_who_used_up_its_share_gets_no_space() {
-    let nodes = Nodes::start(|config| NodeConfig {
-        state_max: 100_000,
-        ..config
-    })
+    let nodes = Nodes::start(|mut config: ServerConfig| {
+config.state_max = 100_000;
+config
+})
     .await;
     let curl = Curl::new(&nodes, 1);
     let [eve, web] = ["eve", "web"].map(|user| curl.certified(&nodes.ca.user(user)));

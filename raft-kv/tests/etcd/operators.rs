@@ -7,7 +7,7 @@ use std::process::Command;
 use raft_kv::api::{KeyRange, KeyValue};
 use raft_kv::backup::REVISION_JUMP;
 use raft_kv::client::Client;
-use raft_kv::node::NodeConfig;
+use raft_kv::node::ServerConfig;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
@@ -30,7 +30,7 @@ async fn members_are_added_promoted_moved_and_removed() {
     let add = |at: u64| json!({ "peerURLs": url(at), "isLearner": true });
     for (id, at) in [(7, 1), (8, 2)] {
         let dir = nodes.home.path().join(id.to_string());
-        nodes.run(NodeConfig::joining(id, dir, &free[&at])).await;
+        nodes.run(ServerConfig::joining(id, dir, &free[&at])).await;
         let added = block_in_place(|| etcd.ok("cluster/member/add", add(at)));
         assert_eq!(number(&added["member"]["ID"]), id);
         assert_eq!(added["member"]["isLearner"], true);
@@ -101,7 +101,7 @@ async fn members_are_added_before_their_nodes_run() {
     ok("update", json!({ "ID": 3, "peerURLs": url(3) }));
     for (id, at) in [(2, 1), (3, 3)] {
         let dir = nodes.home.path().join(id.to_string());
-        nodes.run(NodeConfig::joining(id, dir, &free[&at])).await;
+        nodes.run(ServerConfig::joining(id, dir, &free[&at])).await;
     }
     until(async || refused("promote", json!({ "ID": 3 })) == "no error").await;
     until(async || {
@@ -216,10 +216,10 @@ fn signs_of_no_space(etcd: &Etcd) -> [bool; 4] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_put_that_would_cross_the_limit_makes_all_nodes_full() {
     let mut nodes = Nodes::new(2);
-    let limited = |config| NodeConfig {
-        state_max: 100_000,
-        ..config
-    };
+    let limited = |mut config: ServerConfig| {
+config.state_max = 100_000;
+config
+};
     nodes.start_all(limited).await;
     let client = nodes.client();
     client.put("a", vec![0; 60_000]).await.unwrap();
@@ -252,12 +252,12 @@ async fn a_put_that_would_cross_the_limit_makes_all_nodes_full() {
 async fn deleting_compacting_and_defragmenting_frees_the_disk() {
     let mut nodes = Nodes::new(1);
     // With data files, and with history files of 1 MiB.
-    let small = |config| NodeConfig {
-        value_memory: 0,
-        snapshot_every: 10,
-        history_max: 32 << 20,
-        ..config
-    };
+    let small = |mut config: ServerConfig| {
+config.value_memory = 0;
+config.node.snapshot_every = 10;
+config.history_max = 32 << 20;
+config
+};
     nodes.start_all(small).await;
     let client = nodes.client();
     let rng = &mut fastrand::Rng::with_seed(1);
@@ -269,7 +269,7 @@ async fn deleting_compacting_and_defragmenting_frees_the_disk() {
         client.put(format!("kept/{number}"), "v").await.unwrap();
     }
     let besides_log = || -> u64 {
-        let files = std::fs::read_dir(nodes.config(1).data_dir)
+        let files = std::fs::read_dir(nodes.config(1).node.data_dir)
             .unwrap()
             .flatten();
         let files = files.filter(|file| !file.file_name().to_string_lossy().contains(".seg"));

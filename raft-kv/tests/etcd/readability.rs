@@ -96,7 +96,7 @@ async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     assert_eq!(found.kv.unwrap().value, "w");
 
     // After a restart, no member is left to tell it.
-    let marker = nodes.config(id).data_dir.join("removed");
+    let marker = nodes.config(id).node.data_dir.join("removed");
     until(async || marker.exists()).await;
     nodes.stop_all().await;
     nodes.again(id).await;

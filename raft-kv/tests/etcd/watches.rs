@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv::node::NodeConfig;
+use raft_kv::node::ServerConfig;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
@@ -12,10 +12,10 @@ use crate::nodes::{Nodes, soon};
 /// A cluster of one node, which reports progress often.
 async fn reporting() -> (Nodes, Etcd) {
     let mut nodes = Nodes::new(1);
-    let often = |config| NodeConfig {
-        watch_progress_notify_interval: Duration::from_millis(20),
-        ..config
-    };
+    let often = |mut config: ServerConfig| {
+config.watch_progress_notify_interval = Duration::from_millis(20);
+config
+};
     nodes.start_all(often).await;
     nodes.client().confirm().await.unwrap();
 

@@ -10,15 +10,15 @@
     reason = "the code is generated"
 )]
 
-pub(crate) mod etcdserverpb {
+pub mod etcdserverpb {
     include!("etcdserverpb.rs");
 }
-pub(super) mod v3electionpb {
+pub mod v3electionpb {
     include!("v3electionpb.rs");
 }
-pub(super) mod v3lockpb {
+pub mod v3lockpb {
     include!("v3lockpb.rs");
 }
-pub(super) mod health {
+pub mod health {
     include!("grpc.health.v1.rs");
 }
