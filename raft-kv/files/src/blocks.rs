@@ -177,6 +177,7 @@ impl<'a> BlockWriter<'a> {
         let checksum = checksum(self.name_checksum, offset, content);
         self.buffer.extend(checksum);
         let bytes = self.block_bytes();
+
         if self.buffer.len() >= WRITE_BYTES {
             self.flush()?;
         }
@@ -196,6 +197,7 @@ impl<'a> BlockWriter<'a> {
         if (self.is_cancelled)() {
             return Err(io::Error::other("the node is stopping"));
         }
+
         append(self.file, self.written, &self.buffer)?;
         self.written += self.buffer.len() as u64;
         self.buffer.clear();
@@ -284,11 +286,13 @@ impl BlockFile {
         if start > end || end > self.bytes {
             return Err(self.damaged("it is too short"));
         }
+
         let file = (self.open)(&self.path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => self.damaged(error),
             // For example, too many files are open. That says nothing about this one.
             _ => error,
         })?;
+
         let read = || {
             let mut bytes = vec![0; (end - start) as usize];
             let mut filled = 0;
@@ -301,6 +305,7 @@ impl BlockFile {
             let wrong = || io::Error::other(format!("wrong checksum of the block at byte {start}"));
             is_sound(&bytes).then_some(bytes).ok_or_else(wrong)
         };
+
         // One failed read is no reason to give up the file.
         let read = read().or_else(|_| read());
         read.map_err(|error| self.damaged(error))
@@ -384,10 +389,12 @@ impl BlockFile {
         let mut lengths = &lengths[..];
         let length = lengths.get_u32_le() as usize;
         let compressed = lengths.get_u32_le() as usize;
+
         if compressed == 0 && length == rest.len() {
             content.truncate(length);
             return Ok(content);
         }
+
         // The file may come from another node.
         let is_limited = length <= ORIGINAL_BYTES_MAX.min(rest.len() * COMPRESSION_MAX);
         let compressed = rest
@@ -420,6 +427,7 @@ impl BlockFile {
         })?;
         let offset = u64::from_le_bytes(last.try_into().unwrap_or_default());
         let bytes = end.saturating_sub(offset);
+
         let content = self.read(Block { offset, bytes })?;
         let Some((&VERSION, table)) = content.split_first() else {
             return Err(self.damaged("this release does not know its version"));

@@ -125,10 +125,12 @@ impl<F: Files> DataFiles<F> {
         if files.is_empty() && is_small && form != Some(SnapshotForm::Checkpoint) {
             return Ok(None);
         }
+
         let mut current = current_items(store);
         if !current.is_sorted_by(|a, b| a.id < b.id) {
             return Err(io::Error::other("two keys have the same id"));
         }
+
         let mut usages = assign_files(&mut current, files);
         let new = || current.iter().filter(|it| it.file.is_none());
         let new_bytes: u64 = new().map(|it| it.bytes).sum();
@@ -140,13 +142,16 @@ impl<F: Files> DataFiles<F> {
             copied_max,
             garbage,
         );
+
         let is_retired = |file: u32| usages.get(file as usize).is_some_and(|it| it.is_retired);
         let copied = current.iter().filter(|it| it.file.is_some_and(is_retired));
         let copied = copied.map(|it| it.item.clone()).collect();
         usages.retain(|usage| usage.is_retired);
+
         let evicted = beyond_memory(&current, config.value_memory);
         // The node loop must know this before the first value is gone.
         self.catalog.lists().has_evicted |= !evicted.is_empty();
+
         Ok(Some(Plan {
             ids: current.iter().map(|it| it.id).collect(),
             new: new().map(|it| it.item.clone()).collect(),
@@ -178,6 +183,7 @@ impl<F: Files> DataFiles<F> {
                 }
             })
         };
+
         // The copies come last, because the checkpoint needs its space more than they do.
         let finished = save(&plan.new).and_then(|()| match save(&plan.copied) {
             Err(error) if is_full(&error) => {
@@ -187,8 +193,10 @@ impl<F: Files> DataFiles<F> {
             }
             copied => copied.and_then(|()| finish()),
         });
+
         // Values that are in no file stay in memory.
         plan.evicted.iter().for_each(Item::evict_value);
+
         let lists = &mut *self.catalog.lists();
         if finished.is_ok() {
             let is_retired =
@@ -246,6 +254,7 @@ fn assign_files(current: &mut [Current<'_>], files: Vec<Arc<DataFile>>) -> Vec<U
                 needed_items += 1;
             }
         };
+
         find_all(&file.ids, current, |it| it.id, assign);
         Usage {
             file,
@@ -273,9 +282,11 @@ fn retire(
         .filter(|it| !has_newer(&it.file))
         .collect();
     candidates.sort_by_key(|it| it.needed_bytes * 1000 / it.file.blocks.bytes.max(1));
+
     let is_small = |usage: &Usage| usage.file.blocks.bytes < file_bytes / 4;
     let merges = candidates.iter().filter(|it| is_small(it)).count() > SMALL_FILES_MAX;
     let mut bytes: u64 = candidates.iter().map(|it| it.file.blocks.bytes).sum();
+
     for usage in candidates {
         let is_wanted = usage.needed_bytes == 0 || bytes > allowed || merges && is_small(usage);
         let has_garbage = usage.needed_items < usage.file.ids.len();

@@ -135,6 +135,7 @@ impl DataFile {
             let ids = ItemIds::decode(table.ids).map_err(|error| blocks.damaged(error))?;
             Ok((table.blocks, ids.iter().collect()))
         });
+
         let mut file = Self {
             blocks,
             record_blocks: Vec::new(),

@@ -54,6 +54,7 @@ impl<F: Files> DataFiles<F> {
             }
             is_listed
         });
+
         let mut items: Vec<Item> = lost.cloned().collect();
         items.sort_unstable_by_key(Item::id);
         items.dedup_by_key(|item| item.id());
@@ -70,14 +71,17 @@ impl<F: Files> DataFiles<F> {
         let ids: Vec<ItemId> = ids.iter().collect();
         let files = self.catalog.for_reading();
         let count_damaged = || files.iter().filter(|file| file.is_damaged()).count();
+
         loop {
             let mut found = vec![None; ids.len()];
             let damaged = count_damaged();
             find(&files, &ids, &mut found, true, is_cancelled)?;
+
             let marked = self.catalog.lists().marked.clone();
             let mut damaged_files = files.clone();
             damaged_files.retain(|file| file.is_damaged() && !marked.contains(&file.blocks.path));
             find(&damaged_files, &ids, &mut found, false, is_cancelled)?;
+
             let items = all_of(found, self.catalog.damage())?;
             self.load_newest_values(&items, is_cancelled);
             // Otherwise, values were taken without a check from a file that is damaged.
@@ -97,6 +101,7 @@ impl<F: Files> DataFiles<F> {
         let fits = |item: &&Item| take(&mut left, item_bytes(item));
         let newest: Vec<&Item> = large.clone().take_while(fits).collect();
         self.catalog.lists().has_evicted |= newest.len() < large.count();
+
         // The oldest first, which is their order in the files.
         for item in newest.into_iter().rev().take_while(|_| !is_cancelled()) {
             // This marks the file if it fails.

@@ -183,6 +183,7 @@ impl<F: Files> DataFiles<F> {
             config: DataConfig::new(VALUE_MEMORY_BYTES),
             catalog: Catalog::default(),
         };
+
         let mut names = data.files.list(dir)?;
         names.sort();
         for found in &names {
@@ -223,6 +224,7 @@ impl<F: Files> DataFiles<F> {
                 self.files.remove(&self.dir.join(name))?;
             }
         }
+
         if names.is_empty() {
             Ok(())
         } else {
@@ -275,11 +277,13 @@ impl<F: Files> DataFiles<F> {
                 .iter()
                 .take_while(|item| take(&mut left, file::item_bytes(item)));
             let (first, rest) = items.split_at(items.len().min(fit.count() + 1));
+
             let name = {
                 let mut lists = self.catalog.lists();
                 lists.last_number += 1;
                 format!("{}{:010}", self.prefix, lists.last_number)
             };
+
             self.write_file(&name, destination, first, is_cancelled)
                 .inspect_err(|_| {
                     // After a failed sync, the file is never used.
@@ -304,11 +308,13 @@ impl<F: Files> DataFiles<F> {
         let block_bytes = (self.config.file_bytes / 4096).max(100) as usize;
         let out = BlockWriter::new(&handle, name, is_cancelled);
         let (bytes, offsets) = file::write(out, items, block_bytes)?;
+
         handle.sync_all()?;
         self.files
             .rename(&unfinished, &self.path(name, destination))?;
         // Before the checkpoint gets its name, because a start may use every one that has a name.
         self.files.sync_dir(&self.dir)?;
+
         let file = self.file(name, destination, bytes, handle);
         if let Some(why) = file.blocks.damage.get() {
             return Err(io::Error::other(format!(

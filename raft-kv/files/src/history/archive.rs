@@ -94,6 +94,7 @@ impl Archive {
         } else {
             oldest.min(self.oldest_wanted(memory))
         };
+
         match revision {
             _ if revision >= oldest => Ok(()),
             _ if revision >= expected => Err(Unavailable::NotYet),
@@ -211,12 +212,14 @@ impl Archive {
         all.sort_by_key(|file| (file.span.first, Reverse(file.span.last)));
         // The same revisions have the same name, so the new file has replaced the old one.
         all.dedup_by_key(|file| file.span);
+
         let mut end = 0;
         let (needed, superfluous) = all.into_iter().partition(|file| {
             let is_needed = file.span.last > end;
             end = end.max(file.span.last);
             is_needed
         });
+
         self.set(needed);
         superfluous
     }
@@ -239,6 +242,7 @@ impl Archive {
                 _ => spans.push(file.span),
             }
         }
+
         self.bytes = files.iter().map(|file| file.bytes).sum();
         self.files = Arc::new(files);
         self.spans = Arc::new(spans);

@@ -225,6 +225,7 @@ impl Keeper {
         now_ms: u64,
     ) -> Vec<HistoryTask> {
         self.now_ms = now_ms;
+
         // Not in every round: `set_damaged_aside` visits all files, and `adapt_limit` halves the
         // history with each call while the disk is full.
         let is_check_due = now_ms >= self.check_at_ms;
@@ -238,8 +239,10 @@ impl Keeper {
             }
             self.remove_old(store.history());
         }
+
         self.remove_replaced(store.history());
         self.compact(store.history());
+
         // One task at a time, because the result of a write decides where the next file starts.
         if self.pending.is_none() && self.retry_at_ms.is_none_or(|at| now_ms >= at) {
             if self.is_open {
@@ -248,6 +251,7 @@ impl Keeper {
                 self.start(Pending::Open, HistoryTask::Open(cluster));
             }
         }
+
         self.release(store);
         self.poll_fetch(store.history(), sources);
         std::mem::take(&mut self.tasks)
@@ -341,9 +345,11 @@ impl Keeper {
         if first >= memory.replicated() && memory.size(first, Revision::MAX) < file_bytes {
             return;
         }
+
         let fits = |last: &Revision| memory.size(first, last + 1) <= file_bytes;
         let last = (first..=memory.newest()).take_while(fits).last();
         let last = last.unwrap_or(first);
+
         // The limit would discard the file at once.
         if memory.size(first, last + 1) > self.bytes_max() {
             self.retry_at_ms = None;
@@ -352,6 +358,7 @@ impl Keeper {
         if self.log_is_full {
             return;
         }
+
         let task = HistoryTask::Write {
             history: memory.clone(),
             revisions: first..=last,
@@ -365,6 +372,7 @@ impl Keeper {
         let memory = store.history();
         let unsaved = self.archive.first_unsaved(memory);
         let mut before = unsaved.min(memory.replicated());
+
         // The file that is being written does not count as backlog. Otherwise, one large revision
         // could exceed the limit by itself.
         let waiting = match self.pending {
@@ -378,6 +386,7 @@ impl Keeper {
         } else {
             None
         };
+
         // This bounds the memory. The node fetches the dropped changes from other members later.
         if waiting_bytes > self.config.unsaved_bytes_max {
             before = memory.replicated();
@@ -386,9 +395,11 @@ impl Keeper {
                 "the disk does not keep up with the history; dropping changes"
             );
         }
+
         // These can never be saved. The node fetches them from another member instead.
         let unreadable_before = self.unreadable_before.min(memory.replicated());
         before = before.max(unreadable_before);
+
         // Another thread frees the memory, which is not worth it for a few changes. But compacted
         // ones would keep removed data files open, and so keep their space.
         if unreadable_before.max(memory.compacted()) > memory.first()
@@ -406,6 +417,7 @@ impl Keeper {
         let mut bytes = self.archive.bytes();
         let mut discarded = None;
         let oldest = self.archive.files().first();
+
         // The files are sorted, so the oldest one tells whether any has to go. This avoids
         // rebuilding the list in every round.
         if oldest.is_some_and(|file| file.span.last < wanted || bytes > bytes_max) {
@@ -421,6 +433,7 @@ impl Keeper {
             });
             self.remove(removed);
         }
+
         if let Some(last) = discarded {
             // Otherwise, the node would fetch the files that it has just removed.
             self.discard_before(last + 1);
@@ -525,6 +538,7 @@ impl Keeper {
             // Trying again would fail on the same damaged value, so `release` drops these changes.
             self.unreadable_before = last + 1;
         }
+
         match files {
             Ok(files) => {
                 self.retry_at_ms = None;

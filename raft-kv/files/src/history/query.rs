@@ -50,10 +50,12 @@ impl Archive {
                 Ok(store.query_with(query, reply_bytes_max, fetch)?)
             };
         }
+
         self.check(memory, query.revision)?;
         let first = query.revision + 1;
         let last = memory.first() - 1;
         let parts: Vec<Part<'_>> = self.parts(Span { first, last }).collect();
+
         // Start from the state after the last change in the files, and undo the changes back to the
         // revision of the query.
         let (count, later) = store.items_at(last, query);
@@ -62,6 +64,7 @@ impl Archive {
         if query.looks_at_all() && count > SORTED_MAX as u64 {
             return Err(sorts_too_many());
         }
+
         let mut items = OldItems {
             query,
             parts: &parts,
@@ -76,6 +79,7 @@ impl Archive {
             later: later.peekable(),
             loaded_bytes: 0,
         };
+
         // `answer` takes an iterator that cannot fail. An error ends the iterator, and then
         // replaces the incomplete reply.
         let mut failure = None;
@@ -172,6 +176,7 @@ impl<'a> OldItems<'a> {
             if self.changed.is_empty() {
                 self.find_changed().map_err(read_failed)?;
             }
+
             let next = if reverse {
                 self.changed.last_entry()
             } else {
@@ -182,10 +187,12 @@ impl<'a> OldItems<'a> {
                 // right.
                 return Ok(self.later.next().cloned());
             };
+
             let unchanged = |item: &&Item| precedes(item.key(), next.key(), reverse);
             if let Some(item) = self.later.next_if(unchanged) {
                 return Ok(Some(item.clone()));
             }
+
             let (key, change) = next.remove_entry();
             // If the store has this key, its item is newer than the revision of the query.
             self.later.next_if(|item| item.key() == key);
@@ -193,6 +200,7 @@ impl<'a> OldItems<'a> {
             if change.is_creation {
                 continue;
             }
+
             let item = load(&key, change).map_err(read_failed)?;
             self.loaded_bytes += key.len() + item.value_len();
             // A query that sorts or filters reads the whole range, so the size of the reply does
@@ -211,6 +219,7 @@ impl<'a> OldItems<'a> {
             return Ok(());
         };
         let reverse = self.query.is_key_order_reversed();
+
         for &part in self.parts {
             let mut blocks = part.0.table()?.index_of(&keys).iter();
             while let Some(index) = if reverse {
@@ -234,6 +243,7 @@ impl<'a> OldItems<'a> {
                 self.add_changed(part, index, &keys)?;
             }
         }
+
         // If `changed` is not full, it has all remaining keys, and the search is complete.
         self.rest = self.last_key().map(|last| keys.after(last, reverse));
         self.changed_max = CHANGED_MAX.min(2 * self.changed_max);
@@ -263,6 +273,7 @@ impl<'a> OldItems<'a> {
         if index.first_key == index.last_key && known.is_some_and(|it| it.revision < span.first) {
             return Ok(());
         }
+
         for entry in file.decode::<IndexEntry<'_>>(&file.read(index.block)?)? {
             let known = self.changed.get(entry.key);
             let is_first = known.is_none_or(|known| entry.revision < known.revision);
@@ -276,6 +287,7 @@ impl<'a> OldItems<'a> {
                 self.changed
                     .insert(Bytes::copy_from_slice(entry.key), change);
             }
+
             // Drop the key that is needed last. The next search starts after the kept keys, and
             // finds it again.
             if self.changed.len() > self.changed_max {

@@ -49,6 +49,7 @@ impl WatchRead {
             changes: Vec::new(),
             next: self.from,
         };
+
         let first = self.from.revision;
         let last = self.last;
         let mut read = 0;
@@ -59,6 +60,7 @@ impl WatchRead {
                 break;
             }
         }
+
         Ok(chunk)
     }
 
@@ -74,6 +76,7 @@ impl WatchRead {
         // `from` may be inside the last block that starts at or before it.
         let begun = table.records.partition_point(|(_, first)| *first <= from);
         let all = begun.saturating_sub(1)..table.records.len();
+
         let index = table.index_of(&self.keys);
         let mut blocks = BTreeSet::new();
         if index.len() > INDEX_BLOCKS_MAX {
@@ -87,6 +90,7 @@ impl WatchRead {
                 }
             }
         }
+
         *read += index.len() + blocks.len();
         Ok(blocks)
     }
@@ -109,6 +113,7 @@ impl WatchRead {
                 if record.position < chunk.next || !self.keys.contains(record.key) {
                     continue;
                 }
+
                 let open = chunk.changes.last_mut();
                 let open = open.filter(|change| change.revision == revision);
                 // Only here is it known whether the last revision is complete. One revision may
@@ -118,6 +123,7 @@ impl WatchRead {
                     chunk.next = Position { revision, nth };
                     return Ok(());
                 }
+
                 let change = self.change(&record, &mut bytes);
                 // The items are new, so none of their values is evicted.
                 let (event, _) = without_evicted(|fetch| change.event(self.want_previous, fetch));
@@ -130,6 +136,7 @@ impl WatchRead {
                 }
             }
         }
+
         let revision = span.last + 1;
         chunk.next = Position { revision, nth: 0 };
         Ok(())
