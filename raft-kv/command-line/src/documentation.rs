@@ -41,8 +41,6 @@ mod manual {
     use clap_mangen::Man;
     use clap_mangen::roff::{Roff, roman};
 
-    use raft_kv_store::release::RELEASE;
-
     /// Writes the pages of a command and of its subcommands.
     pub(super) fn write_pages(
         program: &Command,
@@ -58,7 +56,7 @@ mod manual {
             .title(name.to_uppercase())
             // An empty date would be left out, and the source would take its place.
             .date(" ")
-            .source(format!("{} {RELEASE}", program.get_name()))
+            .source(format!("{} {}", program.get_name(), env!("CARGO_PKG_VERSION")))
             .manual("raft-kv");
         let mut text = Vec::new();
         page.render_title(&mut text)?;

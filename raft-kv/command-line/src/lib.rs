@@ -1,4 +1,11 @@
 //! What the command lines of `raft-kv` and `raft-cli` have in common.
+//!
+//! This crate is internal, and has no stable API.
 
 pub mod documentation;
 pub mod environment;
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
