@@ -15,8 +15,8 @@ const CRATES: [&str; 8] = [
     "raft-net-tcp",
     "raft-kv",
     "raft-kv/client",
+    "raft-kv/node",
     "raft-kv/sim",
-    "raft-kv/store",
 ];
 
 /// An example may define items that it does not use. All other warnings are errors.

@@ -1,55 +1,48 @@
 //! Checks which packages of the workspace depend on each other.
 //!
-//! `raft-core`, `raft-log` and `raft-net-tcp` do not depend on each other. The shipped programs
-//! contain no simulator.
+//! The packages are layers, as ARCHITECTURE.md draws them. A package may use those below it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
 use crate::cargo;
 
-/// The packages of the workspace, each with the packages of the workspace on which it depends.
-/// Tests may also use the simulators and `xtask-process`, and those of the clients a node.
-const EXPECTED: [(&str, &[&str]); 14] = [
+/// Each package of the workspace, with the packages directly below it.
+const LAYERS: [(&str, &[&str]); 28] = [
+    // The leaves.
     ("raft-core", &[]),
-    ("raft-core-search", &["raft-core"]),
     ("raft-log", &[]),
-    ("raft-log-sim", &["raft-log"]),
     ("raft-net-tcp", &[]),
-    ("raft-kv-store", &["raft-core", "raft-net-tcp"]),
-    (
-        "raft-kv-client",
-        &["raft-core", "raft-kv-store", "raft-log", "raft-net-tcp"],
-    ),
-    (
-        "raft-kv",
-        &[
-            "raft-core",
-            "raft-kv-client",
-            "raft-kv-store",
-            "raft-log",
-            "raft-net-tcp",
-        ],
-    ),
-    (
-        "raft-kv-sim",
-        &[
-            "raft-core",
-            "raft-kv",
-            "raft-log",
-            "raft-log-sim",
-            "raft-net-tcp",
-        ],
-    ),
-    (
-        "raft-cli",
-        &["raft-kv-client", "raft-kv-store", "raft-net-tcp"],
-    ),
-    ("xtask", &["xtask-cluster", "xtask-process"]),
-    ("xtask-cluster", &["xtask-process"]),
+    // The node.
+    ("raft-node-protocol", &["raft-net-tcp"]),
+    ("raft-node-client", &["raft-node-protocol"]),
+    ("raft-node-machine", &["raft-node-protocol", "raft-core", "raft-log"]),
+    ("raft-node-replica", &["raft-node-machine"]),
+    ("raft-node-disk", &["raft-node-replica"]),
+    ("raft-node-runtime", &["raft-node-disk", "raft-node-client"]),
+    ("raft-node-http", &["raft-node-runtime"]),
+    ("raft-node", &["raft-node-http"]),
+    // The store.
+    ("raft-kv-api", &["raft-node-protocol"]),
+    ("raft-kv-client", &["raft-kv-api", "raft-node-client"]),
+    ("raft-kv-etcd", &["raft-kv-client"]),
+    ("raft-kv-store", &["raft-kv-api", "raft-node-machine"]),
+    ("raft-kv-files", &["raft-kv-store", "raft-node-disk"]),
+    ("raft-kv-recover", &["raft-kv-files"]),
+    ("raft-kv-service", &["raft-kv-files", "raft-node-runtime"]),
+    // The programs.
+    ("raft-kv-command-line", &[]),
+    ("raft-kv", &["raft-kv-command-line", "raft-kv-etcd", "raft-kv-recover", "raft-kv-service", "raft-node-http"]),
+    ("raft-cli", &["raft-kv-command-line", "raft-kv-client", "raft-kv-store"]),
+    // Simulators and tools.
+    ("raft-core-search", &["raft-core"]),
+    ("raft-log-sim", &["raft-log"]),
+    ("raft-kv-sim", &["raft-kv-client", "raft-kv-service", "raft-log-sim"]),
     ("xtask-process", &[]),
+    ("xtask-cluster", &["xtask-process"]),
+    ("xtask", &["xtask-cluster"]),
     ("xtask-start", &[]),
 ];
 
@@ -59,39 +52,53 @@ pub(super) fn check() -> Result<()> {
         .get("packages")
         .and_then(Value::as_array)
         .context("cargo metadata lists no packages")?;
-    let expected: BTreeMap<&str, &[&str]> = EXPECTED.into_iter().collect();
     let names: BTreeSet<&str> = packages
         .iter()
         .filter_map(|package| package["name"].as_str())
         .collect();
-    // A new package must be added to `EXPECTED`, so that its dependencies are a deliberate choice.
+
+    // A new package must be added to `LAYERS`, so that its place is a deliberate choice.
+    let known = BTreeSet::from(LAYERS.map(|(name, _)| name));
+    let different: Vec<_> = names.symmetric_difference(&known).collect();
     ensure!(
-        names == expected.keys().copied().collect(),
-        "the workspace holds {names:?}; xtask/src/ci/graph.rs knows {:?}",
-        expected.keys()
+        different.is_empty(),
+        "the workspace and xtask/src/ci/graph.rs differ in these packages: {different:?}"
     );
-    let mut wrong = Vec::new();
-    for package in packages {
-        let name = package["name"].as_str().unwrap_or_default();
-        wrong.extend(package_faults(
-            package,
-            &names,
-            expected.get(name).copied().unwrap_or(&[]),
-        ));
-    }
+
+    let wrong: Vec<String> = packages.iter().flat_map(package_faults).collect();
     if !wrong.is_empty() {
         bail!("{}", wrong.join("\n"));
     }
+
     no_stranger_of_our_name(&names)?;
     benches_are_locked()?;
     programs_compile_once()?;
-    library_is_light()
+    libraries_are_light()
+}
+
+/// All packages below a package.
+fn below(name: &str) -> BTreeSet<&'static str> {
+    let layer = LAYERS.iter().filter(|(package, _)| *package == name);
+    let direct = layer.flat_map(|(_, direct)| direct.iter().copied());
+    direct.flat_map(|on| below(on).into_iter().chain([on])).collect()
+}
+
+/// Whether the tests of a package may use a package that is not below it.
+fn tests_may_use(name: &str, on: &str) -> bool {
+    match on {
+        "raft-log-sim" | "xtask-process" => true,
+        // Clients need a server, and the programs are tried with other state machines too.
+        "raft-kv" => ["raft-kv-client", "raft-cli"].contains(&name),
+        "raft-node" => ["raft-kv", "raft-kv-sim", "raft-cli"].contains(&name),
+        _ => false,
+    }
 }
 
 /// The errors in the manifest of a package.
-fn package_faults(package: &Value, ours: &BTreeSet<&str>, expected: &[&str]) -> Vec<String> {
+fn package_faults(package: &Value) -> Vec<String> {
     let name = package["name"].as_str().unwrap_or_default();
     let mut wrong = Vec::new();
+
     if package["publish"]
         .as_array()
         .is_none_or(|registries| !registries.is_empty())
@@ -103,37 +110,29 @@ fn package_faults(package: &Value, ours: &BTreeSet<&str>, expected: &[&str]) -> 
             wrong.push(format!("{name}: has no `{field}`"));
         }
     }
-    let mut found = BTreeSet::new();
+
+    let allowed = below(name);
     for dependency in package["dependencies"].as_array().into_iter().flatten() {
         let on = dependency["name"].as_str().unwrap_or_default();
-        if !ours.contains(on) {
+        if LAYERS.iter().all(|(ours, _)| *ours != on) {
             continue;
         }
-        // The dependency must have a path and no version. With a version, a packaging step would
-        // fetch a crate of the same name from the registry.
+
+        // With a version, a packaging step would fetch a crate of the same name from the registry.
         if dependency["path"].as_str().is_none() || dependency["req"].as_str() != Some("*") {
             wrong.push(format!(
                 "{name}: depends on {on} other than by path without a version"
             ));
         }
-        // Tests may also use a simulator, start processes, and enable features of their own
-        // package. Those of the clients need a node.
-        let is_for_tests = on.ends_with("-sim")
-            || on == "xtask-process"
-            || (["raft-kv-client", "raft-cli"].contains(&name) && on == "raft-kv");
-        let is_used_by_tests = dependency["kind"].as_str() == Some("dev") && is_for_tests;
-        if on != name && !is_used_by_tests {
-            found.insert(on);
+
+        // A package names itself to enable its own features in tests.
+        let is_for_tests = dependency["kind"].as_str() == Some("dev");
+        let is_exception = is_for_tests && (on == name || tests_may_use(name, on));
+        if !allowed.contains(on) && !is_exception {
+            wrong.push(format!("{name}: must not depend on {on}"));
         }
     }
-    for on in found.iter().filter(|on| !expected.contains(on)) {
-        wrong.push(format!("{name}: must not depend on {on}"));
-    }
-    for on in expected.iter().filter(|on| !found.contains(*on)) {
-        wrong.push(format!(
-            "{name}: does not depend on {on}, which it is there to use"
-        ));
-    }
+
     wrong
 }
 
@@ -190,9 +189,9 @@ fn programs_compile_once() -> Result<()> {
     Ok(())
 }
 
-/// Checks that `raft-kv` without its default features does not need the dependencies of the
-/// program.
-fn library_is_light() -> Result<()> {
+/// Checks that a node, and `raft-kv` without its default features, do not need the dependencies of
+/// the program.
+fn libraries_are_light() -> Result<()> {
     const PROGRAM: [&str; 6] = [
         "clap",
         "hyper",
@@ -201,22 +200,19 @@ fn library_is_light() -> Result<()> {
         "toml",
         "tracing-subscriber",
     ];
-    let tree = [
-        "tree",
-        "--locked",
-        "--edges",
-        "normal",
-        "--prefix",
-        "none",
-        "--package",
-        "raft-kv",
-    ];
+    let tree = |package: &[&str]| {
+        let all = ["tree", "--locked", "--edges", "normal", "--prefix", "none"];
+        cargo::output(&[&all[..], &["--package"], package].concat())
+    };
     let has = |tree: &str, name: &str| {
         tree.lines()
             .any(|line| line.split(' ').next() == Some(name))
     };
-    let program = cargo::output(&tree)?;
-    let library = cargo::output(&[&tree[..], &["--no-default-features"]].concat())?;
+
+    let program = tree(&["raft-kv"])?;
+    let library = tree(&["raft-kv", "--no-default-features"])?;
+    let node = tree(&["raft-node", "--no-default-features"])?;
+
     for name in PROGRAM {
         // Otherwise, the second check would always pass.
         ensure!(
@@ -224,8 +220,8 @@ fn library_is_light() -> Result<()> {
             "raft-kv does not depend on {name} any more; adapt xtask/src/ci/graph.rs"
         );
         ensure!(
-            !has(&library, name),
-            "raft-kv depends on {name} without its default features"
+            !has(&library, name) && !has(&node, name),
+            "raft-kv or raft-node depends on {name} without its default features"
         );
     }
     Ok(())
@@ -240,37 +236,46 @@ mod tests {
         json!({ "name": name, "publish": [], "license": "MIT", "description": "d", "dependencies": dependencies })
     }
 
-    fn faults(package: &Value, expected: &[&str]) -> Vec<String> {
-        package_faults(
-            package,
-            &BTreeSet::from(["raft-core", "raft-log", "raft-kv"]),
-            expected,
-        )
+    #[test]
+    fn the_leaves_are_independent() {
+        for leaf in ["raft-core", "raft-log", "raft-net-tcp"] {
+            assert!(below(leaf).is_empty());
+        }
     }
 
     #[test]
-    fn a_package_as_it_should_be_has_no_fault() {
+    fn the_node_knows_no_store() {
+        let used = below("raft-node");
+
+        assert!(used.contains("raft-node-replica"));
+        assert!(!used.iter().any(|name| name.starts_with("raft-kv")));
+    }
+
+    #[test]
+    fn the_client_needs_neither_the_store_nor_the_core() {
+        let used = ["raft-kv-api", "raft-net-tcp", "raft-node-client", "raft-node-protocol"];
+
+        assert_eq!(below("raft-kv-client"), BTreeSet::from(used));
+    }
+
+    #[test]
+    fn a_package_may_use_all_layers_below_it() {
         let dependencies = json!([
             { "name": "raft-core", "req": "*", "path": "/w/raft-core" },
             { "name": "bytes", "req": "^1", "path": null },
-            { "name": "raft-kv", "req": "*", "path": "/w/raft-kv" },
         ]);
-        assert_eq!(
-            faults(&package("raft-kv", &dependencies), &["raft-core"]),
-            Vec::<String>::new()
-        );
+
+        assert!(package_faults(&package("raft-kv", &dependencies)).is_empty());
     }
 
     #[test]
-    fn only_tests_of_the_client_may_use_a_node() {
-        let node = json!([{ "name": "raft-kv", "req": "*", "path": "/w/raft-kv", "kind": "dev" }]);
+    fn only_tests_of_clients_may_use_the_server() {
+        let server = json!([{ "name": "raft-kv", "req": "*", "path": "/w/raft-kv", "kind": "dev" }]);
+
+        assert!(package_faults(&package("raft-kv-client", &server)).is_empty());
         assert_eq!(
-            faults(&package("raft-kv-client", &node), &[]),
-            Vec::<String>::new()
-        );
-        assert_eq!(
-            faults(&package("raft-log", &node), &[]),
-            ["raft-log: must not depend on raft-kv"]
+            package_faults(&package("raft-node", &server)),
+            ["raft-node: must not depend on raft-kv"]
         );
     }
 
@@ -278,21 +283,18 @@ mod tests {
     fn each_fault_is_named() {
         let strange = json!([{ "name": "raft-core", "req": "^0.7", "path": null }]);
         assert_eq!(
-            faults(&package("raft-log", &strange), &[]),
+            package_faults(&package("raft-log", &strange)),
             [
                 "raft-log: depends on raft-core other than by path without a version",
                 "raft-log: must not depend on raft-core"
             ]
         );
-        assert_eq!(
-            faults(&package("raft-kv", &json!([])), &["raft-log"]),
-            ["raft-kv: does not depend on raft-log, which it is there to use"]
-        );
+
         let mut published = package("raft-core", &json!([]));
         published["publish"] = Value::Null;
         published["license"] = Value::Null;
         assert_eq!(
-            faults(&published, &[]),
+            package_faults(&published),
             [
                 "raft-core: has no `publish = false`",
                 "raft-core: has no `license`"

@@ -5,12 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use serde_json::Value;
 
 use super::references;
 use crate::cargo;
 
 /// Files that must exist and must not be empty.
-const DOCUMENTS: [&str; 16] = [
+const DOCUMENTS: [&str; 7] = [
     "README.md",
     "ARCHITECTURE.md",
     "CHANGELOG.md",
@@ -18,33 +19,6 @@ const DOCUMENTS: [&str; 16] = [
     "docs/style.md",
     "LICENSE-APACHE",
     "LICENSE-MIT",
-    "raft-core/README.md",
-    "raft-log/README.md",
-    "raft-log/sim/README.md",
-    "raft-net-tcp/README.md",
-    "raft-kv/README.md",
-    "raft-kv/client/README.md",
-    "raft-kv/sim/README.md",
-    "raft-kv/store/README.md",
-    "raft-cli/README.md",
-];
-
-/// The packages of the workspace.
-const PACKAGES: [&str; 14] = [
-    "raft-core",
-    "raft-core/search",
-    "raft-log",
-    "raft-log/sim",
-    "raft-net-tcp",
-    "raft-kv",
-    "raft-kv/client",
-    "raft-kv/sim",
-    "raft-kv/store",
-    "raft-cli",
-    "xtask",
-    "xtask/cluster",
-    "xtask/process",
-    "xtask/start",
 ];
 
 /// Longer files are reported, but are no failure.
@@ -88,12 +62,19 @@ const IMPURE: [&str; 19] = [
 pub(super) fn check() -> Result<()> {
     let root = cargo::workspace_root();
     let mut wrong = Vec::new();
-    for document in DOCUMENTS {
-        if !fs::metadata(root.join(document)).is_ok_and(|file| file.len() > 200) {
+
+    let packages = package_folders(&root)?;
+    let is_tool = |folder: &&String| folder.starts_with("xtask") || *folder == "raft-core/search";
+    let crates = packages.iter().filter(|folder| !is_tool(folder));
+    let readmes = crates.map(|folder| format!("{folder}/README.md"));
+    for document in readmes.chain(DOCUMENTS.map(String::from)) {
+        if !fs::metadata(root.join(&document)).is_ok_and(|file| file.len() > 200) {
             wrong.push(format!("{document}: missing, or all but empty"));
         }
     }
-    wrong.extend(super::programs::forgotten(&root, &PACKAGES)?);
+
+    let packages: Vec<&str> = packages.iter().map(String::as_str).collect();
+    wrong.extend(super::programs::forgotten(&root, &packages)?);
     wrong.extend(crate::bugs::faults(&root)?);
 
     let mut files = Vec::new();
@@ -137,6 +118,20 @@ pub(super) fn check() -> Result<()> {
         bail!("{}", wrong.join("\n"));
     }
     Ok(())
+}
+
+/// The folders of the packages of the workspace, relative to its root.
+fn package_folders(root: &Path) -> Result<Vec<String>> {
+    let metadata = cargo::metadata()?;
+    let packages = metadata.get("packages").and_then(Value::as_array);
+
+    let folder = |package: &Value| {
+        let manifest = Path::new(package["manifest_path"].as_str()?);
+        let folder = manifest.parent()?.strip_prefix(root).ok()?;
+        Some(folder.display().to_string())
+    };
+    let folders = packages.and_then(|packages| packages.iter().map(folder).collect());
+    folders.context("cargo metadata does not list the folders of the packages")
 }
 
 /// Finds all documents and source files, except build output. Scripts and lists of tests have the
