@@ -18,7 +18,10 @@ const LAYERS: [(&str, &[&str]); 28] = [
     // The node.
     ("raft-node-protocol", &["raft-net-tcp"]),
     ("raft-node-client", &["raft-node-protocol"]),
-    ("raft-node-machine", &["raft-node-protocol", "raft-core", "raft-log"]),
+    (
+        "raft-node-machine",
+        &["raft-node-protocol", "raft-core", "raft-log"],
+    ),
     ("raft-node-replica", &["raft-node-machine"]),
     ("raft-node-disk", &["raft-node-replica"]),
     ("raft-node-runtime", &["raft-node-disk", "raft-node-client"]),
@@ -34,12 +37,27 @@ const LAYERS: [(&str, &[&str]); 28] = [
     ("raft-kv-service", &["raft-kv-files", "raft-node-runtime"]),
     // The programs.
     ("raft-kv-command-line", &[]),
-    ("raft-kv", &["raft-kv-command-line", "raft-kv-etcd", "raft-kv-recover", "raft-kv-service", "raft-node-http"]),
-    ("raft-cli", &["raft-kv-command-line", "raft-kv-client", "raft-kv-store"]),
+    (
+        "raft-kv",
+        &[
+            "raft-kv-command-line",
+            "raft-kv-etcd",
+            "raft-kv-recover",
+            "raft-kv-service",
+            "raft-node-http",
+        ],
+    ),
+    (
+        "raft-cli",
+        &["raft-kv-command-line", "raft-kv-client", "raft-kv-store"],
+    ),
     // Simulators and tools.
     ("raft-core-search", &["raft-core"]),
     ("raft-log-sim", &["raft-log"]),
-    ("raft-kv-sim", &["raft-kv-client", "raft-kv-service", "raft-log-sim"]),
+    (
+        "raft-kv-sim",
+        &["raft-kv-client", "raft-kv-service", "raft-log-sim"],
+    ),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
     ("xtask", &["xtask-cluster"]),
@@ -80,7 +98,9 @@ pub(super) fn check() -> Result<()> {
 fn below(name: &str) -> BTreeSet<&'static str> {
     let layer = LAYERS.iter().filter(|(package, _)| *package == name);
     let direct = layer.flat_map(|(_, direct)| direct.iter().copied());
-    direct.flat_map(|on| below(on).into_iter().chain([on])).collect()
+    direct
+        .flat_map(|on| below(on).into_iter().chain([on]))
+        .collect()
 }
 
 /// Whether the tests of a package may use a package that is not below it.
@@ -253,7 +273,12 @@ mod tests {
 
     #[test]
     fn the_client_needs_neither_the_store_nor_the_core() {
-        let used = ["raft-kv-api", "raft-net-tcp", "raft-node-client", "raft-node-protocol"];
+        let used = [
+            "raft-kv-api",
+            "raft-net-tcp",
+            "raft-node-client",
+            "raft-node-protocol",
+        ];
 
         assert_eq!(below("raft-kv-client"), BTreeSet::from(used));
     }
@@ -270,7 +295,8 @@ mod tests {
 
     #[test]
     fn only_tests_of_clients_may_use_the_server() {
-        let server = json!([{ "name": "raft-kv", "req": "*", "path": "/w/raft-kv", "kind": "dev" }]);
+        let server =
+            json!([{ "name": "raft-kv", "req": "*", "path": "/w/raft-kv", "kind": "dev" }]);
 
         assert!(package_faults(&package("raft-kv-client", &server)).is_empty());
         assert_eq!(
