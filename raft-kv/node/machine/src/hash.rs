@@ -14,34 +14,36 @@ const SECRET: [u64; 4] = [
 ];
 
 /// The kind of an item. Items of different kinds have different hashes, even if their fields are
-/// equal.
-#[derive(Clone, Copy)]
-pub(crate) enum Kind {
-    Key = 1,
-    Session = 2,
-    Reply = 3,
-    Whole = 4,
-    Lease = 5,
-    Past = 6,
-    Access = 7,
+/// equal. A state machine numbers its own kinds, and leaves out the three numbers here.
+#[derive(Clone, Copy, Debug)]
+pub struct Kind(pub u64);
+
+impl Kind {
+    pub(crate) const SESSION: Self = Self(2);
+    pub(crate) const REPLY: Self = Self(3);
+    /// A whole state, whose fields are the hashes of its parts.
+    pub const WHOLE: Self = Self(4);
 }
 
 /// Computes the hash of an item, field by field.
-#[derive(Clone, Copy)]
-pub(crate) struct ItemHash(pub(crate) u64);
+#[derive(Clone, Copy, Debug)]
+pub struct ItemHash(pub u64);
 
 impl ItemHash {
-    pub(crate) const fn new(kind: Kind) -> Self {
-        Self(fold(SECRET[0], kind as u64 ^ SECRET[1]))
+    /// Begins the hash of an item.
+    pub const fn new(kind: Kind) -> Self {
+        Self(fold(SECRET[0], kind.0 ^ SECRET[1]))
     }
 
+    /// Adds a number.
     #[must_use]
-    pub(crate) const fn word(self, word: u64) -> Self {
+    pub const fn word(self, word: u64) -> Self {
         Self(fold(word ^ SECRET[2], self.0 ^ SECRET[0]))
     }
 
+    /// Adds a byte string.
     #[must_use]
-    pub(crate) fn bytes(self, bytes: &[u8]) -> Self {
+    pub fn bytes(self, bytes: &[u8]) -> Self {
         let (chunks, rest) = bytes.as_chunks::<16>();
         let mut last = [0; 16];
         last.iter_mut().zip(rest).for_each(|(to, from)| *to = *from);
@@ -54,8 +56,9 @@ impl ItemHash {
         Self(hash)
     }
 
+    /// The hash of the item.
     #[must_use]
-    pub(crate) const fn finish(self) -> u64 {
+    pub const fn finish(self) -> u64 {
         fold(self.0 ^ SECRET[1], SECRET[3])
     }
 }
@@ -68,19 +71,22 @@ const fn fold(a: u64, b: u64) -> u64 {
 }
 
 /// The sum of the hashes of a set of items. It does not depend on the order of changes.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct HashSum(u64);
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct HashSum(u64);
 
 impl HashSum {
-    pub(crate) const fn add(&mut self, item: u64) {
+    /// Adds the hash of an item.
+    pub const fn add(&mut self, item: u64) {
         self.0 = self.0.wrapping_add(item);
     }
 
-    pub(crate) const fn remove(&mut self, item: u64) {
+    /// Removes the hash of an item that was added before.
+    pub const fn remove(&mut self, item: u64) {
         self.0 = self.0.wrapping_sub(item);
     }
 
-    pub(crate) const fn value(self) -> u64 {
+    /// The sum.
+    pub const fn value(self) -> u64 {
         self.0
     }
 }

@@ -5,6 +5,7 @@
 //! The command may then be in the log twice, but it is applied once, and the retry gets the first
 //! reply. The sessions are part of the replicated state, and of its snapshots.
 
+mod image;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -18,14 +19,15 @@ use std::thread;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
+use raft_node_protocol::release::Release;
+use raft_node_protocol::wire::{self, COMMAND_FORMAT_MAX, Sender};
+use raft_node_protocol::{Encoded, SessionReply};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
-use super::{AnyStateMachine, ApplyError, SNAPSHOT_TAG, StateMachine, StateSnapshot};
-use crate::api::SessionId;
 use crate::hash::{ItemHash, Kind};
-use crate::release::Release;
-use crate::wire::{self, COMMAND_FORMAT_MAX, Encoded, Sender};
+use crate::{AnyMachine, ApplyError, Hosted, Image, StateMachine, StateSnapshot};
+pub use image::SessionsImage;
 use table::{Table, Verdict};
 
 /// The interval of the stored state hashes, in entries. Replicas that apply entries all the time
@@ -40,10 +42,8 @@ const CHANGES_MAX: usize = 256;
 ///
 /// A clone shares nearly all memory with the original, if the state machine's does.
 #[derive(Clone)]
-pub struct Sessions<S: ?Sized> {
+pub struct Sessions<S> {
     machine: Box<S>,
-    /// [`StateMachine::empty`], which a trait object does not have.
-    empty: fn(&S) -> Box<S>,
     table: Table,
     applied: Index,
     /// Hashes of earlier states. They are not part of the state.
@@ -71,29 +71,6 @@ pub enum EntryReply {
     Session(SessionReply),
     /// The reply of the state machine, of now or of an earlier try.
     Machine(Encoded),
-}
-
-/// A reply that does not come from the state machine.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum SessionReply {
-    /// The session is open.
-    Registered {
-        /// Its id.
-        session: SessionId,
-    },
-    /// The session is closed.
-    Ended,
-    /// There is no such session, or it has ended, or it belongs to another user. The command was
-    /// not applied *now*, but an earlier try may have been.
-    Expired,
-    /// The command was applied earlier, and its reply is no longer kept: the client has
-    /// acknowledged it, or it was too large.
-    Forgotten,
-    /// The command's number is too far ahead of the oldest command without an acknowledged reply.
-    /// No retry under this number will ever be applied.
-    TooManyOutstanding,
-    /// Every replica has hashed its state after this command.
-    Hashed,
 }
 
 /// Limits of sessions. They are part of the replicated state, because applying a command depends on
@@ -127,7 +104,7 @@ impl Default for SessionSettings {
     }
 }
 
-impl<S: fmt::Debug + ?Sized> fmt::Debug for Sessions<S> {
+impl<S: fmt::Debug> fmt::Debug for Sessions<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sessions")
             .field("machine", &self.machine)
@@ -137,7 +114,7 @@ impl<S: fmt::Debug + ?Sized> fmt::Debug for Sessions<S> {
     }
 }
 
-impl<S: ?Sized> Deref for Sessions<S> {
+impl<S> Deref for Sessions<S> {
     type Target = S;
 
     fn deref(&self) -> &S {
@@ -145,41 +122,29 @@ impl<S: ?Sized> Deref for Sessions<S> {
     }
 }
 
-impl<S: ?Sized> DerefMut for Sessions<S> {
+impl<S> DerefMut for Sessions<S> {
     fn deref_mut(&mut self) -> &mut S {
         &mut self.machine
     }
 }
 
-impl Sessions<AnyStateMachine> {
+impl Sessions<AnyMachine> {
     /// Like [`new`](Self::new), but hides the type of the state machine.
     #[must_use]
     pub fn of_any<M: StateMachine<Output = Encoded>>(
         machine: M,
         settings: SessionSettings,
     ) -> Self {
-        Self::boxed(Box::new(machine), settings, |machine| {
-            let machine: &M = machine.downcast_ref().expect("the type never changes");
-            Box::new(machine.empty())
-        })
+        Self::new(AnyMachine::new(machine), settings)
     }
 }
 
-impl<S: StateMachine<Output = Encoded>> Sessions<S> {
+impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// A state machine that has applied nothing, without sessions.
     #[must_use]
     pub fn new(machine: S, settings: SessionSettings) -> Self {
-        Self::boxed(Box::new(machine), settings, |machine| {
-            Box::new(machine.empty())
-        })
-    }
-}
-
-impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
-    fn boxed(machine: Box<S>, settings: SessionSettings, empty: fn(&S) -> Box<S>) -> Self {
         Self {
-            machine,
-            empty,
+            machine: Box::new(machine),
             table: Table::new(settings),
             applied: Index::ZERO,
             recent_hashes: VecDeque::new(),
@@ -281,36 +246,22 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
         self.applied = at.index;
         self.recent_hashes.clear();
         self.compared = Arc::default();
-
-        // Checked first, because another program's state might decode as nonsense instead of
-        // failing.
-        let mut tag = [0];
-        from.read_exact(&mut tag)?;
-        if tag != [self.machine.snapshot_tag()] {
-            let whose = match tag {
-                [SNAPSHOT_TAG] => "the key-value store",
-                _ => "a state machine of another program",
-            };
-            let why = format!("it contains the state of {whose}");
-            // By this kind of error, the reader of a backup knows that the file is not damaged.
-            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
-        }
-        Ok(())
+        image::read_tag(from, S::SNAPSHOT_TAG)
     }
 
     /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
     /// replies may contain values that were deleted long ago.
-    pub fn backup(&self) -> StateSnapshot {
-        self.snapshot_with(Table::new(self.table.settings()))
+    pub fn backup(&self) -> SessionsImage<S::Image> {
+        self.image_with(Table::new(self.table.settings()))
     }
 
-    fn snapshot_with(&self, table: Table) -> StateSnapshot {
-        let applied = self.applied;
-        let tag = self.machine.snapshot_tag();
-        self.machine.snapshot().after(move |out| {
-            table.write_to(applied, out)?;
-            out.write_all(&[tag])
-        })
+    fn image_with(&self, table: Table) -> SessionsImage<S::Image> {
+        SessionsImage {
+            table,
+            applied: self.applied,
+            tag: S::SNAPSHOT_TAG,
+            machine: self.machine.image(),
+        }
     }
 
     /// The entry at this index is applied.
@@ -404,7 +355,7 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> Sessions<S> {
     }
 }
 
-impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
+impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     type Output = EntryReply;
 
     fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<EntryReply, ApplyError> {
@@ -435,11 +386,6 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
             self.hash_for_comparison();
         }
         Ok(reply)
-    }
-
-    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        self.machine
-            .prefetch(&mut commands.filter_map(wire::operation_in));
     }
 
     fn skip(&mut self, at: LogId) {
@@ -473,12 +419,11 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        self.snapshot_with(self.table.clone())
+        self.image().into_snapshot()
     }
 
     fn empty(&self) -> Self {
-        let machine = (self.empty)(&self.machine);
-        Self::boxed(machine, self.table.settings(), self.empty)
+        Self::new(self.machine.empty(), self.table.settings())
     }
 
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
@@ -487,9 +432,22 @@ impl<S: StateMachine<Output = Encoded> + ?Sized> StateMachine for Sessions<S> {
     }
 }
 
+impl<S: Hosted<Output = Encoded>> Hosted for Sessions<S> {
+    type Image = SessionsImage<S::Image>;
+
+    fn image(&self) -> Self::Image {
+        self.image_with(self.table.clone())
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
+        self.machine
+            .prefetch(&mut commands.filter_map(wire::operation_in));
+    }
+}
+
 /// Combines the hashes of the sessions and of the state machine.
 fn whole_hash(applied: Index, sessions: u64, machine: u64) -> u64 {
-    ItemHash::new(Kind::Whole)
+    ItemHash::new(Kind::WHOLE)
         .word(applied.0)
         .word(sessions)
         .word(machine)

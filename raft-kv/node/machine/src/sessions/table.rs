@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_node_protocol::wire::{Numbers, Sender, packed};
+use raft_node_protocol::{DecodeError, Encoded, SessionId, SessionReply};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{EntryReply, SessionReply, SessionSettings};
-use crate::api::SessionId;
+use super::{EntryReply, SessionSettings};
 use crate::hash::{HashSum, ItemHash, Kind};
-use crate::wire::{DecodeError, Encoded, Numbers, Sender, packed};
 
 /// The state hash includes this many bytes of a reply. The values in a longer reply can be large,
-/// and are in the hash of the store already.
+/// and are in the hash of the state machine already.
 const HASHED_REPLY_BYTES: usize = 4096;
 /// About what a kept reply takes in memory besides its own bytes.
 const KEPT_OVERHEAD_BYTES: u64 = 96;
@@ -49,7 +49,7 @@ struct Kept {
 
 impl Kept {
     fn new(session: SessionId, sequence: u64, reply: Option<Encoded>) -> Self {
-        let hash = ItemHash::new(Kind::Reply).word(session).word(sequence);
+        let hash = ItemHash::new(Kind::REPLY).word(session).word(sequence);
         let hash = match &reply {
             // Only the start is hashed, so that a large reply takes no longer than a small one.
             Some(reply) => hash.bytes(&reply.start(HASHED_REPLY_BYTES)),
@@ -118,7 +118,7 @@ impl Session {
     /// The hash of this session without its replies.
     fn hash(&self) -> u64 {
         let (low, high) = self.refused.unwrap_or_default();
-        let hash = ItemHash::new(Kind::Session)
+        let hash = ItemHash::new(Kind::SESSION)
             .word(self.id)
             .word(self.last_used)
             .word(self.first_outstanding)
@@ -287,7 +287,7 @@ impl Table {
     }
 
     pub(super) fn hash(&self) -> u64 {
-        ItemHash::new(Kind::Whole)
+        ItemHash::new(Kind::WHOLE)
             .word(self.settings.sessions_max)
             .word(self.settings.outstanding_max)
             .word(self.settings.session_reply_bytes_max)

@@ -1,0 +1,189 @@
+//! What a node needs from a state machine, beyond what programs implement.
+
+use std::any::Any;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use raft_core::{LogId, Term};
+use raft_node_protocol::Encoded;
+use raft_node_protocol::release::Release;
+
+use crate::{ApplyError, StateMachine, StateSnapshot};
+
+/// A state machine as [`Sessions`](crate::Sessions) and replicas run it. Programs do not implement
+/// this: [`AnyMachine`] does it for them.
+pub trait Hosted: StateMachine + Sized {
+    /// The state at one moment. Its type lets a storage write parts of it to files of their own.
+    type Image: Image;
+
+    /// A number that tells the snapshots of this state machine from those of others.
+    const SNAPSHOT_TAG: u8 = 0;
+
+    /// Like [`snapshot`](StateMachine::snapshot). Both write the same bytes.
+    fn image(&self) -> Self::Image;
+
+    /// Like [`apply`](StateMachine::apply), for a command that a user has sent. `user` is the name
+    /// in the certificate or token, and empty on a cluster without TLS. The default ignores it.
+    ///
+    /// # Errors
+    /// See [`apply`](StateMachine::apply).
+    fn apply_for(
+        &mut self,
+        at: LogId,
+        user: &[u8],
+        command: &Bytes,
+    ) -> Result<Self::Output, ApplyError> {
+        let _ = user;
+        self.apply(at, command)
+    }
+
+    /// Whether this user may have a session, or with `compares`, let all replicas hash their
+    /// states. The default allows everything.
+    fn admits(&self, user: &[u8], compares: bool) -> bool {
+        let _ = (user, compares);
+        true
+    }
+
+    /// Whether only users with a name may send commands. The default is no.
+    fn needs_users(&self) -> bool {
+        false
+    }
+
+    /// Announces the commands that are applied next, in this order, so that the state machine can
+    /// load the data of all of them at once. It must not change the state.
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
+        let _ = commands;
+    }
+}
+
+/// The state at one moment, for another thread to write.
+pub trait Image: Send + Sized + 'static {
+    /// Writes the whole state.
+    ///
+    /// # Errors
+    /// An error of the writer or of the state machine.
+    fn write_to(self, out: &mut dyn io::Write) -> io::Result<()>;
+
+    /// Like [`write_to`](Self::write_to), but may leave out what an earlier backup has. The state
+    /// machine decides how `base` names that backup. The default writes everything.
+    ///
+    /// # Errors
+    /// See [`write_to`](Self::write_to).
+    fn write_incremental_to(self, base: u64, out: &mut dyn io::Write) -> io::Result<()> {
+        let _ = base;
+        self.write_to(out)
+    }
+
+    /// Hides the type.
+    fn into_snapshot(self) -> StateSnapshot {
+        StateSnapshot::new(move |out| self.write_to(out))
+    }
+}
+
+impl Image for StateSnapshot {
+    fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
+        StateSnapshot::write_to(self, out)
+    }
+
+    fn into_snapshot(self) -> Self {
+        self
+    }
+}
+
+/// The function [`StateMachine::validate`] of some state machine.
+pub type Validator = fn(&[u8]) -> Result<(), String>;
+
+/// A state machine of any type. A node runs this, so that its code is compiled only once.
+pub struct AnyMachine<O = Encoded> {
+    machine: Box<dyn StateMachine<Output = O>>,
+    // A trait object lacks these two functions.
+    empty: fn(&Self) -> Self,
+    validator: Validator,
+}
+
+impl<O: Send + 'static> AnyMachine<O> {
+    /// Hides the type of a state machine.
+    pub fn new<M: StateMachine<Output = O>>(machine: M) -> Self {
+        Self {
+            machine: Box::new(machine),
+            empty: |any| {
+                let machine: &M = any.downcast_ref().expect("the type never changes");
+                Self::new(machine.empty())
+            },
+            validator: M::validate,
+        }
+    }
+
+    /// The state machine, if it has this type.
+    pub fn downcast_ref<M: StateMachine>(&self) -> Option<&M> {
+        (&*self.machine as &dyn Any).downcast_ref()
+    }
+
+    /// Like [`downcast_ref`](Self::downcast_ref), for changing it.
+    pub fn downcast_mut<M: StateMachine>(&mut self) -> Option<&mut M> {
+        (&mut *self.machine as &mut dyn Any).downcast_mut()
+    }
+
+    /// The function that checks commands for the hidden type.
+    pub fn validator(&self) -> Validator {
+        self.validator
+    }
+}
+
+impl<O> fmt::Debug for AnyMachine<O> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AnyMachine").finish_non_exhaustive()
+    }
+}
+
+impl<O: Send + 'static> StateMachine for AnyMachine<O> {
+    type Output = O;
+
+    fn apply(&mut self, at: LogId, command: &Bytes) -> Result<O, ApplyError> {
+        self.machine.apply(at, command)
+    }
+
+    fn skip(&mut self, at: LogId) {
+        self.machine.skip(at);
+    }
+
+    fn release(&self) -> Release {
+        self.machine.release()
+    }
+
+    fn version(&self) -> u16 {
+        self.machine.version()
+    }
+
+    fn upgrade_command(&self, version: u16) -> Option<Bytes> {
+        self.machine.upgrade_command(version)
+    }
+
+    fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
+        self.machine.tick(leading, elapsed_ms)
+    }
+
+    fn state_hash(&self) -> u64 {
+        self.machine.state_hash()
+    }
+
+    fn snapshot(&self) -> StateSnapshot {
+        self.machine.snapshot()
+    }
+
+    fn empty(&self) -> Self {
+        (self.empty)(self)
+    }
+
+    fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
+        self.machine.restore(at, from)
+    }
+}
+
+impl<O: Send + 'static> Hosted for AnyMachine<O> {
+    type Image = StateSnapshot;
+
+    fn image(&self) -> StateSnapshot {
+        self.snapshot()
+    }
+}
