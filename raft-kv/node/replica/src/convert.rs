@@ -92,7 +92,7 @@ pub fn entries(records: Vec<OwnedRecord>) -> Result<Vec<Entry>, DecodeError> {
 }
 
 /// Converts the id of a snapshot file for the log.
-pub(crate) fn snapshot_id(file: SnapshotFile) -> SnapshotId {
+pub fn snapshot_id(file: SnapshotFile) -> SnapshotId {
     SnapshotId {
         index: file.last.index.0,
         term: file.last.term.0,
@@ -102,7 +102,7 @@ pub(crate) fn snapshot_id(file: SnapshotFile) -> SnapshotId {
 }
 
 /// Converts the id of a snapshot file from the log.
-pub(crate) fn snapshot_file(id: SnapshotId) -> SnapshotFile {
+pub fn snapshot_file(id: SnapshotId) -> SnapshotFile {
     SnapshotFile {
         last: LogId::new(id.index, id.term),
         bytes: id.bytes,

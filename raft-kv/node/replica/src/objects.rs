@@ -3,18 +3,16 @@
 //! # Format
 //!
 //! The name of an object is an [`Object`], encoded with postcard. Its variants say what the blocks
-//! are.
+//! are. Names that begin with 3 or more belong to the [storage](crate::Storage::object_to_read).
 //!
-//! Segments, data files and history files differ between members, and so are no objects. A node
-//! never fetches its term, its vote or its incarnation.
+//! Segments differ between members, and so are no objects. A node never fetches its term, its vote
+//! or its incarnation.
 
 use bytes::Bytes;
 use raft_core::LogId;
 use serde::{Deserialize, Serialize};
 
-use crate::api::Revision;
 use crate::convert::snapshot_id;
-use crate::store::ItemId;
 use crate::wire::{BlockId, SnapshotFile};
 
 /// Something whose blocks are equal on every member that has them.
@@ -35,19 +33,6 @@ pub enum Object {
     /// The [inventory](crate::wire::Inventory) of a node, which no other node has. The id of its
     /// only block is 0 and 0.
     Inventory { node: u64 },
-    /// The items of the store. The id of a block is the revision and the step of an item. Its
-    /// content is a record of a data file that contains the value.
-    Items {
-        /// Whether to look for items that are in no data file. That visits all keys.
-        in_memory_too: bool,
-    },
-    /// The changes of the store. The id of a block is a revision, and the number of earlier changes
-    /// in it. Its content is a record of a history file. A revision without changes has one empty
-    /// block.
-    History {
-        /// The revision whose changes lack the previous key-values.
-        compacted: Revision,
-    },
 }
 
 impl Object {
@@ -87,7 +72,7 @@ impl Object {
         name.expect("memory takes every name").into()
     }
 
-    /// None if the name belongs to an object of a newer release.
+    /// None if the name belongs to an object of the storage, or of a newer release.
     #[must_use]
     pub fn with_name(name: &[u8]) -> Option<Self> {
         let (object, rest) = postcard::take_from_bytes(name).ok()?;
@@ -103,24 +88,6 @@ pub fn snapshot_blocks(file: SnapshotFile) -> impl Iterator<Item = BlockId> {
     })
 }
 
-/// The block of an item.
-#[must_use]
-pub fn item_block(id: ItemId) -> BlockId {
-    BlockId {
-        major: id.revision,
-        minor: id.step,
-    }
-}
-
-/// The item in a block.
-#[must_use]
-pub fn block_item(block: BlockId) -> ItemId {
-    ItemId {
-        revision: block.major,
-        step: block.minor,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,24 +99,17 @@ mod tests {
             bytes: 1000,
             checksum: 7,
         };
-        let names: [(Object, &[u8]); 5] = [
+        let names: [(Object, &[u8]); 3] = [
             (Object::snapshot(file), &[0, 9, 4, 0xe8, 7, 7]),
             (Object::Entries { term: 4 }, &[1, 4]),
             (Object::Inventory { node: 3 }, &[2, 3]),
-            (
-                Object::Items {
-                    in_memory_too: true,
-                },
-                &[3, 1],
-            ),
-            (Object::History { compacted: 6 }, &[4, 6]),
         ];
 
         for (object, name) in names {
             assert_eq!(object.name(), name);
             assert_eq!(Object::with_name(name), Some(object));
         }
-        assert_eq!(Object::with_name(&[5]), None);
+        assert_eq!(Object::with_name(&[3, 1]), None);
         assert_eq!(Object::with_name(&[1, 4, 0]), None);
     }
 }

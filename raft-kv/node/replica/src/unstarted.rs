@@ -22,13 +22,13 @@ use crate::convert;
 pub(crate) const UNSTARTED: Incarnation = Incarnation::ZERO;
 
 /// Whether a node is a member that is not bound to a data directory yet.
-pub(crate) fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
+pub fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
     let member = membership.member(node);
     member.is_some_and(|member| member.incarnation == UNSTARTED)
 }
 
 /// The members that are not bound to a data directory yet, with their addresses.
-pub(crate) fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> {
+pub fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> {
     let members = membership.members();
     members
         .filter(|(member, _)| member.incarnation == UNSTARTED)
@@ -37,13 +37,13 @@ pub(crate) fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, S
 }
 
 /// The members that are bound to a data directory.
-pub(crate) fn started_members(membership: &Membership) -> impl Iterator<Item = MemberId> {
+pub fn started_members(membership: &Membership) -> impl Iterator<Item = MemberId> {
     let members = membership.members().map(|(member, _)| member);
     members.filter(|member| member.incarnation != UNSTARTED)
 }
 
 /// The change that binds a member to a node. None unless the member is unstarted.
-pub(crate) fn binding(membership: &Membership, found: MemberId) -> Option<MembershipChange> {
+pub fn binding(membership: &Membership, found: MemberId) -> Option<MembershipChange> {
     let member = membership.member(found.node)?;
     if member.incarnation != UNSTARTED {
         return None;

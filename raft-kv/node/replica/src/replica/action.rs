@@ -3,50 +3,28 @@
 use std::path::PathBuf;
 
 use raft_core::{
-    ClusterId, CompletionError, Envelope, Event, FetchJob, Index, LogId, MemberId, Membership,
-    NodeId, Outcome, PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
+    ClusterId, CompletionError, Event, FetchJob, Index, LogId, MemberId, Membership, NodeId,
+    Outcome, PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
 };
+use raft_node_machine::{ApplyError, SnapshotFile, SnapshotHead};
+use raft_node_protocol::MemberAddresses;
 
 use super::fetch::ObjectToRead;
-use crate::api::MemberAddresses;
-use crate::node::bootstrap::{BootstrapError, BootstrapMessage, NodeAddresses};
-use crate::node::data::Garbage;
-use crate::node::fetch::Block;
-use crate::node::history::HistoryTask;
-use crate::node::{ApplyError, StateSnapshot};
-use crate::store::{Item, Store};
-use crate::wire::{
-    FetchMessage, FetchRequest, PingMessage, SnapshotFile, SnapshotHead, SnapshotMessage,
-};
+use crate::Storage;
+use crate::bootstrap::{BootstrapError, NodeAddresses};
+use crate::fetch::Block;
+use crate::wire::{FetchRequest, PeerMessage};
 
-/// An action for the node loop. `O` is the output of the state machine; `W` and `R` are the waiters
-/// of writes and reads.
+/// An action for the node loop. `W` and `R` are the waiters of writes and reads.
 #[derive(Debug)]
 #[must_use = "every action must be carried out"]
-pub enum Action<O, W, R> {
-    /// Send a message of the core to `envelope.to`. It may be lost.
-    Send(Envelope),
-    /// Send a message about the bootstrap of a cluster, or about addresses. It may be lost.
-    SendBootstrap {
+pub enum Action<S: Storage, W, R> {
+    /// Send a message to another node. It may be lost.
+    Send {
         /// The receiver.
         to: NodeId,
         /// The message.
-        message: BootstrapMessage,
-    },
-    /// Send a ping or its answer. It may be lost.
-    SendPing {
-        /// The receiver.
-        to: NodeId,
-        /// The message.
-        message: PingMessage,
-    },
-    /// Send a request for blocks, or a response. It may be lost. Responses need a connection of
-    /// their own, so that they delay nothing else.
-    SendFetch {
-        /// The receiver.
-        to: NodeId,
-        /// The message.
-        message: FetchMessage,
+        message: PeerMessage,
     },
     /// Close the connection for the responses to a node, because it asks for nothing.
     CloseBulk {
@@ -58,10 +36,16 @@ pub enum Action<O, W, R> {
     Persist(PersistJob),
     /// Read entries from the log. Then call [`Replica::fetched`](super::Replica::fetched).
     Fetch(FetchJob),
-    /// Work with snapshots.
-    Snapshot(SnapshotAction),
-    /// Work with the history files of the key-value store, on another thread.
-    History(HistoryTask),
+    /// Do this on another thread.
+    Work(WorkerJob<S>),
+    /// Read this snapshot, to which the log refers, into an
+    /// [empty](raft_node_machine::StateMachine::empty) state machine, on another thread. Then call
+    /// [`Replica::snapshot_restored`](super::Replica::snapshot_restored). If that fails, the node
+    /// must stop.
+    Restore {
+        /// The file to read.
+        file: SnapshotFile,
+    },
     /// Compact the log: a snapshot covers these entries.
     CompactLog {
         /// The last entry to remove.
@@ -81,7 +65,7 @@ pub enum Action<O, W, R> {
         /// The position of its entry in the log.
         at: LogId,
         /// The result.
-        output: O,
+        output: S::Output,
     },
     /// A membership change has ended.
     Changed {
@@ -113,33 +97,10 @@ pub enum Action<O, W, R> {
     Fatal(Fatal),
 }
 
-/// An action that concerns snapshots.
-#[derive(Debug)]
-#[must_use = "every action must be carried out"]
-pub enum SnapshotAction {
-    /// Do this on another thread.
-    Do(WorkerJob),
-    /// Read this snapshot, to which the log refers, into an
-    /// [empty](crate::node::StateMachine::empty) state machine, on another thread. Then call
-    /// [`Replica::snapshot_restored`](super::Replica::snapshot_restored). If that fails, the node
-    /// must stop.
-    Restore {
-        /// The file to read.
-        file: SnapshotFile,
-    },
-    /// Send this message. It may be lost.
-    Send {
-        /// The receiver.
-        to: NodeId,
-        /// The message.
-        message: SnapshotMessage,
-    },
-}
-
 /// Work on files, which may wait for the disk.
 #[derive(Debug)]
 #[must_use = "every job must be done"]
-pub enum WorkerJob {
+pub enum WorkerJob<S: Storage> {
     /// Write a snapshot: its head, then the image. Call
     /// [`Replica::snapshot_taken`](super::Replica::snapshot_taken) when it is durable, or has
     /// failed.
@@ -147,8 +108,8 @@ pub enum WorkerJob {
         /// The start of the file.
         head: Box<SnapshotHead>,
         /// The state.
-        image: StateSnapshot,
-        /// What to do with garbage in the data files.
+        image: S::Image,
+        /// What to do with garbage in the files of the storage.
         garbage: Garbage,
     },
     /// Read the blocks that a member asks for. That may be this node.
@@ -158,9 +119,9 @@ pub enum WorkerJob {
         /// Its request.
         request: FetchRequest,
         /// The object that the request names.
-        object: ObjectToRead,
+        object: ObjectToRead<S::Object>,
     },
-    /// Keep a snapshot and its data files readable until [`WorkerJob::Release`], also if a newer
+    /// Keep a snapshot and its parts readable until [`WorkerJob::Release`], also if a newer
     /// one replaces them.
     Hold {
         /// The snapshot.
@@ -170,21 +131,6 @@ pub enum WorkerJob {
     Release {
         /// The snapshot.
         file: SnapshotFile,
-    },
-    /// Remove the data files that only earlier snapshots need.
-    RemoveRetired {
-        /// The last entry of the snapshot that the log refers to.
-        recorded: Index,
-    },
-    /// Load the evicted values that the next command reads.
-    LoadValues {
-        /// Their items.
-        items: Vec<Item>,
-    },
-    /// Mark the damaged data files, so that the next start does not use the snapshot, and stop.
-    GiveUpValues {
-        /// The damage, in words.
-        why: String,
     },
     /// Read a whole file and check it. Then call
     /// [`Replica::snapshot_verified`](super::Replica::snapshot_verified).
@@ -199,12 +145,10 @@ pub enum WorkerJob {
         /// The number of this transfer, to pass back with the result.
         run: u64,
         /// The blocks.
-        received: Received,
+        received: Received<S::Base>,
     },
     /// Remove the incomplete file of the snapshot that this node was fetching.
     Discard,
-    /// Remove the items that incomplete transfers have left.
-    RemoveStaged,
     /// Write the file `members`.
     RecordMembers {
         /// The log index of the membership.
@@ -212,22 +156,33 @@ pub enum WorkerJob {
         /// The membership.
         membership: Membership,
     },
+    /// Work on the files that the state keeps beside its snapshot.
+    Storage(S::Job),
+}
+
+/// What a snapshot does with the garbage in the files of the storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Garbage {
+    /// It removes only as much as is worth the cost.
+    Limit,
+    /// It removes all of it.
+    Remove,
 }
 
 /// Blocks of a snapshot that have arrived.
 #[derive(Debug)]
-pub enum Received {
-    /// The next parts of its file.
+pub enum Received<B> {
+    /// The next blocks of its file.
     File {
         /// The cluster that the snapshot must belong to.
         cluster: ClusterId,
-        /// The parts.
+        /// The blocks.
         blocks: Vec<Block>,
-        /// With the last part: a copy of this node's store, whose items need not be fetched.
-        store: Option<Box<Store>>,
+        /// With the last block: see [`Storage::base`].
+        base: Option<B>,
     },
-    /// The next of the items that this node lacks.
-    Items(Vec<Block>),
+    /// The next of the parts that this node lacks.
+    Parts(Vec<Block>),
 }
 
 /// Why a request was certainly not carried out.

@@ -15,10 +15,10 @@
 use raft_core::{Index, LogId, MemberId, Membership, NodeId, PeerStatus, Raft, RoleName, Status};
 
 use super::{Action, Fatal, Member, Phase, Replica, WorkerJob};
+use crate::Storage;
 use crate::api::MemberAddresses;
-use crate::node::ReplicaState;
-use crate::node::bootstrap::{BootstrapMessage, Formed, NodeAddresses};
-use crate::node::unstarted::is_unstarted;
+use crate::bootstrap::{BootstrapMessage, Formed, NodeAddresses};
+use crate::unstarted::is_unstarted;
 use crate::{convert, wire};
 
 /// The number of former members that this node still connects to.
@@ -47,10 +47,10 @@ pub(super) struct FormerMember {
     until: u64,
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Sets the nodes that answer at another address than the one in the membership. Clients are
     /// sent to that address.
-    pub(crate) fn set_moved(&mut self, moved: NodeAddresses) {
+    pub fn set_moved(&mut self, moved: NodeAddresses) {
         self.moved = moved;
     }
 
@@ -344,7 +344,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 }
 
 /// The addresses of all members.
-pub(crate) fn addresses(membership: &Membership) -> NodeAddresses {
+pub fn addresses(membership: &Membership) -> NodeAddresses {
     membership
         .members()
         .filter_map(|(member, context)| Some((member.node, convert::address(context)?)))

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_core::{Entries, Entry, LogId, Payload, RoleName, Snapshot};
 
 use super::{Action, Fatal, Replica};
-use crate::node::ReplicaState;
+use crate::Storage;
 
 /// How long a round applies entries, though always at least one.
 const APPLY_TIME: Duration = Duration::from_millis(5);
@@ -60,7 +60,7 @@ impl Unapplied {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Does the next task for the state machine, or a part of it. Returns false if there is none,
     /// if it waits for the disk, or if this round has no more time. `now` is the clock of
     /// [`Replica::advance`].
@@ -167,7 +167,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
 /// Runs `apply` of the state machine. A panic becomes an error that names the entry. The state
 /// machine may be half changed then, and must not be used any more.
-fn apply<S: ReplicaState>(machine: &mut S, at: LogId, command: &Bytes) -> Result<S::Output, Fatal> {
+fn apply<S: Storage>(machine: &mut S, at: LogId, command: &Bytes) -> Result<S::Output, Fatal> {
     let applied = std::panic::catch_unwind(AssertUnwindSafe(|| machine.apply(at, command)));
     match applied {
         Ok(Ok(output)) => Ok(output),
@@ -180,7 +180,7 @@ fn apply<S: ReplicaState>(machine: &mut S, at: LogId, command: &Bytes) -> Result
 }
 
 /// The message of a panic, if it has one.
-pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
+pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     text.unwrap_or("no message").to_owned()

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use raft_core::{Entry, JobId, PersistJob, Raft, RoleName};
 
 use super::Replica;
-use crate::node::ReplicaState;
+use crate::Storage;
 
 /// Writes to the log that are not durable yet.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ impl Backlog {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Whether to pass the clients' requests in the next round. If not, leave them in their queue.
     ///
     /// Messages of other nodes must be passed in any case. The core limits how much they can send
@@ -80,7 +80,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     /// After how many ticks without progress a disk counts as hanging.
-    pub(crate) fn disk_stall_ticks(&self) -> u32 {
+    pub fn disk_stall_ticks(&self) -> u32 {
         self.config.core.disk_stall_ticks
     }
 

@@ -7,16 +7,16 @@
 use raft_core::{Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
 
 use super::{Action, Fatal, Member, Notice, Phase, Replica, WorkerJob};
-use crate::node::ReplicaState;
-use crate::node::bootstrap::{BootstrapMessage, Hello, Verdict};
-use crate::node::data::Garbage;
-use crate::node::unstarted::UNSTARTED;
+use crate::Storage;
+use crate::bootstrap::{BootstrapMessage, Hello, Verdict};
+use crate::data::Garbage;
+use crate::unstarted::UNSTARTED;
 use crate::wire::{RestoredState, SnapshotHead};
 
 /// Members connect again after at most five heartbeats, or after this time if that is longer.
 const REDIAL_TICKS_MIN: u32 = 30;
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Passes a message about the bootstrap of a cluster. `from` is the node that the handshake of
     /// the connection named.
     pub fn receive_bootstrap(&mut self, from: MemberId, message: BootstrapMessage) {
@@ -66,7 +66,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     /// An initial member has refused this node, because it belongs to a cluster without this node.
     /// This node gives up its bootstrap, and waits to be added.
-    pub(crate) fn on_refused_by_cluster(&mut self) {
+    pub fn on_refused_by_cluster(&mut self) {
         // A restored state is meant for a new cluster, so the operator may still stop the old one.
         if matches!(&self.phase, Phase::Forming(bootstrap) if bootstrap.restored().is_none()) {
             self.phase = Phase::Joining;

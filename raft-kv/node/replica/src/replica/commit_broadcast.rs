@@ -5,13 +5,13 @@ use std::time::Duration;
 use raft_core::Raft;
 
 use super::Replica;
-use crate::node::ReplicaState;
+use crate::Storage;
 
 /// How long the commit index waits for an append that it can go with. A client that writes without
 /// a pause causes the next append sooner. So an extra message is sent only when writes pause.
 const COMMIT_WAITS_MAX: Duration = Duration::from_millis(1);
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// When to broadcast the commit index, if some follower lacks it. Ask after all actions are
     /// carried out.
     pub(super) fn commit_broadcast_at(&mut self, now: Duration) -> Option<Duration> {

@@ -15,8 +15,8 @@ use raft_core::{FetchId, Index, LogId};
 use super::action::Exit;
 use super::events::FoundDamage;
 use super::{Action, Replica};
+use crate::Storage;
 use crate::api::FileKind;
-use crate::node::ReplicaState;
 
 /// The pause before the node tries again to begin a new segment, in election timeouts.
 const RETIRE_AGAIN_TIMEOUTS: u64 = 5;
@@ -36,7 +36,7 @@ pub(super) struct Damage {
     checkpoint_again_at: u64,
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     pub(super) fn on_damage(&mut self, found: FoundDamage) {
         if self.stopped {
             return;
@@ -130,7 +130,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     /// Whether this node is a voter by a membership that damage has removed from its log.
-    pub(crate) fn is_voter_by_lost_membership(&self) -> bool {
+    pub fn is_voter_by_lost_membership(&self) -> bool {
         let lost = self.lost_membership();
         lost.is_some_and(|membership| membership.is_voter(self.identity.member))
     }

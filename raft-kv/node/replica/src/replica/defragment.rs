@@ -4,8 +4,8 @@
 use raft_core::{Index, Raft};
 
 use super::Replica;
-use crate::node::ReplicaState;
-use crate::node::data::Garbage;
+use crate::Storage;
+use crate::data::Garbage;
 
 /// The progress of a defragmentation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Defragmentation {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Frees the space of everything that is compacted at the entry `from`. One that is in progress
     /// starts again.
     ///

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_core::{Delays, ProcessorWait};
 
 use super::Replica;
-use crate::node::ReplicaState;
+use crate::Storage;
 
 /// The number of measurements behind a median. A few slow ones change nothing.
 const SAMPLES: usize = 15;
@@ -37,7 +37,7 @@ impl RecentTimes {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Sets how much this process has recently been kept from running.
     pub fn set_processor_wait(&mut self, wait: ProcessorWait) {
         self.processor_wait = wait;

@@ -8,35 +8,20 @@ use raft_core::{
 };
 use raft_log::FinishedSnapshot;
 use raft_log::writer::SnapshotMark;
+use raft_node_machine::{SnapshotFile, SnapshotHead};
+use raft_node_protocol::FileKind;
+use raft_node_protocol::release::Release;
 
 use super::action::Exit;
 use super::{Action, Notice, Replica};
-use crate::api::FileKind;
-use crate::convert;
-use crate::node::ReplicaState;
-use crate::node::bootstrap::BootstrapMessage;
-use crate::node::data::LostValues;
-use crate::node::history::HistoryResult;
-use crate::release::Release;
-use crate::store::ItemId;
-use crate::wire::{
-    FetchMessage, FetchRequestId, PingMessage, SnapshotFile, SnapshotHead, SnapshotMessage,
-};
+use crate::wire::{BlockId, FetchRequestId, PeerMessage};
+use crate::{Storage, convert};
 
-/// A message of another node.
+/// An event from a connection of another node. `from` is the node that its handshake named.
 pub enum PeerEvent {
-    Envelope(Envelope),
-    Bootstrap {
+    Message {
         from: MemberId,
-        message: BootstrapMessage,
-    },
-    Fetch {
-        from: MemberId,
-        message: FetchMessage,
-    },
-    Snapshot {
-        from: MemberId,
-        message: SnapshotMessage,
+        message: PeerMessage,
     },
     /// The release and the address of a node that has connected.
     NodeInfo {
@@ -45,18 +30,12 @@ pub enum PeerEvent {
         release: Release,
         address: Option<String>,
     },
-    Ping {
-        from: MemberId,
-        message: PingMessage,
-    },
     /// The connection from the node has ended.
-    Disconnected {
-        from: MemberId,
-    },
+    Disconnected { from: MemberId },
 }
 
 /// An event from the threads that use the disk.
-pub enum DiskEvent<S> {
+pub enum DiskEvent<S: Storage> {
     /// All jobs up to this one are in the log. `took` is the time of the last write and its sync.
     Durable {
         job: JobId,
@@ -85,7 +64,7 @@ pub enum DiskEvent<S> {
         id: FetchId,
         entries: Vec<Entry>,
     },
-    Snapshot(WorkerResult<S>),
+    Worker(WorkerResult<S>),
 }
 
 /// Damage in the files of a running node.
@@ -102,7 +81,7 @@ pub struct FoundDamage {
 }
 
 impl FoundDamage {
-    pub(crate) fn new(kind: FileKind, file: &Path, what: String) -> Self {
+    pub fn new(kind: FileKind, file: &Path, what: String) -> Self {
         let name = file.file_name().unwrap_or_default();
         Self {
             kind,
@@ -112,7 +91,7 @@ impl FoundDamage {
         }
     }
 
-    pub(crate) fn in_snapshot(file: SnapshotFile, what: String) -> Self {
+    pub fn in_snapshot(file: SnapshotFile, what: String) -> Self {
         Self {
             kind: FileKind::Snapshot,
             name: convert::snapshot_id(file).file_name(),
@@ -122,8 +101,8 @@ impl FoundDamage {
     }
 }
 
-/// The result of a task for snapshots.
-pub enum WorkerResult<S> {
+/// The result of a [`WorkerJob`](crate::WorkerJob), or of [`Action::Restore`].
+pub enum WorkerResult<S: Storage> {
     Taken {
         last: LogId,
         finished: Result<FinishedSnapshot, String>,
@@ -136,15 +115,13 @@ pub enum WorkerResult<S> {
         /// Why a block of a snapshot file is missing.
         error: Option<String>,
     },
-    /// The snapshot was not taken, because evicted values cannot be read.
-    LacksValues {
+    /// The snapshot was not taken, for a reason that the storage can remove.
+    NotTaken {
         last: LogId,
-        lost: LostValues,
+        cause: S::JobResult,
     },
-    /// The values for a command are in memory, or cannot be read.
-    ValuesLoaded(Result<(), LostValues>),
-    /// The data files lack items that this node needs. The next start repairs that.
-    ItemsLost(String),
+    /// The files of the storage lack parts that this node needs. The next start repairs that.
+    PartsLost(String),
     Verified {
         file: SnapshotFile,
         sound: Result<(), String>,
@@ -156,11 +133,11 @@ pub enum WorkerResult<S> {
     },
     Restored {
         last: LogId,
-        machine: S,
+        machine: S::Machine,
     },
     /// The snapshot that the log refers to cannot be restored.
     NotRestored(String),
-    History(HistoryResult),
+    Storage(S::JobResult),
     /// The file `members` could not be written, for example because the disk is full.
     MembersNotRecorded {
         at: Index,
@@ -174,21 +151,21 @@ pub enum WorkerResult<S> {
 pub enum Written {
     /// This number of blocks is written. If there was another one, it is not intact.
     Blocks(usize),
-    /// The file is a complete checkpoint, but this node lacks these of its items.
-    Lacks(Vec<ItemId>),
+    /// The file is complete, but this node lacks these of the parts that it lists.
+    Lacks(Vec<BlockId>),
     /// The file is complete and durable.
     Whole(Box<SnapshotHead>, FinishedSnapshot),
     /// The blocks could not be written, or the file is not the announced one. The file was removed.
     Failed { why: String, is_full: bool },
 }
 
-impl<S: ReplicaState> DiskEvent<S> {
+impl<S: Storage> DiskEvent<S> {
     /// Passes the event to the replica. Returns the state machine that a snapshot has replaced.
     /// Dropping it may take long, so the node loop should not do it.
     ///
     /// # Errors
     /// Why the node must stop.
-    pub fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S>, Exit> {
+    pub fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S::Machine>, Exit> {
         match self {
             Self::Durable { job, took } => {
                 replica.note_sync(took);
@@ -204,14 +181,14 @@ impl<S: ReplicaState> DiskEvent<S> {
             Self::SegmentsRetired(last) => replica.on_segments_retired(last),
             Self::DirectoryLost(dir) => return Err(Exit::DirectoryLost(dir)),
             Self::Fetched { id, entries } => replica.fetched(id, entries),
-            Self::Snapshot(answer) => return answer.pass_to(replica),
+            Self::Worker(result) => return result.pass_to(replica),
         }
         Ok(None)
     }
 }
 
-impl<S: ReplicaState> WorkerResult<S> {
-    fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S>, Exit> {
+impl<S: Storage> WorkerResult<S> {
+    fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S::Machine>, Exit> {
         match self {
             Self::Taken { last, finished } => {
                 let finished = finished.ok();
@@ -231,18 +208,17 @@ impl<S: ReplicaState> WorkerResult<S> {
                 replica.snapshot_taken(last, file);
             }
             Self::Read { to, id, blocks, .. } => replica.on_blocks_read(to, id, blocks),
-            Self::LacksValues { last, lost } => {
+            Self::NotTaken { last, cause } => {
                 replica.snapshot_taken(last, None);
-                replica.fetch_values(lost.items);
+                replica.on_storage_result(cause);
             }
-            Self::ItemsLost(why) => return Err(Exit::ValueLost(why)),
-            Self::ValuesLoaded(loaded) => replica.on_values_loaded(loaded),
+            Self::PartsLost(why) => return Err(Exit::ValueLost(why)),
             Self::Verified { file, sound } => replica.snapshot_verified(file, sound.is_ok()),
             Self::Written { run, written, .. } => replica.snapshot_written(run, written),
             Self::Restored { last, machine } => {
                 return Ok(Some(replica.snapshot_restored(last, machine)));
             }
-            Self::History(result) => replica.history.on_result(result),
+            Self::Storage(result) => replica.on_storage_result(result),
             Self::MembersNotRecorded { at, membership, .. } => {
                 replica.on_members_not_recorded(at, membership);
             }
@@ -254,12 +230,9 @@ impl<S: ReplicaState> WorkerResult<S> {
 
 impl PeerEvent {
     /// Passes the message to the replica.
-    pub fn pass_to<S: ReplicaState, W, R>(self, replica: &mut Replica<S, W, R>) {
+    pub fn pass_to<S: Storage, W, R>(self, replica: &mut Replica<S, W, R>) {
         match self {
-            Self::Envelope(envelope) => replica.receive(envelope),
-            Self::Bootstrap { from, message } => replica.receive_bootstrap(from, message),
-            Self::Fetch { from, message } => replica.receive_fetch(from, message),
-            Self::Snapshot { from, message } => replica.receive_snapshot_message(from, message),
+            Self::Message { from, message } => replica.receive_message(from, message),
             Self::NodeInfo {
                 from,
                 boot,
@@ -270,17 +243,16 @@ impl PeerEvent {
                 replica.hear_release(from, boot, release);
                 replica.connect_for_a_while(from.node);
             }
-            Self::Ping { from, message } => replica.receive_ping(from, message),
             Self::Disconnected { from } => replica.peer_left(from),
         }
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Whether the disk has no space for commands. Then a leader refuses writes, and transfers
     /// leadership if another voter has space. A follower refuses the entries.
     pub fn storage_full(&mut self, full: bool) {
-        self.history.set_log_full(full);
+        self.storage.set_log_full(full);
         if let Some(core) = self.raft_mut() {
             core.storage_full(full);
         }
@@ -298,6 +270,17 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     pub fn fetched(&mut self, id: FetchId, entries: Vec<Entry>) {
         if let Some(core) = self.raft_mut() {
             core.fetched(id, entries);
+        }
+    }
+
+    /// Passes a message. `from` is the node that the handshake of the connection named.
+    pub fn receive_message(&mut self, from: MemberId, message: PeerMessage) {
+        match message {
+            PeerMessage::Raft(envelope) => self.receive(envelope),
+            PeerMessage::Bootstrap(message) => self.receive_bootstrap(from, message),
+            PeerMessage::Fetch(message) => self.receive_fetch(from, message),
+            PeerMessage::Snapshot(message) => self.receive_snapshot_message(from, message),
+            PeerMessage::Ping(message) => self.receive_ping(from, message),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Connects the [protocol that moves data](crate::node::fetch) to the replica: responds to other
+//! Connects the [protocol that moves data](crate::fetch) to the replica: responds to other
 //! members, and drives this node's downloads.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -7,13 +7,13 @@ use bytes::Bytes;
 use raft_core::{Boot, Index, LogId, MemberId, Membership, NodeId, Raft};
 
 use super::{Action, Replica, WorkerJob};
+use crate::Storage;
 use crate::api::Revision;
-use crate::node::ReplicaState;
-use crate::node::fetch::{Download, FetchConfig, Requester};
-use crate::node::history::Archive;
-use crate::node::objects::Object;
-use crate::node::unstarted::started_members;
+use crate::fetch::{Download, FetchConfig, Requester};
+use crate::history::Archive;
+use crate::objects::Object;
 use crate::store::Store;
+use crate::unstarted::started_members;
 use crate::wire::{
     BlockId, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, SnapshotFile,
 };
@@ -27,7 +27,7 @@ const IDLE_TIMEOUTS: u64 = 10;
 
 /// An object to read for a request, with what a thread needs for that.
 #[derive(Debug)]
-pub enum ObjectToRead {
+pub enum ObjectToRead<O> {
     /// With `log_end`, damaged files count too.
     Snapshot {
         file: SnapshotFile,
@@ -40,14 +40,8 @@ pub enum ObjectToRead {
     Inventory {
         log_end: LogEnd,
     },
-    /// With a copy of the store, items in memory count too.
-    Items {
-        store: Option<Box<Store>>,
-    },
-    History {
-        archive: Archive,
-        compacted: Revision,
-    },
+    /// An object of the storage.
+    Storage(O),
     /// This node has no such object.
     Unknown,
 }
@@ -93,7 +87,7 @@ pub(super) fn sources(me: MemberId, members: &Membership, leader: Option<NodeId>
     sources
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// The membership, also if damage has removed it from the log.
     fn known_membership(&self) -> Option<&Membership> {
         self.lost_membership().or(self.raft().map(Raft::membership))

@@ -6,10 +6,10 @@ use raft_core::{
 };
 
 use super::{Action, NotDone, Notice, Replica};
-use crate::node::ReplicaState;
-use crate::node::unstarted::{UNSTARTED, binding};
+use crate::Storage;
+use crate::unstarted::{UNSTARTED, binding};
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
     /// comes as one [`Action::Changed`] with the returned number.
     ///

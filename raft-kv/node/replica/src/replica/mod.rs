@@ -60,9 +60,9 @@ pub use reads::{Freshness, ReadRequest};
 pub use standby::{pause_replacements, standbys};
 pub use start::{FormedDisk, Origin, ReplicaConfig, ReplicaError, Start};
 
-use crate::node::ReplicaState;
-use crate::node::bootstrap::{Bootstrap, NodeAddresses};
-use crate::node::history::Keeper;
+use crate::Storage;
+use crate::bootstrap::{Bootstrap, NodeAddresses};
+use crate::history::Keeper;
 use crate::wire::SnapshotHead;
 use address_discovery::{FormerMember, LearnedAddresses};
 use apply::{Task, Unapplied};
@@ -107,7 +107,7 @@ struct Member {
 #[derive(Debug)]
 pub struct Replica<S, W, R>
 where
-    S: ReplicaState,
+    S: Storage,
 {
     config: ReplicaConfig,
     identity: Identity,
@@ -137,7 +137,7 @@ where
     observations: Observations,
     /// Membership changes that are not decided yet.
     changes: BTreeSet<ProposalId>,
-    actions: VecDeque<Action<S::Output, W, R>>,
+    actions: VecDeque<Action<S, W, R>>,
     /// The addresses of the other nodes, and of some former members.
     addresses: NodeAddresses,
     learned_addresses: LearnedAddresses,
@@ -169,7 +169,7 @@ where
     stopped: bool,
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// The identity of the node. The cluster is unknown until it is formed.
     #[must_use]
     pub fn identity(&self) -> Identity {
@@ -273,7 +273,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     /// The next action. Call it after a batch of events until it returns none. One action may cover
     /// all events since then: for example, one write to the log.
-    pub fn next_action(&mut self) -> Option<Action<S::Output, W, R>> {
+    pub fn next_action(&mut self) -> Option<Action<S, W, R>> {
         loop {
             if let Some(action) = self.actions.pop_front() {
                 return Some(action);
@@ -366,10 +366,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     /// Applies entries, and returns the next action that waits until all others are carried out.
     /// Call it when [`Replica::next_action`] returns none. The round ends when both return none.
     /// `now` returns the present time, as for [`Replica::advance`].
-    pub fn next_deferred_action(
-        &mut self,
-        now: impl Fn() -> Duration,
-    ) -> Option<Action<S::Output, W, R>> {
+    pub fn next_deferred_action(&mut self, now: impl Fn() -> Duration) -> Option<Action<S, W, R>> {
         if self.broadcast_commit(now()) {
             return self.next_action();
         }
@@ -417,7 +414,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     /// Names the leader, for a request that only the leader can carry out.
-    pub(crate) fn not_leader(&self) -> NotDone {
+    pub fn not_leader(&self) -> NotDone {
         let leader = self.leader();
         NotDone::NotLeader {
             leader: leader.map(|(node, address)| (node, address.to_owned())),

@@ -4,11 +4,11 @@ use raft_core::{ClusterId, HardState, Identity, Index, JobId, Membership, Payloa
 use raft_log::writer::OwnedBatch;
 
 use super::{Action, Fatal, Notice, Phase, Replica};
+use crate::Storage;
 use crate::convert;
-use crate::node::ReplicaState;
 use crate::wire::{self, Fallback, Metadata};
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     pub(super) fn on_persist(&mut self, job: PersistJob) {
         // Truncating an entry undoes its membership (thesis §4.1).
         let membership_changed = job.truncate_from.is_some()
@@ -89,7 +89,7 @@ fn initial_membership(job: &PersistJob) -> Option<Membership> {
 }
 
 /// The fallback that the log has to store before this hard state.
-pub(crate) fn encode_fallback(
+pub fn encode_fallback(
     cluster: ClusterId,
     hard_state: HardState,
     is_only_voter: bool,

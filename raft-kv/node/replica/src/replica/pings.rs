@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use raft_core::{Index, MemberId, Membership};
 
 use super::{Action, Replica};
-use crate::node::ReplicaState;
-use crate::node::ticks::millis;
+use crate::Storage;
+use crate::ticks::millis;
 use crate::wire::PingMessage;
 
 /// What this node knows from pings.
@@ -51,7 +51,7 @@ impl Pings {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// A member counts as silent after this time, in which it was sent four pings.
     pub(super) fn silent_after_ms(&self) -> u64 {
         2 * millis(self.election_timeout_ticks().into())

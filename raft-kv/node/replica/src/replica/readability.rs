@@ -11,8 +11,8 @@
 use raft_core::{Index, NodeId, Raft, RoleName};
 
 use super::{NotDone, Replica};
+use crate::Storage;
 use crate::api::Readability;
-use crate::node::ReplicaState;
 
 /// For how many election timeouts a node waits for a leader, before it shows what it has. That is
 /// enough for an election, and for a removed node to learn of its removal.
@@ -39,7 +39,7 @@ impl Progress {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Whether the node shows its own state to clients.
     #[must_use]
     pub fn readability(&self) -> Readability {
@@ -65,7 +65,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
     }
 
     /// Why the node does not show its own state to clients now, if so. They ask another node then.
-    pub(crate) fn reason_not_to_show(&self) -> Option<NotDone> {
+    pub fn reason_not_to_show(&self) -> Option<NotDone> {
         let why = match self.readability() {
             Readability::Readable => return None,
             Readability::CatchingUp => "this node has not caught up yet; try again soon",

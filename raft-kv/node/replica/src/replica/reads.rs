@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::{Index, ReadError, ReadId, RoleName};
 
 use super::{Action, NotDone, Replica};
+use crate::Storage;
 use crate::api::Readability;
-use crate::node::ReplicaState;
 
 /// How recent an answer must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct ReadRequest<R> {
     pub waiter: R,
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Passes questions to the state machine, each with its waiter.
     pub fn read(&mut self, batch: Vec<ReadRequest<R>>) {
         if batch.is_empty() {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use raft_core::RoleName;
 
 use super::Replica;
-use crate::node::ReplicaState;
-use crate::node::ticks::tick_times;
+use crate::Storage;
+use crate::ticks::tick_times;
 
 /// How long open requests may still be answered.
 const GRACE: Duration = Duration::from_millis(300);
@@ -20,7 +20,7 @@ pub(super) struct Shutdown {
     transfers: bool,
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Begins the shutdown. From now on, new requests are refused. `now` is as in
     /// [`Replica::advance`].
     pub fn begin_shutdown(&mut self, now: Duration) {

@@ -7,8 +7,8 @@ use raft_log::writer::SnapshotMark;
 
 use super::snapshot_transfer::{Announcement, Receiving};
 use super::{Action, Fatal, Phase, Replica, SnapshotAction, WorkerJob};
+use crate::Storage;
 use crate::api::Revision;
-use crate::node::ReplicaState;
 use crate::wire::{SnapshotFile, SnapshotHead};
 
 /// The number of snapshots to remember: the newest one in the log, the next one, and one that is
@@ -98,7 +98,7 @@ impl Snapshots {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// The core wants a snapshot of the present state.
     pub(super) fn on_take_snapshot(&mut self, snapshot: Snapshot) {
         assert!(

@@ -27,10 +27,10 @@ use raft_core::{
 
 use super::upgrade::is_settled;
 use super::{Action, Notice, Replica};
+use crate::Storage;
 use crate::convert;
-use crate::node::ReplicaState;
-use crate::node::ticks::millis;
-use crate::node::unstarted::is_unstarted;
+use crate::ticks::millis;
+use crate::unstarted::is_unstarted;
 use crate::wire::{Countdown, MemberContext};
 
 /// The wait after a replacement, as a multiple of the time that a voter has to be silent.
@@ -77,7 +77,7 @@ enum Obstacle {
     Upgrade,
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Sends the pings that are due. A leader then makes the change that is due, if there is one.
     pub(super) fn tick_standbys(&mut self, elapsed_ticks: u32) {
         if !self.tick_pings(elapsed_ticks) {

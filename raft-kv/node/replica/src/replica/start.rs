@@ -13,13 +13,13 @@ use super::{
     Phase, Pings, Progress, Reads, RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade,
     Writes, address_discovery,
 };
-use crate::node::ReplicaState;
-use crate::node::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
-use crate::node::config::REPLACE_AFTER;
-use crate::node::data::{DataConfig, VALUE_MEMORY_BYTES};
-use crate::node::fetch::FetchConfig;
-use crate::node::history::{HISTORY_BYTES_MAX, HistoryConfig, Keeper};
-use crate::node::ticks::ticks_in;
+use crate::Storage;
+use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
+use crate::config::REPLACE_AFTER;
+use crate::data::{DataConfig, VALUE_MEMORY_BYTES};
+use crate::fetch::FetchConfig;
+use crate::history::{HISTORY_BYTES_MAX, HistoryConfig, Keeper};
+use crate::ticks::ticks_in;
 use crate::wire::{RestoredState, SnapshotFile};
 
 /// The settings of a replica.
@@ -135,7 +135,7 @@ impl FormedDisk {
     }
 
     /// The membership in force, with its entry: the newest one, committed or not.
-    pub(crate) fn newest_membership(&self) -> Option<(LogId, Membership)> {
+    pub fn newest_membership(&self) -> Option<(LogId, Membership)> {
         let snapshot = self.snapshot.as_ref().map(|(_, snapshot)| snapshot);
         let covered = snapshot.map(|known| (known.membership_at, known.membership.clone()));
         self.memberships.last().cloned().or(covered)
@@ -167,7 +167,7 @@ pub enum ReplicaError {
     Recover(#[from] RecoverError),
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Starts a replica. `machine` must be empty, or hold the state of the snapshot in `start`.
     ///
     /// # Errors

@@ -30,13 +30,13 @@
 use raft_core::{Envelope, Message, NodeId};
 
 use super::Replica;
-use crate::node::ReplicaState;
+use crate::Storage;
 
 /// After this number of election timeouts without a leader, a node listens to all nodes. Members
 /// that know the leader would have announced it by then.
 const LEADERLESS_TIMEOUTS: u32 = 5;
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Whether the messages of a node count.
     #[must_use]
     pub fn listens_to(&self, node: NodeId) -> bool {

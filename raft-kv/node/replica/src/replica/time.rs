@@ -5,14 +5,14 @@ use std::time::Duration;
 use raft_core::{Raft, RoleName};
 
 use super::{Action, NotDone, Phase, Replica};
-use crate::node::ReplicaState;
-use crate::node::ticks::{TICK, tick_times, ticks_in};
+use crate::Storage;
+use crate::ticks::{TICK, tick_times, ticks_in};
 
 /// Limit on the time between two rounds, in ticks: 0.1 seconds. `/livez` relies on regular rounds.
 /// A pause counts as at most twice this time for leases, which is much less than the shortest one.
 const SLEEP_TICKS_MAX: u32 = 10;
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Passes the time since the node started, and returns how many ticks have passed since the
     /// last call.
     ///
@@ -52,7 +52,7 @@ impl<S: ReplicaState, W, R> Replica<S, W, R> {
 
     /// How long the node sleeps at most between two rounds. It is well within a heartbeat, because
     /// the core takes a process that is silent for longer for one that was paused.
-    pub(crate) fn sleep_ticks_max(&self) -> u32 {
+    pub fn sleep_ticks_max(&self) -> u32 {
         (self.config.core.heartbeat_ticks / 2).clamp(1, SLEEP_TICKS_MAX)
     }
 

@@ -19,9 +19,9 @@ use raft_core::{
 };
 
 use super::{Action, NotDone, Notice, Phase, Replica};
-use crate::node::ReplicaState;
-use crate::node::unstarted::{UNSTARTED, started_members};
+use crate::Storage;
 use crate::release::Release;
+use crate::unstarted::{UNSTARTED, started_members};
 
 /// The number of nodes whose release is remembered: all possible members, and some others.
 const HEARD_MAX: usize = 2 * Membership::MEMBERS_MAX;
@@ -66,7 +66,7 @@ impl Upgrade {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// The release of this node.
     #[must_use]
     pub fn release(&self) -> &Release {

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, Outcome, ProposalId, ProposalIds, ProposeError};
 
 use super::{Action, NotDone, Phase, Replica, WriteFailure};
+use crate::Storage;
 use crate::api::DISK_HANGS;
-use crate::node::ReplicaState;
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Passes commands to replicate, in order, each with its waiter.
     pub fn write(&mut self, mut batch: Vec<(Bytes, W)>) {
         if let Some(why) = self.refusal() {

@@ -19,6 +19,7 @@ mod item_ids;
 mod membership;
 mod metadata;
 pub(crate) mod packed;
+mod peer_message;
 mod requests;
 mod snapshot_heads;
 mod standby;
@@ -50,6 +51,7 @@ pub use metadata::{
     decode_fallback, decode_identity, decode_metadata, decode_node_info, encode_fallback,
     encode_identity, encode_metadata, encode_node_info,
 };
+pub use peer_message::{PeerMessage, kind};
 pub use requests::{
     CommandHeader, Sender, command_header, command_in, decode_command, decode_custom,
     decode_request, decode_response, encode_applied, encode_command, encode_request,

@@ -10,11 +10,11 @@ use raft_core::{Entry, LogId, MemberId, NodeId, Raft};
 
 use super::route::{Inventories, OwnLog, Route};
 use super::{NotFound, PATIENCE_TIMEOUTS};
-use crate::node::ReplicaState;
-use crate::node::fetch::{Block, Download};
-use crate::node::objects::Object;
-use crate::node::replica::Replica;
-use crate::node::replica::snapshot_transfer::NotReceived;
+use crate::Storage;
+use crate::fetch::{Block, Download};
+use crate::objects::Object;
+use crate::replica::Replica;
+use crate::replica::snapshot_transfer::NotReceived;
 use crate::wire::{self, BlockId, Inventory};
 
 /// How long a node waits for a leader before its first attempt, and between two attempts, in
@@ -76,7 +76,7 @@ impl LogRepair {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// What the last attempt to repair the log could not find. None while there is a leader.
     #[must_use]
     pub fn not_found(&self) -> Option<&NotFound> {

@@ -1,6 +1,6 @@
 //! Lets damaged nodes complete each other's files, without a leader.
 //!
-//! Entries, blocks of snapshots and items are [objects](crate::node::objects). So a node can take
+//! Entries, blocks of snapshots and items are [objects](crate::objects). So a node can take
 //! each block from whichever node can still read it, also from that node's damaged files.
 //!
 //! `log.rs` fetches the snapshot and the entries that [`route`] has chosen, and `values.rs` fetches
@@ -13,8 +13,8 @@ mod values;
 use raft_core::{Index, Membership, NodeId};
 
 use super::{Replica, WorkerJob};
-use crate::node::ReplicaState;
-use crate::node::fetch::Download;
+use crate::Storage;
+use crate::fetch::Download;
 use log::LogRepair;
 use values::ValueRepair;
 
@@ -49,7 +49,7 @@ impl Repair {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// The newest committed membership, while damage has removed it from the log.
     pub(super) fn lost_membership(&self) -> Option<&Membership> {
         let raft = self.raft()?;

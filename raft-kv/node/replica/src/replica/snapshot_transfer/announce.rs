@@ -3,8 +3,8 @@
 use raft_core::{Envelope, MemberId, Message, NodeId, PeerStatus, RoleName};
 
 use super::PATIENCE_TIMEOUTS;
-use crate::node::ReplicaState;
-use crate::node::replica::{Action, Notice, Replica, SnapshotAction, WorkerJob};
+use crate::Storage;
+use crate::replica::{Action, Notice, Replica, SnapshotAction, WorkerJob};
 use crate::wire::{SnapshotFile, SnapshotMessage, SnapshotProgress};
 
 /// A follower may answer without progress for this number of election timeouts. It may be busy with
@@ -40,7 +40,7 @@ enum Ended {
     Replaced,
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// The core wants a follower to install the newest snapshot. The follower must have the file
     /// before this message.
     pub(in super::super) fn on_send_snapshot(&mut self, envelope: Envelope) {

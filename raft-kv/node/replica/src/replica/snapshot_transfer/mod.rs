@@ -1,5 +1,5 @@
 //! Brings a snapshot to a follower that needs compacted entries. The leader only announces it. The
-//! follower [fetches](crate::node::fetch) the file, and then the items that it lacks. It asks other
+//! follower [fetches](crate::fetch) the file, and then the items that it lacks. It asks other
 //! followers first, so that the leader stays free for the clients.
 //!
 //! ```text
@@ -20,7 +20,7 @@ mod receive;
 use raft_core::MemberId;
 
 use super::Replica;
-use crate::node::ReplicaState;
+use crate::Storage;
 use crate::wire::SnapshotMessage;
 pub(super) use announce::Announcement;
 pub(super) use receive::{NotReceived, Receiving};
@@ -28,7 +28,7 @@ pub(super) use receive::{NotReceived, Receiving};
 /// After this number of election timeouts without a message, the other side counts as silent.
 const PATIENCE_TIMEOUTS: u64 = 4;
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     /// Passes a message about a snapshot. `from` is the node that the handshake of the connection
     /// named.
     pub fn receive_snapshot_message(&mut self, from: MemberId, message: SnapshotMessage) {

@@ -6,11 +6,11 @@ use raft_log::FinishedSnapshot;
 use raft_log::writer::SnapshotMark;
 
 use super::PATIENCE_TIMEOUTS;
-use crate::node::ReplicaState;
-use crate::node::fetch::{Block, Download, NotFound};
-use crate::node::objects::{Object, item_block, snapshot_blocks};
-use crate::node::replica::events::Written;
-use crate::node::replica::{Received, Replica, SnapshotAction, WorkerJob};
+use crate::Storage;
+use crate::fetch::{Block, Download, NotFound};
+use crate::objects::{Object, item_block, snapshot_blocks};
+use crate::replica::events::Written;
+use crate::replica::{Received, Replica, SnapshotAction, WorkerJob};
 use crate::wire::{SnapshotFile, SnapshotHead, SnapshotMessage, SnapshotProgress};
 
 /// The snapshot that is being fetched.
@@ -84,7 +84,7 @@ impl Receiving {
     }
 }
 
-impl<S: ReplicaState, W, R> Replica<S, W, R> {
+impl<S: Storage, W, R> Replica<S, W, R> {
     pub(super) fn on_announced(
         &mut self,
         from: MemberId,

@@ -1,0 +1,113 @@
+//! What a storage may know about its replica, and ask of it.
+
+use std::collections::VecDeque;
+
+use raft_core::{ClusterId, Index, LogId, MemberId, Raft};
+
+use super::Storage;
+use crate::replica::node::{Node, sources};
+use crate::replica::repair::PATIENCE_TIMEOUTS;
+use crate::{Action, Notice, WorkerJob};
+
+/// The replica, as its [`Storage`] sees it.
+pub struct Context<'a, S: Storage> {
+    pub(crate) node: &'a mut Node,
+    pub(crate) outputs: &'a mut dyn Outputs<S>,
+    pub(crate) is_receiving_snapshot: bool,
+}
+
+/// The queue of actions, without the types of the waiters.
+pub(crate) trait Outputs<S: Storage> {
+    fn start_job(&mut self, job: WorkerJob<S>);
+    fn notify(&mut self, notice: Notice);
+}
+
+impl<S: Storage, W, R> Outputs<S> for VecDeque<Action<S, W, R>> {
+    fn start_job(&mut self, job: WorkerJob<S>) {
+        self.push_back(Action::Work(job));
+    }
+
+    fn notify(&mut self, notice: Notice) {
+        self.push_back(Action::Notice(notice));
+    }
+}
+
+impl<S: Storage> Context<'_, S> {
+    /// The cluster; unknown until it is formed.
+    pub fn cluster(&self) -> ClusterId {
+        self.node.identity.cluster
+    }
+
+    /// The last entry that the state machine has applied.
+    pub fn applied(&self) -> Index {
+        self.node.applied
+    }
+
+    /// The time since the start, in ticks.
+    pub fn ticks(&self) -> u64 {
+        self.node.ticks
+    }
+
+    /// The ticks in this number of election timeouts.
+    pub fn timeouts(&self, count: u64) -> u64 {
+        self.node.timeouts(count)
+    }
+
+    /// How long a repair waits for a member, in ticks.
+    pub fn patience_ticks(&self) -> u64 {
+        self.node.timeouts(PATIENCE_TIMEOUTS)
+    }
+
+    /// The core; none until the cluster is formed.
+    pub fn raft(&self) -> Option<&Raft> {
+        self.node.raft()
+    }
+
+    /// Whether the node is fetching a snapshot.
+    pub fn is_receiving_snapshot(&self) -> bool {
+        self.is_receiving_snapshot
+    }
+
+    /// The members to ask for something that this node lacks, the preferred one first.
+    pub fn sources(&self) -> Vec<MemberId> {
+        self.node.sources()
+    }
+
+    /// The same by the membership in the log, and only while this node knows a leader.
+    pub fn sources_with_leader(&self) -> Option<Vec<MemberId>> {
+        let raft = self.node.raft()?;
+        let leader = raft.leader()?;
+        Some(sources(self.node.me(), raft.membership(), Some(leader)))
+    }
+
+    /// Lets another thread do a job.
+    pub fn start_job(&mut self, job: WorkerJob<S>) {
+        self.outputs.start_job(job);
+    }
+
+    /// Reports something to log.
+    pub fn notify(&mut self, notice: Notice) {
+        self.outputs.notify(notice);
+    }
+
+    /// See [`Raft::request_snapshot`].
+    pub fn request_snapshot(&mut self) {
+        if let Some(core) = self.node.raft_mut() {
+            core.request_snapshot();
+        }
+    }
+
+    /// See [`Raft::snapshot_damaged`].
+    pub fn snapshot_damaged(&mut self, last: LogId) {
+        if let Some(core) = self.node.raft_mut() {
+            core.snapshot_damaged(last);
+        }
+    }
+
+    /// See [`Raft::retry_snapshot`].
+    pub fn retry_snapshot(&mut self) {
+        if let Some(core) = self.node.raft_mut() {
+            core.retry_snapshot();
+        }
+    }
+}

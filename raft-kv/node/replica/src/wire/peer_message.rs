@@ -1,0 +1,79 @@
+//! Everything that one node sends to another.
+
+use bytes::Bytes;
+use raft_core::Envelope;
+use raft_node_protocol::DecodeError;
+
+use super::{
+    BootstrapMessage, FetchMessage, PingMessage, SnapshotMessage, decode_bootstrap,
+    decode_envelope, decode_fetch, decode_ping, decode_snapshot_message, encode_bootstrap,
+    encode_envelope, encode_fetch, encode_ping, encode_snapshot_message,
+};
+
+/// The kinds of the frames between nodes. Those of clients begin at 16.
+pub mod kind {
+    /// [`PeerMessage::Raft`](super::PeerMessage::Raft).
+    pub const ENVELOPE: u8 = 1;
+    /// [`PeerMessage::Bootstrap`](super::PeerMessage::Bootstrap).
+    pub const BOOTSTRAP: u8 = 2;
+    /// [`PeerMessage::Fetch`](super::PeerMessage::Fetch).
+    pub const FETCH: u8 = 3;
+    /// [`PeerMessage::Snapshot`](super::PeerMessage::Snapshot).
+    pub const SNAPSHOT: u8 = 4;
+    /// [`PeerMessage::Ping`](super::PeerMessage::Ping).
+    pub const PING: u8 = 5;
+}
+
+/// A message between nodes. Each may be lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerMessage {
+    /// A message of the core. Only this kind names its sender, so the receiver must compare that
+    /// with the handshake of the connection.
+    Raft(Envelope),
+    /// About the bootstrap of a cluster, or about addresses.
+    Bootstrap(BootstrapMessage),
+    /// A request for blocks, or a response.
+    Fetch(FetchMessage),
+    /// About a snapshot that a follower needs.
+    Snapshot(SnapshotMessage),
+    /// A ping, or its answer.
+    Ping(PingMessage),
+}
+
+impl PeerMessage {
+    /// The kind of its frame, and the chunks of the body.
+    #[must_use]
+    pub fn encode(&self) -> (u8, Vec<Bytes>) {
+        match self {
+            Self::Raft(envelope) => (kind::ENVELOPE, encode_envelope(envelope)),
+            Self::Bootstrap(message) => (kind::BOOTSTRAP, vec![encode_bootstrap(message)]),
+            Self::Fetch(message) => (kind::FETCH, encode_fetch(message)),
+            Self::Snapshot(message) => (kind::SNAPSHOT, vec![encode_snapshot_message(message)]),
+            Self::Ping(message) => (kind::PING, vec![encode_ping(message)]),
+        }
+    }
+
+    /// Decodes the body of a frame of this kind.
+    ///
+    /// # Errors
+    /// If the kind is unknown, or the body is no such message.
+    pub fn decode(kind: u8, body: Bytes) -> Result<Self, DecodeError> {
+        match kind {
+            kind::ENVELOPE => decode_envelope(body).map(Self::Raft),
+            kind::BOOTSTRAP => decode_bootstrap(body).map(Self::Bootstrap),
+            kind::FETCH => decode_fetch(body).map(Self::Fetch),
+            kind::SNAPSHOT => decode_snapshot_message(body).map(Self::Snapshot),
+            kind::PING => decode_ping(body).map(Self::Ping),
+            kind => Err(DecodeError::UnknownKind {
+                what: "frame between nodes",
+                kind,
+            }),
+        }
+    }
+
+    /// Whether it needs a connection of its own, so that it delays nothing else.
+    #[must_use]
+    pub fn is_bulk(&self) -> bool {
+        matches!(self, Self::Fetch(FetchMessage::Response(_)))
+    }
+}
