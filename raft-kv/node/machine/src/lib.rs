@@ -1,1 +1,29 @@
 //! The state machines that a node replicates, with sessions, snapshots and backups.
+//!
+//! This crate is internal, and has no stable API. Programs use `raft-node`.
+//!
+//! - [`StateMachine`]: what a node replicates. [`State`] is the simple way to write one.
+//! - [`Hosted`]: what a node needs beyond that. [`AnyMachine`] adds it to any state machine.
+//! - [`Sessions`]: make retries safe.
+//! - [`wire`]: the encodings of memberships, and of the headers of snapshots.
+//! - [`backup_file`]: reads, writes and verifies backups.
+
+pub mod backup_file;
+pub mod hash;
+mod hosted;
+mod sessions;
+mod state;
+mod state_machine;
+pub mod wire;
+
+pub use hosted::{AnyMachine, Hosted, Image, Validator};
+pub use sessions::{
+    AppliedCommand, EntryReply, SessionSettings, Sessions, SessionsImage, hash_of_snapshot,
+};
+pub use state::{Machine, OldState, State, StateError, assert_convertible, assert_deterministic};
+pub use state_machine::{ApplyError, StateMachine, StateSnapshot};
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -9,6 +9,7 @@ use std::path::Path;
 use raft_log::{SnapshotReadError, SnapshotReader};
 
 use super::{BackupError, padding, scratch};
+use crate::wire::{self, SnapshotHead};
 
 /// Formats in which backups are often stored: the offset and the bytes that identify each, what the
 /// file is then, and the command that gets the backup out.
@@ -39,13 +40,14 @@ const WRAPPERS: [(usize, &[u8], &str, &str); 19] = [
 const ETCD: (usize, &[u8]) = (16, b"\xed\xda\x0c\xed");
 
 /// The bytes of a backup, which can be read in any order.
-pub(super) struct Input<'a> {
+#[derive(Debug)]
+pub struct BackupInput<'a> {
     /// What the user has called it.
-    pub(super) path: &'a Path,
+    pub path: &'a Path,
     file: File,
 }
 
-impl<'a> Input<'a> {
+impl<'a> BackupInput<'a> {
     /// Opens a file. A pipe is read to its end first.
     pub(super) fn open(path: &'a Path) -> Result<Self, BackupError> {
         let failed = |error: io::Error| match error.kind() {
@@ -85,8 +87,30 @@ impl<'a> Input<'a> {
         Self { path, file }
     }
 
+    /// Reads the header with a new [reader](Self::reader). The state follows.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn read_head(&self, from: &mut dyn io::Read) -> Result<SnapshotHead, BackupError> {
+        let read = wire::read_head_and_ids(from);
+        match read.map_err(|error| BackupError::of_read(self.path, error))? {
+            (head, None) => Ok(head),
+            (_, Some(_)) => Err(self.foreign(
+                "it is a node's snapshot, whose keys are in other files; `raft-kv recover` creates a backup from the directory",
+            )),
+        }
+    }
+
+    pub(super) fn foreign(&self, detail: &'static str) -> BackupError {
+        let file = self.path.to_path_buf();
+        BackupError::Foreign { file, detail }
+    }
+
     /// A new reader, at the start of the backup.
-    pub(super) fn reader(&self) -> Result<SnapshotReader, BackupError> {
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn reader(&self) -> Result<SnapshotReader, BackupError> {
         let failed = |error| unreadable(self.path, &error);
         let start = |bytes| {
             let file = self.file.try_clone().map_err(failed)?;

@@ -1,76 +1,70 @@
 //! The state in a backup, which may belong to any program.
 
-use std::io::{self, Read};
+use std::io::{self, BufReader, Read};
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
-use raft_kv_store::wire::Encoded;
-use raft_kv_store::{
-    ApplyError, JumpTooFar, SessionSettings, Sessions, StateMachine, StateSnapshot, Store,
-};
+use raft_node_protocol::Encoded;
 
-/// The state in a backup.
-#[derive(Clone, Debug)]
-pub enum BackupState {
-    /// The key-value store.
-    Store(Sessions<Store>),
-    /// Another state machine.
-    Other(Sessions<EncodedState>),
+use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary};
+use crate::{ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot};
+
+/// A restored cluster cannot start at this revision: it would exceed the highest possible one, or
+/// repeat revisions of the old cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "a revision jump of {jump} is not possible: it must be at least 1, and no index or revision may reach 2^63 - 1"
+)]
+pub struct JumpTooFar {
+    /// The requested increase of the revision.
+    pub jump: u64,
 }
 
-/// The state of another state machine than the store. Only its program can decode it.
+/// The state of a state machine, as it has written it. Only its program can decode it.
 #[derive(Clone, Debug, Default)]
 pub struct EncodedState(Bytes);
 
-impl BackupState {
-    /// Reads the state of another state machine than the store.
-    pub(super) fn read_other(last: LogId, from: &mut dyn Read) -> io::Result<Self> {
-        let mut state = Sessions::new(EncodedState::default(), SessionSettings::default());
-        state.restore(last, from)?;
-        Ok(Self::Other(state))
+impl BackupContent for Sessions<EncodedState> {
+    type Summary = Summary;
+
+    fn read(input: &BackupInput<'_>, last: LogId, _: Option<&Self>) -> Result<Self, BackupError> {
+        let mut reader = BufReader::with_capacity(BUFFER_BYTES, input.reader()?);
+        input.read_head(&mut reader)?;
+
+        let mut state = Self::new(EncodedState::default(), SessionSettings::default());
+        let restored = state.restore(last, &mut reader);
+        restored.map_err(|error| BackupError::of_read(input.path, error))?;
+        Ok(state)
     }
 
-    /// Makes this the initial state of another cluster, after its entry `at`. Returns the revision
-    /// of a store. See [`Sessions::start_new_cluster`].
-    ///
-    /// # Errors
-    /// If the index or the revision would be too high.
-    pub fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<Option<u64>, JumpTooFar> {
-        match self {
-            Self::Store(store) => {
-                store.start_new_cluster(at, jump)?;
-                Ok(Some(store.revision()))
-            }
-            // The new cluster needs indexes for its own entries.
-            Self::Other(state) if at > state.applied() && at.0 < u64::MAX / 2 => {
-                state.restart_at(at);
-                Ok(None)
-            }
-            Self::Other(_) => Err(JumpTooFar { jump }),
-        }
+    fn hash(&self) -> u64 {
+        self.state_hash()
     }
 
-    /// Opens access to a store. Other state machines have no access document.
-    pub fn open_access(&mut self) {
-        if let Self::Store(store) = self {
-            store.open_access();
-        }
+    fn summarize(&self, common: Summary) -> Summary {
+        common
     }
 
-    /// The state, to be written to a snapshot.
-    #[must_use]
-    pub fn snapshot(&self) -> StateSnapshot {
-        match self {
-            Self::Store(store) => store.snapshot(),
-            Self::Other(state) => state.snapshot(),
+    fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<Option<u64>, JumpTooFar> {
+        // The new cluster needs indexes for its own entries.
+        if at <= self.applied() || at.0 >= u64::MAX / 2 {
+            return Err(JumpTooFar { jump });
         }
+
+        self.restart_at(at);
+        Ok(None)
     }
 
-    pub(super) fn hash(&self) -> u64 {
-        match self {
-            Self::Store(store) => store.state_hash(),
-            Self::Other(state) => state.state_hash(),
-        }
+    fn to_snapshot(&self) -> StateSnapshot {
+        self.snapshot()
+    }
+}
+
+impl Hosted for EncodedState {
+    type Image = StateSnapshot;
+
+    fn image(&self) -> StateSnapshot {
+        self.snapshot()
     }
 }
 
@@ -84,7 +78,7 @@ impl StateMachine for EncodedState {
 
     fn state_hash(&self) -> u64 {
         // Writing to memory cannot fail.
-        raft_kv_store::hash_of_snapshot(self.snapshot()).unwrap_or_default()
+        crate::hash_of_snapshot(self.snapshot()).unwrap_or_default()
     }
 
     fn snapshot(&self) -> StateSnapshot {

@@ -1,13 +1,17 @@
 //! Writes a backup to a file, which gets its name only when it is complete, or to a pipe.
 
+use std::fmt;
 use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, IsTerminal, Seek, Write};
+use std::io::{self, BufWriter, IsTerminal, Seek, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::input::Input;
-use super::{Backup, BackupError, scratch};
+use raft_log::SnapshotEncoder;
+
+use super::{BUFFER_BYTES, Backup, BackupContent, BackupError, BackupInput, scratch};
+use crate::Image;
+use crate::wire::{self, SnapshotHead};
 
 /// Why a backup was not written. No partial file is left.
 #[derive(thiserror::Error)]
@@ -56,6 +60,13 @@ pub enum BackupWriteError {
     /// The written file could not be verified.
     #[error("the new file could not be read back and was removed: {0}")]
     Verify(#[from] BackupError),
+}
+
+impl fmt::Debug for BackupWriteError {
+    /// Formats the message, because a `main` that returns the error prints it in this way.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 /// Writes a backup. If it is dropped before [`finish`](Self::finish), it leaves no file.
@@ -157,12 +168,28 @@ impl BackupWriter {
         })
     }
 
+    /// Writes a whole backup of a state in this process. Call [`finish`](Self::finish) afterwards.
+    ///
+    /// # Errors
+    /// An error of the file or of the state machine.
+    pub fn write_state(self, head: &SnapshotHead, state: impl Image) -> io::Result<Self> {
+        let last = head.snapshot.last;
+        let out = BufWriter::with_capacity(BUFFER_BYTES, self);
+        let mut encoder = SnapshotEncoder::new(last.index.0, last.term.0, out)?;
+
+        encoder.write_all(&wire::encode_snapshot_head(head))?;
+        state.write_to(&mut encoder)?;
+
+        let (_, out) = encoder.finish()?;
+        out.into_inner().map_err(io::IntoInnerError::into_error)
+    }
+
     /// Reads the backup back and verifies it. Then makes the file durable and gives it its name, or
     /// copies it to the pipe.
     ///
     /// # Errors
     /// See [`BackupWriteError`]. No file is left.
-    pub fn finish(self) -> Result<Backup, BackupWriteError> {
+    pub fn finish<S: BackupContent>(self) -> Result<Backup<S>, BackupWriteError> {
         self.finish_after(None)
     }
 
@@ -170,7 +197,10 @@ impl BackupWriter {
     ///
     /// # Errors
     /// See [`BackupWriteError`]. No file is left.
-    pub fn finish_after(mut self, base: Option<&Backup>) -> Result<Backup, BackupWriteError> {
+    pub fn finish_after<S: BackupContent>(
+        mut self,
+        base: Option<&Backup<S>>,
+    ) -> Result<Backup<S>, BackupWriteError> {
         let failed = |what, source| BackupWriteError::Io {
             file: self.path.clone(),
             what,
@@ -182,7 +212,7 @@ impl BackupWriter {
         // Damage should be noticed now, and not when the backup is needed.
         let written = self.file.try_clone();
         let written = written.map_err(|source| failed("read it", source))?;
-        let backup = Backup::decode(base, &Input::of(written, &self.path));
+        let backup = Backup::decode(base, &BackupInput::of(written, &self.path));
         let backup = backup.map_err(|error| match error {
             BackupError::NeedsBase { .. } | BackupError::OtherCluster { .. } => {
                 BackupWriteError::WrongBase

@@ -15,7 +15,7 @@ use super::machine::{OldState, decode, encode};
 /// `#[serde(skip)]`.
 ///
 /// ```
-/// # use raft_kv::{State, assert_deterministic};
+/// # use raft_node_machine::{State, assert_deterministic};
 /// # #[derive(Default, serde::Serialize, serde::Deserialize)]
 /// # struct Counter(u64);
 /// # impl State for Counter {

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_core::LogId;
+use raft_node_protocol::Encoded;
+use raft_node_protocol::release::Release;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::State;
-use crate::node::{ApplyError, StateMachine, StateSnapshot};
-use crate::release::Release;
-use crate::wire::Encoded;
+use crate::{ApplyError, StateMachine, StateSnapshot};
 
 /// The last byte of a command for the state.
 const COMMAND: u8 = 0;
@@ -79,7 +79,7 @@ impl<T: State> Machine<T> {
     }
 
     /// Decodes a command from the log. None if it only raises the version.
-    pub(super) fn decode_command(command: &[u8]) -> Option<T::Command> {
+    pub fn decode_command(command: &[u8]) -> Option<T::Command> {
         match command.split_last() {
             Some((&COMMAND, command)) => decode("command", command).ok(),
             _ => None,

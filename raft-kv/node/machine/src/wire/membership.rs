@@ -4,23 +4,27 @@ use bytes::{BufMut, Bytes};
 use raft_core::{
     ClusterId, Incarnation, Member, MemberId, Membership, MembershipParts, NodeId, Payload,
 };
+use raft_node_protocol::DecodeError;
+use raft_node_protocol::wire::VERSION;
+use raft_node_protocol::wire::buffer::Reader;
+use raft_node_protocol::wire::packed::{self, append, unpack};
 use serde::{Deserialize, Serialize};
 
-use super::buffer::Reader;
-use super::packed::{self, append, unpack};
-use super::{DecodeError, MEMBERS_MAX, VERSION};
+use super::MEMBERS_MAX;
 
 const WHAT: &str = "membership";
 
-pub(super) const PAYLOAD_COMMAND: u8 = 0;
-pub(super) const PAYLOAD_NOOP: u8 = 1;
-pub(super) const PAYLOAD_MEMBERSHIP: u8 = 2;
+/// The kind of an entry with a command.
+pub const PAYLOAD_COMMAND: u8 = 0;
+/// The kind of an entry without content.
+pub const PAYLOAD_NOOP: u8 = 1;
+/// The kind of an entry with a membership.
+pub const PAYLOAD_MEMBERSHIP: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
 struct PackedMembership {
-    /// Node, incarnation, context, priority, whether to promote it.
     #[serde(deserialize_with = "packed::list")]
-    members: Vec<(u64, u64, Bytes, u8, bool)>,
+    members: Vec<PackedMember>,
     #[serde(deserialize_with = "packed::list")]
     voters: Vec<u64>,
     #[serde(deserialize_with = "packed::list")]
@@ -33,21 +37,28 @@ struct PackedMembership {
     removed: Vec<u64>,
 }
 
+#[derive(Serialize, Deserialize)]
+struct PackedMember {
+    node: u64,
+    incarnation: u64,
+    context: Bytes,
+    priority: u8,
+    promote: bool,
+}
+
 /// Encodes a membership. Its lists have a fixed order, so equal memberships have equal encodings.
 /// The id of a cluster depends on that.
 fn encode_membership(membership: &Membership) -> Bytes {
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
     let members = membership.members().filter_map(|(id, context)| {
         let member = membership.member(id.node)?;
-        let priority = member.priority;
-        let promote = member.promote;
-        Some((
-            id.node.0,
-            id.incarnation.0,
-            context.clone(),
-            priority,
-            promote,
-        ))
+        Some(PackedMember {
+            node: id.node.0,
+            incarnation: id.incarnation.0,
+            context: context.clone(),
+            priority: member.priority,
+            promote: member.promote,
+        })
     });
     let replaced = membership.replaced().iter();
     let packed = PackedMembership {
@@ -66,11 +77,11 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
     // It has six lists.
     let packed: PackedMembership = unpack(WHAT, &packed, 6 * MEMBERS_MAX)?;
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId).collect();
-    let member = |(node, incarnation, context, priority, promote)| {
-        let mut member = Member::new(Incarnation(incarnation), context);
-        member.priority = priority;
-        member.promote = promote;
-        (NodeId(node), member)
+    let member = |packed: PackedMember| {
+        let mut member = Member::new(Incarnation(packed.incarnation), packed.context);
+        member.priority = packed.priority;
+        member.promote = packed.promote;
+        (NodeId(packed.node), member)
     };
     let replaced = |(node, incarnation)| MemberId {
         node: NodeId(node),
@@ -87,13 +98,17 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
 }
 
 /// Appends the length of a membership, and the membership.
-pub(super) fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
+pub fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     let bytes = encode_membership(membership);
     out.put_u32_le(u32::try_from(bytes.len()).expect("a membership has less than 2^17 bytes"));
     out.put_slice(&bytes);
 }
 
-pub(super) fn read_membership(reader: &mut Reader) -> Result<Membership, DecodeError> {
+/// Reads what [`put_membership`] appends.
+///
+/// # Errors
+/// What is wrong with the bytes.
+pub fn read_membership(reader: &mut Reader) -> Result<Membership, DecodeError> {
     decode_membership(reader.take_u32()?)
 }
 

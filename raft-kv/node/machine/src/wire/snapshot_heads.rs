@@ -4,33 +4,17 @@ use std::io::{self, Read};
 
 use bytes::{BufMut, Bytes};
 use raft_core::{ClusterId, Snapshot};
+use raft_node_protocol::DecodeError;
+use raft_node_protocol::wire::VERSION;
+use raft_node_protocol::wire::buffer::Reader;
+use raft_node_protocol::wire::packed::{append, unpack};
 
-use super::bootstrap::PackedAddresses;
-use super::buffer::Reader;
-use super::envelope::{put_log_id, read_log_id};
+use super::fields::{PackedAddresses, put_file, put_log_id, read_file, read_log_id};
 use super::membership::{put_membership, read_membership};
-use super::packed::{append, unpack};
-use super::{
-    DecodeError, ItemIds, MEMBERS_MAX, RestoredStateHead, SNAPSHOT_HEAD_BYTES_MAX, SnapshotFile,
-    SnapshotHead, VERSION,
-};
+use super::{MEMBERS_MAX, RestoredStateHead, SNAPSHOT_HEAD_BYTES_MAX, SnapshotHead};
 
 const SNAPSHOT_HEAD: &str = "head of a snapshot";
 const RESTORED_STATE_HEAD: &str = "head of a restored state";
-
-pub(super) fn put_file(out: &mut Vec<u8>, file: &SnapshotFile) {
-    put_log_id(out, file.last);
-    out.put_u64_le(file.bytes);
-    out.put_u32_le(file.checksum);
-}
-
-pub(super) fn read_file(reader: &mut Reader) -> Result<SnapshotFile, DecodeError> {
-    Ok(SnapshotFile {
-        last: read_log_id(reader)?,
-        bytes: reader.u64()?,
-        checksum: reader.u32()?,
-    })
-}
 
 /// Encodes the header of the snapshot with the initial state of a restored cluster.
 #[must_use]
@@ -65,12 +49,13 @@ pub fn encode_snapshot_head(head: &SnapshotHead) -> Bytes {
     end_head(put_snapshot_head(head))
 }
 
-/// Encodes the header of a checkpoint, and the ids of its items.
+/// Encodes the header of a checkpoint, and the ids of its parts. A checkpoint is a snapshot that
+/// leaves parts of the state in other files. Only the state machine knows the form of the list.
 #[must_use]
-pub fn encode_checkpoint_head(head: &SnapshotHead, ids: &ItemIds) -> [Bytes; 2] {
+pub fn encode_checkpoint_head(head: &SnapshotHead, ids: &Bytes) -> [Bytes; 2] {
     let mut out = put_snapshot_head(head);
-    out.put_u64_le(ids.encoded().len() as u64);
-    [end_head(out), ids.encoded().clone()]
+    out.put_u64_le(ids.len() as u64);
+    [end_head(out), ids.clone()]
 }
 
 fn put_snapshot_head(head: &SnapshotHead) -> Vec<u8> {
@@ -92,14 +77,14 @@ pub fn read_snapshot_head(from: &mut dyn Read) -> io::Result<SnapshotHead> {
 }
 
 /// Reads everything of a snapshot that comes before the state: its header, and if it is a
-/// checkpoint, the ids of its items.
+/// checkpoint, the encoded ids of its parts.
 ///
 /// # Errors
 /// Errors of the reader, or [`io::ErrorKind::InvalidData`] with a [`DecodeError`].
-pub fn read_head_and_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Option<ItemIds>)> {
+pub fn read_head_and_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Option<Bytes>)> {
     let (head, ids_bytes) = read_head_before_ids(from)?;
     let ids = ids_bytes.map(|bytes| read_bytes(from, bytes)).transpose()?;
-    Ok((head, ids.map(ItemIds::decode).transpose()?))
+    Ok((head, ids))
 }
 
 /// Like [`read_head_and_ids`], but stops before the ids, and returns the length of their list.
@@ -169,11 +154,5 @@ fn read_bytes(from: &mut dyn Read, length: u64) -> io::Result<Bytes> {
         Ok(bytes.into())
     } else {
         Err(io::ErrorKind::UnexpectedEof.into())
-    }
-}
-
-impl From<DecodeError> for io::Error {
-    fn from(error: DecodeError) -> Self {
-        Self::new(io::ErrorKind::InvalidData, error)
     }
 }

@@ -1,0 +1,169 @@
+//! Why a backup cannot be read.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use raft_core::ClusterId;
+use raft_log::SnapshotReadError;
+use raft_node_protocol::DecodeError;
+
+/// Why a backup cannot be read.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The file does not exist.
+    #[error("{}: there is no such file", file.display())]
+    Missing {
+        /// The file.
+        file: PathBuf,
+    },
+    /// A pipe has ended without a byte, or the input is a terminal.
+    #[error("{}: no backup has arrived; check the command before the pipe, and that docker or kubectl has -i and no -t. A pipe holds only one backup", file.display())]
+    NoInput {
+        /// The pipe.
+        file: PathBuf,
+    },
+    /// The file is compressed, encrypted or an archive. It may contain a good backup.
+    #[error("{}: it is {what}; get the backup out with `{command}`, and give it as a file, or as - through a pipe", file.display())]
+    Wrapped {
+        /// The file.
+        file: PathBuf,
+        /// Its format.
+        what: &'static str,
+        /// The command that writes its content to standard output.
+        command: &'static str,
+    },
+    /// The file is damaged or incomplete, or not a backup.
+    #[error("{}: damaged or not a backup: at byte {offset}: {what}; use another copy, unless this one is only encrypted or compressed", file.display())]
+    Damaged {
+        /// The file.
+        file: PathBuf,
+        /// The offset of the first part whose checksum is wrong.
+        offset: u64,
+        /// What is wrong.
+        what: String,
+    },
+    /// All checksums are correct, but the content cannot belong to a backup.
+    #[error("{}: not a backup of raft-kv: {detail}", file.display())]
+    Foreign {
+        /// The file.
+        file: PathBuf,
+        /// What is wrong.
+        detail: &'static str,
+    },
+    /// All checksums are correct, but the header or the state cannot be decoded.
+    #[error("{}: all checksums are correct, but {what}; it was written by another program or a faulty release", file.display())]
+    Content {
+        /// The file.
+        file: PathBuf,
+        /// What is wrong.
+        what: String,
+    },
+    /// The backup is incremental, and its base is missing or is not the right one.
+    #[error("{}: it is incremental, and has only the changes after revision {revision}; name each backup up to that revision with --base, the oldest first", file.display())]
+    NeedsBase {
+        /// The file.
+        file: PathBuf,
+        /// The revision of the base.
+        revision: u64,
+    },
+    /// The base belongs to another cluster.
+    #[error(
+        "the backup belongs to cluster {cluster}, but its base to cluster {base}; a restored cluster needs a new full backup"
+    )]
+    OtherCluster {
+        /// The cluster of the backup.
+        cluster: ClusterId,
+        /// The cluster of the base.
+        base: ClusterId,
+    },
+    /// A newer release has created the file.
+    #[error("{}: {what}; use the release that created it, or a newer one", file.display())]
+    Newer {
+        /// The file.
+        file: PathBuf,
+        /// What this release does not support.
+        what: String,
+    },
+    /// The file cannot be read.
+    #[error("{}: {what}", file.display())]
+    Io {
+        /// The file.
+        file: PathBuf,
+        /// The error of the operating system.
+        what: String,
+    },
+}
+
+impl BackupError {
+    /// Whether the caller has named the wrong files, as opposed to damaged ones.
+    #[must_use]
+    pub fn is_misnamed(&self) -> bool {
+        matches!(
+            self,
+            Self::Missing { .. }
+                | Self::NoInput { .. }
+                | Self::Wrapped { .. }
+                | Self::NeedsBase { .. }
+                | Self::OtherCluster { .. }
+        )
+    }
+
+    pub(super) fn of_file(path: &Path, error: SnapshotReadError) -> Self {
+        let file = path.to_path_buf();
+        match error {
+            SnapshotReadError::Missing { .. } => Self::Missing { file },
+            SnapshotReadError::Corrupt { offset, what, .. } => Self::Damaged {
+                file,
+                offset,
+                what: what.to_string(),
+            },
+            SnapshotReadError::UnknownVersion { found, known, .. } => Self::Newer {
+                file,
+                what: format!(
+                    "it has snapshot format version {found}, but this release supports versions up to {known}"
+                ),
+            },
+            SnapshotReadError::Io(failure) => Self::Io {
+                file,
+                what: failure.source.to_string(),
+            },
+            other => Self::Io {
+                file,
+                what: other.to_string(),
+            },
+        }
+    }
+
+    /// Converts an error of reading the content: damage, or an error of the decoder.
+    pub fn of_read(path: &Path, error: io::Error) -> Self {
+        let file = path.to_path_buf();
+        if error.kind() == io::ErrorKind::UnexpectedEof {
+            let what = "it ends inside its header".into();
+            return Self::Content { file, what };
+        }
+        let what = error.to_string();
+        let is_content = error.kind() == io::ErrorKind::InvalidData;
+        let Some(inner) = error.into_inner() else {
+            return Self::Io { file, what };
+        };
+        // The reader of the file wraps its own errors in those of I/O.
+        let inner = match inner.downcast::<SnapshotReadError>() {
+            Ok(error) => return Self::of_file(path, *error),
+            Err(inner) => inner,
+        };
+        match inner.downcast_ref::<DecodeError>() {
+            Some(DecodeError::UnknownVersion { .. }) => Self::Newer { file, what },
+            Some(_) => Self::Content { file, what },
+            None if is_content => Self::Content { file, what },
+            None => Self::Io { file, what },
+        }
+    }
+}
+
+impl fmt::Debug for BackupError {
+    /// Formats the message, because a `main` that returns the error prints it in this way.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

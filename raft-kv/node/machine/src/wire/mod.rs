@@ -1,0 +1,73 @@
+//! The encodings of memberships, of the payloads of log entries, and of the headers of snapshots.
+//! The protocol crate states the rules for all encodings.
+
+mod fields;
+mod membership;
+mod snapshot_heads;
+
+use std::collections::BTreeMap;
+
+use raft_core::{ClusterId, LogId, Membership, NodeId, Snapshot};
+
+pub use fields::{PackedAddresses, put_file, put_log_id, read_file, read_log_id};
+pub use membership::{
+    PAYLOAD_COMMAND, PAYLOAD_MEMBERSHIP, PAYLOAD_NOOP, cluster_id, decode_payload, encode_payload,
+    put_membership, read_membership,
+};
+pub use snapshot_heads::{
+    encode_checkpoint_head, encode_restored_state_head, encode_snapshot_head, read_head_and_ids,
+    read_head_before_ids, read_restored_state_head, read_snapshot_head,
+};
+
+/// The most members in a list.
+pub const MEMBERS_MAX: usize = Membership::MEMBERS_MAX;
+/// The longest address, in bytes.
+pub const ADDRESS_BYTES_MAX: usize = Membership::CONTEXT_BYTES_MAX;
+
+/// The longest header of a snapshot, in bytes, without its first eight. Two memberships of the
+/// maximum size fit.
+pub const SNAPSHOT_HEAD_BYTES_MAX: usize = 1 << 18;
+
+/// The identity of a snapshot file. Files with equal identities have equal content, on every node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct SnapshotFile {
+    /// The last entry that the snapshot includes.
+    pub last: LogId,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The CRC-32C of the whole file.
+    pub checksum: u32,
+}
+
+/// The initial state of a restored cluster. Equal values mean equal files, on every node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RestoredState {
+    /// The backup that it was created from.
+    pub source: SnapshotFile,
+    /// The snapshot file. Its last entry is as far after that of the backup as the revision was
+    /// raised.
+    pub file: SnapshotFile,
+}
+
+/// The header of the snapshot that holds the initial state of a restored cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RestoredStateHead {
+    /// The cluster of the backup.
+    pub source_cluster: ClusterId,
+    /// The backup.
+    pub source: SnapshotFile,
+    /// The first members of the new cluster, with their addresses.
+    pub initial_members: BTreeMap<NodeId, String>,
+}
+
+/// The header of a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SnapshotHead {
+    /// The cluster id.
+    pub cluster: ClusterId,
+    /// The first membership of the cluster. It is the first entry of the log, which the snapshot
+    /// replaces.
+    pub initial_membership: Membership,
+    /// The last entry and the membership, for the core.
+    pub snapshot: Snapshot,
+}
