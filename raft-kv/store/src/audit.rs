@@ -11,8 +11,9 @@ use raft_core::Index;
 use tracing::{Level, debug, enabled, info};
 
 use super::Store;
-use crate::access::{Access, Rules, User};
-use crate::api::{KeyRange, Operation, Revision, SetAlarm};
+use crate::access::Rules;
+use raft_kv_api::access::{Access, User};
+use raft_kv_api::{KeyRange, Operation, Revision, SetAlarm};
 
 /// The target of audit records. Changed keys have the level DEBUG, and all others INFO.
 pub const AUDIT: &str = "raft_kv::audit";
@@ -152,7 +153,7 @@ fn data_limit(percent: Option<u8>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::{KeyGrant, Rights, Role, Token};
+    use raft_kv_api::access::{KeyGrant, Rights, Role, Token};
 
     #[test]
     fn each_changed_user_and_role_is_named() {
@@ -178,7 +179,7 @@ mod tests {
         let token = Token::generate("web").unwrap();
         let mut web = user(vec![grant("app/"), grant("log/")]);
         web.roles.insert("new".into());
-        web.tokens.push(crate::access::AccessToken {
+        web.tokens.push(raft_kv_api::access::AccessToken {
             hash: token.hash(),
             created_seconds: 1,
             expires_seconds: None,

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use raft_core::Index;
 
 use super::Store;
+use crate::access::Rules;
 use crate::access::need::{self, Check, Need};
-use crate::access::{Denied, Rules};
-use crate::api::{CommandReply, LeaseId, LeaseInfo, Operation, Refusal, Revoke};
-use crate::command::Origin;
+use crate::command::{self, Origin};
+use raft_kv_api::access::Denied;
+use raft_kv_api::{CommandReply, LeaseId, LeaseInfo, Operation, Refusal, Revoke};
 
 impl Store {
     /// The rules in force.
@@ -56,7 +57,7 @@ impl Store {
         let revision = self.revision;
         // No other operation changes the rules.
         let rules = matches!(operation, Operation::SetAccess(_)).then(|| self.rules.clone());
-        let reply = operation.execute(self, Origin { index, user });
+        let reply = command::execute(operation, self, Origin { index, user });
         self.audit(index, user, operation, revision, rules.as_deref());
         // They are from clients without TLS.
         if self.leases.has_unowned() && !user.is_empty() {

@@ -8,9 +8,9 @@
 
 use super::Store;
 use crate::access::{ADMIN, Counts};
-use crate::api::{Operation, Put, RequestError, SetFull, Step, Transaction};
 use crate::item::{Item, counted_bytes};
 use crate::large_value::without_evicted;
+use raft_kv_api::{Operation, Put, RequestError, SetFull, Step, Transaction};
 
 /// The keys of leases, and the data of `admin`, may exceed the limit by this part of it. This keeps
 /// locks working and lets an admin make room when the store is full.
@@ -145,7 +145,8 @@ impl Store {
         }
 
         // The leader does not wait for the disk to find out whether a condition is true.
-        let (puts, evicted) = without_evicted(|fetch| refused.puts_that_need_space(self, fetch));
+        let (puts, evicted) =
+            without_evicted(|fetch| command::puts_that_need_space(refused, self, fetch));
         if !evicted.is_empty() {
             return None;
         }
@@ -266,7 +267,7 @@ mod tests {
     use super::*;
     use crate::Settings;
     use crate::access::{MONITOR, ROOT};
-    use crate::api::{
+    use raft_kv_api::{
         Access, Condition, Delete, Grant, KeyGrant, KeyRange, LeaseId, Role, SetAccess, User,
     };
 

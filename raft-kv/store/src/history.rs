@@ -21,10 +21,11 @@ use std::sync::Arc;
 
 use super::Settings;
 use super::cow_queue::CowQueue;
-use crate::api::{Change, Event, KeyRange, Revision, RevisionError};
-use crate::hash::{HashSum, ItemHash, Kind};
+use crate::hash;
 use crate::item::Item;
 use crate::large_value::{Fetch, without_evicted};
+use raft_kv_api::{Change, Event, KeyRange, Revision, RevisionError};
+use raft_node_machine::hash::{HashSum, ItemHash};
 
 /// The approximate memory of a change without its items, in bytes.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;
@@ -47,7 +48,7 @@ impl KeyChange {
 
     fn hash(&self, revision: Revision) -> u64 {
         let item = |item: &Option<Item>| item.as_ref().map_or(0, Item::hash);
-        let hash = ItemHash::new(Kind::Past).word(revision);
+        let hash = ItemHash::new(hash::PAST).word(revision);
         hash.word(item(&self.before))
             .word(item(&self.after))
             .finish()

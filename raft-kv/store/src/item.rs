@@ -11,12 +11,13 @@ use std::{fmt, io, iter};
 
 use bytes::{Buf, Bytes};
 
-use crate::api::{KeyValue, LeaseId, Revision};
-use crate::hash::{ItemHash, Kind};
+use crate::hash;
 use crate::large_value::{
     Copies, Fetch, LARGE_VALUE_BYTES, LargeValue, LostValue, ValueAddress, ValueDigest,
     ValueLocation, ValueRef,
 };
+use raft_kv_api::{KeyValue, LeaseId, Revision};
+use raft_node_machine::hash::ItemHash;
 
 /// The memory that each item counts in addition to its key and value, in bytes. It affects how long
 /// the history is, so all nodes must use the same number, whatever the real overhead is.
@@ -134,7 +135,7 @@ pub(super) fn counted_bytes(key: &[u8], value_len: usize) -> u64 {
 }
 
 fn hash_of(key: &[u8], value: &[u8]) -> ItemHash {
-    ItemHash::new(Kind::Key).bytes(key).bytes(value)
+    ItemHash::new(hash::KEY).bytes(key).bytes(value)
 }
 
 /// Allocates the fields. `hash` is that of the key and of the whole value.

@@ -10,8 +10,8 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 
-use crate::hash::ItemHash;
 use crate::item::Item;
+use raft_node_machine::hash::ItemHash;
 
 /// Values of at least this length, in bytes, are large. Evicting shorter ones would save little.
 pub const LARGE_VALUE_BYTES: usize = 512;

@@ -11,9 +11,10 @@ use bytes::Bytes;
 use raft_core::Index;
 
 use crate::access::Counts;
-use crate::api::LeaseId;
 use crate::cow_map::{CowMap, Keyed};
-use crate::hash::{HashSum, ItemHash, Kind};
+use crate::hash;
+use raft_kv_api::LeaseId;
+use raft_node_machine::hash::{HashSum, ItemHash};
 
 /// A lease.
 #[derive(Clone)]
@@ -52,7 +53,7 @@ impl Lease {
     }
 
     fn hash(&self) -> u64 {
-        let hash = ItemHash::new(Kind::Lease)
+        let hash = ItemHash::new(hash::LEASE)
             .word(self.id())
             .word(self.granted_at)
             .word(self.ttl_ms)
@@ -174,7 +175,7 @@ impl Leases {
         let mut id = index.0;
         // A client has chosen it. Take one of the numbers that no log reaches.
         while self.get(id).is_some() {
-            let next = ItemHash::new(Kind::Lease).word(index.0).word(id).finish();
+            let next = ItemHash::new(hash::LEASE).word(index.0).word(id).finish();
             id = next >> 2 | 1 << 62;
         }
         id

@@ -18,7 +18,7 @@ use raft_core::Term;
 use super::cow_map::{CowMap, Keyed};
 use super::leases::{Lease, Leases};
 use crate::access::Rules;
-use crate::api::{LeaseCheckpoint, LeaseId, RequestError};
+use raft_kv_api::{LeaseCheckpoint, LeaseId, RequestError};
 
 /// The most leases that one `Expire` command ends.
 const EXPIRED_MAX: usize = 256;

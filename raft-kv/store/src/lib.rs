@@ -1,24 +1,20 @@
-//! The replicated state of a raft-kv cluster, without disks and connections.
+//! The key-value store of raft-kv as a deterministic state machine, without disks and connections.
 //!
-//! - [`Store`]: the key-value store, a deterministic state machine. Its commands are in
+//! This crate is internal, and has no stable API. Programs use `raft-kv` or `raft-kv-client`.
+//!
+//! - [`Store`]: keys, leases and the history. It executes the commands of `raft-kv-api` in
 //!   `command`, one file each.
-//! - [`Sessions`]: make retries safe, for any [`StateMachine`].
-//! - [`api`]: the requests of clients and the replies.
-//! - [`access`]: users, and what they may do.
-//! - [`wire`]: the encodings of messages, log entries and requests, with versions.
-//! - [`release`]: the name and the versions of this release.
-//!
-//! Nodes (`raft-kv`) and clients (`raft-kv-client`) use this crate. It has no stable API of its
-//! own.
+//! - [`access`]: checks what users may do.
+//! - [`backup`]: verifies and summarizes the store in a backup file.
 //!
 //! The effect of a command depends only on the command and the state. It does not depend on a
 //! clock, the configuration of the node or the order of a hash table. So replicas that applied the
 //! same entries are equal, and their hashes show it. A command applies all of its changes or none.
 
 pub mod access;
-pub mod api;
 mod audit;
 mod authorization;
+pub mod backup;
 mod command;
 mod cow_map;
 mod cow_queue;
@@ -27,72 +23,62 @@ mod hash;
 pub mod history;
 mod import;
 mod item;
+mod item_ids;
 mod keys;
 pub mod large_value;
 mod leases;
 mod lessor;
-mod limits;
 mod losses;
+mod machine;
 mod query;
-pub mod range_ends;
-mod range_set;
-pub mod release;
-mod sessions;
 mod snapshot;
 #[cfg(doc)]
 pub mod snapshot_format;
-mod state_machine;
 mod value_order;
-pub mod wire;
-#[cfg(doc)]
-pub mod wire_format;
 pub mod work;
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use bytes::Bytes;
-use raft_core::{Index, LogId, Term};
-
-use access::need::{self, Need};
-use access::{ADMIN, Rules};
-use api::{
-    Alarm, Command, CommandReply, Expire, KeyRange, LeaseId, LeaseInfo, Operation, Query,
-    QueryReply, RequestError, Revision, RevisionError, SetClusterVersion, SetFull,
+use raft_core::{Index, Term};
+use raft_kv_api::access::ADMIN;
+use raft_kv_api::range_ends::range_ends;
+use raft_kv_api::wire::LIST_MAX;
+use raft_kv_api::{
+    Alarm, CommandReply, Expire, KeyRange, LeaseId, LeaseInfo, Operation, Query, QueryReply,
+    RequestError, Revision, RevisionError, SetFull,
 };
+use raft_node_machine::hash::{ItemHash, Kind};
+use raft_node_protocol::release::CLUSTER_VERSION_MAX;
+use raft_node_protocol::wire::{self, packed};
+
+use access::Rules;
+use access::need::{self, Need};
 use command::Origin;
-use hash::{ItemHash, Kind};
 use history::{History, KeyChange, KeyChanges, Released};
 use keys::Keys;
 use large_value::{Fetch, LostValue, fetch_or_panic, without_evicted};
 use leases::Leases;
 use lessor::Lessor;
-use range_ends::range_ends;
-use release::{CLUSTER_VERSION_MAX, RELEASE, Release};
-use snapshot::{KeySource, NUMBERS_END};
-use wire::{Encoded, LIST_MAX, packed};
+use snapshot::KeySource;
 
 pub use audit::AUDIT;
 pub use import::Import;
 pub use item::{Item, ItemId, Metadata};
+pub use item_ids::ItemIds;
 pub use lessor::CLOCK_STEP_MS;
-pub use limits::{
-    DELETED_MAX, at_most, validate_command, validate_numbers, validate_query, validate_range,
-};
 pub use losses::{Losses, LostKeys, puts_in};
-pub use query::SORTED_MAX;
-pub use sessions::{
-    AppliedCommand, EntryReply, SessionReply, SessionSettings, Sessions, hash_of_snapshot,
-};
+pub use machine::{StoreSessions, decode_reply, with_sessions};
+pub use query::{SORTED_MAX, answer};
 pub use snapshot::{
     KeyRun, SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION,
     StoreSnapshotError, StoreSnapshotPosition, ValuesInFile,
 };
-pub use state_machine::{AnyStateMachine, ApplyError, StateMachine, StateSnapshot};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]
@@ -145,182 +131,10 @@ impl fmt::Debug for Store {
     }
 }
 
-/// An empty store with sessions, as nodes replicate it.
-#[must_use]
-pub fn with_sessions(settings: Settings) -> Sessions<Store> {
-    Sessions::new(Store::new(settings), SessionSettings::default())
-}
-
-/// A restored cluster cannot start at this revision: it would exceed the highest possible one, or
-/// repeat revisions of the old cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "a revision jump of {jump} is not possible: it must be at least 1, and no index or revision may reach 2^63 - 1"
-)]
-pub struct JumpTooFar {
-    /// The requested increase of the revision.
-    pub jump: u64,
-}
-
-impl Sessions<Store> {
-    /// Encodes and applies a command, and decodes the reply.
-    ///
-    /// # Errors
-    /// Like [`StateMachine::apply`].
-    ///
-    /// # Panics
-    /// If `at` is not the entry after the last applied one.
-    pub fn apply_command(
-        &mut self,
-        at: LogId,
-        command: &Command,
-    ) -> Result<CommandReply, ApplyError> {
-        let outcome = self.apply(at, &wire::encode_command(command))?;
-        CommandReply::of(&outcome).map_err(|error| ApplyError(error.to_string()))
-    }
-
-    /// Turns this into the initial state of a new cluster, after its entry `at`. Raises the
-    /// revision by `jump`, so that no revision of the old cluster can refer to another state. Keys
-    /// keep their revisions. All sessions end, so a retry from the old cluster is never applied
-    /// again.
-    ///
-    /// # Errors
-    /// If the index or the revision would be too high, or `at` is not after the last
-    /// applied entry. Then nothing has changed.
-    pub fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<(), JumpTooFar> {
-        let revision = self.revision.checked_add(jump);
-        let revision = revision.filter(|revision| *revision < NUMBERS_END);
-        let (Some(revision), true) = (revision, at > self.applied() && at.0 < NUMBERS_END) else {
-            return Err(JumpTooFar { jump });
-        };
-        self.revision = revision;
-        // Clients of the old cluster must not continue their watches and reads here.
-        self.history = History::beginning_at(revision);
-        // They are about the members of the old cluster.
-        self.alarms.clear();
-        self.full = None;
-        self.restart_at(at);
-        Ok(())
-    }
-}
-
-impl AnyStateMachine {
-    /// The key-value store, if this is one. Only the store has users, queries, leases and watches.
-    pub fn store(&self) -> Option<&Store> {
-        self.downcast_ref()
-    }
-
-    /// Like `store`, for changing it.
-    pub fn store_mut(&mut self) -> Option<&mut Store> {
-        (self as &mut dyn std::any::Any).downcast_mut()
-    }
-}
-
 /// The operation of the command in a log entry, if it has a valid one.
 fn operation_of(command: &Bytes) -> Option<Operation> {
     let (_, operation) = wire::split_command(command).ok()?;
     packed::unpack("operation", &operation?, LIST_MAX).ok()
-}
-
-/// Tells the snapshots of the store from those of other state machines.
-const SNAPSHOT_TAG: u8 = 1;
-
-impl StateMachine for Store {
-    /// An encoded [`CommandReply`].
-    type Output = Encoded;
-
-    fn apply(&mut self, at: LogId, operation: &Bytes) -> Result<Encoded, ApplyError> {
-        self.apply_for(at, &[], operation)
-    }
-
-    fn apply_for(
-        &mut self,
-        at: LogId,
-        user: &[u8],
-        operation: &Bytes,
-    ) -> Result<Encoded, ApplyError> {
-        let operation: Operation = packed::unpack("operation", operation, LIST_MAX)
-            .map_err(|error| ApplyError(format!("entry {at}: {error}")))?;
-        // Checked before anything changes, so a newer release can continue at this entry.
-        if let Operation::SetClusterVersion(SetClusterVersion { version, release }) = &operation
-            && *version > self.version_max
-        {
-            return Err(ApplyError(format!(
-                "entry {at}: the cluster moves on to version {version}, but this release, {RELEASE}, supports up to {}; start raft-kv \
-                 {release} or later on this data directory",
-                self.version_max
-            )));
-        }
-        Ok(self.execute_for(at.index, user, &operation).encode())
-    }
-
-    fn admits(&self, user: &[u8], compares: bool) -> bool {
-        // It lets every node hash its whole state, which may take long.
-        let need = if compares {
-            Need::Admin
-        } else {
-            Need::KnownUser
-        };
-        self.authorize(user, |check| check(need)).is_ok()
-    }
-
-    fn needs_users(&self) -> bool {
-        self.rules.is_closed()
-    }
-
-    fn prefetch(&self, operations: &mut dyn Iterator<Item = &[u8]>) {
-        let keys: Vec<&[u8]> = operations.filter_map(wire::key_put).collect();
-        // A single command gains nothing, because it waits for memory anyway.
-        if keys.len() > 1 {
-            self.keys.prefetch(&keys);
-        }
-    }
-
-    fn release(&self) -> Release {
-        Release {
-            name: RELEASE.to_owned(),
-            version_max: self.version_max,
-        }
-    }
-
-    fn version(&self) -> u16 {
-        self.cluster_version
-    }
-
-    fn upgrade_command(&self, version: u16) -> Option<Bytes> {
-        let raise = Operation::SetClusterVersion(SetClusterVersion {
-            version,
-            release: RELEASE.to_owned(),
-        });
-        Some(packed::pack_whole(&raise))
-    }
-
-    fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
-        let expired = Store::tick(self, leading, elapsed_ms).into_iter();
-        expired.map(|expire| packed::pack_whole(&expire)).collect()
-    }
-
-    fn state_hash(&self) -> u64 {
-        Store::state_hash(self)
-    }
-
-    fn snapshot(&self) -> StateSnapshot {
-        StateSnapshot::of_store(self.clone())
-    }
-
-    fn empty(&self) -> Self {
-        Self::supporting(self.settings, self.version_max)
-    }
-
-    fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        *self = Self::read_supporting(from, self.version_max, std::mem::take(&mut self.key_source))
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-        Ok(())
-    }
-
-    fn snapshot_tag(&self) -> u8 {
-        SNAPSHOT_TAG
-    }
 }
 
 impl Store {
@@ -353,7 +167,7 @@ impl Store {
 
     /// Executes an operation, as the log entry at this index, for no user.
     pub fn execute(&mut self, index: Index, operation: &Operation) -> CommandReply {
-        operation.execute(self, Origin { index, user: &[] })
+        command::execute(operation, self, Origin { index, user: &[] })
     }
 
     /// The revision for the changes of the current command.
@@ -414,7 +228,7 @@ impl Store {
             return Ok(QueryReply::default());
         }
         let (count, items) = self.items_at(query.revision, query);
-        Ok(query.answer(items, count as u64, reply_bytes_max, fetch))
+        Ok(answer(query, items, count as u64, reply_bytes_max, fetch))
     }
 
     /// Like [`query_with`](Self::query_with), but waits for the disk if values are evicted.
@@ -436,8 +250,9 @@ impl Store {
     /// first ones and ask again, because they may decide which others it reads.
     pub fn evicted_for(&self, command: &Bytes) -> Vec<Item> {
         let operation = operation_of(command);
-        let fetch_values =
-            |operation: Operation| without_evicted(|fetch| operation.fetch_values(self, fetch)).1;
+        let fetch_values = |operation: Operation| {
+            without_evicted(|fetch| command::fetch_values(&operation, self, fetch)).1
+        };
         let mut items = operation.map(fetch_values).unwrap_or_default();
         let mut seen = BTreeSet::new();
         items.retain(|item| seen.insert(item.id()));
@@ -616,7 +431,7 @@ impl Store {
             .settings
             .words()
             .into_iter()
-            .fold(ItemHash::new(Kind::Whole), ItemHash::word)
+            .fold(ItemHash::new(Kind::WHOLE), ItemHash::word)
             .word(self.revision)
             .word(self.cluster_version.into())
             .word(self.keys.hash())

@@ -13,12 +13,12 @@ use bytes::Bytes;
 use raft_core::Index;
 
 use crate::access::need::{self, Need};
-use crate::api::{
+use crate::item::{Item, Metadata};
+use crate::{DELETED_MAX, Store, operation_of, wire};
+use raft_kv_api::range_set::RangeSet;
+use raft_kv_api::{
     Condition, Delete, Field, KeyRange, LeaseId, Operation, Put, Revision, Step, Transaction,
 };
-use crate::item::{Item, Metadata};
-use crate::range_set::RangeSet;
-use crate::{DELETED_MAX, Store, operation_of, wire};
 
 /// What a store lacks. The default lacks nothing.
 #[derive(Clone, Debug)]

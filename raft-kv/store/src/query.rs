@@ -6,11 +6,11 @@ use std::cmp::Ordering;
 use super::item::Item;
 use super::keys::{KEY_VALUE_OVERHEAD_BYTES, Keys};
 use super::large_value::Fetch;
-use super::range_ends::range_ends;
 use super::value_order::sort_by_value;
 use crate::Store;
-use crate::api::{KeyRange, KeyValue, Query, QueryReply, Revision, SortBy};
 use crate::wire::KEY_VALUES_MAX;
+use raft_kv_api::range_ends::range_ends;
+use raft_kv_api::{KeyRange, KeyValue, Query, QueryReply, Revision, SortBy};
 
 /// Sorting values can take as long as visiting this number of keys, even if there are few. It takes
 /// longer only on the thread for long reads, because transactions have a limit.
@@ -30,9 +30,9 @@ pub(super) fn query(
     let count = keys.count(&query.keys) as u64;
     let range = keys.range(&query.keys);
     if query.is_key_order_reversed() {
-        query.answer(range.rev(), count, reply_bytes_max, fetch)
+        answer(query, range.rev(), count, reply_bytes_max, fetch)
     } else {
-        query.answer(range, count, reply_bytes_max, fetch)
+        answer(query, range, count, reply_bytes_max, fetch)
     }
 }
 
@@ -71,7 +71,7 @@ impl Store {
     }
 
     /// The number of keys that the range of a query had at a revision, and their items as
-    /// [`Query::answer`] needs them. All changes after the revision must be in memory.
+    /// [`answer`] needs them. All changes after the revision must be in memory.
     pub fn items_at(
         &self,
         revision: Revision,
@@ -112,10 +112,10 @@ pub(super) fn query_merged<'a>(
 ) -> QueryReply {
     if query.is_key_order_reversed() {
         let merged = Merged::new(one.rev(), other.rev(), Ordering::Greater);
-        query.answer(merged, count, reply_bytes_max, fetch)
+        answer(query, merged, count, reply_bytes_max, fetch)
     } else {
         let merged = Merged::new(one, other, Ordering::Less);
-        query.answer(merged, count, reply_bytes_max, fetch)
+        answer(query, merged, count, reply_bytes_max, fetch)
     }
 }
 
@@ -157,70 +157,46 @@ where
     }
 }
 
-impl Query {
-    /// Whether the query visits all keys of its range, even if it returns few.
-    #[doc(hidden)]
-    pub fn looks_at_all(&self) -> bool {
-        let bounds = [
-            self.min_create_revision,
-            self.max_create_revision,
-            self.min_mod_revision,
-            self.max_mod_revision,
-        ];
-        // A query that only counts ignores the order and the bounds.
-        !self.count_only && (self.sort_by != SortBy::Key || bounds != [0; 4])
+/// Answers from the items of a query's range, in the order of their keys. `count` is their number.
+/// Takes no more of them than the reply needs.
+pub fn answer(
+    query: &Query,
+    range: impl Iterator<Item = impl Borrow<Item>>,
+    count: u64,
+    bytes_max: usize,
+    fetch: Fetch<'_>,
+) -> QueryReply {
+    if query.count_only {
+        return QueryReply {
+            kvs: Vec::new(),
+            count,
+            more: false,
+        };
     }
-
-    /// Whether keys are read from last to first. Other orders sort an ascending range.
-    #[doc(hidden)]
-    pub fn is_key_order_reversed(&self) -> bool {
-        self.reverse && self.sort_by == SortBy::Key
-    }
-
-    /// Answers from the items of the range, in the order of their keys. `count` is their number.
-    /// Takes no more of them than the reply needs.
-    #[doc(hidden)]
-    pub fn answer(
-        &self,
-        range: impl Iterator<Item = impl Borrow<Item>>,
-        count: u64,
-        bytes_max: usize,
-        fetch: Fetch<'_>,
-    ) -> QueryReply {
-        if self.count_only {
-            return QueryReply {
-                kvs: Vec::new(),
-                count,
-                more: false,
-            };
+    // 0 means no limit. The reply has a limit of its own in any case.
+    let limit = match usize::try_from(query.limit) {
+        Ok(0) | Err(_) => KEY_VALUES_MAX,
+        Ok(limit) => limit.min(KEY_VALUES_MAX),
+    };
+    let within = range.filter(|item| {
+        let numbers = item.borrow().metadata();
+        query.is_within_bounds(numbers.create_revision, numbers.mod_revision)
+    });
+    let (kvs, more) = match query.sort_by {
+        SortBy::Key => gather(within, query.keys_only, limit, bytes_max, fetch),
+        // Every other order needs all keys before the first one is known.
+        _ => {
+            let all: Vec<_> = within.collect();
+            let sorted = sort(
+                all.iter().map(Borrow::borrow).collect(),
+                query,
+                limit,
+                fetch,
+            );
+            gather(sorted.into_iter(), query.keys_only, limit, bytes_max, fetch)
         }
-        // 0 means no limit. The reply has a limit of its own in any case.
-        let limit = match usize::try_from(self.limit) {
-            Ok(0) | Err(_) => KEY_VALUES_MAX,
-            Ok(limit) => limit.min(KEY_VALUES_MAX),
-        };
-        let within = range.filter(|item| {
-            let numbers = item.borrow().metadata();
-            self.is_within_bounds(numbers.create_revision, numbers.mod_revision)
-        });
-        let (kvs, more) = match self.sort_by {
-            SortBy::Key => gather(within, self.keys_only, limit, bytes_max, fetch),
-            // Every other order needs all keys before the first one is known.
-            _ => {
-                let all: Vec<_> = within.collect();
-                let sorted = sort(all.iter().map(Borrow::borrow).collect(), self, limit, fetch);
-                gather(sorted.into_iter(), self.keys_only, limit, bytes_max, fetch)
-            }
-        };
-        QueryReply { kvs, count, more }
-    }
-
-    /// Whether a key with these revisions is within the bounds of the query.
-    pub fn is_within_bounds(&self, created: Revision, modified: Revision) -> bool {
-        let within = |revision, min, max| min <= revision && (max == 0 || revision <= max);
-        within(created, self.min_create_revision, self.max_create_revision)
-            && within(modified, self.min_mod_revision, self.max_mod_revision)
-    }
+    };
+    QueryReply { kvs, count, more }
 }
 
 /// Sorts items, which are in the order of their keys, by the query's field. Returns the first

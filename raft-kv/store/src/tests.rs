@@ -6,7 +6,7 @@ use super::data_share::DataBytes;
 use super::item::Item;
 use super::snapshot::current_values;
 use super::*;
-use crate::api::{
+use raft_kv_api::{
     Command, Compact, Condition, Delete, DeleteReply, Field, Grant, KeyValue, Put, PutReply,
     Refusal, Relation, Revoke, SortBy, Step, StepReply, Transaction, TransactionReply,
 };
@@ -175,14 +175,14 @@ proptest! {
         at in any::<prop::sample::Index>(),
         other in 1..=255_u8,
     ) {
-        let hash = |bytes: &[u8]| ItemHash::new(Kind::Key).bytes(bytes).finish();
+        let hash = |bytes: &[u8]| ItemHash::new(hash::KEY).bytes(bytes).finish();
         let mut changed = bytes.clone();
         *at.get_mut(&mut changed) ^= other;
         prop_assert_ne!(hash(&bytes), hash(&changed));
         let longer = [&bytes[..], &[0]].concat();
         prop_assert_ne!(hash(&bytes), hash(&longer));
         let (left, right) = bytes.split_at(at.index(bytes.len()));
-        let split = ItemHash::new(Kind::Key).bytes(left).bytes(right).finish();
+        let split = ItemHash::new(hash::KEY).bytes(left).bytes(right).finish();
         prop_assert_ne!(hash(&bytes), split);
     }
 }

@@ -4,9 +4,9 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use crate::api::KeyRange;
 use crate::leases::LeaseKeys;
-use crate::range_ends::{End, RangeEnds, range_ends};
+use raft_kv_api::KeyRange;
+use raft_kv_api::range_ends::{End, RangeEnds, range_ends};
 
 /// The keys from the first (inclusive) to the second (exclusive). Without a second, to the last
 /// key.

@@ -6,12 +6,12 @@
 
 use bytes::Bytes;
 
-use super::Denied;
-use crate::api::{
+pub use crate::leases::LeaseKeys;
+use raft_kv_api::access::Denied;
+use raft_kv_api::{
     Command, Condition, Delete, KeyRange, LeaseId, LeaseRequest, Operation, Put, Query, Request,
     Revoke, Step, Transaction, Watch,
 };
-pub use crate::leases::LeaseKeys;
 
 /// Something that a user needs for a request.
 #[derive(Clone, Copy, Debug)]
@@ -119,8 +119,6 @@ pub(crate) fn of_operation<'a>(
         | Operation::LeaseCheckpoint(_)
         | Operation::SetClusterVersion(_)
         | Operation::SetFull(_) => check(Need::Leader),
-        // Only nodes and operators use the clusters of other programs.
-        Operation::Custom(_) => check(Need::Admin),
     }
 }
 

@@ -1,95 +1,27 @@
 //! The rules of the access document, in a form that is fast to check.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use raft_kv_api::access::{
+    ADMIN, Access, AccessToken, Caller, Denied, DeniedAction, KeyGrant, MONITOR, NODE, ROOT,
+    Rights, Role, User, WouldRefuse,
+};
 
+use super::has_limited_share;
 use super::key_set::{KeySet, have_all, have_each};
 use super::need::{Check, Keys, Need};
-use super::{
-    ADMIN, Access, AccessToken, Caller, KeyGrant, MONITOR, NODE, ROOT, Rights, Role, User,
-    has_limited_share,
-};
-use crate::api::{KeyRange, LeaseId, RequestError};
-use crate::hash::{ItemHash, Kind};
+use crate::hash;
 use crate::leases::LeaseKeys;
-use crate::range_ends::{RangeEnds, key_ends, range_ends};
+use raft_kv_api::range_ends::{RangeEnds, key_ends, range_ends};
+use raft_kv_api::{KeyRange, LeaseId, RequestError};
+use raft_node_machine::hash::ItemHash;
 
 /// The most users whose refused requests are counted while access is open.
 const REFUSED_USERS_MAX: usize = 1000;
-
-/// What a user may not do.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Denied {
-    /// The user. Empty for connections without TLS.
-    pub user: String,
-    /// What the user asked for. It contains only what the request contained.
-    pub action: DeniedAction,
-}
-
-/// Something that a user asked for.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum DeniedAction {
-    /// Anything: the cluster does not know the user.
-    Anything,
-    /// Reading keys.
-    Read(Box<KeyRange>),
-    /// Writing keys.
-    Write(Box<KeyRange>),
-    /// Using a lease.
-    UseLease(LeaseId),
-    /// Ending a lease, which deletes its keys.
-    RevokeLease(LeaseId),
-    /// Something that only admins may do.
-    Administer,
-    /// Changing users, roles and grants.
-    ChangeAccess,
-}
-
-impl fmt::Display for Denied {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.action, self.user.as_str()) {
-            (action, "") => write!(f, "a request without a user may not {action}"),
-            (DeniedAction::Anything, user) => write!(f, "unknown user {user}"),
-            (action, user) => write!(f, "user {user} may not {action}"),
-        }
-    }
-}
-
-impl fmt::Display for DeniedAction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Anything => f.write_str("do anything"),
-            Self::Read(keys) => write!(f, "read \"{keys}\""),
-            Self::Write(keys) => write!(f, "write \"{keys}\""),
-            Self::UseLease(lease) => write!(f, "use lease {lease}"),
-            Self::RevokeLease(lease) => {
-                write!(
-                    f,
-                    "revoke lease {lease:x}, because it has keys that the user may not write"
-                )
-            }
-            Self::Administer => write!(f, "do this; only {ADMIN} may"),
-            Self::ChangeAccess => write!(f, "change users and rights; only {ADMIN} may"),
-        }
-    }
-}
-
-/// Requests of a user that would have been refused if access were closed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct WouldRefuse {
-    /// The last one.
-    pub last: Denied,
-    /// How long ago that was, in milliseconds.
-    pub ago_ms: u64,
-    /// The number of these requests, as this node counts them.
-    pub count: u64,
-}
 
 /// The keys that the grants of a user or of a role allow to read and to write.
 #[derive(Debug)]
@@ -157,7 +89,7 @@ impl Rules {
         let encoded = access.encode();
         Self {
             version,
-            hash: ItemHash::new(Kind::Access)
+            hash: ItemHash::new(hash::ACCESS)
                 .word(version)
                 .bytes(&encoded)
                 .finish(),
@@ -171,16 +103,6 @@ impl Rules {
             now_ms: AtomicU64::new(now_ms),
             refused: Mutex::default(),
         }
-    }
-
-    /// The rules for state machines other than the store, which have no access document. Nodes and
-    /// `admin` may do everything, and other users nothing.
-    pub fn only_admin() -> Self {
-        let access = Access {
-            closed: true,
-            ..Access::default()
-        };
-        Self::new(0, access, 0)
     }
 
     /// How many times the document was changed.

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use super::ADMIN;
+use raft_kv_api::access::ADMIN;
 
 /// Whether a user who has `own` may take more, while `left` is free. One user gets at most half,
 /// and cannot keep the others out.

@@ -9,13 +9,13 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::api::{KeyRange, Query, QueryReply};
 use crate::history::KeyChange;
 use crate::item::Item;
 use crate::keys::Keys;
 use crate::large_value::Fetch;
-use crate::range_set::RangeSet;
 use crate::{Store, query};
+use raft_kv_api::range_set::RangeSet;
+use raft_kv_api::{KeyRange, Query, QueryReply};
 
 /// The changes so far.
 #[derive(Default)]

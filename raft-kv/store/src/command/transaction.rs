@@ -2,24 +2,18 @@
 
 use std::collections::VecDeque;
 
-use serde::{Deserialize, Serialize};
+use raft_kv_api::{
+    CommandReply, Condition, DELETED_MAX, Delete, KeyRange, KeyValue, Put, Query, QueryReply,
+    Refusal, Step, StepReply, Transaction, TransactionReply,
+};
 
 use super::draft::Draft;
-use super::{CommandReply, Condition, Delete, Execute, Origin, Put, Refusal, condition};
+use super::{Execute, Origin, put};
 use crate::Store;
-use crate::api::{KeyRange, KeyValue, Query, QueryReply, RequestError, Revision};
 use crate::item::{Item, ItemId};
 use crate::keys::KEY_VALUE_OVERHEAD_BYTES;
 use crate::large_value::{Fetch, fetch_or_panic};
-use crate::limits::{DELETED_MAX, count_at_most, invalid, validate_query};
 use crate::query::sorts_values;
-use crate::wire::{LIST_MAX, packed};
-
-/// The most steps in each branch of a transaction.
-pub const STEPS_MAX: usize = 128;
-
-/// The deepest nesting of transactions. A transaction without a nested one has depth 1.
-pub const DEPTH_MAX: usize = 8;
 
 /// The most keys that a transaction may compare in ranges, sort or filter. Every replica
 /// executes a transaction, and does nothing else meanwhile.
@@ -31,193 +25,7 @@ const SORTED_BYTES_MAX: usize = 1 << 20;
 /// Counting this many keys takes as long as visiting one.
 const COUNTED_PER_VISIT: usize = 10_000;
 
-/// Conditions, with steps for the case that all are true, and steps for the other case. All changes
-/// get one revision.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Transaction {
-    /// The conditions. Those of nested transactions are evaluated together with them, before the
-    /// first step.
-    #[serde(deserialize_with = "packed::list")]
-    pub conditions: Vec<Condition>,
-    /// The steps if all conditions are true. Each sees the changes of those before it.
-    #[serde(deserialize_with = "packed::list")]
-    pub then: Vec<Step>,
-    /// The steps if a condition is false.
-    #[serde(deserialize_with = "packed::list")]
-    pub otherwise: Vec<Step>,
-}
-
-/// A step of a transaction. If one step is refused, the whole transaction is refused and changes
-/// nothing.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Step {
-    /// Set a key.
-    Put(Put),
-    /// Delete keys.
-    Delete(Delete),
-    /// Read keys, with the changes of the steps before. The revision of the query must be 0.
-    Get(Query),
-    /// Execute a nested transaction, at the same revision.
-    Transaction(Transaction),
-}
-
-/// The transaction was executed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TransactionReply {
-    /// Whether all conditions were true, so that the steps of `then` were executed.
-    pub succeeded: bool,
-    /// The revision of the store after the transaction. If nothing has changed in the end, it is
-    /// not a new one. In that case, key-values that were written and read by steps have a higher
-    /// revision, which the next write will get.
-    pub revision: Revision,
-    /// The replies of the executed steps, in order.
-    #[serde(deserialize_with = "packed::list")]
-    pub steps: Vec<StepReply>,
-}
-
-/// The reply to a step of a transaction.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum StepReply {
-    /// The key was set.
-    Put {
-        /// The previous key-value, if it was requested and the key existed.
-        previous: Option<KeyValue>,
-    },
-    /// The keys were deleted, if there were any.
-    Deleted {
-        /// The number of deleted keys, which may be 0.
-        count: u64,
-        /// The previous key-values, if they were requested.
-        #[serde(deserialize_with = "packed::list")]
-        previous: Vec<KeyValue>,
-    },
-    /// The keys that were read. Only the limit of the query can make them incomplete.
-    Got(QueryReply),
-    /// The nested transaction was executed.
-    Transaction {
-        /// Whether all its conditions were true.
-        succeeded: bool,
-        /// The replies of its steps.
-        #[serde(deserialize_with = "packed::list")]
-        steps: Vec<StepReply>,
-    },
-}
-
-impl Transaction {
-    /// Whether no step writes, in either branch. Such a transaction needs no log entry.
-    #[must_use]
-    pub fn is_read_only(&self) -> bool {
-        self.steps().all(|step| match step {
-            Step::Get(_) => true,
-            Step::Transaction(nested) => nested.is_read_only(),
-            Step::Put(_) | Step::Delete(_) => false,
-        })
-    }
-
-    /// Checks a transaction that is sent as a read.
-    ///
-    /// # Errors
-    /// It exceeds a limit, or it writes.
-    pub fn validate_read(&self) -> Result<(), RequestError> {
-        self.validate()?;
-        if !self.is_read_only() {
-            return invalid("a transaction that writes must be sent as a command");
-        }
-        Ok(())
-    }
-
-    /// All queries, including those of nested transactions.
-    #[must_use]
-    pub fn queries(&self) -> Vec<&Query> {
-        let queries = self.steps().flat_map(|step| match step {
-            Step::Get(query) => vec![query],
-            Step::Transaction(nested) => nested.queries(),
-            Step::Put(_) | Step::Delete(_) => Vec::new(),
-        });
-        queries.collect()
-    }
-
-    fn branch(&self, succeeded: bool) -> &[Step] {
-        if succeeded {
-            &self.then
-        } else {
-            &self.otherwise
-        }
-    }
-
-    fn steps(&self) -> impl Iterator<Item = &Step> {
-        self.then.iter().chain(&self.otherwise)
-    }
-
-    /// All puts, including those of nested transactions.
-    pub(super) fn puts(&self) -> Vec<&Put> {
-        let puts = self.steps().flat_map(|step| match step {
-            Step::Put(put) => vec![put],
-            Step::Transaction(nested) => nested.puts(),
-            Step::Delete(_) | Step::Get(_) => Vec::new(),
-        });
-        puts.collect()
-    }
-
-    /// The steps that would be executed in this state, with those of nested transactions instead of
-    /// these. Empty if the conditions are refused.
-    pub(super) fn chosen_steps(&self, store: &Store, fetch: Fetch<'_>) -> Vec<&Step> {
-        let mut run = Run::new(store, &[], fetch);
-        match run.decide(store, self) {
-            Ok(()) => self.steps_after(&mut run.decisions),
-            Err(_) => Vec::new(),
-        }
-    }
-
-    fn steps_after(&self, decisions: &mut VecDeque<bool>) -> Vec<&Step> {
-        let succeeded = decisions.pop_front().unwrap_or_default();
-        let steps = self.branch(succeeded).iter().flat_map(|step| match step {
-            Step::Transaction(nested) => nested.steps_after(decisions),
-            step => vec![step],
-        });
-        steps.collect()
-    }
-
-    /// The number of conditions and steps, including those of nested transactions.
-    #[must_use]
-    pub fn part_count(&self) -> usize {
-        let nested = self.steps().map(|step| match step {
-            Step::Transaction(nested) => nested.part_count(),
-            _ => 0,
-        });
-        self.conditions.len() + self.then.len() + self.otherwise.len() + nested.sum::<usize>()
-    }
-
-    fn validate_at(&self, depth: usize) -> Result<(), RequestError> {
-        // First, because this limit ends the recursion.
-        count_at_most("transactions in each other", depth, DEPTH_MAX)?;
-        for branch in [&self.then, &self.otherwise] {
-            count_at_most("steps in a branch", branch.len(), STEPS_MAX)?;
-        }
-        condition::validate(&self.conditions)?;
-        self.steps().try_for_each(|step| match step {
-            Step::Put(put) => put.validate(),
-            Step::Delete(delete) => delete.validate(),
-            Step::Get(query) if query.revision != 0 => {
-                invalid("a transaction cannot read older revisions")
-            }
-            Step::Get(query) => validate_query(query),
-            Step::Transaction(nested) => nested.validate_at(depth + 1),
-        })
-    }
-}
-
 impl Execute for Transaction {
-    fn name(&self) -> &'static str {
-        "transaction"
-    }
-
-    fn validate(&self) -> Result<(), RequestError> {
-        self.validate_at(1)?;
-        // The decoder accepts no more list elements in one message.
-        count_at_most("conditions and steps", self.part_count(), LIST_MAX)
-    }
-
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         let fetch = &mut fetch_or_panic;
         let mut run = Run::new(store, origin.user, fetch);
@@ -238,10 +46,39 @@ impl Execute for Transaction {
         // The draft is discarded, so this changes nothing.
         let _ = Run::new(store, &[], fetch).whole(store, self);
     }
+}
 
-    fn bytes(&self) -> usize {
-        self.puts().into_iter().map(Put::bytes).sum()
+fn branch(transaction: &Transaction, succeeded: bool) -> &[Step] {
+    if succeeded {
+        &transaction.then
+    } else {
+        &transaction.otherwise
     }
+}
+
+/// The steps that would be executed in this state, with those of nested transactions instead of
+/// these. Empty if the conditions are refused.
+pub(super) fn chosen_steps<'a>(
+    transaction: &'a Transaction,
+    store: &Store,
+    fetch: Fetch<'_>,
+) -> Vec<&'a Step> {
+    let mut run = Run::new(store, &[], fetch);
+    match run.decide(store, transaction) {
+        Ok(()) => steps_after(transaction, &mut run.decisions),
+        Err(_) => Vec::new(),
+    }
+}
+
+fn steps_after<'a>(transaction: &'a Transaction, decisions: &mut VecDeque<bool>) -> Vec<&'a Step> {
+    let succeeded = decisions.pop_front().unwrap_or_default();
+    let steps = branch(transaction, succeeded)
+        .iter()
+        .flat_map(|step| match step {
+            Step::Transaction(nested) => steps_after(nested, decisions),
+            step => vec![step],
+        });
+    steps.collect()
 }
 
 impl Store {
@@ -338,7 +175,7 @@ impl<'a> Run<'a> {
             .first_failed(&transaction.conditions, self.fetch)
             .is_none();
         self.decisions.push_back(succeeded);
-        for step in transaction.branch(succeeded) {
+        for step in branch(transaction, succeeded) {
             if let Step::Transaction(nested) = step {
                 self.decide(store, nested)?;
             }
@@ -353,7 +190,7 @@ impl<'a> Run<'a> {
     ) -> Result<(bool, Vec<StepReply>), Refusal> {
         // `decide` has visited the same transactions in the same order.
         let succeeded = self.decisions.pop_front().unwrap_or_default();
-        let steps = transaction.branch(succeeded).iter();
+        let steps = branch(transaction, succeeded).iter();
         let replies: Result<_, _> = steps.map(|step| self.step(store, step)).collect();
         Ok((succeeded, replies?))
     }
@@ -383,7 +220,7 @@ impl<'a> Run<'a> {
         if let Some(before) = before.filter(|_| put.want_previous || put.keep_value) {
             self.budget.take(before.key(), before.value_len())?;
         }
-        let (value, lease) = put.resolve(before, &store.leases)?;
+        let (value, lease) = put::resolve(put, before, &store.leases)?;
         let id = ItemId {
             revision: store.next_revision(),
             step: self.draft.steps(),

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use raft_core::Index;
 
 use super::*;
-use crate::api::{Access, Grant, Operation, SetAccess, TTL_MS_MAX, User};
 use crate::{Settings, Store};
+use raft_kv_api::{Access, Grant, Operation, SetAccess, TTL_MS_MAX, User};
 
 fn leases(all: &[(LeaseId, u64)]) -> Leases {
     let mut leases = Leases::default();

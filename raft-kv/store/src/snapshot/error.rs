@@ -3,7 +3,7 @@
 use std::{fmt, io};
 
 use super::STORE_SNAPSHOT_VERSION;
-use crate::release::RELEASE;
+use raft_node_protocol::release::RELEASE;
 
 /// Why a snapshot cannot be restored. The current state is unchanged.
 #[derive(Debug, thiserror::Error)]

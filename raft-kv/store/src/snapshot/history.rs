@@ -12,9 +12,9 @@ use super::fields::{FieldReader, FieldWriter};
 use super::key_source::ItemReader;
 use super::{Form, StoreSnapshotError, check_revisions};
 use crate::Store;
-use crate::api::Revision;
 use crate::history::{History, KeyChange};
 use crate::item::Item;
+use raft_kv_api::Revision;
 
 /// There is no item.
 const NONE: u8 = 0;

@@ -8,10 +8,10 @@ use std::io;
 
 use super::StoreSnapshotError;
 use super::fields::{FieldReader, FieldWriter};
+use crate::ItemIds;
 use crate::Store;
-use crate::api::Revision;
 use crate::item::Item;
-use crate::wire::ItemIds;
+use raft_kv_api::Revision;
 
 /// The items of a checkpoint, in the order of their ids.
 pub(super) fn sorted_items(store: &Store) -> Vec<Item> {

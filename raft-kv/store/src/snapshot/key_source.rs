@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::fields::FieldReader;
 use super::{StoreSnapshotError, incremental};
+use crate::ItemIds;
 use crate::Store;
-use crate::api::Revision;
 use crate::item::{Item, ItemId};
 use crate::large_value::{ValueAddress, ValueFile};
-use crate::wire::ItemIds;
+use raft_kv_api::Revision;
 
 /// The number of items that are prefetched together.
 const PREFETCHED: usize = 64;

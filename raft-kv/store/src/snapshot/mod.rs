@@ -17,16 +17,16 @@ use std::sync::Arc;
 use raft_core::Index;
 
 use super::{FIRST_REVISION, Settings, Store};
+use crate::ItemIds;
 use crate::access::{Access, Rules};
-use crate::api::{Alarm, AlarmKind, Revision, SetFull};
 use crate::command::ALARMS_MAX;
 use crate::history::History;
 use crate::item::{Item, Metadata};
 use crate::leases::Lease;
-use crate::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
-use crate::wire::ItemIds;
 use fields::{FieldReader, FieldWriter};
 use key_source::ItemReader;
+use raft_kv_api::{Alarm, AlarmKind, Revision, SetFull};
+use raft_node_protocol::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
 
 pub use error::{StoreSnapshotError, StoreSnapshotPosition};
 #[cfg(test)]

@@ -1,0 +1,187 @@
+//! Reads, verifies and summarizes the store in a backup file.
+//!
+//! The keys must fit into memory. Most large values stay in the file, which must not change while
+//! they are used. `snapshot_format.rs` specifies the format of the store.
+
+use std::io::{self, BufReader};
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::{ClusterId, Index, LogId};
+use raft_log::{Files, SnapshotReader};
+use raft_node_machine::backup_file::{
+    self, BUFFER_BYTES, BackupContent, BackupInput, EncodedState,
+};
+use raft_node_machine::{Sessions, StateMachine, StateSnapshot};
+
+use crate::large_value::ValueFile;
+use crate::{Settings, Store, StoreSessions, StoreSnapshotError, ValuesInFile, with_sessions};
+
+pub use raft_node_machine::backup_file::{
+    BackupError, BackupWriteError, BackupWriter, JumpTooFar, directory_of, etcd_padding, is_stdout,
+};
+
+/// The memory for the large values of a backup. The others stay in its file.
+const VALUE_MEMORY_BYTES: u64 = 64 << 20;
+
+/// A verified backup of the store, or of any other state machine.
+pub type Backup = backup_file::Backup<BackupState>;
+
+/// The state in a backup.
+#[derive(Clone, Debug)]
+pub enum BackupState {
+    /// The key-value store.
+    Store(Sessions<Store>),
+    /// Another state machine.
+    Other(Sessions<EncodedState>),
+}
+
+/// A summary of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Summary {
+    /// The cluster id.
+    pub cluster: ClusterId,
+    /// The last applied entry.
+    pub last: LogId,
+    /// The revision of the store. None for another state machine.
+    pub revision: Option<u64>,
+    /// The revision of the backup that an incremental one builds on. None for a full backup.
+    pub base_revision: Option<u64>,
+    /// The number of keys. None for another state machine.
+    pub keys: Option<u64>,
+    /// The size of the file.
+    pub bytes: u64,
+    /// The CRC-32C of the whole file.
+    pub checksum: u32,
+    /// The hash of the state, which `raft-cli check` compares.
+    pub state_hash: u64,
+}
+
+impl BackupState {
+    /// Opens access to a store. Other state machines have no access document.
+    pub fn open_access(&mut self) {
+        if let Self::Store(store) = self {
+            store.open_access();
+        }
+    }
+
+    /// The store, if this is one.
+    pub fn store(&self) -> Option<&Store> {
+        match self {
+            Self::Store(store) => Some(store),
+            Self::Other(_) => None,
+        }
+    }
+}
+
+impl BackupContent for BackupState {
+    type Summary = Summary;
+
+    fn read(
+        input: &BackupInput<'_>,
+        last: LogId,
+        base: Option<&Self>,
+    ) -> Result<Self, BackupError> {
+        // One reader decodes the state, and the other fetches large values later.
+        let (values, mut reader) =
+            read_leaving_values(input.reader()?, input.reader()?, VALUE_MEMORY_BYTES);
+        input.read_head(&mut reader)?;
+
+        let mut store = with_sessions(Settings::default());
+        store.leave_values_in(values);
+        if let Some(base) = base.and_then(Self::store) {
+            store.supply_base(base);
+        }
+
+        match store.restore(last, &mut reader) {
+            Ok(()) => Ok(Self::Store(store)),
+            // It belongs to another program.
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                BackupContent::read(input, last, None).map(Self::Other)
+            }
+            Err(error) => Err(explain(input.path, error)),
+        }
+    }
+
+    fn hash(&self) -> u64 {
+        match self {
+            Self::Store(store) => store.state_hash(),
+            Self::Other(state) => state.state_hash(),
+        }
+    }
+
+    fn summarize(&self, common: backup_file::Summary) -> Summary {
+        let store = self.store();
+        Summary {
+            cluster: common.cluster,
+            last: common.last,
+            revision: store.map(Store::revision),
+            base_revision: store.and_then(Store::base_revision),
+            keys: store.map(|store| store.key_count() as u64),
+            bytes: common.bytes,
+            checksum: common.checksum,
+            state_hash: common.state_hash,
+        }
+    }
+
+    fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<Option<u64>, JumpTooFar> {
+        match self {
+            Self::Store(store) => {
+                store.start_new_cluster(at, jump)?;
+                Ok(Some(store.revision()))
+            }
+            Self::Other(state) => state.start_new_cluster(at, jump),
+        }
+    }
+
+    fn to_snapshot(&self) -> StateSnapshot {
+        match self {
+            Self::Store(store) => store.snapshot(),
+            Self::Other(state) => state.snapshot(),
+        }
+    }
+}
+
+/// Prepares to restore a store that leaves its large values in a snapshot file, except for this
+/// size of them. Takes two new readers of that file.
+pub fn read_leaving_values<F: Files>(
+    reader: SnapshotReader<F>,
+    other: SnapshotReader<F>,
+    memory_bytes: u64,
+) -> (ValuesInFile, impl io::Read) {
+    let reader = BufReader::with_capacity(BUFFER_BYTES, reader);
+    ValuesInFile::new(Arc::new(Payload(other)), reader, memory_bytes)
+}
+
+struct Payload<F: Files>(SnapshotReader<F>);
+
+impl<F: Files> ValueFile for Payload<F> {
+    fn read_value(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        // The store checks the value by its hash.
+        let value = self.0.read_payload_at(offset, length);
+        value.map(Bytes::from).map_err(io::Error::other)
+    }
+}
+
+/// Converts an error of restoring the store.
+fn explain(path: &Path, error: io::Error) -> BackupError {
+    let file = path.to_path_buf();
+    let error = match error.downcast::<StoreSnapshotError>() {
+        Ok(error) => error,
+        Err(error) => return BackupError::of_read(path, error),
+    };
+    match error {
+        StoreSnapshotError::Io { source, .. } => BackupError::of_read(path, source),
+        StoreSnapshotError::NeedsBase { revision } => BackupError::NeedsBase { file, revision },
+        error @ (StoreSnapshotError::UnknownVersion { .. }
+        | StoreSnapshotError::ClusterVersionTooNew { .. }) => BackupError::Newer {
+            file,
+            what: error.to_string(),
+        },
+        error => BackupError::Content {
+            file,
+            what: error.to_string(),
+        },
+    }
+}

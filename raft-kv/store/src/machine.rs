@@ -1,0 +1,198 @@
+//! The store as a state machine, and inside its sessions.
+
+use std::io;
+
+use bytes::Bytes;
+use raft_core::{Index, LogId, Term};
+use raft_kv_api::wire::{self, KEY_VALUES_MAX, LIST_MAX};
+use raft_kv_api::{Command, CommandReply, Operation, SetClusterVersion};
+use raft_node_machine::backup_file::JumpTooFar;
+use raft_node_machine::{
+    ApplyError, EntryReply, Hosted, Image, SessionSettings, Sessions, StateMachine, StateSnapshot,
+};
+use raft_node_protocol::release::{RELEASE, Release};
+use raft_node_protocol::wire::packed;
+use raft_node_protocol::{DecodeError, Encoded};
+
+use crate::access::need::Need;
+use crate::history::History;
+use crate::snapshot::{Form, NUMBERS_END};
+use crate::{Settings, Store};
+
+/// An empty store with sessions, as nodes replicate it.
+#[must_use]
+pub fn with_sessions(settings: Settings) -> Sessions<Store> {
+    Sessions::new(Store::new(settings), SessionSettings::default())
+}
+
+/// Decodes the reply of the store, or returns that of the session.
+///
+/// # Errors
+/// If another state machine has encoded the reply.
+pub fn decode_reply(outcome: &EntryReply) -> Result<CommandReply, DecodeError> {
+    match outcome {
+        EntryReply::Session(reply) => Ok(CommandReply::Session(*reply)),
+        EntryReply::Machine(reply) => packed::unpack("reply", &reply.whole(), KEY_VALUES_MAX),
+    }
+}
+
+/// What a store with sessions can do, beyond other state machines with sessions.
+pub trait StoreSessions {
+    /// Encodes and applies a command, and decodes the reply.
+    ///
+    /// # Errors
+    /// Like [`StateMachine::apply`].
+    ///
+    /// # Panics
+    /// If `at` is not the entry after the last applied one.
+    fn apply_command(&mut self, at: LogId, command: &Command) -> Result<CommandReply, ApplyError>;
+
+    /// Turns this into the initial state of a new cluster, after its entry `at`. Raises the
+    /// revision by `jump`, so that no revision of the old cluster can refer to another state. Keys
+    /// keep their revisions. All sessions end, so a retry from the old cluster is never applied
+    /// again.
+    ///
+    /// # Errors
+    /// If the index or the revision would be too high, or `at` is not after the last
+    /// applied entry. Then nothing has changed.
+    fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<(), JumpTooFar>;
+}
+
+impl StoreSessions for Sessions<Store> {
+    fn apply_command(&mut self, at: LogId, command: &Command) -> Result<CommandReply, ApplyError> {
+        let outcome = self.apply(at, &wire::encode_command(command))?;
+        decode_reply(&outcome).map_err(|error| ApplyError(error.to_string()))
+    }
+
+    fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<(), JumpTooFar> {
+        let revision = self.revision.checked_add(jump);
+        let revision = revision.filter(|revision| *revision < NUMBERS_END);
+        let (Some(revision), true) = (revision, at > self.applied() && at.0 < NUMBERS_END) else {
+            return Err(JumpTooFar { jump });
+        };
+        self.revision = revision;
+        // Clients of the old cluster must not continue their watches and reads here.
+        self.history = History::beginning_at(revision);
+        // They are about the members of the old cluster.
+        self.alarms.clear();
+        self.full = None;
+        self.restart_at(at);
+        Ok(())
+    }
+}
+
+impl StateMachine for Store {
+    /// An encoded [`CommandReply`].
+    type Output = Encoded;
+
+    fn apply(&mut self, at: LogId, operation: &Bytes) -> Result<Encoded, ApplyError> {
+        self.apply_for(at, &[], operation)
+    }
+
+    fn release(&self) -> Release {
+        Release {
+            name: RELEASE.to_owned(),
+            version_max: self.version_max,
+        }
+    }
+
+    fn version(&self) -> u16 {
+        self.cluster_version
+    }
+
+    fn upgrade_command(&self, version: u16) -> Option<Bytes> {
+        let raise = Operation::SetClusterVersion(SetClusterVersion {
+            version,
+            release: RELEASE.to_owned(),
+        });
+        Some(packed::pack_whole(&raise))
+    }
+
+    fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
+        let expired = Store::tick(self, leading, elapsed_ms).into_iter();
+        expired.map(|expire| packed::pack_whole(&expire)).collect()
+    }
+
+    fn state_hash(&self) -> u64 {
+        Store::state_hash(self)
+    }
+
+    fn snapshot(&self) -> StateSnapshot {
+        self.image().into_snapshot()
+    }
+
+    fn empty(&self) -> Self {
+        Self::supporting(self.settings, self.version_max)
+    }
+
+    fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
+        *self = Self::read_supporting(from, self.version_max, std::mem::take(&mut self.key_source))
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        Ok(())
+    }
+}
+
+impl Hosted for Store {
+    type Image = Box<Self>;
+
+    const SNAPSHOT_TAG: u8 = 1;
+
+    fn image(&self) -> Box<Self> {
+        Box::new(self.clone())
+    }
+
+    fn apply_for(
+        &mut self,
+        at: LogId,
+        user: &[u8],
+        operation: &Bytes,
+    ) -> Result<Encoded, ApplyError> {
+        let operation: Operation = packed::unpack("operation", operation, LIST_MAX)
+            .map_err(|error| ApplyError(format!("entry {at}: {error}")))?;
+        // Checked before anything changes, so a newer release can continue at this entry.
+        if let Operation::SetClusterVersion(SetClusterVersion { version, release }) = &operation
+            && *version > self.version_max
+        {
+            return Err(ApplyError(format!(
+                "entry {at}: the cluster moves on to version {version}, but this release, {RELEASE}, supports up to {}; start raft-kv \
+                 {release} or later on this data directory",
+                self.version_max
+            )));
+        }
+        Ok(self.execute_for(at.index, user, &operation).encode())
+    }
+
+    fn admits(&self, user: &[u8], compares: bool) -> bool {
+        // It lets every node hash its whole state, which may take long.
+        let need = if compares {
+            Need::Admin
+        } else {
+            Need::KnownUser
+        };
+        self.authorize(user, |check| check(need)).is_ok()
+    }
+
+    fn needs_users(&self) -> bool {
+        self.rules.is_closed()
+    }
+
+    fn prefetch(&self, operations: &mut dyn Iterator<Item = &[u8]>) {
+        let keys: Vec<&[u8]> = operations.filter_map(wire::key_put).collect();
+        // A single command gains nothing, because it waits for memory anyway.
+        if keys.len() > 1 {
+            self.keys.prefetch(&keys);
+        }
+    }
+}
+
+impl Image for Box<Store> {
+    fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
+        self.write_as(Form::Whole, out)
+    }
+
+    /// Leaves out the keys that the store has had since the revision `base`. Restoring needs
+    /// [`Store::supply_base`] then.
+    fn write_incremental_to(self, base: u64, out: &mut dyn io::Write) -> io::Result<()> {
+        self.write_as(Form::Incremental(base), out)
+    }
+}
