@@ -5,12 +5,16 @@ use std::path::{Path, PathBuf};
 use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Membership, Payload};
 use raft_log::inspect::{InspectError, Inspection, ReadOnly};
 use raft_log::{Files, FlippedBit, OpenError, RecordId, Recovery, Remains, Salvage, SnapshotCopy};
+use raft_node_disk::{members_file, safe_metadata};
+use raft_node_disk::{members_file, safe_metadata};
+use raft_node_machine::wire::{self, SnapshotHead};
+use raft_node_machine::wire::{self, SnapshotHead};
+use raft_node_replica::convert;
+use raft_node_replica::convert;
+use raft_node_replica::wire::Metadata;
+use raft_node_replica::wire::Metadata;
 
 use super::{Candidate, RecoverError, Unused};
-use crate::convert;
-use crate::node::disk::repair::safe_metadata;
-use crate::node::members_file;
-use crate::wire::{self, Metadata, SnapshotHead};
 
 /// The directories of one cluster.
 pub(super) struct Directories<F: Files> {

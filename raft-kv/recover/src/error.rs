@@ -4,9 +4,8 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use raft_core::ClusterId;
+use raft_kv_store::backup::BackupWriteError;
 use raft_log::inspect::InspectError;
-
-use crate::client::backup_file::BackupWriteError;
 
 /// Why the recovery failed. The directories are unchanged.
 #[derive(thiserror::Error)]
@@ -71,3 +70,5 @@ impl RecoverError {
         Self::Content { what, source }
     }
 }
+
+raft_node_protocol::debug_like_display!(RecoverError);

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use raft_core::{ClusterId, Payload};
+use raft_kv_api::Revision;
+use raft_kv_files::data::SalvagedFile;
+use raft_kv_files::history::salvage_items;
+use raft_kv_store::{Item, ItemId, puts_in};
 use raft_log::{Files, FlippedBit};
 
 use super::directories::Directories;
 use super::log::Log;
-use crate::api::Revision;
-use crate::node::data::SalvagedFile;
-use crate::node::history::salvage_items;
-use crate::store::{Item, ItemId, puts_in};
 
 pub(super) struct Items<'a, F: Files> {
     files: &'a F,

@@ -1,6 +1,8 @@
 //! Creates a backup from the data directories of stopped nodes, however damaged they are. The
 //! directories are not changed.
 //!
+//! This crate is internal, and has no stable API. Programs use `raft-kv`.
+//!
 //! The backup is the state after one log entry, without the keys that cannot be read. It never has
 //! a value that was deleted or overwritten by then.
 //!
@@ -17,6 +19,7 @@ mod directories;
 mod error;
 mod items;
 mod log;
+mod machine;
 mod rebuild;
 mod report;
 mod snapshot;
@@ -26,19 +29,25 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
+use raft_kv_store::backup::{BackupState, BackupWriteError, BackupWriter, Summary, directory_of};
+use raft_kv_store::{Settings, with_sessions};
 use raft_log::{Files, OsFiles};
+use raft_node_machine::wire::SnapshotHead;
+use raft_node_machine::{Image, SessionSettings, Sessions, StateMachine, StateSnapshot};
+use raft_node_protocol::Encoded;
 
-use super::write_backup;
-use crate::client::backup_file::{BackupWriteError, BackupWriter, Summary, directory_of};
-use crate::node::{NodeMachine, SessionSettings, Sessions, StateMachine, StateSnapshot};
-use crate::store::{Settings, Store};
-use crate::wire::{Encoded, SnapshotHead};
 use directories::Directories;
 pub use error::RecoverError;
 use items::Items;
 use log::Log;
+use machine::Recoverable;
 use rebuild::Rebuild;
 pub use report::{Candidate, Obstacle, OlderState, Recovered, Unapplied, Unused};
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 /// Creates the backup `out` from all that these directories have. They are locked meanwhile, and
 /// not changed.
@@ -46,11 +55,12 @@ pub use report::{Candidate, Obstacle, OlderState, Recovered, Unapplied, Unused};
 /// # Errors
 /// See [`RecoverError`].
 pub fn recover(dirs: &[PathBuf], out: &Path, force: bool) -> Result<Recovered, RecoverError> {
-    recover_state(Store::new(Settings::default()), dirs, out, force)
+    recover_to_file(&with_sessions(Settings::default()), dirs, out, force)
 }
 
 /// Like [`recover`], for another state machine than the key-value store. `machine` must not have
-/// applied anything. For a [`State`](crate::State), it is `Machine::<T>::default()`.
+/// applied anything. For a [`State`](raft_node_machine::State), it is
+/// `Machine::<T>::default()`.
 ///
 /// It uses a snapshot only if each of its blocks is intact in some directory.
 ///
@@ -62,25 +72,36 @@ pub fn recover_state<M: StateMachine<Output = Encoded>>(
     out: &Path,
     force: bool,
 ) -> Result<Recovered, RecoverError> {
+    let empty = Sessions::of_any(machine, SessionSettings::default());
+    recover_to_file(&empty, dirs, out, force)
+}
+
+fn recover_to_file<M: Recoverable>(
+    empty: &Sessions<M>,
+    dirs: &[PathBuf],
+    out: &Path,
+    force: bool,
+) -> Result<Recovered, RecoverError> {
     // Check the paths first, because everything else may take long.
     check_places(dirs, out)?;
     let draft = BackupWriter::create(out, force)?;
 
-    let machine = Sessions::of_any(machine, SessionSettings::default());
-    recover_with(&OsFiles, &machine, dirs, |head, state| {
-        let written = write_backup(draft, head, state).map_err(|source| BackupWriteError::Io {
-            file: out.to_path_buf(),
-            what: "write the backup",
-            source,
-        })?;
-        Ok(written.finish()?.summary())
+    recover_with(&OsFiles, empty, dirs, |head, state| {
+        let written = draft
+            .write_state(head, state)
+            .map_err(|source| BackupWriteError::Io {
+                file: out.to_path_buf(),
+                what: "write the backup",
+                source,
+            })?;
+        Ok(written.finish::<BackupState>()?.summary())
     })
 }
 
 /// Builds the state, and passes it to `write`.
-fn recover_with<F: Files>(
+fn recover_with<F: Files, M: Recoverable>(
     files: &F,
-    empty: &NodeMachine,
+    empty: &Sessions<M>,
     dirs: &[PathBuf],
     write: impl FnOnce(&SnapshotHead, StateSnapshot) -> Result<Summary, RecoverError>,
 ) -> Result<Recovered, RecoverError> {
@@ -94,7 +115,7 @@ fn recover_with<F: Files>(
     let head = head.ok_or_else(|| rebuild.nothing_left())?;
     let lost = state.remove_lost_keys();
 
-    let backup = write(&head, state.machine.backup())?;
+    let backup = write(&head, state.machine.backup().into_snapshot())?;
     let commit = log.commit_up_to(state.last);
     let unapplied = log.after(&state);
     let older = rebuild.older.filter(|_| !lost.is_empty());

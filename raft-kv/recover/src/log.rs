@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::{Entry, Index, LogId, NodeId};
 use raft_log::{Files, FlippedBit, OwnedRecord, RecordId, Run};
+use raft_node_replica::convert;
+use raft_node_replica::route::{Inventories, OwnLog};
+use raft_node_replica::wire::{EntryRun, Inventory};
 
 use super::directories::{Directories, Directory, stored_metadata};
 use super::state::State;
 use super::{Obstacle, RecoverError, Unapplied};
-use crate::convert;
-use crate::node::replica::repair::route::{Inventories, OwnLog};
-use crate::wire::{EntryRun, Inventory};
 
 /// The most bytes of entries that are read at once.
 const READ_BYTES: usize = 1 << 20;
@@ -224,7 +224,7 @@ impl<'a, F: Files> Log<'a, F> {
     }
 
     /// What is known to follow a state.
-    pub(super) fn after(&self, state: &State) -> Option<Unapplied> {
+    pub(super) fn after<M>(&self, state: &State<M>) -> Option<Unapplied> {
         if state.last >= self.newest {
             return None;
         }

@@ -7,17 +7,18 @@ use std::collections::BTreeSet;
 
 use raft_core::LogId;
 use raft_log::{Files, SnapshotCopy};
+use raft_node_machine::{Sessions, StateMachine};
 
 use super::directories::Directories;
 use super::items::Items;
 use super::log::Log;
+use super::machine::Recoverable;
 use super::snapshot::{Loaded, Snapshot};
 use super::state::{Lack, State};
 use super::{OlderState, RecoverError, Unused};
-use crate::node::{NodeMachine, StateMachine};
 
-pub(super) struct Rebuild<'a, F: Files> {
-    empty: &'a NodeMachine,
+pub(super) struct Rebuild<'a, F: Files, M> {
+    empty: &'a Sessions<M>,
     directories: &'a Directories<F>,
     log: &'a Log<'a, F>,
     items: &'a Items<'a, F>,
@@ -31,9 +32,9 @@ fn last_of(copy: &SnapshotCopy<impl Files>) -> LogId {
     LogId::new(copy.last.index, copy.last.term)
 }
 
-impl<'a, F: Files> Rebuild<'a, F> {
+impl<'a, F: Files, M: Recoverable> Rebuild<'a, F, M> {
     pub(super) fn new(
-        empty: &'a NodeMachine,
+        empty: &'a Sessions<M>,
         directories: &'a Directories<F>,
         log: &'a Log<'a, F>,
         items: &'a Items<'a, F>,
@@ -48,7 +49,7 @@ impl<'a, F: Files> Rebuild<'a, F> {
         }
     }
 
-    pub(super) fn newest_state(&mut self) -> Result<State, RecoverError> {
+    pub(super) fn newest_state(&mut self) -> Result<State<M>, RecoverError> {
         let snapshots: BTreeSet<LogId> = self.directories.snapshots().map(last_of).collect();
         let mut state = self.state_at_last(&Vec::from_iter(snapshots))?;
         let ends = self.log.trusted_after(state.last);
@@ -68,7 +69,7 @@ impl<'a, F: Files> Rebuild<'a, F> {
     }
 
     /// The best state at the last of these snapshots, or an earlier one if that cannot be built.
-    fn state_at_last(&mut self, snapshots: &[LogId]) -> Result<State, RecoverError> {
+    fn state_at_last(&mut self, snapshots: &[LogId]) -> Result<State<M>, RecoverError> {
         let Some((&last, older)) = snapshots.split_last() else {
             return Ok(State::new(self.empty.empty(), LogId::ZERO, None));
         };
@@ -110,7 +111,7 @@ impl<'a, F: Files> Rebuild<'a, F> {
     }
 
     /// None if the state has no keys.
-    fn describe_older(&self, state: &State) -> Option<OlderState> {
+    fn describe_older(&self, state: &State<M>) -> Option<OlderState> {
         let keys = state.machine.store()?.key_count() as u64;
         let copies = self.directories.snapshots();
         let later = copies.filter(|copy| last_of(copy) > state.last);
@@ -123,11 +124,11 @@ impl<'a, F: Files> Rebuild<'a, F> {
     }
 
     /// Loads a snapshot. If nodes have written different files for it, the best one counts.
-    fn load(&self, last: LogId, earlier: Option<&State>) -> Result<Loaded, RecoverError> {
+    fn load(&self, last: LogId, earlier: Option<&State<M>>) -> Result<Loaded<M>, RecoverError> {
         let copies = self.directories.snapshots();
         let copies: Vec<_> = copies.filter(|copy| last_of(copy) == last).collect();
 
-        let mut best: Loaded = Err("it is too short");
+        let mut best: Loaded<M> = Err("it is too short");
         for combined in SnapshotCopy::combine(&copies) {
             let loaded = Snapshot::new(last, combined).load(self.empty, self.items, earlier)?;
             best = match (best, loaded) {
@@ -141,7 +142,7 @@ impl<'a, F: Files> Rebuild<'a, F> {
     }
 
     /// Applies the entries after a state as far as possible. `ends` has the last one of each term.
-    fn replay(&self, state: &mut State, ends: Vec<LogId>) -> Result<(), RecoverError> {
+    fn replay(&self, state: &mut State<M>, ends: Vec<LogId>) -> Result<(), RecoverError> {
         for end in ends {
             while state.last.index < end.index {
                 let next = LogId {

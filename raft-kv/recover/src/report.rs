@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use raft_core::{Index, LogId, MemberId, Membership};
+use raft_kv_store::LostKeys;
+use raft_kv_store::backup::Summary;
 use raft_log::FlippedBit;
-
-use crate::client::backup_file::Summary;
-use crate::store::LostKeys;
 
 /// The result of a recovery.
 #[derive(Clone, Debug)]

@@ -4,18 +4,19 @@
 use std::io;
 
 use raft_core::LogId;
+use raft_kv_files::trailer::{Landmark, Payload};
+use raft_kv_store::{Item, ItemId, ItemIds, KeyRun, Store, StoreSnapshotError};
 use raft_log::{CombinedSnapshot, Files};
+use raft_node_machine::wire::{self, SnapshotHead};
+use raft_node_machine::{Sessions, StateMachine};
 
 use super::RecoverError;
 use super::items::{Found, Items};
+use super::machine::Recoverable;
 use super::state::State;
-use crate::node::snapshot::trailer::{Landmark, Payload};
-use crate::node::{NodeMachine, StateMachine};
-use crate::store::{Item, ItemId, KeyRun, Store, StoreSnapshotError};
-use crate::wire::{self, ItemIds, SnapshotHead};
 
 /// The state, or why damage prevents it.
-pub(super) type Loaded = Result<State, &'static str>;
+pub(super) type Loaded<M> = Result<State<M>, &'static str>;
 
 pub(super) struct Snapshot {
     last: LogId,
@@ -86,12 +87,12 @@ impl Snapshot {
     }
 
     /// Builds the state. An `earlier` one supplies what it can.
-    pub(super) fn load<F: Files>(
+    pub(super) fn load<F: Files, M: Recoverable>(
         &self,
-        empty: &NodeMachine,
+        empty: &Sessions<M>,
         items: &Items<'_, F>,
-        earlier: Option<&State>,
-    ) -> Result<Loaded, RecoverError> {
+        earlier: Option<&State<M>>,
+    ) -> Result<Loaded<M>, RecoverError> {
         let known = || earlier.into_iter().flat_map(|it| it.exact_items(true));
         let found = self.ids.as_ref().map(|ids| items.find(ids, known()));
         let found = found.unwrap_or_default();
@@ -138,7 +139,7 @@ impl Snapshot {
     }
 
     /// Restores the whole state. The store verifies it by its hash.
-    fn restore(&self, empty: &NodeMachine, found: &Found) -> io::Result<State> {
+    fn restore<M: Recoverable>(&self, empty: &Sessions<M>, found: &Found) -> io::Result<State<M>> {
         // Another state machine may take the end of the intact bytes for the end of its state.
         let is_checked = self.is_complete || empty.store().is_some();
         let start = self.sessions_start.filter(|_| is_checked);
@@ -153,7 +154,11 @@ impl Snapshot {
     }
 
     /// Reads what is left of the store. `items` are those that were found of a checkpoint.
-    fn salvage(&self, empty: &NodeMachine, items: Vec<Item>) -> Result<Loaded, RecoverError> {
+    fn salvage<M: Recoverable>(
+        &self,
+        empty: &Sessions<M>,
+        items: Vec<Item>,
+    ) -> Result<Loaded<M>, RecoverError> {
         let mut state = State::new(empty.empty(), self.last, self.head.clone());
         let after_sessions = self.restore_sessions(&mut state.machine)?;
         if after_sessions.is_none() {
@@ -195,7 +200,10 @@ impl Snapshot {
     }
 
     /// Returns the offset of the store, or none if the sessions are lost.
-    fn restore_sessions(&self, machine: &mut NodeMachine) -> Result<Option<usize>, RecoverError> {
+    fn restore_sessions<M: Recoverable>(
+        &self,
+        machine: &mut Sessions<M>,
+    ) -> Result<Option<usize>, RecoverError> {
         let Some(start) = self.sessions_start else {
             return Ok(None);
         };

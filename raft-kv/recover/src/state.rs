@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 use raft_core::{Entry, LogId, Payload, Snapshot};
+use raft_kv_store::{Item, Losses, LostKeys};
 use raft_log::{Files, FlippedBit};
+use raft_node_machine::wire::{self, SnapshotHead};
+use raft_node_machine::{Sessions, StateMachine};
 
 use super::RecoverError;
 use super::directories::Directories;
-use crate::node::{NodeMachine, StateMachine};
-use crate::store::{Item, Losses, LostKeys};
-use crate::wire::{self, SnapshotHead};
+use super::machine::Recoverable;
 
-pub(super) struct State {
-    pub(super) machine: NodeMachine,
+pub(super) struct State<M> {
+    pub(super) machine: Sessions<M>,
     /// The last applied entry.
     pub(super) last: LogId,
     /// The last entry of the snapshot that it began with.
@@ -36,9 +37,9 @@ pub(super) struct Lack {
     numbers_of_keys: bool,
 }
 
-impl State {
+impl<M: Recoverable> State<M> {
     /// A state without losses. `last` is the last entry of its snapshot.
-    pub(super) fn new(machine: NodeMachine, last: LogId, head: Option<SnapshotHead>) -> Self {
+    pub(super) fn new(machine: Sessions<M>, last: LogId, head: Option<SnapshotHead>) -> Self {
         Self {
             machine,
             last,

@@ -11,10 +11,13 @@ use raft_log_sim::{SimDisk, records};
 
 use super::super::{Obstacle, RecoverError, recover_with};
 use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, options, summary};
-use crate::api::{Compact, Condition, Delete, Grant, Operation, Put};
-use crate::node::data::DataConfig;
-use crate::node::{ApplyError, SessionSettings, Sessions, StateMachine, StateSnapshot};
-use crate::wire::Encoded;
+use crate::machine::Recoverable;
+use raft_kv_api::{Compact, Condition, Delete, Grant, Operation, Put};
+use raft_kv_files::data::DataConfig;
+use raft_node_machine::{
+    ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
+};
+use raft_node_protocol::Encoded;
 
 const KEYS: usize = 200;
 
@@ -243,17 +246,25 @@ impl StateMachine for OtherMachine {
     fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
         from.read_to_end(&mut self.0).map(drop)
     }
+}
 
-    fn snapshot_tag(&self) -> u8 {
-        1
+impl Hosted for OtherMachine {
+    type Image = StateSnapshot;
+
+    const SNAPSHOT_TAG: u8 = 1;
+
+    fn image(&self) -> StateSnapshot {
+        self.snapshot()
     }
 }
+
+impl Recoverable for OtherMachine {}
 
 #[test]
 fn another_state_machine_gets_all_blocks_of_a_snapshot_or_none() {
     let cluster = finish(with_snapshot(3, WHOLE, false), []);
     let state_on = |disk: &SimDisk| {
-        let machine = Sessions::of_any(OtherMachine(Vec::new()), SessionSettings::default());
+        let machine = Sessions::new(OtherMachine(Vec::new()), SessionSettings::default());
         let mut bytes = Vec::new();
         let recovered = recover_with(disk, &machine, &[0, 1, 2].map(dir), |head, state| {
             state.write_to(&mut bytes).unwrap();

@@ -12,15 +12,18 @@ use raft_log::{Batch, Options, Record};
 use raft_log_sim::SimDisk;
 
 use super::super::{RecoverError, Recovered, recover_with};
-use crate::api::{Command, Operation};
-use crate::client::backup_file::Summary;
-use crate::node::data::{DataConfig, Garbage};
-use crate::node::disk::{self, Directory};
-use crate::node::history::{HistoryTask, HistoryWorker};
-use crate::node::replica::persist::encode_fallback;
-use crate::node::{NodeMachine, SessionSettings, Sessions, StateMachine, members_file, snapshot};
-use crate::store::{self, Item, Settings, Store};
-use crate::wire::{self, Metadata, SnapshotHead};
+use raft_kv_api::wire::encode_command;
+use raft_kv_api::{Command, Operation};
+use raft_kv_files::StoreStorage;
+use raft_kv_files::data::DataConfig;
+use raft_kv_files::history::{HistoryTask, HistoryWorker};
+use raft_kv_store::backup::Summary;
+use raft_kv_store::{self as store, Item, Settings, Store};
+use raft_node_disk::{self as disk, Directory, members_file, snapshot};
+use raft_node_machine::wire::{self, SnapshotHead};
+use raft_node_machine::{Hosted, Sessions, StateMachine};
+use raft_node_replica::wire::{Metadata, encode_metadata};
+use raft_node_replica::{Garbage, encode_fallback};
 
 /// Snapshots contain their keys.
 pub(super) const WHOLE: DataConfig = DataConfig::new(1 << 30);
@@ -53,8 +56,8 @@ pub(super) fn options() -> Options {
     }
 }
 
-fn empty() -> NodeMachine {
-    Sessions::of_any(Store::new(Settings::default()), SessionSettings::default())
+fn empty() -> Sessions<Store> {
+    store::with_sessions(Settings::default())
 }
 
 /// Replaces the summary of a backup that is not written.
@@ -79,7 +82,7 @@ fn apply(state: &mut Sessions<Store>, entry: &Entry) {
 }
 
 pub(super) struct Node {
-    directory: Directory<SimDisk>,
+    directory: Directory<StoreStorage, SimDisk>,
     /// It has its own items, because they know their files.
     state: Sessions<Store>,
     /// The first revision that is in no history file.
@@ -136,7 +139,7 @@ impl Cluster {
             sequence: 0,
         };
         cluster.append(Payload::Membership(membership));
-        let register = wire::encode_command(&Command::register_session());
+        let register = encode_command(&Command::register_session());
         cluster.append(Payload::Command(register));
         cluster.replicate(0..size, true);
         cluster
@@ -152,7 +155,7 @@ impl Cluster {
 
     pub(super) fn command_of(&mut self, user: &'static str, operation: Operation) -> Payload {
         self.sequence += 1;
-        Payload::Command(wire::encode_command(&Command {
+        Payload::Command(encode_command(&Command {
             session: SESSION,
             sequence: self.sequence,
             first_outstanding: self.sequence.saturating_sub(3).max(1),
@@ -191,7 +194,7 @@ impl Cluster {
             commit,
             ..HardState::default()
         };
-        let metadata = wire::encode_metadata(&Metadata {
+        let metadata = encode_metadata(&Metadata {
             cluster,
             hard_state,
         });
@@ -255,7 +258,7 @@ impl Cluster {
 
         let Directory { log, data, .. } = directory;
         let snapshots = log.snapshots();
-        let image = state.snapshot();
+        let image = state.image();
         let taken = snapshot::take(&snapshots, data, &head, image, Garbage::Limit, &|| false);
         log.commit(Batch::new().snapshot(&taken.unwrap())).unwrap();
         data.remove_retired(last.index);

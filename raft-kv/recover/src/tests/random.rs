@@ -11,10 +11,10 @@ use raft_log_sim::{SimDisk, records};
 
 use super::super::{Obstacle, RecoverError, Recovered};
 use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir};
-use crate::api::{
+use raft_kv_api::{
     Compact, Condition, Delete, Grant, KeyRange, Operation, Put, Revoke, Step, Transaction,
 };
-use crate::store::{Item, Store};
+use raft_kv_store::{Item, Store};
 
 /// This many cases damage the directories of the same cluster.
 const CASES_PER_CLUSTER: u64 = 20;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::Index;
-use raft_kv::api::*;
-use raft_kv::store::{Sessions, Settings, Store};
+use raft_kv_api::*;
+use raft_kv_store::{Sessions, Settings, Store};
 
-use crate::store_machine::{
+use crate::machine::{
     Client, Machine, bytes, changes_of, delete, prefix, put, read, step_delete, step_put, transact,
     write,
 };

@@ -2,14 +2,14 @@
 
 use std::io::{self, Read, Write};
 
-use crate::store_machine::clients::{Clients, Step, operation, settings, step};
-use crate::store_machine::{self, Machine, command, put};
+use crate::machine::clients::{Clients, Step, operation, settings, step};
+use crate::machine::{self, Machine, command, put};
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::{Index, LogId};
-use raft_kv::api::*;
-use raft_kv::node::{SessionSettings, Sessions, StateMachine};
-use raft_kv::store::{STORE_SNAPSHOT_ITEM_BYTES_MAX, Settings, Store, StoreSnapshotError};
+use raft_kv_api::*;
+use raft_kv_store::{STORE_SNAPSHOT_ITEM_BYTES_MAX, Settings, Store, StoreSnapshotError};
+use raft_node_machine::{SessionSettings, Sessions, StateMachine};
 
 fn write(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -114,8 +114,8 @@ proptest! {
         for (at, step) in steps.iter().enumerate() {
             if at == cut {
                 let picture = machine.store.clone();
-                let bytes = store_machine::write(&picture);
-                let copy = Machine::from(store_machine::read(&bytes, picture.applied()));
+                let bytes = machine::write(&picture);
+                let copy = Machine::from(machine::read(&bytes, picture.applied()));
                 assert_same(&picture, &copy.store);
                 copies = Some((picture, bytes, copy));
             }
@@ -131,7 +131,7 @@ proptest! {
             sent.extend(command);
         }
         let (picture, bytes, mut copy) = copies.unwrap();
-        prop_assert_eq!(store_machine::write(&picture), bytes);
+        prop_assert_eq!(machine::write(&picture), bytes);
         let changes = write_incremental(&machine.store, &picture);
         assert_same(&machine.store, &read_incremental(&changes, &picture).unwrap());
         // Send all commands again.

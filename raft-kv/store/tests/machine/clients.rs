@@ -4,8 +4,8 @@
 #![allow(clippy::indexing_slicing, reason = "a test says so by panicking")]
 
 use proptest::prelude::*;
-use raft_kv::api::*;
-use raft_kv::node::SessionSettings;
+use raft_kv_api::*;
+use raft_node_machine::SessionSettings;
 
 use super::{bytes, command};
 

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use raft_core::{Index, Term};
-use raft_kv::api::*;
-use raft_kv::store::{Settings, Store};
+use raft_kv_api::*;
+use raft_kv_store::{Settings, Store};
 
-use crate::store_machine::{Client, all_at, bytes, command, put, put_if};
+use crate::machine::{Client, all_at, bytes, command, put, put_if};
 
 #[test]
 fn the_description_of_a_lease_says_whether_all_keys_are_listed() {

@@ -1,9 +1,9 @@
 //! Sessions: a command is applied once, however often it is sent.
 
-use crate::store_machine::{Machine, command, put, put_if, raise};
-use raft_kv::api::*;
-use raft_kv::node::SessionSettings;
-use raft_kv::store::Settings;
+use crate::machine::{Machine, command, put, put_if, raise};
+use raft_kv_api::*;
+use raft_kv_store::Settings;
+use raft_node_machine::SessionSettings;
 
 const TOO_MANY: CommandReply = CommandReply::Session(SessionReply::TooManyOutstanding);
 

@@ -1,10 +1,10 @@
 //! Transactions: their branches, conditions and limits.
 
 use bytes::Bytes;
-use raft_kv::api::*;
-use raft_kv::store::{Settings, Store};
+use raft_kv_api::*;
+use raft_kv_store::{Settings, Store};
 
-use crate::store_machine::{
+use crate::machine::{
     Client, Machine, all_at, bytes, put, put_if, step_delete, step_put, transact, write,
 };
 

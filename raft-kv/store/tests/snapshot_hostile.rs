@@ -12,17 +12,17 @@
 use std::io;
 
 mod damage;
-mod store_machine;
+mod machine;
 
 use damage::{apply, damage};
+use machine::clients::settings;
+use machine::{Machine, command, put, put_if, write};
 use peak_alloc::PeakAlloc;
 use proptest::prelude::*;
 use raft_core::{Index, LogId};
-use raft_kv::api::*;
-use raft_kv::node::StateMachine;
-use raft_kv::store::{self, Settings};
-use store_machine::clients::settings;
-use store_machine::{Machine, command, put, put_if, write};
+use raft_kv_api::*;
+use raft_kv_store::{self as store, Settings};
+use raft_node_machine::StateMachine;
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;

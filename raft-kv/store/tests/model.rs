@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::store_machine::clients::{
+use crate::machine::clients::{
     Clients, OUTSTANDING_MAX, SESSIONS_MAX, Step, operation, settings, step,
 };
-use crate::store_machine::{Machine, bytes};
+use crate::machine::{Machine, bytes};
 use proptest::prelude::*;
-use raft_kv::api::*;
-use raft_kv::node::SessionSettings;
+use raft_kv_api::*;
+use raft_node_machine::SessionSettings;
 
 #[derive(Default)]
 struct ModelSession {
@@ -227,7 +227,7 @@ proptest! {
         let mut clients = Clients::default();
         let mut answers = BTreeMap::<(SessionId, u64), Vec<CommandReply>>::new();
         // Every operation changes a key, so the revision counts the executed commands.
-        let operations = [crate::store_machine::put(key, &"v".repeat(500))];
+        let operations = [crate::machine::put(key, &"v".repeat(500))];
         for step in steps {
             let command = match step {
                 Step::Try { .. } => clients.command(&step, &operations),

@@ -6,9 +6,9 @@ pub(crate) mod clients;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
-use raft_kv::api::*;
-use raft_kv::node::{SessionSettings, Sessions, StateMachine};
-use raft_kv::store::{self, Settings, Store};
+use raft_kv_api::*;
+use raft_kv_store::{self as store, Settings, Store};
+use raft_node_machine::{SessionSettings, Sessions, StateMachine};
 
 /// A store with sessions, and the index of the next entry.
 pub(crate) struct Machine {
