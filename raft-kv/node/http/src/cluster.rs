@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use raft_node_client::{Client, Health, Member, MemberProblem, Options, Overview, shell_word};
+use raft_node_protocol::{NodeStatus, Protocol};
+use raft_node_replica::Freshness;
+use raft_node_runtime::monitoring::{NodeState, SendRequest};
+use raft_node_runtime::reachable;
 use tokio::time::Instant;
 
+use super::handler::BoxFuture;
 use super::health;
-use super::routes::SendRequest;
-use crate::api::NodeStatus;
-use crate::client::{Client, Health, Member, MemberProblem, Options, Overview, shell_word};
-use crate::node::config::reachable;
-use crate::node::monitoring::NodeState;
-use crate::node::replica::Freshness;
 
 /// How long the members may take to answer, as in `raft-cli status`.
 const ASK_MAX: Duration = Duration::from_millis(900);
@@ -22,17 +22,39 @@ const ASK_MAX: Duration = Duration::from_millis(900);
 const CONNECT_MAX: Duration = Duration::from_millis(750);
 
 /// Makes a client in this process, with these endpoints. None if that is not possible.
-pub(crate) type Connect = dyn Fn(Vec<String>, Options) -> Option<Client> + Send + Sync;
+type Connect = dyn Fn(Vec<String>, Options) -> Option<Box<dyn AnyClient>> + Send + Sync;
+
+/// A client of any protocol. A member that does not answer must not hold up the page, so each
+/// call ends after [`ASK_MAX`].
+trait AnyClient: Send + Sync {
+    /// The status of all members. `own` is the address and the status of this node.
+    fn ask_members(&self, own: (String, NodeStatus)) -> BoxFuture<Overview>;
+
+    /// Tries a linearizable read at the leader.
+    fn try_read(&self) -> BoxFuture<Result<(), String>>;
+}
+
+impl<P: Protocol> AnyClient for Client<P> {
+    fn ask_members(&self, own: (String, NodeStatus)) -> BoxFuture<Overview> {
+        let client = self.until(Instant::now() + ASK_MAX);
+        Box::pin(async move { client.overview_with(Some(own)).await })
+    }
+
+    fn try_read(&self) -> BoxFuture<Result<(), String>> {
+        let client = self.until(Instant::now() + ASK_MAX);
+        Box::pin(async move { client.confirm().await.map_err(|error| error.to_string()) })
+    }
+}
 
 /// Asks the members of the cluster for their status.
-pub(crate) struct Members {
+pub struct Members {
     /// Where this node listens.
     pub(super) local_addr: SocketAddr,
     /// The nodes in `--cluster`.
     initial_members: BTreeMap<u64, String>,
     connect: Box<Connect>,
     /// Made for the first page. None if there is no address to ask.
-    client: OnceLock<Option<Client>>,
+    client: OnceLock<Option<Box<dyn AnyClient>>>,
     memory: Mutex<Memory>,
 }
 
@@ -61,15 +83,18 @@ pub(super) struct ClusterReport {
 }
 
 impl Members {
-    pub(crate) fn new(
+    /// `connect` makes a client with these endpoints, or returns none if that is not possible.
+    pub fn new<P: Protocol>(
         local_addr: SocketAddr,
         initial_members: BTreeMap<u64, String>,
-        connect: Box<Connect>,
+        connect: impl Fn(Vec<String>, Options) -> Option<Client<P>> + Send + Sync + 'static,
     ) -> Self {
         Self {
             local_addr,
             initial_members,
-            connect,
+            connect: Box::new(move |endpoints, options| {
+                Some(Box::new(connect(endpoints, options)?))
+            }),
             client: OnceLock::new(),
             memory: Mutex::default(),
         }
@@ -81,11 +106,7 @@ impl Members {
         let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let own = (self.own_address(&state.node), state.node.clone());
         let overview = match self.client() {
-            Some(client) => {
-                // A member that does not answer must not hold up the page.
-                let client = client.until(Instant::now() + ASK_MAX);
-                self.named(client.overview_with(Some(own)).await)
-            }
+            Some(client) => self.named(client.ask_members(own).await),
             None => Overview::default(),
         };
         let mut health = overview.health();
@@ -119,25 +140,22 @@ impl Members {
         }
         // This node may be cut off while the others serve all clients.
         let client = self.client().ok_or("there is no address to ask")?;
-        let client = client.until(Instant::now() + ASK_MAX);
-        client.confirm().await.map_err(|error| error.to_string())
+        client.try_read().await
     }
 
     /// Must be called within a runtime.
-    fn client(&self) -> Option<&Client> {
+    fn client(&self) -> Option<&dyn AnyClient> {
         let connect = || {
             let mut endpoints: Vec<String> = self.initial_members.values().cloned().collect();
             // A node that joined a cluster knows the others from the membership.
             if endpoints.is_empty() {
                 endpoints.push(reachable(self.local_addr).to_string());
             }
-            let options = Options {
-                connect_timeout: CONNECT_MAX,
-                ..Options::default()
-            };
+            let mut options = Options::default();
+            options.connect_timeout = CONNECT_MAX;
             (self.connect)(endpoints, options)
         };
-        self.client.get_or_init(connect).as_ref()
+        self.client.get_or_init(connect).as_deref()
     }
 
     /// Where clients reach this node, as far as it knows.
@@ -219,8 +237,10 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
+    use raft_node_client::EndpointState;
+    use raft_node_protocol::Opaque;
+
     use super::*;
-    use crate::client::EndpointState;
 
     #[test]
     fn before_bootstrap_the_page_shows_the_next_commands() {
@@ -244,7 +264,7 @@ mod tests {
         let members = |initial_members: &[u64]| {
             let initial_members = initial_members.iter().map(|id| (*id, address(*id)));
             let here = ([127, 0, 0, 1], 1).into();
-            Members::new(here, initial_members.collect(), Box::new(|_, _| None))
+            Members::new::<Opaque>(here, initial_members.collect(), |_, _| None)
         };
         let awaited = |members: &Members, rows: &[&Member]| {
             let rows = rows.iter().map(|row| (*row).clone());

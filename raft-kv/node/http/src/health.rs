@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
+use raft_node_protocol::{AlarmKind, NodeStatus, Readability};
+use raft_node_replica::Freshness;
+use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
 use serde_json::json;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::routes::{self, HttpResponse, SendRequest, Site};
-use crate::api::{AlarmKind, NodeStatus, Readability};
-use crate::node::monitoring::{Liveness, MonitorRequest, NodeState};
-use crate::node::replica::Freshness;
+use super::routes::{self, HttpResponse, Site};
 
 /// Time limit for a read.
 const READ_MAX: Duration = Duration::from_secs(1);
@@ -269,9 +269,9 @@ fn words(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use raft_core::ClusterId;
+    use raft_node_protocol::LeaderHint;
 
     use super::*;
-    use crate::api::LeaderHint;
 
     fn ready() -> NodeState {
         let leader = LeaderHint {

@@ -6,15 +6,13 @@ use std::sync::Arc;
 use hyper::Uri;
 use hyper::header::{self, HeaderMap};
 use hyper::http::uri::Authority;
-
-use crate::api::host_of;
-use crate::node::handshake::HandshakePolicy;
-use crate::node::security::NodeSecurity;
+use raft_node_protocol::host_of;
+use raft_node_runtime::{HandshakePolicy, NodeSecurity};
 
 /// The names that a node answers to. Any other name may belong to a malicious site that resolves to
 /// this node, so that its scripts can use it (DNS rebinding, CVE-2018-1099 in etcd).
 #[derive(Clone)]
-pub(super) struct KnownHosts {
+pub struct KnownHosts {
     pub(super) handshake: Arc<HandshakePolicy>,
     pub(super) security: Arc<NodeSecurity>,
     /// The names that the operator has added.
@@ -24,7 +22,7 @@ pub(super) struct KnownHosts {
 impl KnownHosts {
     /// Whether a request is for an IP address, `localhost`, the host name of a member, a name in
     /// the certificate of this node, or an added one.
-    pub(super) fn knows(&self, target: &Uri, headers: &HeaderMap) -> bool {
+    pub fn knows(&self, target: &Uri, headers: &HeaderMap) -> bool {
         let named = headers.get(header::HOST);
         let named = named.and_then(|host| Authority::try_from(host.as_bytes()).ok());
         // An absolute request target overrides the header (RFC 9112, section 3.2.2).

@@ -1,20 +1,20 @@
-//! HTTP on the node's port: the status page, health and metrics.
+//! Serves health checks, metrics and the status page on the port of a node.
+//!
+//! This crate is internal. Programs use `raft-node` with its feature `http`.
 //!
 //! Requests are served on threads that ask the node's loop for its state. So HTTP requests do not
 //! delay heartbeats. Health checks share the thread of the handshakes, so that a flood of other
 //! requests does not delay them.
+//!
+//! A [`Handler`] can answer further requests, also of HTTP/2.
 
 mod cluster;
-#[cfg(feature = "etcd")]
-mod etcd;
+mod handler;
 mod health;
 mod host;
 mod metrics;
 mod page;
 mod routes;
-#[cfg(test)]
-#[cfg(feature = "etcd")]
-mod stranger_tests;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -23,10 +23,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
+use http_body_util::BodyExt;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raft_net_tcp::{Secured, Security, Stream};
+use raft_node_runtime::{HttpPort, Service};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -34,23 +36,25 @@ use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-#[cfg(feature = "etcd")]
-use crate::etcd::{ClientConnection, GroupSlot};
-pub(crate) use cluster::Members;
-#[cfg(feature = "etcd")]
-pub(crate) use etcd::Etcd;
-pub(crate) use routes::Site;
+pub use cluster::Members;
+pub use handler::{BoxBody, BoxFuture, Handler, Respond};
+pub use host::KnownHosts;
+pub use routes::{HttpResponse, Site, UNKNOWN_HOST, is_about_health, text};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 /// Limit on open connections. Further connections get 503.
 const CONNECTIONS_MAX: usize = 64;
 /// Limit on further connections, and on those of clients without a certificate.
-const REPLACEABLE_MAX: usize = 64;
+pub const REPLACEABLE_MAX: usize = 64;
 /// Limit on the connections whose first request has not arrived, or is a health check.
 const NEW_CONNECTIONS_MAX: usize = 64;
 /// Limit on the connections that wait for the thread that serves pages.
 const PAGES_WAITING_MAX: usize = 16;
 /// Limit on the size of a request's head.
-const HEAD_BYTES_MAX: usize = 8 << 10;
+pub const HEAD_BYTES_MAX: usize = 8 << 10;
 /// How long a client may take to send the head of a request. Idle connections are closed after this
 /// time too.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(2);
@@ -58,13 +62,14 @@ const HEAD_TIME_MAX: Duration = Duration::from_secs(2);
 /// up all connections.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a request in progress may still take when its connection is to be closed.
-const LAST_RESPONSE_MAX: Duration = Duration::from_secs(2);
+pub const LAST_RESPONSE_MAX: Duration = Duration::from_secs(2);
 
 /// A connection that speaks HTTP.
-struct Connection {
+pub struct Connection {
     /// Its buffer has the start of the first request.
-    stream: BufReader<Box<dyn Stream>>,
-    security: Security,
+    pub stream: BufReader<Box<dyn Stream>>,
+    /// Whether it uses TLS, and the certificate of its client.
+    pub security: Security,
 }
 
 /// Connections that end when there are too many of them. The oldest ends first, so that a new one
@@ -96,10 +101,21 @@ impl Replaceable {
     }
 }
 
+/// Starts to serve the port of a node, without a [`Handler`]. See [`spawn`].
+///
+/// # Errors
+/// The thread cannot be started.
+pub fn serve<S: Service>(port: HttpPort<S>) -> io::Result<oneshot::Receiver<Infallible>> {
+    spawn(Site::of(&port), port.connections, &port.runtime)
+}
+
 /// Starts to serve `connections`: health checks in the runtime `health`, and everything else on a
 /// new thread. That ends when the sender is dropped and the requests in progress are answered. Then
 /// the returned receiver gets an error.
-pub(crate) fn spawn(
+///
+/// # Errors
+/// The thread cannot be started.
+pub fn spawn(
     site: Site,
     connections: mpsc::Receiver<Secured>,
     health: &runtime::Handle,
@@ -159,7 +175,7 @@ async fn sort(
         _ = closing.changed() => return,
     };
     if is_health_check {
-        serve(connection, site, None, false, closing).await;
+        serve_one(connection, site, None, false, closing).await;
     } else {
         // This fails only if the thread has ended.
         let _ = pages.send(connection).await;
@@ -178,12 +194,12 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
             continue;
         }
         let is_stranger = site.is_stranger(&connection.security);
-        #[cfg(feature = "etcd")]
-        if site.etcd.is_some() && etcd::is_start(connection.stream.buffer()) {
+        if let Some(handler) = site.handler.clone()
+            && handler.takes(connection.stream.buffer())
+        {
             let is_proven = Arc::new(AtomicBool::new(!is_stranger));
-            let site = site.clone();
-            let closing = closing.clone();
-            let task = all.spawn(etcd::serve(connection, site, closing, is_proven.clone()));
+            let task = handler.serve(site.clone(), connection, closing.clone(), is_proven.clone());
+            let task = all.spawn(task);
             if is_stranger {
                 replaceable.add(task, is_proven);
                 yield_now().await;
@@ -198,7 +214,7 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
         };
         let is_replaceable = slot.is_none();
         let has_slot = !is_replaceable || is_stranger;
-        let task = serve(connection, site.clone(), slot, has_slot, closing.clone());
+        let task = serve_one(connection, site.clone(), slot, has_slot, closing.clone());
         let task = all.spawn(task);
         if is_replaceable {
             replaceable.add(task, Arc::default());
@@ -212,35 +228,21 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
 
 /// Serves one connection until either side ends it. Without a `slot`, it answers one request. That
 /// may only be a health check, unless `has_slot`: a stranger may have a token.
-async fn serve(
-    connection: Connection,
+async fn serve_one(
+    mut connection: Connection,
     site: Arc<Site>,
     slot: Option<OwnedSemaphorePermit>,
     has_slot: bool,
     mut closing: watch::Receiver<()>,
 ) {
     let keep_alive = slot.is_some();
-    let Connection { stream, security } = connection;
-    let client_security = security.clone();
-    #[cfg(feature = "etcd")]
-    let client = ClientConnection::new(
-        security,
-        closing.clone(),
-        Arc::default(),
-        GroupSlot::default(),
-    );
-    #[cfg(feature = "etcd")]
-    let (stream, client) = etcd::with_remote(stream, client);
+    let respond = responder(&site, &mut connection, closing.clone(), has_slot);
     let answer = service_fn(|request| {
-        let site = site.clone();
-        #[cfg(feature = "etcd")]
-        let answer = etcd::answer(site, client.clone(), request, has_slot);
-        #[cfg(not(feature = "etcd"))]
-        let security = security.clone();
-        #[cfg(not(feature = "etcd"))]
-        let answer = async move { site.answer(&request, &security, has_slot).await };
+        let answer = respond(request);
         async { Ok::<_, Infallible>(answer.await) }
     });
+
+    let Connection { stream, security } = connection;
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIME_MAX)
@@ -254,10 +256,33 @@ async fn serve(
         _ = closing.changed() => {}
         // The rights of a connection can end while it is open.
         () = site.node_security.closes() => {}
-        () = site.node_security.removed(&client_security) => {}
+        () = site.node_security.removed(&security) => {}
         () = sleep(CONNECTION_TIME_MAX) => {}
     }
     // A request in progress may still finish, but a slow client cannot keep the connection.
     connection.as_mut().graceful_shutdown();
     let _ = timeout(LAST_RESPONSE_MAX, connection).await;
+}
+
+/// The function that answers the requests of a connection.
+fn responder(
+    site: &Arc<Site>,
+    connection: &mut Connection,
+    closing: watch::Receiver<()>,
+    has_slot: bool,
+) -> Respond {
+    let site = site.clone();
+    if let Some(handler) = site.handler.clone() {
+        return handler.responder(site, connection, closing, has_slot);
+    }
+
+    let security = connection.security.clone();
+    Box::new(move |request| {
+        let site = site.clone();
+        let security = security.clone();
+        Box::pin(async move {
+            let response = site.answer(&request, &security, has_slot).await;
+            response.map(|body| body.map_err(Into::into).boxed_unsync())
+        })
+    })
 }

@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use raft_core::ClusterId;
+use raft_node_client::{COLUMNS, Member, MemberProblem, NUMBER_COLUMNS, Overview, shell_word};
+use raft_node_protocol::{Activity, NodeStatus};
+use raft_node_runtime::monitoring::SeenLeader;
 
 use super::cluster::ClusterReport;
-use crate::api::{Activity, NodeStatus};
-use crate::client::{COLUMNS, Member, MemberProblem, NUMBER_COLUMNS, Overview, shell_word};
-use crate::node::monitoring::SeenLeader;
 
 /// The columns that a member fills even if it does not answer: id, address and role.
 const KNOWN_COLUMNS: usize = 3;
@@ -368,10 +368,11 @@ fn duration(time: Duration) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
+    use raft_node_client::EndpointState;
+    use raft_node_protocol::{LeaderHint, MemberStatus, Readability};
+    use raft_node_runtime::monitoring::NodeState;
+
     use super::*;
-    use crate::api::{LeaderHint, MemberStatus, Readability};
-    use crate::client::EndpointState;
-    use crate::node::monitoring::NodeState;
 
     /// Node 2 of three leads and draws the page. Node 3 does not answer.
     fn report() -> ClusterReport {

@@ -9,6 +9,14 @@ use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use raft_net_tcp::Security;
+use raft_node_client::{Member, MemberRow, Overview};
+use raft_node_protocol::access::{Caller, NODE, Token, may_monitor};
+use raft_node_protocol::base64;
+use raft_node_replica::Freshness;
+use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
+use raft_node_runtime::{
+    Cached, DiskUse, HandshakePolicy, HttpPort, NodeConfig, NodeSecurity, Service,
+};
 use serde::Serialize;
 use serde_json::json;
 use tokio::runtime::Handle;
@@ -17,19 +25,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::cluster::Members;
+use super::handler::Handler;
 use super::health::{self, Probe, Verdict};
 use super::host::KnownHosts;
 use super::metrics::{self, All, Process};
 use super::page;
-use crate::access::{Caller, NODE, Token, may_monitor};
-use crate::api::base64;
-use crate::client::{Member, MemberRow, Overview};
-use crate::node::config::NodeConfig;
-use crate::node::disk_use::{Cached, DiskUse};
-use crate::node::handshake::HandshakePolicy;
-use crate::node::monitoring::{Liveness, MonitorRequest, NodeState};
-use crate::node::replica::Freshness;
-use crate::node::security::NodeSecurity;
 
 /// How long to wait for an answer of the node's loop, which usually takes a few milliseconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,16 +50,15 @@ const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; base-uri 'none'; \
     form-action 'none'; frame-ancestors 'none'";
 
-pub(super) const UNKNOWN_HOST: &str = "unknown host name: use the IP address, localhost, the host name of a member, or a name in \
+/// The error for a request whose host is not among the [`KnownHosts`].
+pub const UNKNOWN_HOST: &str = "unknown host name: use the IP address, localhost, the host name of a member, or a name in \
     the certificate of this node; or start the node with --http-hosts NAME";
 
-pub(super) type HttpResponse = Response<Full<Bytes>>;
-
-/// Sends a question to the node's loop. The question is dropped if the loop has ended.
-pub(crate) type SendRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;
+/// A response whose body is complete.
+pub type HttpResponse = Response<Full<Bytes>>;
 
 /// State shared by all HTTP connections of a node.
-pub(crate) struct Site {
+pub struct Site {
     pub(super) send: SendRequest,
     pub(super) liveness: Arc<Liveness>,
     handshake: Arc<HandshakePolicy>,
@@ -74,9 +73,9 @@ pub(crate) struct Site {
     stale_read: Cached<Verdict>,
     metrics: Cached<Option<Bytes>>,
     status_page: Cached<Option<StatusPage>>,
-    /// None if the node does not run the key-value store.
-    #[cfg(feature = "etcd")]
-    pub(super) etcd: Option<super::Etcd>,
+    pub(super) handler: Option<Arc<dyn Handler>>,
+    /// The start of paths that this build does not serve, and the reason.
+    absent: Option<(&'static str, &'static str)>,
 }
 
 /// The status page, whole and only its main element.
@@ -97,7 +96,23 @@ struct Status<'a> {
 }
 
 impl Site {
-    pub(crate) fn new(
+    /// The site of a running node.
+    pub fn of<S: Service>(port: &HttpPort<S>) -> Self {
+        let clients = port.clients.clone();
+        let connect = move |endpoints, options| clients.connect(endpoints, options).ok();
+        Self::new(
+            &port.config,
+            Members::new(port.local_addr, port.config.cluster.clone(), connect),
+            port.handshake.clone(),
+            port.liveness.clone(),
+            port.security.clone(),
+            port.runtime.clone(),
+            port.send.clone(),
+        )
+    }
+
+    /// Creates a site from its parts, which need no running node.
+    pub fn new(
         config: &NodeConfig,
         members: Members,
         handshake: Arc<HandshakePolicy>,
@@ -124,23 +139,47 @@ impl Site {
             stale_read: Cached::new(STATE_FRESH),
             metrics: Cached::new(PAGE_FRESH),
             status_page: Cached::new(PAGE_FRESH),
-            #[cfg(feature = "etcd")]
-            etcd: None,
+            handler: None,
+            absent: None,
         }
     }
 
-    /// Adds the etcd API, if the node runs the key-value store.
-    #[cfg(feature = "etcd")]
-    pub(crate) fn with_etcd(self, etcd: super::Etcd) -> Self {
+    /// Lets a handler answer further requests.
+    #[must_use]
+    pub fn with_handler(self, handler: Arc<dyn Handler>) -> Self {
         Self {
-            etcd: Some(etcd),
+            handler: Some(handler),
             ..self
         }
     }
 
+    /// Answers all paths that start with `prefix` with 404 and this reason, whatever the method.
+    #[must_use]
+    pub fn with_absent(self, prefix: &'static str, why: &'static str) -> Self {
+        Self {
+            absent: Some((prefix, why)),
+            ..self
+        }
+    }
+
+    /// Sends questions to the node's loop.
+    pub fn send(&self) -> &SendRequest {
+        &self.send
+    }
+
+    /// The certificates of the node, and whether access is closed.
+    pub fn security(&self) -> &Arc<NodeSecurity> {
+        &self.node_security
+    }
+
+    /// The names that the node answers to.
+    pub fn hosts(&self) -> &KnownHosts {
+        &self.hosts
+    }
+
     /// Answers a request. Without `has_slot`, too many connections are open, and only health
     /// checks are answered.
-    pub(super) async fn answer(
+    pub async fn answer(
         self: &Arc<Self>,
         request: &Request<Incoming>,
         security: &Security,
@@ -198,9 +237,9 @@ impl Site {
         security: &Security,
         has_slot: bool,
     ) -> Option<(StatusCode, &'static str)> {
-        #[cfg(not(feature = "etcd"))]
-        if request.uri().path().starts_with("/v3") {
-            let why = "this raft-kv was built without the feature `etcd`";
+        if let Some((prefix, why)) = self.absent
+            && request.uri().path().starts_with(prefix)
+        {
             return Some((StatusCode::NOT_FOUND, why));
         }
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -414,7 +453,7 @@ fn token_in(value: &str) -> Option<Token> {
 
 /// Health checks are exempt from some rules: probes use any host name, have no certificate, and
 /// need an answer even when too many connections are open.
-pub(super) fn is_about_health(path: &str) -> bool {
+pub fn is_about_health(path: &str) -> bool {
     Probe::of(path).is_some()
 }
 
@@ -429,7 +468,7 @@ pub(super) fn is_health_check(start: &[u8]) -> bool {
 }
 
 /// An answer with one line of text.
-pub(super) fn text(status: StatusCode, line: &str) -> HttpResponse {
+pub fn text(status: StatusCode, line: &str) -> HttpResponse {
     answer(status, TEXT, format!("{line}\n"))
 }
 

@@ -1,20 +1,18 @@
-//! The list of all metrics.
+//! The list of the metrics that every node has. Its service adds further ones.
 //!
 //! A value that dashboards and alerts for etcd use has its etcd name as well. Labels contain node
 //! ids and fixed words, never keys or addresses.
 //!
-//! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test -p raft-kv --lib documented` writes
-//! the table in `docs/metrics.md`.
+//! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test -p raft-node-http documented` writes
+//! the first table in `docs/metrics.md`.
 
 use std::time::Duration;
 
 use raft_core::Slowness;
+use raft_node_protocol::FileKind;
+use raft_node_runtime::monitoring::{Histogram, NodeMetrics, PeerMetrics, TaskMetrics};
 
 use super::{All, Sample, Value};
-use crate::api::FileKind;
-use crate::node::histogram::Histogram;
-use crate::node::monitoring::{NodeMetrics, PeerMetrics, TaskMetrics};
-use crate::node::server::metrics::StoreMetrics;
 
 /// A metric, and how to read its samples. A metric without samples is left out.
 pub(super) struct Metric {
@@ -168,7 +166,7 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_network_client_grpc_sent_bytes_total",
         ],
         "Bytes sent to clients",
-        |all| store(all, |store| store.traffic.sent_bytes),
+        |all| one(all.node.traffic.sent_bytes),
     ),
     counter(
         &[
@@ -176,7 +174,7 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_network_client_grpc_received_bytes_total",
         ],
         "Bytes received from clients",
-        |all| store(all, |store| store.traffic.received_bytes),
+        |all| one(all.node.traffic.received_bytes),
     ),
     gauge(
         &["raft_kv_disk_bytes"],
@@ -194,84 +192,14 @@ pub(super) const METRICS: &[Metric] = &[
             )
         },
     ),
-    gauge(
-        &[
-            "raft_kv_quota_used_bytes",
-            "etcd_mvcc_db_total_size_in_bytes",
-        ],
-        "Size of all keys and values; at least the quota while the store or the disk is full, or an admin has raised the alarm NOSPACE",
-        |all| one(all.node.node.quota_use().used_bytes),
-    ),
-    gauge(
-        &["raft_kv_quota_bytes", "etcd_server_quota_backend_bytes"],
-        "--state-max; without that limit, missing until the disk is full",
-        |all| {
-            let limit = Some(all.node.node.quota_use().limit_bytes).filter(|max| *max > 0);
-            limit.into_iter().flat_map(one).collect()
-        },
-    ),
-    gauge(
-        &[
-            "raft_kv_state_bytes",
-            "etcd_mvcc_db_total_size_in_use_in_bytes",
-        ],
-        "Size of all keys and values, in memory or not; at least --state-max while the store is full",
-        |all| store(all, |store| store.state_bytes),
-    ),
-    gauge(
-        &["raft_kv_state_limit_bytes"],
-        "Limit on the size of all keys and values (--state-max), above which a leader refuses new keys and longer values; missing if there is none",
-        |all| {
-            let limit = Some(all.node.store.state_max).filter(|max| *max > 0);
-            limit.into_iter().flat_map(one).collect()
-        },
-    ),
-    gauge(
-        &["raft_kv_data_files"],
-        "Number of files with the keys of a large state; each needs a file descriptor",
-        |all| one(all.node.data_files.0 as u64),
-    ),
-    gauge(
-        &["raft_kv_data_file_bytes"],
-        "Size of the files with the keys of a large state",
-        |all| one(all.node.data_files.1),
-    ),
-    gauge(
-        &["raft_kv_history_bytes"],
-        "Size of the files with old revisions",
-        |all| one(all.node.history.bytes),
-    ),
-    gauge(
-        &["raft_kv_history_limit_bytes"],
-        "Limit on the files with old revisions (--history-max, or less after the disk was full), above which the oldest are discarded",
-        |all| one(all.node.history.bytes_max),
-    ),
-    gauge(
-        &["raft_kv_history_oldest_revision"],
-        "Oldest revision that this node can read and watch; above the compacted one if the node has discarded revisions, or still fetches them",
-        |all| one(all.node.history.oldest_revision),
-    ),
-    gauge(
-        &[
-            "raft_kv_history_compacted_revision",
-            "etcd_debugging_mvcc_compact_revision",
-        ],
-        "Revision before which clients have compacted the history",
-        |all| one(all.node.history.compacted_revision),
-    ),
-    gauge(
-        &["raft_kv_share_used_percent"],
-        "The highest use of a share of the data by a user, in percent; at 100, the leader refuses new keys and longer values of this user",
-        |all| store(all, |store| store.share_percent),
-    ),
     counter(
         &["raft_kv_requests_total"],
         "Requests of clients, by kind (read, write, watch, lease, admin) and result (ok, refused, unavailable, unknown)",
         |all| {
-            let kinds = all.node.store.traffic.requests.iter();
+            let kinds = all.node.traffic.requests.iter();
             let of_kind = kinds.flat_map(|requests| {
                 requests.results.iter().map(|(result, count)| {
-                    let kind = requests.kind.name();
+                    let kind = requests.name;
                     Sample::number(format!("kind=\"{kind}\",result=\"{result}\""), *count)
                 })
             });
@@ -282,9 +210,9 @@ pub(super) const METRICS: &[Metric] = &[
         &["raft_kv_request_seconds"],
         "Time from a request to its answer",
         |all| {
-            let kinds = all.node.store.traffic.requests.iter();
+            let kinds = all.node.traffic.requests.iter();
             let times = kinds.map(|requests| {
-                let labels = format!("kind=\"{}\"", requests.kind.name());
+                let labels = format!("kind=\"{}\"", requests.name);
                 Sample::times(labels, requests.times.clone())
             });
             times.collect()
@@ -320,27 +248,9 @@ pub(super) const METRICS: &[Metric] = &[
         },
     ),
     gauge(
-        &["raft_kv_keys", "etcd_debugging_mvcc_keys_total"],
-        "Keys in the store",
-        |all| store(all, |store| store.keys as u64),
-    ),
-    gauge(
-        &["raft_kv_revision", "etcd_debugging_mvcc_current_revision"],
-        "Revision of the store",
-        |all| store(all, |store| store.revision),
-    ),
-    gauge(&["raft_kv_leases"], "Leases in the store", |all| {
-        store(all, |store| store.leases as u64)
-    }),
-    gauge(
-        &["raft_kv_watches", "etcd_debugging_mvcc_watcher_total"],
-        "Watches on this node",
-        |all| store(all, |store| store.watches as u64),
-    ),
-    gauge(
         &["raft_kv_sessions"],
         "Client sessions in the store",
-        |all| store(all, |store| store.sessions as u64),
+        |all| one(all.node.sessions as u64),
     ),
     gauge(
         &["raft_kv_connections"],
@@ -415,7 +325,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge(
         &["raft_kv_last_backup_seconds"],
         "Unix time of the last backup fetched from this node since its start; 0 for none",
-        |all| store(all, |store| store.traffic.last_backup_seconds),
+        |all| one(all.node.traffic.last_backup_seconds),
     ),
     gauge(
         &["raft_kv_version_held_back"],
@@ -474,10 +384,6 @@ fn some(value: Option<f64>) -> Vec<Sample> {
         value: Value::Number(value),
     };
     value.map(sample).into_iter().collect()
-}
-
-fn store(all: &All, read: fn(&StoreMetrics) -> u64) -> Vec<Sample> {
-    one(read(&all.node.store))
 }
 
 fn peers(all: &All, read: fn(&PeerMetrics) -> Sample) -> Vec<Sample> {

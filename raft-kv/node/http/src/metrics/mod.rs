@@ -5,9 +5,9 @@ mod process;
 
 use std::fmt::Write;
 
-use crate::node::disk_use::DiskSpace;
-use crate::node::histogram::Histogram;
-use crate::node::monitoring::NodeMetrics;
+use raft_node_disk::DiskSpace;
+use raft_node_runtime::monitoring::{Histogram, NodeMetrics};
+
 use list::METRICS;
 pub(super) use process::Process;
 
@@ -61,19 +61,38 @@ pub(super) fn render(all: &All) -> String {
     let mut text = String::new();
     for metric in METRICS {
         let samples = (metric.read)(all);
-        if samples.is_empty() {
-            continue;
-        }
-        for name in metric.names {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "# HELP {name} {}", metric.help);
-            let _ = writeln!(text, "# TYPE {name} {}", metric.kind);
-            for sample in &samples {
-                write_sample(&mut text, name, sample);
-            }
-        }
+        write_metric(&mut text, metric.kind, metric.names, metric.help, &samples);
+    }
+
+    for gauge in &all.node.gauges {
+        let sample = gauge
+            .value
+            .map(|value| Sample::number(String::new(), value));
+        write_metric(
+            &mut text,
+            "gauge",
+            gauge.names,
+            gauge.help,
+            sample.as_slice(),
+        );
     }
     text
+}
+
+/// Writes a metric under each of its names, unless it has no samples.
+fn write_metric(text: &mut String, kind: &str, names: &[&str], help: &str, samples: &[Sample]) {
+    if samples.is_empty() {
+        return;
+    }
+
+    for name in names {
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "# HELP {name} {help}");
+        let _ = writeln!(text, "# TYPE {name} {kind}");
+        for sample in samples {
+            write_sample(text, name, sample);
+        }
+    }
 }
 
 fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample) {
@@ -121,12 +140,12 @@ mod tests {
 
     use raft_core::ClusterId;
     use raft_log::Counters;
+    use raft_node_protocol::{FileKind, MemberStatus, NodeStatus};
+    use raft_node_runtime::monitoring::{
+        AtomicHistogram, Gauge, PeerMetrics, TaskMetrics, Traffic,
+    };
 
     use super::*;
-    use crate::api::{MemberStatus, NodeStatus};
-    use crate::node::histogram::AtomicHistogram;
-    use crate::node::monitoring::{HistoryMetrics, PeerMetrics};
-    use crate::node::server::metrics::{StoreMetrics, Traffic};
 
     fn all(peers: u64) -> All {
         let peer = |node| PeerMetrics {
@@ -137,9 +156,17 @@ mod tests {
             round_trips: Some(AtomicHistogram::default().histogram()),
             lag: Some(1 << 50),
         };
+        // More than any service has, and with longer texts.
+        let gauge = Gauge {
+            names: &[
+                "raft_kv_a_gauge_of_the_service",
+                "etcd_debugging_mvcc_the_same_gauge",
+            ],
+            help: str::from_utf8(&[b'x'; 160]).unwrap(),
+            value: Some(1 << 50),
+        };
         All {
             node: NodeMetrics {
-                data_files: (0, 0),
                 node: NodeStatus {
                     version: "0.1.0 \"x\"\\".into(),
                     role: "leader".into(),
@@ -161,10 +188,10 @@ mod tests {
                 certificates_failed: false,
                 unusable: false,
                 repaired: false,
-                repairs: vec![(crate::api::FileKind::Data, 1 << 50)],
+                repairs: vec![(FileKind::Data, 1 << 50)],
                 damaged_files: 0,
                 hanging_seconds: 0,
-                tasks: vec![crate::node::monitoring::TaskMetrics {
+                tasks: vec![TaskMetrics {
                     name: "snapshot",
                     is_failing: false,
                     failures: 1 << 50,
@@ -172,23 +199,9 @@ mod tests {
                 lacks_entries: false,
                 slow_members: Vec::new(),
                 processor_wait_percent: 1,
-                history: HistoryMetrics {
-                    bytes: 1 << 50,
-                    bytes_max: 1 << 50,
-                    oldest_revision: 1 << 50,
-                    compacted_revision: 1 << 50,
-                },
-                store: StoreMetrics {
-                    revision: 7,
-                    keys: 1 << 50,
-                    state_bytes: 1 << 50,
-                    state_max: 1 << 50,
-                    share_percent: 100,
-                    leases: 1 << 50,
-                    sessions: 1 << 50,
-                    watches: 1 << 50,
-                    traffic: Traffic::default().metrics(),
-                },
+                sessions: 1 << 50,
+                traffic: Traffic::new(&["watch", "lease"]).metrics(),
+                gauges: vec![gauge; 20],
             },
             disk: DiskSpace {
                 used_bytes: 1 << 50,
@@ -240,7 +253,7 @@ mod tests {
 
     #[test]
     fn all_metrics_are_documented() {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/metrics.md");
         let text = fs::read_to_string(file).unwrap();
         let (before, rest) = text.split_once("| name |").unwrap();
         let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
