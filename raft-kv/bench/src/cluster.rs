@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use raft_kv::client::{Client, Options};
+use raft_kv_client::{Client, Options};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -279,9 +279,9 @@ impl Cluster<'_> {
     /// The options of our clients.
     fn options(&self, timeout: Duration) -> Options {
         let mut options = Options::default();
-options.timeout = timeout;
-options.tls_dir = (self.side == Side::Tls).then(|| self.run.certificate("bench"));
-options
+        options.timeout = timeout;
+        options.tls_dir = (self.side == Side::Tls).then(|| self.run.certificate("bench"));
+        options
     }
 
     /// Opens connections to the leader.

@@ -46,21 +46,21 @@ const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// How the messages of a request are encoded.
 #[derive(Clone)]
-pub(super) enum Format {
+pub(crate) enum Format {
     Grpc,
     /// None if the method has no messages, because it is not supported.
     Json(Option<MethodDescriptor>),
 }
 
 /// The messages of a request.
-pub(super) struct Requests {
+pub(crate) struct Requests {
     body: Incoming,
     format: Format,
     received: BytesMut,
     is_ended: bool,
     bytes_max: usize,
     /// Checks a message before it is decoded.
-    pub(super) check: fn(&[u8]) -> Result<(), Status>,
+    pub(crate) check: fn(&[u8]) -> Result<(), Status>,
     capacity: Arc<Semaphore>,
     /// Held while a large request of this user is decoded.
     decoding: Arc<Semaphore>,
@@ -71,7 +71,7 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn new(
+    pub(crate) fn new(
         body: Incoming,
         format: Format,
         capacity: Arc<Semaphore>,
@@ -92,12 +92,12 @@ impl Requests {
     }
 
     /// Refuses requests that need a reservation.
-    pub(super) fn only_small(&mut self) {
+    pub(crate) fn only_small(&mut self) {
         self.bytes_max = SMALL_BYTES - HEAD_BYTES;
     }
 
     /// The only message of the request.
-    pub(super) async fn only<R: Message + Default + 'static>(&mut self) -> Result<R, Status> {
+    pub(crate) async fn only<R: Message + Default + 'static>(&mut self) -> Result<R, Status> {
         let arrival = async {
             while !self.is_ended {
                 self.receive().await?;
@@ -139,7 +139,7 @@ impl Requests {
     }
 
     /// The next message of a stream. None if the client has sent all of them.
-    pub(super) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Status> {
+    pub(crate) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Status> {
         let mut ends = Instant::now() + ARRIVAL_MAX;
         loop {
             let message = match &self.format {
@@ -188,7 +188,7 @@ impl Requests {
     }
 
     /// Receives messages of a stream while one is served. See [`receive`](Self::receive).
-    pub(super) async fn receive_during<T>(&mut self, served: impl Future<Output = T>) -> T {
+    pub(crate) async fn receive_during<T>(&mut self, served: impl Future<Output = T>) -> T {
         let mut served = pin!(served);
         loop {
             // Otherwise, a client could fill the memory while its request is served.
@@ -204,7 +204,7 @@ impl Requests {
     }
 
     /// Waits until the request has arrived, without looking at its messages.
-    pub(super) async fn discard(&mut self) {
+    pub(crate) async fn discard(&mut self) {
         discard(&mut self.body).await;
     }
 
@@ -290,7 +290,7 @@ fn take_frame(received: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>
 }
 
 /// An answer, whose messages are encoded by [`encode`].
-pub(super) enum Messages {
+pub(crate) enum Messages {
     One(Bytes),
     /// One large message. `first` is from [`first_part`], and the others have no head.
     Parts {
@@ -301,7 +301,7 @@ pub(super) enum Messages {
 }
 
 /// Encoded messages, or parts of one, until the first error.
-pub(super) type Encoded = mpsc::Receiver<Result<Bytes, Status>>;
+pub(crate) type Encoded = mpsc::Receiver<Result<Bytes, Status>>;
 
 /// Data that holds something until it is sent or dropped.
 struct Held<T>(Bytes, T);
@@ -314,22 +314,22 @@ impl<T> AsRef<[u8]> for Held<T> {
 
 /// The memory for answers that the client of a connection has not read yet.
 #[derive(Clone)]
-pub(super) struct ResponseCapacity {
+pub(crate) struct ResponseCapacity {
     /// What is left for all connections, in bytes.
-    pub(super) left: Arc<Semaphore>,
+    pub(crate) left: Arc<Semaphore>,
     /// Ends the connection, because its client does not read an answer.
-    pub(super) unread: Arc<Notify>,
+    pub(crate) unread: Arc<Notify>,
 }
 
 impl ResponseCapacity {
     /// Waits for the memory of a message that does not exist yet.
-    pub(super) async fn reserve(&self, bytes_max: u32) -> Result<OwnedSemaphorePermit, Status> {
+    pub(crate) async fn reserve(&self, bytes_max: u32) -> Result<OwnedSemaphorePermit, Status> {
         let reserved = self.left.clone().acquire_many_owned(bytes_max).await;
         reserved.map_err(|_| STOPPING)
     }
 
     /// Encodes a message, which holds its memory until it is sent.
-    pub(super) fn hold(&self, message: &impl Message, held: OwnedSemaphorePermit) -> Bytes {
+    pub(crate) fn hold(&self, message: &impl Message, held: OwnedSemaphorePermit) -> Bytes {
         let (sending, sent) = oneshot::channel::<Infallible>();
         let unread = self.unread.clone();
         // A client can keep its connection open without reading, and others need the memory.
@@ -346,7 +346,7 @@ impl ResponseCapacity {
 ///
 /// # Errors
 /// There is no memory for a large message, because clients do not read their answers.
-pub(super) fn encode(message: &impl Message, capacity: &ResponseCapacity) -> Result<Bytes, Status> {
+pub(crate) fn encode(message: &impl Message, capacity: &ResponseCapacity) -> Result<Bytes, Status> {
     let Some(bytes) = large_bytes(message) else {
         return Ok(frame(message));
     };
@@ -355,7 +355,7 @@ pub(super) fn encode(message: &impl Message, capacity: &ResponseCapacity) -> Res
 }
 
 /// Like [`encode`], but waits until there is memory.
-pub(super) async fn encode_later(message: &impl Message, capacity: &ResponseCapacity) -> Bytes {
+pub(crate) async fn encode_later(message: &impl Message, capacity: &ResponseCapacity) -> Bytes {
     let held = match large_bytes(message) {
         Some(bytes) => capacity.left.clone().acquire_many_owned(bytes).await.ok(),
         None => None,
@@ -380,7 +380,7 @@ pub fn frame(message: &impl Message) -> Bytes {
 
 /// Encodes the first fields of a message, which continues with `rest_bytes`. None if it is too long
 /// for gRPC.
-pub(super) fn first_part(fields: &impl Message, rest_bytes: usize) -> Option<Bytes> {
+pub(crate) fn first_part(fields: &impl Message, rest_bytes: usize) -> Option<Bytes> {
     let length = fields.encoded_len();
     let mut frame = BytesMut::with_capacity(HEAD_BYTES + length);
     // The message is not compressed.
@@ -439,7 +439,7 @@ impl Body {
 
     /// Keeps a request until its answer is sent. If HTTP/2 drops a request that has not arrived
     /// completely, it cancels the answer, too.
-    pub(super) fn after(self, request: Incoming) -> Self {
+    pub(crate) fn after(self, request: Incoming) -> Self {
         Self {
             _request: Some(request),
             ..self
@@ -526,7 +526,7 @@ impl hyper::body::Body for Body {
 impl Format {
     /// The HTTP answer with these messages or this error. The request keeps its slot until the
     /// client has read the answer.
-    pub(super) fn response(
+    pub(crate) fn response(
         self,
         answer: Result<(Messages, OwnedSemaphorePermit), Status>,
     ) -> Response<Body> {
@@ -625,7 +625,7 @@ fn interrupted() -> h2::Error {
 }
 
 /// The message that [`encode`] has encoded.
-pub(super) fn without_head(mut message: Bytes) -> Bytes {
+pub(crate) fn without_head(mut message: Bytes) -> Bytes {
     message.advance(HEAD_BYTES);
     message
 }

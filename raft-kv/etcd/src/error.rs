@@ -4,11 +4,14 @@ use std::borrow::Cow;
 
 use hyper::StatusCode;
 use raft_kv_api::{AlarmKind, Refusal, RequestError, RevisionError};
-use raft_kv_client::{AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError, WriteError, WriteRefusal};
+use raft_kv_client::{
+    AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError,
+    WriteError, WriteRefusal,
+};
 
 /// The codes of gRPC that this API uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Code {
+pub(crate) enum Code {
     Unknown = 2,
     InvalidArgument = 3,
     NotFound = 5,
@@ -24,7 +27,7 @@ pub(super) enum Code {
 
 impl Code {
     /// The status of a JSON answer with this error.
-    pub(super) fn http(self) -> StatusCode {
+    pub(crate) fn http(self) -> StatusCode {
         match self {
             Self::Unknown | Self::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
             Self::InvalidArgument | Self::FailedPrecondition | Self::OutOfRange => {
@@ -42,19 +45,19 @@ impl Code {
 
 /// Why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Status {
-    pub(super) code: Code,
-    pub(super) text: Cow<'static, str>,
+pub(crate) struct Status {
+    pub(crate) code: Code,
+    pub(crate) text: Cow<'static, str>,
 }
 
 impl Status {
-    pub(super) const fn new(code: Code, text: &'static str) -> Self {
+    pub(crate) const fn new(code: Code, text: &'static str) -> Self {
         let text = Cow::Borrowed(text);
         Self { code, text }
     }
 
     /// An invalid request, for which etcd has no text of its own.
-    pub(super) fn invalid(why: impl std::fmt::Display) -> Self {
+    pub(crate) fn invalid(why: impl std::fmt::Display) -> Self {
         Self {
             code: Code::InvalidArgument,
             text: why.to_string().into(),
@@ -62,7 +65,7 @@ impl Status {
     }
 
     /// The same error as the lock and election services report it.
-    pub(super) fn of_recipe(self) -> Self {
+    pub(crate) fn of_recipe(self) -> Self {
         let code = Code::Unknown;
         Self { code, ..self }
     }
@@ -70,7 +73,7 @@ impl Status {
 
 macro_rules! statuses {
     ($($name:ident = $code:ident $text:literal;)*) => {
-        $(pub(super) const $name: Status = Status::new(Code::$code, $text);)*
+        $(pub(crate) const $name: Status = Status::new(Code::$code, $text);)*
     };
 }
 
@@ -145,7 +148,7 @@ statuses! {
 }
 
 /// An answer of the store that does not belong to the request.
-pub(super) const UNEXPECTED: Status = TIMED_OUT;
+pub(crate) const UNEXPECTED: Status = TIMED_OUT;
 
 /// The error of a request that was not applied.
 fn not_applied(failure: Failure) -> Status {

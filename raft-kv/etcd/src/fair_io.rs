@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
-use raft_net_tcp::Security;
 use raft_kv_api::{has_limited_share, is_fair};
+use raft_net_tcp::Security;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
@@ -129,7 +129,7 @@ struct Current {
 
 impl GroupSlot {
     /// The client has proven that it is this user.
-    pub(super) fn change(&self, user: &str, groups: &Groups) -> Result<(), Status> {
+    pub(crate) fn change(&self, user: &str, groups: &Groups) -> Result<(), Status> {
         let mut current = lock(&self.0);
         if current.user.as_deref() != Some(user) {
             current.group = groups.of(Some(user))?;

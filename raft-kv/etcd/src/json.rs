@@ -18,7 +18,7 @@ static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// The gRPC method for a JSON path. None if there is no such path.
-pub(super) fn method_name(path: &str) -> Option<&'static str> {
+pub(crate) fn method_name(path: &str) -> Option<&'static str> {
     // The second path is that of etcd 3.3.
     let path = path
         .strip_prefix("/v3/")
@@ -78,14 +78,14 @@ pub(super) fn method_name(path: &str) -> Option<&'static str> {
 }
 
 /// Describes a gRPC method, such as `etcdserverpb.KV/Range`.
-pub(super) fn method(name: &str) -> Option<MethodDescriptor> {
+pub(crate) fn method(name: &str) -> Option<MethodDescriptor> {
     let (service, name) = name.split_once('/')?;
     let service = DESCRIPTORS.get_service_by_name(service)?;
     service.methods().find(|method| method.name() == name)
 }
 
 /// The end of the first document. None if more of it has to arrive.
-pub(super) fn first_document(received: &[u8], is_ended: bool) -> Result<Option<usize>, Status> {
+pub(crate) fn first_document(received: &[u8], is_ended: bool) -> Result<Option<usize>, Status> {
     let mut documents = Deserializer::from_slice(received).into_iter::<IgnoredAny>();
     match documents.next() {
         None => Ok(None),
@@ -98,7 +98,7 @@ pub(super) fn first_document(received: &[u8], is_ended: bool) -> Result<Option<u
 
 /// Encodes the first document as the request of a method. Without a document, all fields have their
 /// default.
-pub(super) fn to_protobuf(
+pub(crate) fn to_protobuf(
     method: Option<&MethodDescriptor>,
     document: &[u8],
 ) -> Result<Bytes, Status> {
@@ -121,13 +121,13 @@ pub(super) fn to_protobuf(
 }
 
 /// The answer of a method as a document. Methods without a description have no answers.
-pub(super) fn answer(method: Option<&MethodDescriptor>, message: Bytes) -> Document {
+pub(crate) fn answer(method: Option<&MethodDescriptor>, message: Bytes) -> Document {
     let document = method.map(|method| Document::new(method.output(), message));
     document.unwrap_or_default()
 }
 
 /// A message of a stream.
-pub(super) fn result(method: Option<&MethodDescriptor>, message: Bytes) -> Bytes {
+pub(crate) fn result(method: Option<&MethodDescriptor>, message: Bytes) -> Bytes {
     let mut line = b"{\"result\":".to_vec();
     answer(method, message).write(&mut line, usize::MAX);
     line.extend_from_slice(b"}\n");
@@ -135,14 +135,14 @@ pub(super) fn result(method: Option<&MethodDescriptor>, message: Bytes) -> Bytes
 }
 
 /// The answer to a request that failed.
-pub(super) fn error(error: &Status) -> Bytes {
+pub(crate) fn error(error: &Status) -> Bytes {
     let Status { code, text } = error;
     let document = json!({ "error": text, "code": *code as u16, "message": text });
     document.to_string().into()
 }
 
 /// The last message of a stream that failed.
-pub(super) fn stream_error(error: &Status) -> Bytes {
+pub(crate) fn stream_error(error: &Status) -> Bytes {
     let Status { code, text } = error;
     let http = code.http();
     let error = json!({

@@ -4,8 +4,8 @@
 use std::fmt;
 
 use prost::encoding::{WireType, encode_key, encode_varint};
-use raft_kv_api::base64;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use raft_kv_api::base64;
 use serde::de::{
     DeserializeSeed, Deserializer, Error, Expected, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
@@ -15,9 +15,9 @@ use serde::de::{
 const LENGTH_BYTES: usize = 4;
 
 /// A JSON object that becomes a message.
-pub(super) struct Object<'a> {
-    pub(super) message: &'a MessageDescriptor,
-    pub(super) out: &'a mut Vec<u8>,
+pub(crate) struct Object<'a> {
+    pub(crate) message: &'a MessageDescriptor,
+    pub(crate) out: &'a mut Vec<u8>,
 }
 
 /// The value of a field.

@@ -4,13 +4,13 @@
 use std::io::Write;
 
 use bytes::{Buf, Bytes};
-use raft_kv_api::base64;
 use prost::encoding::{decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use raft_kv_api::base64;
 
 /// A message that this program has encoded, and that becomes a JSON object.
 #[derive(Default)]
-pub(super) struct Document {
+pub(crate) struct Document {
     /// What is not written yet: the message, and the inner ones that have begun.
     open: Vec<Open>,
     /// Whether further fields of the message will be added.
@@ -25,18 +25,18 @@ struct Open {
 }
 
 impl Document {
-    pub(super) fn new(kind: MessageDescriptor, message: Bytes) -> Self {
+    pub(crate) fn new(kind: MessageDescriptor, message: Bytes) -> Self {
         let mut document = Self::default();
         document.begin(kind, message);
         document
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.open.is_empty()
     }
 
     /// The same document, for a message that goes on with [`add_fields`](Self::add_fields).
-    pub(super) fn continued(self) -> Self {
+    pub(crate) fn continued(self) -> Self {
         Self {
             is_continued: true,
             ..self
@@ -44,12 +44,12 @@ impl Document {
     }
 
     /// Whether all fields so far are written, and more have to be added.
-    pub(super) fn needs_fields(&self) -> bool {
+    pub(crate) fn needs_fields(&self) -> bool {
         self.is_continued && matches!(&*self.open, [message] if message.left.is_empty())
     }
 
     /// Continues the message with whole fields, or ends it.
-    pub(super) fn add_fields(&mut self, fields: Option<Bytes>) {
+    pub(crate) fn add_fields(&mut self, fields: Option<Bytes>) {
         self.is_continued = fields.is_some();
         if let Some(message) = self.open.first_mut() {
             message.left = fields.unwrap_or_default();
@@ -57,7 +57,7 @@ impl Document {
     }
 
     /// Writes the next fields, until `out` has this length or there are no more.
-    pub(super) fn write(&mut self, out: &mut Vec<u8>, length: usize) {
+    pub(crate) fn write(&mut self, out: &mut Vec<u8>, length: usize) {
         while out.len() < length && !self.is_complete() && !self.needs_fields() {
             if self.write_next(out).is_none() {
                 // This cannot happen, because this program has encoded the message.

@@ -1,7 +1,9 @@
 //! Writes and compactions, and the translation of ranges and key-values.
 
 use bytes::Bytes;
-use raft_kv_api::{CommandReply, Compact, Delete, KeyRange, KeyValue, Operation, Put, Query, QueryReply, SortBy};
+use raft_kv_api::{
+    CommandReply, Compact, Delete, KeyRange, KeyValue, Operation, Put, Query, QueryReply, SortBy,
+};
 use raft_kv_client::raw::write;
 
 use crate::Call;
@@ -15,7 +17,7 @@ use crate::proto::etcdserverpb::{
 };
 
 /// The keys that a request is about.
-pub(super) fn key_range(key: Bytes, range_end: Bytes) -> Result<KeyRange, Status> {
+pub(crate) fn key_range(key: Bytes, range_end: Bytes) -> Result<KeyRange, Status> {
     Ok(match &*range_end {
         _ if key.is_empty() => return Err(KEY_NOT_PROVIDED),
         [] => KeyRange::Key(key),
@@ -26,11 +28,11 @@ pub(super) fn key_range(key: Bytes, range_end: Bytes) -> Result<KeyRange, Status
 }
 
 /// A negative number means 0, which is the default.
-pub(super) fn at_least_0(number: i64) -> u64 {
+pub(crate) fn at_least_0(number: i64) -> u64 {
     u64::try_from(number).unwrap_or_default()
 }
 
-pub(super) fn key_value(kv: KeyValue) -> PbKeyValue {
+pub(crate) fn key_value(kv: KeyValue) -> PbKeyValue {
     PbKeyValue {
         key: kv.key,
         create_revision: kv.create_revision.cast_signed(),
@@ -41,7 +43,7 @@ pub(super) fn key_value(kv: KeyValue) -> PbKeyValue {
     }
 }
 
-pub(super) fn query(request: RangeRequest) -> Result<Query, Status> {
+pub(crate) fn query(request: RangeRequest) -> Result<Query, Status> {
     let keys = key_range(request.key, request.range_end)?;
     let order = SortOrder::try_from(request.sort_order).map_err(|_| INVALID_SORT)?;
     let target = SortTarget::try_from(request.sort_target).map_err(|_| INVALID_SORT)?;
@@ -67,7 +69,7 @@ pub(super) fn query(request: RangeRequest) -> Result<Query, Status> {
     })
 }
 
-pub(super) fn range_response(header: Option<ResponseHeader>, found: QueryReply) -> RangeResponse {
+pub(crate) fn range_response(header: Option<ResponseHeader>, found: QueryReply) -> RangeResponse {
     RangeResponse {
         header,
         kvs: found.kvs.into_iter().map(key_value).collect(),
@@ -77,7 +79,7 @@ pub(super) fn range_response(header: Option<ResponseHeader>, found: QueryReply) 
 }
 
 /// Checks a put and translates it.
-pub(super) fn put_command(request: PutRequest) -> Result<Put, Status> {
+pub(crate) fn put_command(request: PutRequest) -> Result<Put, Status> {
     if request.key.is_empty() {
         return Err(KEY_NOT_PROVIDED);
     }
@@ -99,7 +101,7 @@ pub(super) fn put_command(request: PutRequest) -> Result<Put, Status> {
     })
 }
 
-pub(super) async fn put(call: Call, request: PutRequest) -> Result<PutResponse, Status> {
+pub(crate) async fn put(call: Call, request: PutRequest) -> Result<PutResponse, Status> {
     let operation = Operation::Put(put_command(request)?, Vec::new());
     let (header, CommandReply::Put(reply)) = write(&call.client, operation).await? else {
         return Err(UNEXPECTED);
@@ -111,14 +113,14 @@ pub(super) async fn put(call: Call, request: PutRequest) -> Result<PutResponse, 
 }
 
 /// Checks a deletion and translates it.
-pub(super) fn delete_command(request: DeleteRangeRequest) -> Result<Delete, Status> {
+pub(crate) fn delete_command(request: DeleteRangeRequest) -> Result<Delete, Status> {
     Ok(Delete {
         keys: key_range(request.key, request.range_end)?,
         want_previous: request.prev_kv,
     })
 }
 
-pub(super) async fn delete_range(
+pub(crate) async fn delete_range(
     call: Call,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Status> {
@@ -137,7 +139,7 @@ pub(super) async fn delete_range(
     })
 }
 
-pub(super) async fn compact(
+pub(crate) async fn compact(
     call: Call,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Status> {

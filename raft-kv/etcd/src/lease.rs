@@ -3,10 +3,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-use raft_kv_api::{CommandReply, Grant, Header, LeaseId, LeaseReply, LeaseRequest, Operation, RequestError, Revoke, TTL_MS_MAX};
+use raft_kv_api::{
+    CommandReply, Grant, Header, LeaseId, LeaseReply, LeaseRequest, Operation, RequestError,
+    Revoke, TTL_MS_MAX,
+};
 use raft_kv_client::ReadError;
 use raft_kv_client::raw::{all_leases, lease_request, write};
+use tokio::task::JoinSet;
 
 use crate::error::{NO_SUCH_LEASE, READ_TOO_LARGE, Status, TTL_TOO_LARGE, UNEXPECTED};
 use crate::keys::at_least_0;
@@ -28,7 +31,7 @@ const WAITING_MAX: usize = 4_000;
 const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// Grants a lease with this time to live, in seconds. With `id` 0, the store chooses one.
-pub(super) async fn grant_lease(
+pub(crate) async fn grant_lease(
     call: &Call,
     ttl: i64,
     id: i64,
@@ -48,7 +51,7 @@ pub(super) async fn grant_lease(
     }
 }
 
-pub(super) async fn grant(
+pub(crate) async fn grant(
     call: Call,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Status> {
@@ -62,7 +65,7 @@ pub(super) async fn grant(
     })
 }
 
-pub(super) async fn revoke(
+pub(crate) async fn revoke(
     call: Call,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Status> {
@@ -82,7 +85,7 @@ pub(super) async fn revoke(
 
 /// Renews leases. Some clients renew thousands at the same moment, so one must not wait for the
 /// other.
-pub(super) async fn keep_alive(
+pub(crate) async fn keep_alive(
     call: Call,
     mut requests: Requests,
     replies: Replies,
@@ -138,7 +141,7 @@ async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     })
 }
 
-pub(super) async fn time_to_live(
+pub(crate) async fn time_to_live(
     call: Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
@@ -193,7 +196,7 @@ pub(super) async fn time_to_live(
     }
 }
 
-pub(super) async fn leases(
+pub(crate) async fn leases(
     call: Call,
     _: LeaseLeasesRequest,
 ) -> Result<LeaseLeasesResponse, Status> {

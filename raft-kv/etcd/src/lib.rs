@@ -1,4 +1,5 @@
-//! The etcd v3 API, over gRPC and JSON.
+//! The etcd v3 API, over gRPC and JSON. This crate is internal: use `raft-kv` with the feature
+//! `etcd`.
 //!
 //! The front end of a node translates requests for the client library, with a client for each user.
 //! It adds no rules about consistency. Besides those clients, it only keeps open streams and the
@@ -36,15 +37,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{Header, KeyRange, Query, Readability, Revision};
-use raft_kv_client::Client;
-use raft_kv_client::raw::{NO_KEYS, read};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
 use prost::Message;
+use raft_kv_api::{Header, KeyRange, Query, Readability, Revision};
+use raft_kv_client::Client;
+use raft_kv_client::raw::{NO_KEYS, read};
 use raft_net_tcp::Security;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -59,6 +60,11 @@ use proto::etcdserverpb::ResponseHeader;
 pub use body::{Body, HEAD_BYTES, frame};
 pub use fair_io::{FairIo, GroupSlot, Groups};
 pub use login::{Identity, Login, PasswordSalt};
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 /// The release of etcd whose requests this API answers.
 const VERSION: &str = "3.7.0";

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::Uri;
+use hyper::header::HeaderMap;
 use raft_kv_api::{ADMIN, Caller, Header, Token, encode_hello};
 use raft_kv_client::Client;
-use hyper::header::HeaderMap;
 use raft_net_tcp::Security;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout_at};
@@ -45,7 +45,7 @@ pub enum Identity {
 
 impl Identity {
     /// The name of the user. None for the node.
-    pub(super) fn user(&self) -> Option<&str> {
+    pub(crate) fn user(&self) -> Option<&str> {
         match self {
             Self::Node => None,
             Self::User(user) => Some(user),
@@ -84,7 +84,7 @@ pub struct Login {
 
 impl Login {
     /// Decides who sends a request.
-    pub(super) fn identify(
+    pub(crate) fn identify(
         &self,
         headers: &HeaderMap,
         connection: &ClientConnection,
@@ -128,7 +128,7 @@ impl Login {
 }
 
 /// The user of a certificate.
-pub(super) fn certified_user(security: &Security) -> Option<String> {
+pub(crate) fn certified_user(security: &Security) -> Option<String> {
     let certificate = security.certificate.as_ref()?;
     // Nodes can write to the log anyway.
     let node = || certificate.is_any_node().then_some(ADMIN);
@@ -139,12 +139,12 @@ pub(super) fn certified_user(security: &Security) -> Option<String> {
 
 /// What acts for a user.
 #[derive(Clone)]
-pub(super) struct Agent {
-    pub(super) client: Client,
+pub(crate) struct Agent {
+    pub(crate) client: Client,
     /// Held while a large request of the user is decoded. So each user has one thread for it.
-    pub(super) decoding: Arc<Semaphore>,
+    pub(crate) decoding: Arc<Semaphore>,
     /// One permit for each list of the user that may be read at the same time.
-    pub(super) lists: Arc<Semaphore>,
+    pub(crate) lists: Arc<Semaphore>,
 }
 
 impl Agent {
@@ -158,9 +158,9 @@ impl Agent {
 }
 
 /// The clients of the users who sent requests lately.
-pub(super) struct Clients {
+pub(crate) struct Clients {
     /// Acts for the node.
-    pub(super) node: Agent,
+    pub(crate) node: Agent,
     login: Login,
     /// The last one was used last.
     users: Mutex<VecDeque<(Identity, Agent)>>,
@@ -168,7 +168,7 @@ pub(super) struct Clients {
 
 impl Clients {
     /// None if no client can be made.
-    pub(super) fn new(login: Login) -> Option<Self> {
+    pub(crate) fn new(login: Login) -> Option<Self> {
         Some(Self {
             node: (login.connect)(&Identity::Node).map(Agent::new)?,
             login,
@@ -176,12 +176,12 @@ impl Clients {
         })
     }
 
-    pub(super) fn login(&self) -> &Login {
+    pub(crate) fn login(&self) -> &Login {
         &self.login
     }
 
     /// The client that acts for a sender, who must be identified.
-    pub(super) fn of(&self, sender: &Identity) -> Result<Agent, Status> {
+    pub(crate) fn of(&self, sender: &Identity) -> Result<Agent, Status> {
         // While nodes change to TLS, some have none, and cannot know any user. Access is open then.
         if *sender == Identity::Node || (self.login.takes_plain)() {
             return Ok(self.node.clone());
@@ -208,7 +208,7 @@ impl Clients {
 
 impl Call {
     /// A client that may read everything. The sender must learn only what it may know.
-    pub(super) fn as_admin(&self) -> Result<Client, Status> {
+    pub(crate) fn as_admin(&self) -> Result<Client, Status> {
         let admin = self.front_end.clients.of(&Identity::User(ADMIN.into()))?;
         Ok(admin.client.until(self.ends))
     }
@@ -225,7 +225,7 @@ impl Call {
     }
 
     /// Waits until the sender's token is not valid any more.
-    pub(super) async fn token_ended(&self) {
+    pub(crate) async fn token_ended(&self) {
         let Identity::Token(token) = &self.sender else {
             return std::future::pending().await;
         };
@@ -236,7 +236,7 @@ impl Call {
 }
 
 /// Checks a password, which may be a token, and returns the token. The call acts for the node.
-pub(super) async fn authenticate(
+pub(crate) async fn authenticate(
     call: Call,
     AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
@@ -278,7 +278,7 @@ pub(super) async fn authenticate(
     })
 }
 
-pub(super) async fn auth_status(
+pub(crate) async fn auth_status(
     call: Call,
     _: AuthStatusRequest,
 ) -> Result<AuthStatusResponse, Status> {

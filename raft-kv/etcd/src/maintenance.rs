@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation, Query, Readability, RevisionError, SetAlarm};
-use raft_kv_client::{BackupStream, Client, EndpointState, ReadError};
+use prost::Message;
+use raft_kv_api::{
+    Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
+    Query, Readability, RevisionError, SetAlarm,
+};
 use raft_kv_client::backup_file::etcd_padding;
 use raft_kv_client::raw::{NO_KEYS, read_first, write};
-use prost::Message;
+use raft_kv_client::{BackupStream, Client, EndpointState, ReadError};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -41,7 +44,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 /// The status of the node that the client is connected to.
-pub(super) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), Status> {
+pub(crate) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), Status> {
     let own = client.endpoints().first().map_or("", String::as_str);
     let status = client.status_with_header(own).await;
     status.map_err(|answer| match answer {
@@ -52,7 +55,7 @@ pub(super) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), 
 }
 
 /// Waits until the status of this node fulfils a condition.
-pub(super) async fn status_when(
+pub(crate) async fn status_when(
     client: &Client,
     is_reached: impl Fn(&NodeStatus) -> bool,
 ) -> Result<(Header, NodeStatus), Status> {
@@ -67,7 +70,7 @@ pub(super) async fn status_when(
 
 /// Waits until this node shows its state, or is stuck behind the leader. Operators need its status
 /// most in that case.
-pub(super) async fn until_status_is_shown(call: &Call) -> Result<(), Status> {
+pub(crate) async fn until_status_is_shown(call: &Call) -> Result<(), Status> {
     let left = call.ends.saturating_duration_since(Instant::now());
     let mut pause = CATCH_UP_MAX.min(left / 2);
     loop {
@@ -85,7 +88,7 @@ pub(super) async fn until_status_is_shown(call: &Call) -> Result<(), Status> {
     }
 }
 
-pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
+pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
     until_status_is_shown(&call).await?;
     let is_behind = call.readability() == Readability::CatchingUp;
     let (header, status) = own_status(&call.client).await?;
@@ -123,7 +126,7 @@ pub(super) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
 }
 
 /// Lists, raises or disarms alarms.
-pub(super) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     let action = AlarmAction::try_from(request.action).map_err(Status::invalid)?;
     let kind = match AlarmType::try_from(request.alarm).map_err(Status::invalid)? {
         AlarmType::None => None,
@@ -184,7 +187,7 @@ async fn all_alarms(call: &Call) -> BTreeSet<Alarm> {
 }
 
 /// Hashes the key-values that this node has at a revision. Scripts compare the hashes of all nodes.
-pub(super) async fn hash_keys(
+pub(crate) async fn hash_keys(
     call: Call,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
@@ -231,13 +234,13 @@ pub(super) async fn hash_keys(
     })
 }
 
-pub(super) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Status> {
+pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Status> {
     let HashKvResponse { header, hash, .. } = hash_keys(call, HashKvRequest::default()).await?;
     Ok(HashResponse { header, hash })
 }
 
 /// Sends a backup of the cluster, in a form that `etcdctl` accepts.
-pub(super) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Messages, Status> {
+pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Messages, Status> {
     let backup = call.lasting().client.backup().await?;
     let send = |_, replies| send_backup(backup, replies);
     Ok(Messages::Stream(spawn_stream(call, 1, send)))
@@ -272,7 +275,7 @@ async fn send_backup(mut backup: BackupStream, replies: Replies) -> Result<(), S
 }
 
 /// There is no older release of etcd to go back to.
-pub(super) async fn downgrade(
+pub(crate) async fn downgrade(
     _: Call,
     request: DowngradeRequest,
 ) -> Result<HeaderResponse, Status> {
@@ -283,7 +286,7 @@ pub(super) async fn downgrade(
 }
 
 /// Transfers leadership, and waits until this node knows that the other one leads.
-pub(super) async fn move_leader(
+pub(crate) async fn move_leader(
     call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
@@ -320,7 +323,7 @@ pub(super) async fn move_leader(
 }
 
 /// Frees the disk space of everything that is compacted, on this node.
-pub(super) async fn defragment(
+pub(crate) async fn defragment(
     call: Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
@@ -353,7 +356,7 @@ async fn append_entry(call: &Call) -> Result<u64, Status> {
     }
 }
 
-pub(super) async fn health(
+pub(crate) async fn health(
     _: Call,
     request: HealthCheckRequest,
 ) -> Result<HealthCheckResponse, Status> {

@@ -1,8 +1,8 @@
 //! Lists and changes members. A peer URL is the address of a node, with a scheme before it.
 
-use tokio::time::{Instant, timeout_at};
 use raft_kv_api::{Admin, AdminReply, Header, MemberStatus, NodeStatus, RequestError};
 use raft_kv_client::AdminError;
+use tokio::time::{Instant, timeout_at};
 
 use crate::Call;
 use crate::error::{
@@ -18,7 +18,7 @@ use crate::proto::etcdserverpb::{
 /// A learner that lacks more committed entries is not promoted.
 const LAG_MAX: u64 = 5_000;
 
-pub(super) async fn list(
+pub(crate) async fn list(
     call: Call,
     request: MemberListRequest,
 ) -> Result<MemberListResponse, Status> {
@@ -37,7 +37,7 @@ pub(super) async fn list(
 
 /// Adds a node. If it runs, it has its id already. Otherwise it has to be started with the id in
 /// the response. It has no vote until it has caught up.
-pub(super) async fn add(
+pub(crate) async fn add(
     call: Call,
     request: MemberAddRequest,
 ) -> Result<MemberAddResponse, Status> {
@@ -72,7 +72,7 @@ pub(super) async fn add(
     })
 }
 
-pub(super) async fn remove(
+pub(crate) async fn remove(
     call: Call,
     MemberRemoveRequest { id }: MemberRemoveRequest,
 ) -> Result<MemberListResponse, Status> {
@@ -86,7 +86,7 @@ pub(super) async fn remove(
     Ok(response(&call, &header, &members))
 }
 
-pub(super) async fn update(
+pub(crate) async fn update(
     call: Call,
     request: MemberUpdateRequest,
 ) -> Result<MemberListResponse, Status> {
@@ -107,7 +107,7 @@ pub(super) async fn update(
 
 /// Promotes a learner that has caught up. Scripts repeat this until it succeeds, and would fail if
 /// the leader promoted the learner later by itself.
-pub(super) async fn promote(
+pub(crate) async fn promote(
     call: Call,
     MemberPromoteRequest { id }: MemberPromoteRequest,
 ) -> Result<MemberListResponse, Status> {

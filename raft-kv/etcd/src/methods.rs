@@ -1,7 +1,7 @@
 //! Which function answers which method.
 
-use tokio::time::sleep;
 use raft_kv_api::Readability;
+use tokio::time::sleep;
 
 use crate::body::{Messages, Requests};
 use crate::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The error for a request that this node has not begun, so that the client tries another one.
-pub(super) fn send_away(method: &str, why: Status) -> Status {
+pub(crate) fn send_away(method: &str, why: Status) -> Status {
     match method.strip_prefix("etcdserverpb.KV/") {
         // etcd's client for Go repeats a write only after exactly this text.
         Some("Put" | "DeleteRange" | "Txn" | "Compact") => NO_CONNECTION,
@@ -21,7 +21,7 @@ pub(super) fn send_away(method: &str, why: Status) -> Status {
 }
 
 /// Calls the function for a method.
-pub(super) async fn dispatch(
+pub(crate) async fn dispatch(
     call: Call,
     method: &str,
     requests: Requests,

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
-use raft_kv_api::{AccessToken, Token, base64};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use raft_kv_api::{AccessToken, Token, base64};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{timeout, timeout_at};
@@ -26,7 +26,7 @@ const PASSES: u32 = 2;
 const LANES: u32 = 1;
 
 /// The token for a new password. None if the password is empty.
-pub(super) async fn new_token(
+pub(crate) async fn new_token(
     call: &Call,
     user: &str,
     password: String,
@@ -57,7 +57,7 @@ pub(super) async fn new_token(
 }
 
 /// The token of a user. None if the user has another password, or none.
-pub(super) async fn check(
+pub(crate) async fn check(
     call: &Call,
     user: String,
     password: String,
@@ -118,7 +118,7 @@ impl FrontEnd {
 }
 
 /// Anyone may try to log in, so passwords take at most one thread, and addresses take turns.
-pub(super) struct Turns {
+pub(crate) struct Turns {
     /// Addresses with the same hash share a queue.
     queues: [Semaphore; 64],
     hasher: RandomState,
@@ -126,7 +126,7 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             queues: std::array::from_fn(|_| Semaphore::new(1)),
             hasher: RandomState::new(),

@@ -8,10 +8,13 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Readability, RequestError, RevisionError, SortBy, VALUE_BYTES_MAX};
+use prost::Message;
+use raft_kv_api::{
+    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Readability, RequestError,
+    RevisionError, SortBy, VALUE_BYTES_MAX,
+};
 use raft_kv_client::ReadError;
 use raft_kv_client::raw::{Readable, read, read_first};
-use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -26,7 +29,7 @@ use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamRespons
 use crate::{Call, Replies, spawn_stream};
 
 /// The largest answer that has to be in memory as a whole, in bytes of keys and values.
-pub(super) const READ_BYTES_MAX: usize = 64 << 20;
+pub(crate) const READ_BYTES_MAX: usize = 64 << 20;
 /// Larger answers are sent in parts, in bytes.
 const WHOLE_BYTES_MAX: usize = 8 << 20;
 /// The largest part: a reply of the store has 1 MiB, or one key-value.
@@ -42,7 +45,7 @@ const PART_MAX: Duration = Duration::from_secs(1);
 
 /// Which node answers a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub(crate) enum Source {
     /// The leader, linearizably.
     Leader,
     /// This node if it can, because it may be cut off from the others.
@@ -60,7 +63,7 @@ impl Source {
         }
     }
 
-    pub(super) async fn read<R: Readable>(
+    pub(crate) async fn read<R: Readable>(
         self,
         call: &Call,
         query: R,
@@ -94,7 +97,7 @@ impl Source {
 }
 
 /// Reads the keys of a query in their order, one reply of the store at a time.
-pub(super) struct Parts {
+pub(crate) struct Parts {
     query: Query,
     source: Source,
     /// The header and the count of the first reply. A client can watch the keys from its revision
@@ -110,7 +113,7 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    pub(super) fn new(query: Query, source: Source) -> Self {
+    pub(crate) fn new(query: Query, source: Source) -> Self {
         Self {
             rest: Some(query.keys.clone()),
             query,
@@ -123,7 +126,7 @@ impl Parts {
     }
 
     /// The next keys. None after the last ones.
-    pub(super) async fn next(&mut self, call: &Call) -> Result<Option<Vec<KeyValue>>, Status> {
+    pub(crate) async fn next(&mut self, call: &Call) -> Result<Option<Vec<KeyValue>>, Status> {
         let Some(keys) = self.rest.take() else {
             return Ok(None);
         };
@@ -200,7 +203,7 @@ impl Parts {
     }
 
     /// The revision of all parts, after the first one is read.
-    pub(super) fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> u64 {
         self.query.revision
     }
 
@@ -216,7 +219,7 @@ impl Parts {
     }
 
     /// The answer with these keys, when all parts are read.
-    pub(super) fn answer(&self, kvs: Vec<KeyValue>) -> (Header, QueryReply) {
+    pub(crate) fn answer(&self, kvs: Vec<KeyValue>) -> (Header, QueryReply) {
         let (header, count) = self.first.unwrap_or_default();
         let more = self.more;
         (header, QueryReply { kvs, count, more })
@@ -224,7 +227,7 @@ impl Parts {
 }
 
 /// Answers `Range`.
-pub(super) async fn range(call: Call, request: RangeRequest) -> Result<Messages, Status> {
+pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Messages, Status> {
     let call = call.unhurried();
     let source = Source::of(&request);
     let query = query(request)?;
@@ -288,7 +291,7 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
 }
 
 /// Answers `RangeStream`. Only the last message has the header and the count.
-pub(super) async fn range_stream(call: Call, request: RangeRequest) -> Result<Messages, Status> {
+pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Messages, Status> {
     let call = call.unhurried();
     let source = Source::of(&request);
     let is_in_default_order = matches!(
@@ -387,7 +390,7 @@ async fn send_parts<M: Message>(
 }
 
 /// Answers a query in memory, up to [`READ_BYTES_MAX`].
-pub(super) async fn read_all(
+pub(crate) async fn read_all(
     call: &Call,
     query: &Query,
     source: Source,
@@ -482,7 +485,7 @@ fn order(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
 
 /// A compaction can overtake a read of the newest revision. Clients of etcd do not expect that, but
 /// they repeat a read after this error.
-pub(super) fn interrupted(error: Status, is_now: bool) -> Status {
+pub(crate) fn interrupted(error: Status, is_now: bool) -> Status {
     if is_now && error == COMPACTED {
         COMPACTED_MEANWHILE
     } else {
@@ -491,7 +494,7 @@ pub(super) fn interrupted(error: Status, is_now: bool) -> Status {
 }
 
 /// The bytes of the keys and values.
-pub(super) fn size(kvs: &[KeyValue]) -> usize {
+pub(crate) fn size(kvs: &[KeyValue]) -> usize {
     kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 

@@ -5,9 +5,12 @@ use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Query, QueryReply, RequestError, Revision, SortBy, Step, StepReply, Transaction, TransactionReply};
-use raft_kv_client::{Client, LeaseError, ReadError, WatchError, lock_queue};
+use raft_kv_api::{
+    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Query,
+    QueryReply, RequestError, Revision, SortBy, Step, StepReply, Transaction, TransactionReply,
+};
 use raft_kv_client::raw::{key_changed, read, write};
+use raft_kv_client::{Client, LeaseError, ReadError, WatchError, lock_queue};
 use tokio::time::{sleep, sleep_until};
 
 use crate::error::{
@@ -207,7 +210,7 @@ async fn execute(
     }
 }
 
-pub(super) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
+pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
     let (header, mut queued) = acquire(&call, &request.name, request.lease, &Bytes::new()).await?;
     queued.is_kept = true;
     Ok(LockResponse {
@@ -216,7 +219,7 @@ pub(super) async fn lock(call: Call, request: LockRequest) -> Result<LockRespons
     })
 }
 
-pub(super) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
+pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
     if request.key.is_empty() {
         return Err(KEY_NOT_PROVIDED);
     }
@@ -227,7 +230,7 @@ pub(super) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockR
     Ok(UnlockResponse { header })
 }
 
-pub(super) async fn campaign(
+pub(crate) async fn campaign(
     call: Call,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Status> {
@@ -296,7 +299,7 @@ async fn change(
     Ok(reply.succeeded.then_some(Header { revision, ..header }))
 }
 
-pub(super) async fn proclaim(
+pub(crate) async fn proclaim(
     call: Call,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Status> {
@@ -308,7 +311,7 @@ pub(super) async fn proclaim(
     })
 }
 
-pub(super) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
+pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or(LEADER_NOT_PROVIDED)?;
     let header = match change(&call, &leader, None).await? {
         Some(header) => header,
@@ -320,7 +323,7 @@ pub(super) async fn resign(call: Call, request: ResignRequest) -> Result<ResignR
     })
 }
 
-pub(super) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+pub(crate) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
     let first = lock_queue::holder_query(&request.name);
     let (header, found) = read(&call.client, first, false).await?;
     let leader = found.kvs.into_iter().next().ok_or(ELECTION_NO_LEADER)?;
@@ -331,7 +334,7 @@ pub(super) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderR
 }
 
 /// Reports each leader, and each new value of a leader.
-pub(super) async fn observe(
+pub(crate) async fn observe(
     call: Call,
     mut requests: Requests,
     replies: Replies,

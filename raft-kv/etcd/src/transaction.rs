@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use raft_kv_api::{CommandReply, Condition, Delete, Field, Header, KeyRange, Operation, Query, QueryReply, RangeSet, Refusal, Relation, Revision, Step, StepReply, Transaction, TransactionReply};
-use raft_kv_client::{WriteError, WriteRefusal};
-use raft_kv_client::raw::{NO_KEYS, write};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use raft_kv_api::{
+    CommandReply, Condition, Delete, Field, Header, KeyRange, Operation, Query, QueryReply,
+    RangeSet, Refusal, Relation, Revision, Step, StepReply, Transaction, TransactionReply,
+};
+use raft_kv_client::raw::{NO_KEYS, write};
+use raft_kv_client::{WriteError, WriteRefusal};
 
 use crate::Call;
 use crate::error::{
@@ -33,7 +36,7 @@ const PARTS_MAX: usize = 4096;
 
 /// Checks the number of comparisons and steps in an encoded transaction. An empty one has 2 bytes
 /// there, and needs 128 when it is decoded.
-pub(super) fn check_size(transaction: &[u8]) -> Result<(), Status> {
+pub(crate) fn check_size(transaction: &[u8]) -> Result<(), Status> {
     let mut transactions = vec![transaction];
     let mut parts = 0;
     while let Some(mut transaction) = transactions.pop() {
@@ -70,7 +73,7 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
 
 /// Whether any node may answer a transaction from its own state. It must have reads, and nothing
 /// but reads that allow this. One that only compares has not asked for it.
-pub(super) fn is_serializable(request: &TxnRequest) -> bool {
+pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
     let mut transactions = vec![request];
     let mut has_reads = false;
     while let Some(transaction) = transactions.pop() {
@@ -85,7 +88,7 @@ pub(super) fn is_serializable(request: &TxnRequest) -> bool {
     has_reads
 }
 
-pub(super) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, Status> {
+pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, Status> {
     let source = if is_serializable(&request) {
         Source::Stale
     } else {

@@ -1,9 +1,12 @@
 //! Manages users and roles. They are those of the store, and a permission is a grant of a role.
 
 use bytes::Bytes;
-use raft_kv_api::{ADMIN, Access, CommandReply, KeyGrant, KeyRange, Operation, ROOT, Refusal, Rights, Role, SetAccess, User, check_name};
-use raft_kv_client::{WriteError, WriteRefusal};
+use raft_kv_api::{
+    ADMIN, Access, CommandReply, KeyGrant, KeyRange, Operation, ROOT, Refusal, Rights, Role,
+    SetAccess, User, check_name,
+};
 use raft_kv_client::raw::write;
+use raft_kv_client::{WriteError, WriteRefusal};
 use tokio::time::timeout_at;
 
 use crate::error::{
@@ -89,7 +92,7 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
 }
 
 /// Closes access.
-pub(super) async fn enable(call: Call, _: EmptyRequest) -> Changed {
+pub(crate) async fn enable(call: Call, _: EmptyRequest) -> Changed {
     let (header, access) = read(&call).await?;
     if access.closed {
         return Ok(HeaderResponse { header });
@@ -116,7 +119,7 @@ pub(super) async fn enable(call: Call, _: EmptyRequest) -> Changed {
 }
 
 /// Opens access.
-pub(super) async fn disable(call: Call, _: EmptyRequest) -> Changed {
+pub(crate) async fn disable(call: Call, _: EmptyRequest) -> Changed {
     let (header, access) = read(&call).await?;
     // Scripts send this first, also to clusters without TLS.
     if !access.closed {
@@ -130,7 +133,7 @@ pub(super) async fn disable(call: Call, _: EmptyRequest) -> Changed {
     .await
 }
 
-pub(super) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed {
+pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed {
     let name = request.name;
     if name.is_empty() {
         return Err(USER_EMPTY);
@@ -158,7 +161,7 @@ pub(super) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed
     .await
 }
 
-pub(super) async fn get_user(
+pub(crate) async fn get_user(
     call: Call,
     NameRequest { name }: NameRequest,
 ) -> Result<AuthUserGetResponse, Status> {
@@ -170,7 +173,7 @@ pub(super) async fn get_user(
     Ok(AuthUserGetResponse { header, roles })
 }
 
-pub(super) async fn list_users(
+pub(crate) async fn list_users(
     call: Call,
     _: EmptyRequest,
 ) -> Result<AuthUserListResponse, Status> {
@@ -179,7 +182,7 @@ pub(super) async fn list_users(
     Ok(AuthUserListResponse { header, users })
 }
 
-pub(super) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -> Changed {
+pub(crate) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -> Changed {
     change(&call, |access| {
         if name == ADMIN || name == ROOT && access.closed {
             return Err(INVALID_MANAGEMENT);
@@ -192,7 +195,7 @@ pub(super) async fn delete_user(call: Call, NameRequest { name }: NameRequest) -
     .await
 }
 
-pub(super) async fn change_password(call: Call, request: AuthUserChangePasswordRequest) -> Changed {
+pub(crate) async fn change_password(call: Call, request: AuthUserChangePasswordRequest) -> Changed {
     let AuthUserChangePasswordRequest { name, password, .. } = request;
     check_not_admin(&name)?;
 
@@ -214,7 +217,7 @@ pub(super) async fn change_password(call: Call, request: AuthUserChangePasswordR
     .await
 }
 
-pub(super) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) -> Changed {
+pub(crate) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) -> Changed {
     change(&call, |access| {
         // This user has the rights of that role anyway.
         if request.user == ADMIN && request.role == ROOT {
@@ -232,7 +235,7 @@ pub(super) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) ->
     .await
 }
 
-pub(super) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) -> Changed {
+pub(crate) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) -> Changed {
     change(&call, |access| {
         if access.closed && request.name == ROOT && request.role == ROOT {
             return Err(INVALID_MANAGEMENT);
@@ -245,7 +248,7 @@ pub(super) async fn revoke_role(call: Call, request: AuthUserRevokeRoleRequest) 
     .await
 }
 
-pub(super) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> Changed {
+pub(crate) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> Changed {
     if name.is_empty() {
         return Err(ROLE_EMPTY);
     }
@@ -261,7 +264,7 @@ pub(super) async fn add_role(call: Call, NameRequest { name }: NameRequest) -> C
     .await
 }
 
-pub(super) async fn get_role(
+pub(crate) async fn get_role(
     call: Call,
     request: RoleRequest,
 ) -> Result<AuthRoleGetResponse, Status> {
@@ -282,7 +285,7 @@ pub(super) async fn get_role(
     Ok(AuthRoleGetResponse { header, perm })
 }
 
-pub(super) async fn list_roles(
+pub(crate) async fn list_roles(
     call: Call,
     _: EmptyRequest,
 ) -> Result<AuthRoleListResponse, Status> {
@@ -291,7 +294,7 @@ pub(super) async fn list_roles(
     Ok(AuthRoleListResponse { header, roles })
 }
 
-pub(super) async fn delete_role(call: Call, request: RoleRequest) -> Changed {
+pub(crate) async fn delete_role(call: Call, request: RoleRequest) -> Changed {
     change(&call, |access| {
         if access.closed && request.role == ROOT {
             return Err(INVALID_MANAGEMENT);
@@ -306,7 +309,7 @@ pub(super) async fn delete_role(call: Call, request: RoleRequest) -> Changed {
 }
 
 /// Adds a grant to a role, or replaces the one for the same keys.
-pub(super) async fn grant_permission(
+pub(crate) async fn grant_permission(
     call: Call,
     request: AuthRoleGrantPermissionRequest,
 ) -> Changed {
@@ -334,7 +337,7 @@ pub(super) async fn grant_permission(
     .await
 }
 
-pub(super) async fn revoke_permission(
+pub(crate) async fn revoke_permission(
     call: Call,
     request: AuthRoleRevokePermissionRequest,
 ) -> Changed {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{Event, Header, KeyRange, KeyValue, Query, Revision};
-use raft_kv_client::{BeginWatch, Watch, WatchError};
-use raft_kv_client::raw::{NO_KEYS, read};
 use prost::Message;
+use raft_kv_api::{Event, Header, KeyRange, KeyValue, Query, Revision};
+use raft_kv_client::raw::{NO_KEYS, read};
+use raft_kv_client::{BeginWatch, Watch, WatchError};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -38,7 +38,7 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 /// Serves a stream.
-pub(super) async fn watch(
+pub(crate) async fn watch(
     call: Call,
     mut requests: Requests,
     replies: Replies,

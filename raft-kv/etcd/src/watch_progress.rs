@@ -8,11 +8,11 @@
 
 use std::collections::HashMap;
 
-use tokio::sync::watch;
 use raft_kv_api::{Header, Revision};
+use tokio::sync::watch;
 
 /// The progress of the watches of a stream.
-pub(super) struct Progress {
+pub(crate) struct Progress {
     watches: HashMap<i64, Position>,
     /// The newest revision that a message of the stream has named.
     newest: Revision,
@@ -30,7 +30,7 @@ struct Position {
 }
 
 impl Progress {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             watches: HashMap::new(),
             newest: 0,
@@ -40,7 +40,7 @@ impl Progress {
     }
 
     /// Adds a watch that starts at a revision above 0. Returns the requests that it has to reach.
-    pub(super) fn add(&mut self, id: i64, start: Revision) -> watch::Receiver<Option<Header>> {
+    pub(crate) fn add(&mut self, id: i64, start: Revision) -> watch::Receiver<Option<Header>> {
         let seen = start - 1;
         self.watches.insert(id, Position { start, seen });
         if seen < self.wanted() {
@@ -54,7 +54,7 @@ impl Progress {
     }
 
     /// Records that a watch has sent all events up to a revision.
-    pub(super) fn advance(&mut self, id: i64, seen: Revision) {
+    pub(crate) fn advance(&mut self, id: i64, seen: Revision) {
         let wanted = self.wanted();
         let Some(position) = self.watches.get_mut(&id) else {
             return;
@@ -66,7 +66,7 @@ impl Progress {
         position.seen = position.seen.max(seen);
     }
 
-    pub(super) fn remove(&mut self, id: i64) {
+    pub(crate) fn remove(&mut self, id: i64) {
         if let Some(position) = self.watches.remove(&id)
             && position.seen < self.wanted()
         {
@@ -75,12 +75,12 @@ impl Progress {
     }
 
     /// Records the revision in the header of a message.
-    pub(super) fn note(&mut self, revision: Revision) {
+    pub(crate) fn note(&mut self, revision: Revision) {
         self.newest = self.newest.max(revision);
     }
 
     /// Asks all watches to reach the revision of a header, or the newest one of the stream.
-    pub(super) fn request(&mut self, header: Header) {
+    pub(crate) fn request(&mut self, header: Header) {
         let revision = header.revision.max(self.newest);
         let behind = self.watches.values().filter(|it| it.seen < revision);
         self.behind = behind.count();
@@ -89,7 +89,7 @@ impl Progress {
     }
 
     /// Returns the header of the answer to the request, if it must be sent now.
-    pub(super) fn take_answer(&mut self) -> Option<Header> {
+    pub(crate) fn take_answer(&mut self) -> Option<Header> {
         let requested = (*self.requested.borrow())?;
         if self.behind > 0 {
             return None;

@@ -8,7 +8,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use etcd_client::{LeaseClient, LeaseKeeper};
-use raft_kv::client::Client;
+use raft_kv_client::Client;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -25,7 +25,7 @@ pub(crate) enum Lessor {
 
 /// A lease that is renewed automatically.
 pub(crate) enum Lease {
-    RaftKv(raft_kv::client::Lease),
+    RaftKv(raft_kv_client::Lease),
     /// The time to live, and a channel that receives a message after each renewal. It receives none
     /// when the lease ends.
     Etcd(Duration, mpsc::UnboundedReceiver<()>),

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use etcd_client::{DeleteOptions, KvClient, LeaseClient, WatchClient};
-use raft_kv::api::KeyRange;
-use raft_kv::client::{Client, Options};
+use raft_kv_client::api::KeyRange;
+use raft_kv_client::{Client, Options};
 
 pub(crate) use self::leases::Lessor;
 pub(crate) use self::watches::Watch;

@@ -5,7 +5,7 @@
 //! for all watches, and a task passes the responses on.
 
 use etcd_client::{EventType, WatchClient, WatchOptions, WatchResponse, WatchResponseStream};
-use raft_kv::api::{Event, KeyRange};
+use raft_kv_client::api::{Event, KeyRange};
 use tokio::sync::mpsc;
 
 use super::{Backend, key, revision};
@@ -18,7 +18,7 @@ pub(crate) struct Watch {
 }
 
 enum WatchMessage {
-    RaftKv(Box<raft_kv::client::Watch>),
+    RaftKv(Box<raft_kv_client::Watch>),
     Etcd(mpsc::UnboundedReceiver<WatchResponse>),
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::thread;
 
-use raft_kv::node::Server;
+use raft_kv::Server;
 use tracing::error;
 
 use crate::lines::LineQueue;

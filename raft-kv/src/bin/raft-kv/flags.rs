@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Parser, Subcommand, ValueEnum};
-use raft_kv::client::command_line::documentation::Shell;
-use raft_kv::node::NodeConfig;
+use raft_kv::ServerConfig;
+use raft_kv_command_line::documentation::Shell;
 
 /// Fault-tolerant key-value store for locks, leader election and configuration
 #[derive(Debug, Parser)]
@@ -222,20 +222,20 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "HOST,…", env = "RAFT_KV_HTTP_HOSTS")]
     pub(crate) http_hosts: Option<String>,
     /// Minimum time without a leader before a follower starts an election
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_ELECTION_TIMEOUT", default_value_t = Time(defaults().election_timeout))]
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_ELECTION_TIMEOUT", default_value_t = Time(defaults().node.election_timeout))]
     pub(crate) election_timeout: Time,
     /// Interval between heartbeats, at most a third of --election-timeout
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = Time(defaults().heartbeat))]
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = Time(defaults().node.heartbeat))]
     pub(crate) heartbeat: Time,
     /// How long a voter has to be silent before a standby replaces it. The next replacement waits
     /// four times as long. Less than 5m is for tests
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = Time(defaults().replace_after))]
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = Time(defaults().node.replace_after))]
     pub(crate) replace_after: Time,
     /// Take a snapshot after this number of log entries
-    #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = defaults().snapshot_every)]
+    #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = defaults().node.snapshot_every)]
     pub(crate) snapshot_every: u64,
     /// Take a snapshot after about this size of log entries
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SNAPSHOT_BYTES", default_value_t = Size(defaults().snapshot_bytes as u64))]
+    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SNAPSHOT_BYTES", default_value_t = Size(defaults().node.snapshot_bytes as u64))]
     pub(crate) snapshot_bytes: Size,
     /// Limit for the size of all keys and values. Above it, puts are refused, and deletes are
     /// accepted. 0 for no limit
@@ -254,7 +254,7 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "TIME", env = "RAFT_KV_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value_t = Time(defaults().watch_progress_notify_interval))]
     pub(crate) watch_progress_notify_interval: Time,
     /// Size of each log file; two are created at the start
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SEGMENT_BYTES", default_value_t = Size(defaults().segment_bytes))]
+    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SEGMENT_BYTES", default_value_t = Size(defaults().node.segment_bytes))]
     pub(crate) segment_bytes: Size,
     /// Format of log lines on standard error; RUST_LOG sets the level
     #[arg(
@@ -293,8 +293,8 @@ pub(crate) struct Flags {
 }
 
 /// The library's settings, for their defaults.
-fn defaults() -> NodeConfig {
-    NodeConfig::joining(0, "", "")
+fn defaults() -> ServerConfig {
+    ServerConfig::joining(0, "", "")
 }
 
 /// Replaces the fields of the library's settings in a message by the options of the program:

@@ -24,7 +24,7 @@ use std::thread;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
-use raft_kv::client::command_line::documentation;
+use raft_kv_command_line::documentation;
 use tokio::signal::unix::{SignalKind, signal};
 
 use flags::{Cli, LogVerb, Verb};
@@ -85,7 +85,7 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Failure> {
     let words: Vec<_> = std::env::args_os().collect();
-    let matches = raft_kv::client::command_line::environment::parse(Cli::command(), &words)
+    let matches = raft_kv_command_line::environment::parse(Cli::command(), &words)
         .map_err(|error| wrong_usage(&error))?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| wrong_usage(&error))?;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use raft_kv::ServerConfig;
 use raft_kv::api::{bytes_text, counted};
 use raft_kv::backup::etcd::{EtcdLogin, EtcdOptions, MoveError, Moved, from_etcd, to_etcd};
 use raft_kv::client::backup_file::{BackupError, BackupWriter, is_stdout};
-use raft_kv::node::NodeConfig;
 
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};
 
@@ -198,7 +198,7 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
 
     let mut text = summary(&moved);
     // A restored cluster would refuse new keys at once, or soon.
-    if moved.state_bytes > NodeConfig::joining(0, "", "").state_max / 2 {
+    if moved.state_bytes > ServerConfig::joining(0, "", "").state_max / 2 {
         let size = bytes_text(moved.state_bytes);
         text += &format!("the data takes {size}: start the nodes with a --state-max well above\n");
     }

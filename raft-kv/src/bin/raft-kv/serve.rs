@@ -69,7 +69,8 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(unable)?;
     // Without certificates, the signal keeps its effect, so that a terminal that closes ends the
     // node. A service has no terminal, and must survive `systemctl reload`.
-    let reloads = settings.node.tls_dir.is_some() || std::env::var_os("NOTIFY_SOCKET").is_some();
+    let reloads =
+        settings.server.node.tls_dir.is_some() || std::env::var_os("NOTIFY_SOCKET").is_some();
     let mut hangup = if reloads {
         Some(signal(SignalKind::hangup()).map_err(unable)?)
     } else {
@@ -78,7 +79,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     let stdin_ended = stdin_ended(settings.exit_with_stdin);
     tokio::pin!(stdin_ended);
 
-    let server = Server::start(settings.node)
+    let server = Server::start(settings.server)
         .await
         .map_err(|error| not_started(&error, &settings.given))?;
     audit_log::NODE.get_or_init(|| server.clone());
@@ -215,6 +216,22 @@ async fn stdin_ended(wanted: bool) {
     let _ = ended.await;
 }
 
+/// Lets a level for `raft_kv` cover the whole server. Targets are prefixes, so it covers the crates
+/// of the store already. A level that is given for `raft_node` comes later, and takes precedence.
+fn with_node_crates(levels: &str) -> String {
+    let mut all = Vec::new();
+    for directive in levels.split(',') {
+        if let Some(level) = directive.strip_prefix("raft_kv")
+            && (level.is_empty() || level.starts_with('='))
+        {
+            all.push(format!("raft_node{level}"));
+        }
+    }
+
+    all.push(levels.to_owned());
+    all.join(",")
+}
+
 fn start_log(settings: &Settings) -> Result<(), Failure> {
     let levels = std::env::var("RUST_LOG").unwrap_or_default();
     let levels = match levels.trim_matches(',') {
@@ -222,6 +239,7 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
         "" => &format!("info,{AUDIT}=off"),
         levels => levels,
     };
+    let levels = with_node_crates(levels);
     // Each client can cause warnings of the HTTP/2 library, as many as it likes.
     let filter: Targets = format!("h2=error,{levels}")
         .parse()

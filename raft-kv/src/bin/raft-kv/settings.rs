@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use raft_kv::client::command_line::environment;
-use raft_kv::node::NodeConfig;
+use raft_kv::{NodeConfig, ServerConfig};
+use raft_kv_command_line::environment;
 use toml::{Table, Value};
 
 use crate::flags::{Flags, LogFormat, with_options};
@@ -16,7 +16,7 @@ use crate::{EXIT_USAGE, Failure, wrong_usage};
 
 /// The valid settings for `serve`.
 pub(crate) struct Settings {
-    pub(crate) node: NodeConfig,
+    pub(crate) server: ServerConfig,
     pub(crate) log_format: LogFormat,
     pub(crate) audit_log: Option<PathBuf>,
     /// Whether the audit log also has the names of changed keys.
@@ -52,12 +52,12 @@ impl Settings {
             audit_log: flags.audit_log.clone(),
             audit_keys: flags.audit_keys,
             exit_with_stdin: flags.exit_with_stdin,
-            node: node(flags)?,
+            server: server(flags)?,
             given,
             file,
         };
 
-        check(&settings.node).map_err(|message| invalid(&message, &settings.given))?;
+        check(&settings.server).map_err(|message| invalid(&message, &settings.given))?;
         if settings.audit_keys && settings.audit_log.is_none() {
             let message = "`audit_keys` has no effect without `audit_log`";
             return Err(invalid(message, &settings.given));
@@ -119,7 +119,7 @@ fn wrong_line(path: &Path, error: &clap::Error) -> Failure {
     }
 }
 
-fn node(flags: Flags) -> Result<NodeConfig, Failure> {
+fn server(flags: Flags) -> Result<ServerConfig, Failure> {
     let (Some(id), Some(data_dir)) = (flags.id, &flags.data_dir) else {
         return Err(missing(&flags));
     };
@@ -129,29 +129,34 @@ fn node(flags: Flags) -> Result<NodeConfig, Failure> {
 
     let cluster = flags.cluster.unwrap_or_default().0;
     let hosts = flags.http_hosts.iter().flat_map(|hosts| hosts.split(','));
-    let default = NodeConfig::new(id, data_dir, cluster);
-    Ok(NodeConfig {
-        // Without --listen, the node listens on its own address in --cluster.
-        listen: flags.listen.unwrap_or_else(|| default.listen.clone()),
-        join: flags.join,
-        advertise: flags.advertise,
-        http_hosts: hosts.map(|host| host.trim().to_owned()).collect(),
-        election_timeout: flags.election_timeout.0,
-        heartbeat: flags.heartbeat.0,
-        replace_after: flags.replace_after.0,
-        snapshot_every: flags.snapshot_every,
-        snapshot_bytes: usize::try_from(flags.snapshot_bytes.0).unwrap_or(usize::MAX),
-        state_max: flags.state_max.0,
-        value_memory: flags.value_memory.0,
-        history_max: flags.history_max.0,
-        watch_progress_notify_interval: flags.watch_progress_notify_interval.0,
-        segment_bytes: flags.segment_bytes.0,
-        tls_dir: flags.tls_dir,
-        tls_migrate: flags.tls_migrate,
-        insecure: flags.insecure,
-        dial_override: flags.dial_override.unwrap_or_default().0,
-        ..default
-    })
+    let mut node = NodeConfig::new(id, data_dir, cluster);
+    // Without --listen, the node listens on its own address in --cluster.
+    if let Some(listen) = flags.listen {
+        node.listen = listen;
+    }
+    node.join = flags.join;
+    node.advertise = flags.advertise;
+    node.http_hosts = hosts.map(|host| host.trim().to_owned()).collect();
+    node.dial_override = flags.dial_override.unwrap_or_default().0;
+
+    node.election_timeout = flags.election_timeout.0;
+    node.heartbeat = flags.heartbeat.0;
+    node.replace_after = flags.replace_after.0;
+
+    node.snapshot_every = flags.snapshot_every;
+    node.snapshot_bytes = usize::try_from(flags.snapshot_bytes.0).unwrap_or(usize::MAX);
+    node.segment_bytes = flags.segment_bytes.0;
+
+    node.tls_dir = flags.tls_dir;
+    node.tls_migrate = flags.tls_migrate;
+    node.insecure = flags.insecure;
+
+    let mut server = ServerConfig::from(node);
+    server.state_max = flags.state_max.0;
+    server.value_memory = flags.value_memory.0;
+    server.history_max = flags.history_max.0;
+    server.watch_progress_notify_interval = flags.watch_progress_notify_interval.0;
+    Ok(server)
 }
 
 /// The error if options are missing. It names all of them at once.
@@ -179,7 +184,8 @@ fn missing(flags: &Flags) -> Failure {
     }
 }
 
-fn check(node: &NodeConfig) -> Result<(), String> {
+fn check(server: &ServerConfig) -> Result<(), String> {
+    let node = &server.node;
     if let (Some(given), Some(listed)) = (&node.advertise, node.cluster.get(&node.id))
         && given != listed
     {
@@ -188,7 +194,8 @@ fn check(node: &NodeConfig) -> Result<(), String> {
             node.id
         ));
     }
-    node.validate().map_err(|error| error.to_string())
+
+    server.validate().map_err(|error| error.to_string())
 }
 
 impl fmt::Display for Settings {
@@ -223,6 +230,6 @@ impl Settings {
 
         let mut given = self.given.get_raw(name).into_iter().flatten();
         let text = given.next().map(|text| text.to_string_lossy().into_owned());
-        Value::String(text.unwrap_or_else(|| self.node.listen.clone())).to_string()
+        Value::String(text.unwrap_or_else(|| self.server.node.listen.clone())).to_string()
     }
 }

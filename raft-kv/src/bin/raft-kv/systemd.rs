@@ -4,7 +4,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 use std::{env, io};
 
-use raft_kv::node::Server;
+use raft_kv::Server;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::warn;
 
