@@ -144,6 +144,7 @@ fn check_places(dirs: &[PathBuf], out: &Path) -> Result<(), RecoverError> {
     let into = place(out).or_else(|| place(directory_of(out)));
     // Standard output is not in the current directory.
     let into = into.filter(|_| out != Path::new("-"));
+
     let mut seen = Vec::new();
     for dir in dirs {
         let Some(here) = place(dir) else { continue };

@@ -44,12 +44,14 @@ impl Store {
         if !self.is_proposer {
             return;
         }
+
         if let Some(earlier) = rules {
             let user = String::from_utf8_lossy(user);
             for (action, name, rights) in access_changes(earlier.access(), self.rules.access()) {
                 info!(target: AUDIT, %user, action, name, rights, index = index.0);
             }
         }
+
         if let Operation::SetAlarm(SetAlarm { alarm, is_raised }) = operation {
             let user = String::from_utf8_lossy(user);
             let action = if *is_raised {
@@ -59,6 +61,7 @@ impl Store {
             };
             info!(target: AUDIT, %user, action, kind = ?alarm.kind, index = index.0);
         }
+
         // Listing the changed keys takes time, so skip it unless these events are logged.
         if self.revision > revision && enabled!(target: AUDIT, Level::DEBUG) {
             self.audit_keys(index, user, operation);
@@ -74,6 +77,7 @@ impl Store {
         let Some((_, changes)) = self.history.at(revision) else {
             return;
         };
+
         // One line for all keys, because a single command could otherwise flood the audit log.
         if changes.len() > KEYS_MAX {
             let keys = operation.keys();
@@ -82,6 +86,7 @@ impl Store {
             debug!(target: AUDIT, %user, action = "change keys", keys, count, command, revision, index);
             return;
         }
+
         for change in changes {
             let action = match change.after {
                 Some(_) => "put",
@@ -106,11 +111,13 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
         };
         changes.push((action, "", String::new()));
     }
+
     for (name, user) in &after.users {
         if before.users.get(name) != Some(user) {
             changes.push(("set user", name, rights(user)));
         }
     }
+
     // The entry of `admin` can go without a removal. Then its tokens are revoked.
     let gone = before.users.keys();
     let gone = gone.filter(|name| !after.users.contains_key(*name));
@@ -122,6 +129,7 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
             .into_iter()
             .map(|name| ("remove user", &**name, String::new())),
     );
+
     for (name, role) in &after.roles {
         if before.roles.get(name) != Some(role) {
             let words = role.grants.iter().map(ToString::to_string);
@@ -129,6 +137,7 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
             changes.push(("set role", name, words.join(" ")));
         }
     }
+
     let roles = before.roles.keys();
     let removed = roles.filter(|name| !after.roles.contains_key(*name));
     changes.extend(removed.map(|name| ("remove role", &**name, String::new())));

@@ -54,11 +54,13 @@ impl Store {
         {
             return CommandReply::Refused(Refusal::TooManyLeases);
         }
+
         let revision = self.revision;
         // No other operation changes the rules.
         let rules = matches!(operation, Operation::SetAccess(_)).then(|| self.rules.clone());
         let reply = command::execute(operation, self, Origin { index, user });
         self.audit(index, user, operation, revision, rules.as_deref());
+
         // They are from clients without TLS.
         if self.leases.has_unowned() && !user.is_empty() {
             self.adopt_leases(user, operation);
@@ -71,6 +73,7 @@ impl Store {
         if self.rules.is_idle() && !matches!(operation, Operation::SetAccess(_)) {
             return Ok(());
         }
+
         self.authorize(user, |check| {
             need::of_operation(operation, check)?;
             match operation {
@@ -105,6 +108,7 @@ impl Store {
             // count it among the requests that closing would refuse.
             return !self.rules.is_closed();
         };
+
         match &lease.owner[..] {
             [] => self.rules.may_use(user, self.leases.keys(id)),
             owner => owner == user,
@@ -121,6 +125,7 @@ impl Store {
             }
             Ok(())
         });
+
         // While access is open, everyone may use every lease. Once access is closed, the owner of a
         // lease can delete its keys. So only a user with rights to these keys may become the owner,
         // and a lease without keys gets none yet.
@@ -128,6 +133,7 @@ impl Store {
             let has_keys = self.leases.keys(id).len() > 0;
             self.rules.is_closed() || has_keys && self.owns_lease(user, id)
         });
+
         for lease in used {
             self.leases.adopt(lease, user);
         }
@@ -167,6 +173,7 @@ impl Store {
         let keys = keys.map(Bytes::copy_from_slice);
         // The user may have lost the rights to some of these keys.
         let left = keys.filter(|key| key != after && self.rules.may_read(user, key));
+
         let mut bytes = 0;
         let fits = |key: &Bytes| {
             // The approximate size of an encoded length.
@@ -174,6 +181,7 @@ impl Store {
             bytes <= bytes_max
         };
         let keys = left.take_while(fits).collect();
+
         Some(LeaseInfo {
             lease,
             ttl_ms: found.ttl_ms,

@@ -171,6 +171,7 @@ fn explain(path: &Path, error: io::Error) -> BackupError {
         Ok(error) => error,
         Err(error) => return BackupError::of_read(path, error),
     };
+
     match error {
         StoreSnapshotError::Io { source, .. } => BackupError::of_read(path, source),
         StoreSnapshotError::NeedsBase { revision } => BackupError::NeedsBase { file, revision },

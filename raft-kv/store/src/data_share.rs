@@ -206,6 +206,7 @@ impl Store {
         if before.is_some_and(replaces) {
             return Ok(());
         }
+
         let data = self.keys.bytes();
         let percent = self.rules.data_percent(user);
         let may_have_more = |counts: &Counts, max: usize, left: usize| {
@@ -217,10 +218,12 @@ impl Store {
                     None => own < left || !self.rules.shares_data(user),
                 }
         };
+
         // The new value does not count yet, so the last one may exceed a share.
         if may_have_more(&data.all, max, left) {
             return Ok(());
         }
+
         // Leased keys and `admin` have a reserve, so that locks and cleanups still work when the
         // store is full.
         let reserve = max / RESERVE;
@@ -229,6 +232,7 @@ impl Store {
         if has_reserve && may_have_more(&data.leased, reserve, reserve_left.min(reserve)) {
             return Ok(());
         }
+
         if left == 0 {
             return Err(RequestError::StateFull);
         }
@@ -240,6 +244,7 @@ impl Store {
         if data_max == 0 {
             return 0;
         }
+
         let max = usize::try_from(data_max).unwrap_or(usize::MAX);
         let left = max.saturating_sub(self.keys.bytes().total());
         let users = self.keys.bytes().users();

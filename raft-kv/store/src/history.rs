@@ -331,6 +331,7 @@ impl History {
     /// replicated state. The newest revision always stays.
     pub(super) fn push(&mut self, events: impl Into<KeyChanges>, settings: &Settings) {
         self.restore(events);
+
         let over = |history: &Self| {
             history.len() as u64 > settings.history_revisions_max
                 || history.bytes > settings.history_bytes_max
@@ -402,9 +403,11 @@ impl History {
     fn retire_one(&mut self) {
         let oldest = self.starting_at(self.replicated).next();
         let (bytes, hash) = oldest.map_or((0, 0), |changes| (changes.bytes, changes.hash));
+
         self.replicated += 1;
         self.bytes -= bytes;
         self.hash.remove(hash);
+
         if !self.keeps {
             self.kept.pop_front();
             self.first += 1;
@@ -474,18 +477,21 @@ impl History {
         if from < oldest {
             return Err(RevisionError::Compacted { oldest });
         }
+
         let mut found = FoundChanges {
             next: from,
             ..FoundChanges::default()
         };
         let mut bytes = 0;
         let mut scanned = 0;
+
         for changes in self.starting_at(from) {
             // Checked between revisions, because each is returned as a whole.
             let is_large = found.next > from && changes.events.len() > scanned_max;
             if bytes >= bytes_max || scanned >= scanned_max || is_large {
                 break;
             }
+
             scanned += changes.events.len();
             let concerned = changes
                 .events
@@ -495,6 +501,7 @@ impl History {
                 let events = concerned.filter_map(|change| change.event(want_previous, fetch));
                 events.collect()
             });
+
             let revision = found.next;
             if !evicted.is_empty() {
                 found.incomplete.insert(revision);
@@ -503,6 +510,7 @@ impl History {
                 bytes += changes.size();
                 found.changes.push(Change { revision, events });
             }
+
             // Also without a match, so that the caller does not visit this revision again.
             found.next += 1;
         }

@@ -33,6 +33,7 @@ impl Import {
         if !(FIRST_REVISION..NUMBERS_END).contains(&revision) {
             invalid("no store has this revision")?;
         }
+
         let store = Store {
             revision,
             history: History::beginning_at(revision),
@@ -55,6 +56,7 @@ impl Import {
         let Store {
             leases, settings, ..
         } = &mut self.store;
+
         count_at_most("leases", leases.len() + 1, settings.leases_max)?;
         if id == 0 || leases.get(id).is_some() {
             invalid("its id is 0, or that of another lease")?;
@@ -62,6 +64,7 @@ impl Import {
         if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
             invalid("a lease lasts between 1 second and 366 days")?;
         }
+
         let mut lease = Lease::new(id, Self::INDEX, ttl_ms, Bytes::new());
         if ttl_ms >= settings.long_ttl_ms {
             lease.remaining_ms = remaining_ms.min(ttl_ms);
@@ -80,6 +83,7 @@ impl Import {
         if kv.lease != 0 && store.leases.get(kv.lease).is_none() {
             return Ok(false);
         }
+
         validate_key(&kv.key)?;
         at_most("the value", kv.value.len(), VALUE_BYTES_MAX)?;
         // When a lease ends, one command deletes all its keys, so the limit on deletions applies.
@@ -87,6 +91,7 @@ impl Import {
             let keys = store.leases.keys(kv.lease).len() + 1;
             count_at_most("keys of its lease", keys, DELETED_MAX)?;
         }
+
         // The id of an item is its mod revision and its step, so keys with the same revision need
         // different steps.
         let next_step = self.steps.entry(kv.mod_revision).or_default();
@@ -100,6 +105,7 @@ impl Import {
         if let Some(why) = numbers.impossible_at(store.revision) {
             invalid(why)?;
         }
+
         if !store
             .keys
             .restore(Item::new(&kv.key, &kv.value, &[], numbers))

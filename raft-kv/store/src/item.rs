@@ -77,6 +77,7 @@ impl Metadata {
         if self.mod_revision > newest {
             return Some("it was changed after the last change");
         }
+
         // Each write of the key had a revision of its own.
         let is_possible = (1..=self.mod_revision).contains(&self.version);
         (!is_possible).then_some("its version is 0, or higher than its mod revision")
@@ -149,15 +150,18 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
         [] => hash.finish(),
         owner => hash.bytes(owner).finish(),
     };
+
     // Usually small, so that 4 bytes are enough.
     let age = numbers.mod_revision.wrapping_sub(numbers.create_revision);
     let small = [age, numbers.version, numbers.lease];
     let wide = numbers.step > 0 || small.iter().any(|number| u32::try_from(*number).is_err());
+
     // `check_name` refuses longer names. They would damage the layout.
     let owner = owner.get(..OWNER_LENGTH_MAX as usize).unwrap_or(owner);
     let key_length = u32::try_from(key.len()).unwrap_or(u32::MAX) & KEY_LENGTH_MAX;
     let lengths = (owner.len() as u32) << KEY_LENGTH_BITS | key_length;
     let flag = if wide { WIDE } else { 0 };
+
     // Allocate the memory only once, with its final length.
     let length = owner_at(wide) + owner.len() + key.len() + value.len();
     let mut bytes: Arc<[u8]> = iter::repeat_n(0, length).collect();
@@ -168,6 +172,7 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
             to.copy_from_slice(part);
         }
     };
+
     put(&hash.to_le_bytes());
     put(&numbers.mod_revision.to_le_bytes());
     put(&(lengths | flag).to_le_bytes());
@@ -181,6 +186,7 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
     if wide {
         put(&numbers.step.to_le_bytes());
     }
+
     put(owner);
     put(key);
     put(value);
@@ -195,6 +201,7 @@ impl Item {
         if value.len() < LARGE_VALUE_BYTES {
             return Self(Parts::One(layout(hash, key, value, owner, numbers)));
         }
+
         let memory = Some(Bytes::copy_from_slice(value));
         let disk = None;
         let value = LargeValue::new(value.len(), hash, Copies { memory, disk });
@@ -250,6 +257,7 @@ impl Item {
     ) -> Self {
         let kept = before.filter(|_| value.is_none());
         let before = before.map(Self::metadata);
+
         let numbers = Metadata {
             create_revision: before.map_or(revision, |before| before.create_revision),
             mod_revision: revision,
@@ -260,6 +268,7 @@ impl Item {
             lease,
             step,
         };
+
         if let Some(Self(Parts::Two(large))) = kept {
             return Self::with_large_value(large.1.clone(), key, owner, numbers);
         }
@@ -372,6 +381,7 @@ impl Item {
         let address = large.copies().disk.clone();
         let ValueAddress { file, offset } = address.ok_or(io::ErrorKind::NotFound)?;
         let value = file.read_value(offset, large.length)?;
+
         // The checksums of the file cannot show that the address is wrong.
         if hash_of(self.key(), &value).0 == large.hash.0 {
             Ok(value)
@@ -398,6 +408,7 @@ impl Item {
         else {
             return false;
         };
+
         let is_equal = self.value_digest() == copy.value_digest();
         if is_equal {
             let memory = Some(value);
@@ -468,6 +479,7 @@ impl Item {
                 self.short(SMALL_AT + 4 * nth).into()
             }
         };
+
         let ItemId {
             revision: mod_revision,
             step,
@@ -536,6 +548,7 @@ impl Item {
                 return self.with(Bytes::copy_from_slice(self.key()), value);
             }
         };
+
         let (key_at, value_at) = self.parts_at();
         let mut key = Bytes::from_owner(all.clone());
         let value = key.split_off(value_at);

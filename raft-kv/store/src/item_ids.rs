@@ -54,6 +54,7 @@ impl ItemIds {
         let mut rest = &bytes[..];
         let mut last = ItemId::default();
         while next(&mut rest, &mut last).is_some() {}
+
         if rest.is_empty() {
             Ok(Self(bytes))
         } else {
@@ -104,6 +105,7 @@ fn next(bytes: &mut &[u8], last: &mut ItemId) -> Option<ItemId> {
         0 => (0, rest),
         _ => postcard::take_from_bytes(rest).ok()?,
     };
+
     let revision = last.revision.checked_add(number >> 1)?;
     let id = Some(ItemId { revision, step }).filter(|id| id > last)?;
     *bytes = rest;

@@ -109,6 +109,7 @@ impl Keys {
             self.map.insert(item.clone());
             item
         });
+
         // The hash is a sum over all items, so one item can be exchanged without visiting the
         // others.
         self.hash.add(after.hash());

@@ -172,6 +172,7 @@ pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(Fetch<'_>) -> T) -> i
             .map_err(|error| failure = Some(error))
             .unwrap_or_default()
     });
+
     failure.map_or(Ok(result), Err)
 }
 

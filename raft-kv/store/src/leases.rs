@@ -208,6 +208,7 @@ impl Leases {
             self.hash.add(lease.hash());
             lease
         });
+
         if let Some(before) = before {
             self.hash.remove(before.hash());
         }
@@ -244,6 +245,7 @@ impl Leases {
         let lease = self.map.remove(&id.to_be_bytes())?;
         self.hash.remove(lease.hash());
         self.owners.remove(&lease.owner);
+
         let mut keys = Vec::new();
         // Each entry begins with the id of its lease, so the keys of one lease are one range.
         self.keys
@@ -258,6 +260,7 @@ impl Leases {
         if from == to {
             return;
         }
+
         if self.get(from).is_some() {
             self.keys.remove(&bound(key, from));
         }

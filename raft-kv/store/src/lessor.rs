@@ -142,6 +142,7 @@ impl Lessor {
         for (lease, ttl_ms) in std::mem::take(&mut self.renewed) {
             self.set(lease, ttl_ms, self.checkpoint_every(ttl_ms));
         }
+
         // Deadlines belong to one term. Another leader may have renewed any lease in between.
         if self.leading != leading {
             self.leading = leading;
@@ -160,6 +161,7 @@ impl Lessor {
                 }
             }
         }
+
         if leading.is_none() {
             return Vec::new();
         }
@@ -175,10 +177,12 @@ impl Lessor {
             self.ending_again_at = self.now + AGAIN_MS;
             due.extend(self.ending.keys());
         }
+
         let mut deleted: usize = self.ending.values().sum();
         let next = self.by_time.iter().take(LEASES_PER_TICK_MAX);
         let next = next.take_while(|look| look.at() + CLOCK_STEP_MS <= self.now);
         let next: Vec<LeaseId> = next.map(|look| look.lease()).collect();
+
         for lease in next {
             let Some(end) = self.end(lease) else {
                 continue;
@@ -191,12 +195,14 @@ impl Lessor {
                 self.watch(lease, end.at, end.checkpoint_every);
                 continue;
             }
+
             let keys = leases.keys(lease).len();
             // Wait until the other keys are deleted. Otherwise, commands of clients and renewals
             // would wait for all of them.
             if deleted > 0 && deleted + keys > ENDING_KEYS_MAX {
                 break;
             }
+
             deleted += keys;
             self.unwatch(lease);
             self.ending.insert(lease, keys);
@@ -217,6 +223,7 @@ impl Lessor {
         } else if self.now < self.checkpoint_again_at {
             return None;
         }
+
         self.checkpoint_again_at = self.now + AGAIN_MS;
         (!self.checkpoint.leases.is_empty()).then(|| self.checkpoint.clone())
     }
@@ -236,6 +243,7 @@ impl Lessor {
             return;
         }
         self.access_version = version;
+
         let removed = |(_, lease): &(LeaseId, &Lease)| rules.is_removed(&lease.owner);
         for (id, _) in leases.iter().filter(removed) {
             // The time of a lease is only ever shortened here.
@@ -270,9 +278,11 @@ impl Lessor {
         if !self.renewed.contains_key(&id) && self.end(id).is_none() {
             return Err(RequestError::NoSuchLease);
         }
+
         let ttl_ms = lease.ttl_ms;
         self.renewed.insert(id, ttl_ms);
         self.unrecorded.remove(&id);
+
         let times = &self.checkpoint.leases;
         let proposed = times.binary_search_by_key(&id, |(id, _)| *id);
         let proposed = proposed.ok().and_then(|at| times.get(at));
@@ -283,6 +293,7 @@ impl Lessor {
         if is_full && proposed.is_none() {
             return Ok(());
         }
+
         // The next checkpoint records the full time. Only then is the renewal safe with a new
         // leader.
         if !is_full {
@@ -309,6 +320,7 @@ impl Lessor {
         if self.ending.contains_key(&lease) {
             return Some(0);
         }
+
         let end = self.end(lease)?;
         Some(end.at.saturating_sub(self.now))
     }
@@ -335,6 +347,7 @@ impl Lessor {
         // One entry in the timetable serves both events: whichever comes first.
         let look_at = checkpoint_at.map_or(at, |checkpoint_at| checkpoint_at.min(at));
         let look = Look::new(look_at, lease);
+
         self.unwatch(lease);
         self.ends.insert(End {
             lease: lease.to_be_bytes(),

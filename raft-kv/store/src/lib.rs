@@ -223,6 +223,7 @@ impl Store {
         if query.revision == 0 || query.revision == self.revision {
             return Ok(query::query(&self.keys, query, reply_bytes_max, fetch));
         }
+
         self.history.check(query.revision)?;
         if range_ends(&query.keys).is_none() {
             return Ok(QueryReply::default());
@@ -254,6 +255,7 @@ impl Store {
             without_evicted(|fetch| command::fetch_values(&operation, self, fetch)).1
         };
         let mut items = operation.map(fetch_values).unwrap_or_default();
+
         let mut seen = BTreeSet::new();
         items.retain(|item| seen.insert(item.id()));
         items
@@ -268,6 +270,7 @@ impl Store {
     /// Both branches of a transaction count, because earlier commands may decide which one runs.
     pub fn lost_value_for(&self, command: &Bytes, keys: &BTreeSet<Bytes>) -> Option<LostValue> {
         let operation = operation_of(command)?;
+
         let mut lost = None;
         // A command needs the right to read every value that it may read.
         let _ = need::of_operation(&operation, &mut |need| {
@@ -341,10 +344,12 @@ impl Store {
         if !self.rules.is_idle() {
             self.rules.pass_time(self.lessor.now_ms());
         }
+
         // After the tick, because that may begin or end the leadership.
         self.lessor.end_removed(&self.leases, &self.rules);
         let checkpoint = self.lessor.next_checkpoint(&self.leases);
         let checkpoint = checkpoint.map(Operation::LeaseCheckpoint);
+
         let expire = |leases: Vec<LeaseId>| {
             let granted_until = self.leases.granted_until(leases.iter().copied());
             Operation::Expire(Expire {
@@ -440,11 +445,13 @@ impl Store {
             .word(self.history.replicated())
             .word(self.history.hash())
             .word(self.rules.hash());
+
         let alarms = self
             .alarms()
             .flat_map(|alarm| [alarm.member, alarm.kind as u64]);
         let full = self.full.iter().flat_map(|full| [full.limit, full.fits_at]);
         let hash = alarms.chain(full).fold(hash, ItemHash::word);
+
         match self.raised_by.as_str() {
             "" => hash.finish(),
             release => hash.bytes(release.as_bytes()).finish(),

@@ -70,6 +70,7 @@ impl StoreSessions for Sessions<Store> {
         let (Some(revision), true) = (revision, at > self.applied() && at.0 < NUMBERS_END) else {
             return Err(JumpTooFar { jump });
         };
+
         self.revision = revision;
         // Clients of the old cluster must not continue their watches and reads here.
         self.history = History::beginning_at(revision);
@@ -159,6 +160,7 @@ impl Hosted for Store {
                 self.version_max
             )));
         }
+
         Ok(self.execute_for(at.index, user, &operation).encode())
     }
 

@@ -8,8 +8,8 @@ use super::keys::{KEY_VALUE_OVERHEAD_BYTES, Keys};
 use super::large_value::Fetch;
 use super::value_order::sort_by_value;
 use crate::Store;
-use crate::wire::KEY_VALUES_MAX;
 use raft_kv_api::range_ends::range_ends;
+use raft_kv_api::wire::KEY_VALUES_MAX;
 use raft_kv_api::{KeyRange, KeyValue, Query, QueryReply, Revision, SortBy};
 
 /// Sorting values can take as long as visiting this number of keys, even if there are few. It takes
@@ -49,6 +49,7 @@ impl Store {
             keys if range_ends(keys).is_none() => return 0,
             _ => {}
         }
+
         let (chunks, keys) = self.keys.chunks(&query.keys);
         let returned = match usize::try_from(query.limit) {
             _ if query.count_only => 0,
@@ -81,8 +82,10 @@ impl Store {
         let is_current = |key: &&&[u8]| self.keys.item(key).is_some();
         let changed = past.keys().filter(is_current).count();
         let other: Vec<&Item> = past.values().flatten().copied().collect();
+
         // Replace the changed keys of today by those that existed at the revision.
         let count = self.keys.count(&query.keys) - changed + other.len();
+
         let same = self.keys.range(&query.keys);
         let same = same.filter(move |item| !past.contains_key(item.key()));
         let other = other.into_iter();
@@ -173,6 +176,7 @@ pub fn answer(
             more: false,
         };
     }
+
     // 0 means no limit. The reply has a limit of its own in any case.
     let limit = match usize::try_from(query.limit) {
         Ok(0) | Err(_) => KEY_VALUES_MAX,
@@ -182,6 +186,7 @@ pub fn answer(
         let numbers = item.borrow().metadata();
         query.is_within_bounds(numbers.create_revision, numbers.mod_revision)
     });
+
     let (kvs, more) = match query.sort_by {
         SortBy::Key => gather(within, query.keys_only, limit, bytes_max, fetch),
         // Every other order needs all keys before the first one is known.
@@ -206,6 +211,7 @@ fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>)
     if items.len() < 2 {
         return items;
     }
+
     if query.sort_by == SortBy::Value {
         let with_value = |item: &'a Item| (item, item.value(fetch));
         let mut values: Vec<_> = items.into_iter().map(with_value).collect();
@@ -216,6 +222,7 @@ fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>)
         let sorted = values.into_iter().map(|(item, _)| item);
         return sorted.take(limit.saturating_add(1)).collect();
     }
+
     let field = |item: &Item| {
         let numbers = item.metadata();
         let field = match query.sort_by {
@@ -227,6 +234,7 @@ fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>)
         };
         if query.reverse { !field } else { field }
     };
+
     // If fields are equal, the position decides. Comparing the keys could take longer.
     let positions = items.iter().enumerate();
     let mut sorted: Vec<_> = positions.map(|(at, item)| (field(item), at)).collect();
@@ -237,6 +245,7 @@ fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>)
         sorted.truncate(limit + 1);
     }
     sorted.sort_unstable();
+
     let sorted = sorted.into_iter();
     sorted
         .filter_map(|(_, at)| items.get(at).copied())
@@ -257,6 +266,7 @@ fn gather(
         let item = item.borrow();
         let value_bytes = if keys_only { 0 } else { item.value_len() };
         bytes += item.key().len() + value_bytes + KEY_VALUE_OVERHEAD_BYTES;
+
         // The first one is returned in any case. Otherwise a client could never read past it.
         if kvs.len() == limit || (bytes > bytes_max && !kvs.is_empty()) {
             return (kvs, true);

@@ -30,6 +30,7 @@ pub(super) fn sort_by_value<T>(
                 compare(a, b)
             }
         });
+
         for equal in group.chunk_by(|a, b| compare(a, b).is_eq()) {
             let end = begin + equal.len();
             // A shorter block is the end of the value.

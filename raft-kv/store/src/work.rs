@@ -36,6 +36,7 @@ impl Store {
         let operation = wire::split_command(command).ok();
         let operation = operation
             .and_then(|(_, operation)| packed::unpack("operation", &operation?, LIST_MAX).ok());
+
         let keys = match operation {
             Some(Operation::Put(_, conditions)) => 1 + conditions.len(),
             Some(Operation::Delete(delete, conditions)) => {
@@ -57,6 +58,7 @@ impl Store {
             Step::Get(query) => self.visited_by(&query),
             Step::Transaction(nested) => self.work_of_transaction(nested),
         });
+
         // Counting the keys of a range exactly would take too long here.
         let conditions = transaction.conditions.into_iter();
         let compared = conditions.map(|condition| self.keys_in(condition.keys).max(1));

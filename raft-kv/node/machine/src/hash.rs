@@ -47,6 +47,7 @@ impl ItemHash {
         let (chunks, rest) = bytes.as_chunks::<16>();
         let mut last = [0; 16];
         last.iter_mut().zip(rest).for_each(|(to, from)| *to = *from);
+
         // With the length, the zeros that fill the last chunk make no difference.
         let mut hash = self.word(bytes.len() as u64).0;
         for chunk in chunks.iter().chain([&last]) {

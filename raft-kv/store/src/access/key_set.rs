@@ -28,6 +28,7 @@ impl KeySet {
         let mut all: Vec<Interval> = ranges.filter_map(range_ends).map(owned).collect();
         // Sorted by their starts, so that each interval can only touch the last one.
         all.sort_unstable();
+
         let mut intervals: Vec<Interval> = Vec::with_capacity(all.len());
         for (from, to) in all {
             match intervals.last_mut() {
@@ -64,6 +65,7 @@ pub(super) fn have_all<'a>(
 ) -> bool {
     // No key can be in the range.
     let Some(range) = range else { return true };
+
     // All keys of the range before this one are in the sets.
     let mut next = range.from;
     loop {

@@ -143,11 +143,13 @@ fn of_put<'a>(put: &'a Put, check: Check<'_, 'a>) -> Result<(), Denied> {
         keep_lease,
         want_previous,
     } = put;
+
     check(Need::Write(Keys::One(key)))?;
     // To keep something is also a condition: the key must exist.
     if *want_previous || *keep_value || *keep_lease {
         check(Need::Read(Keys::One(key)))?;
     }
+
     match lease {
         0 => Ok(()),
         // The given lease is ignored then.
@@ -161,6 +163,7 @@ fn of_delete<'a>(delete: &'a Delete, check: Check<'_, 'a>) -> Result<(), Denied>
         keys,
         want_previous,
     } = delete;
+
     check(Need::Write(Keys::Range(keys)))?;
     // The reply would show the deleted values, which needs the right to read them.
     if *want_previous {
@@ -180,6 +183,7 @@ pub fn of_transaction<'a>(
         then,
         otherwise,
     } = transaction;
+
     of_conditions(conditions, check)?;
     // Both branches count, so the rights that a transaction needs do not depend on the data.
     then.iter()

@@ -79,12 +79,15 @@ impl Rules {
     pub(crate) fn new(version: u64, access: Access, now_ms: u64) -> Self {
         // Computed once for each document, because requests are far more frequent than changes.
         let users = granted(&access);
+
         let roots = access.users.iter();
         let roots = roots.filter(|(_, user)| user.roles.contains(ROOT));
         let roots = roots.map(|(name, _)| name.clone().into()).collect();
+
         let of_users = access.users.values().map(|user| user.data_percent);
         let of_roles = access.roles.values().map(|role| role.data_percent);
         let limits_data = of_users.chain(of_roles).any(|percent| percent.is_some());
+
         let only_writer = only_writer(&access);
         let encoded = access.encode();
         Self {
@@ -202,6 +205,7 @@ impl Rules {
         if self.is_removed(&caller.user) {
             return Err(self.denied(&caller.user, Need::KnownUser).into());
         }
+
         let is_valid = |hash| {
             let user = std::str::from_utf8(&caller.user).ok();
             let user = user.and_then(|user| self.access.users.get(user));
@@ -214,6 +218,7 @@ impl Rules {
                 tokens.any(|token| token.hash == hash && lasts(token))
             })
         };
+
         let is_proven = match caller.token {
             Some(hash) => is_valid(hash),
             // The certificate may be that of the removed user with this name.
@@ -242,6 +247,7 @@ impl Rules {
         if self.is_removed(user) {
             return Err(self.denied(user, Need::KnownUser));
         }
+
         let checked = visit(&mut |need| {
             if self.allows(user, owns, need) {
                 Ok(())
@@ -249,6 +255,7 @@ impl Rules {
                 Err(self.denied(user, need))
             }
         });
+
         match checked {
             Err(denied) if !self.is_closed() && denied.action != DeniedAction::ChangeAccess => {
                 // Without users, everything would be refused, and the counts would say nothing.
@@ -315,6 +322,7 @@ impl Rules {
             Need::KeysOfLease(lease, _) => DeniedAction::RevokeLease(lease),
             Need::Admin | Need::Leader => DeniedAction::Administer,
         };
+
         let user = String::from_utf8_lossy(user).into_owned();
         Denied { user, action }
     }
@@ -322,6 +330,7 @@ impl Rules {
     fn count(&self, mut last: Denied) {
         last.action = copied(last.action);
         let now_ms = self.now_ms.load(Ordering::Relaxed);
+
         let mut refused = self.refused();
         let is_full = refused.len() >= REFUSED_USERS_MAX;
         match refused.get_mut(&last.user) {
@@ -366,6 +375,7 @@ impl Rules {
             };
             !self.allows(user.as_bytes(), &|_| false, need)
         };
+
         // Closed rules refuse such requests and do not count them.
         if !self.is_closed() {
             let earlier = earlier.refused();
@@ -398,6 +408,7 @@ impl Rules {
 fn granted(access: &Access) -> HashMap<Bytes, Vec<Arc<Granted>>> {
     let of_role = |(name, role): (_, &Role)| (name, Arc::new(Granted::by(&role.grants)));
     let roles: BTreeMap<&String, Arc<Granted>> = access.roles.iter().map(of_role).collect();
+
     let of_user = |(name, user): (&String, &User)| {
         let own = Arc::new(Granted::by(&user.grants));
         let of_roles = user
@@ -407,6 +418,7 @@ fn granted(access: &Access) -> HashMap<Bytes, Vec<Arc<Granted>>> {
         let name = Bytes::copy_from_slice(name.as_bytes());
         (name, std::iter::once(own).chain(of_roles).collect())
     };
+
     // Known, but without any right.
     let node = (Bytes::from_static(NODE.as_bytes()), Vec::new());
     let users = access.users.iter().map(of_user);

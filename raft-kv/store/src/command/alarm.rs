@@ -37,6 +37,7 @@ impl Store {
     /// The kind of the alarm that refuses an operation, if there is one.
     pub(crate) fn alarm_against(&self, operation: &Operation) -> Option<AlarmKind> {
         let kind = self.alarms().map(|alarm| alarm.kind).max()?;
+
         let is_refused = match operation {
             Operation::Put(..) | Operation::Grant(_) => true,
             Operation::Transaction(transaction) if !transaction.puts().is_empty() => true,

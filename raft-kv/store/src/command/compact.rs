@@ -10,10 +10,12 @@ impl Execute for Compact {
         if self.revision > store.revision {
             return CommandReply::Refused(Refusal::FutureRevision);
         }
+
         // What the limits of a node have discarded does not count, because nodes differ in that.
         let before = store.history.compacted();
         store.history.compact(self.revision);
         let oldest = store.history.compacted();
+
         CommandReply::Compacted(CompactReply {
             oldest,
             compacted: oldest > before,

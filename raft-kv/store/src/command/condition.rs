@@ -30,6 +30,7 @@ impl Store {
                 .filter(|item| reads_value_of(condition, item));
             compared.for_each(|item| drop(item.value(fetch)));
         }
+
         let mut conditions = conditions.iter();
         conditions.find(|condition| !self.holds(condition, fetch))
     }
@@ -53,10 +54,12 @@ impl Store {
         let Field::Value(value) = &condition.field else {
             return count;
         };
+
         let visits = count.saturating_mul(1 + value.len() / COMPARED_BYTES_PER_VISIT);
         if visits > VISITED_MAX {
             return visits;
         }
+
         // It may have to read whole values from the disk, however short its own one is.
         let read = self
             .keys

@@ -16,6 +16,7 @@ impl Execute for Delete {
             Ok(deleted) => deleted,
             Err(refusal) => return CommandReply::Refused(refusal),
         };
+
         run.commit(store);
         CommandReply::Deleted(DeleteReply {
             count,

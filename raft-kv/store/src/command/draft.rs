@@ -57,6 +57,7 @@ impl Draft {
             Some(before) => before.is_new,
             None => self.item(keys, &key).is_none(),
         };
+
         let step = self.steps;
         self.steps += 1;
         self.put.insert(key, PutKey { step, item, is_new });
@@ -68,6 +69,7 @@ impl Draft {
         for key in put {
             self.put.remove(&key);
         }
+
         self.deleted.add(keys);
         self.deletions.push((self.steps, keys.clone()));
         self.steps += 1;
@@ -77,6 +79,7 @@ impl Draft {
     pub(super) fn count(&self, keys: &Keys, range: &KeyRange) -> (usize, usize) {
         let gaps = self.deleted.gaps(range);
         let kept: usize = gaps.iter().map(|gap| keys.count(gap)).sum();
+
         let mut new = 0;
         let mut visited = gaps.len().saturating_sub(1);
         for (_, put) in self.put_in(range) {
@@ -143,11 +146,13 @@ impl Draft {
             store.delete(&range, &mut deleted);
             changes.extend(deleted.into_iter().map(|change| (step, change)));
         }
+
         for PutKey { step, item, .. } in self.put.into_values() {
             let (before, after) = store.put(item.key(), |_| item.clone());
             let after = Some(after);
             changes.push((step, KeyChange { before, after }));
         }
+
         // The changes of a single step are in order, and a deletion may have very many.
         if self.steps > 1 {
             merge(&mut changes);
@@ -159,6 +164,7 @@ impl Draft {
 /// Merges the changes of keys that were deleted and put again, and sorts all by their steps.
 fn merge(changes: &mut Vec<(usize, KeyChange)>) {
     changes.sort_by(|(_, a), (_, b)| a.key().cmp(&b.key()));
+
     // The sort is stable, so the deletion of a key comes before its put.
     changes.dedup_by(|(_, put), (_, deleted)| {
         let is_same = put.key() == deleted.key();
@@ -167,5 +173,6 @@ fn merge(changes: &mut Vec<(usize, KeyChange)>) {
         }
         is_same
     });
+
     changes.sort_by_key(|(step, _)| *step);
 }

@@ -15,6 +15,7 @@ impl Execute for Grant {
         if store.leases.len() >= store.settings.leases_max {
             return CommandReply::Refused(Refusal::TooManyLeases);
         }
+
         let lease = match self.lease {
             0 => store.leases.free_id(origin.index),
             chosen if store.leases.get(chosen).is_some() => {
@@ -22,6 +23,7 @@ impl Execute for Grant {
             }
             chosen => chosen,
         };
+
         let owner = Bytes::copy_from_slice(origin.user);
         let granted = Lease::new(lease, origin.index, self.ttl_ms, owner);
         store.leases.add(granted);
@@ -73,6 +75,7 @@ impl Store {
                 self.delete(&KeyRange::Key(key), &mut events);
             }
         }
+
         let count = events.len() as u64;
         // Leases without keys change no key, so there is no new revision.
         if count > 0 {

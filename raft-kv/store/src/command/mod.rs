@@ -114,6 +114,7 @@ fn check_conditions(
     if visits.sum::<usize>() > transaction::VISITED_MAX {
         return Some(CommandReply::Refused(Refusal::TooManyKeys));
     }
+
     let failed = store.first_failed(conditions, fetch)?;
     // Return the current item, so that the client can decide what to do without another read.
     let current = store.keys.item(failed.keys.start());

@@ -18,6 +18,7 @@ impl Execute for Put {
             Ok(resolved) => resolved,
             Err(refusal) => return CommandReply::Refused(refusal),
         };
+
         let id = ItemId {
             revision: store.next_revision(),
             step: 0,
@@ -25,8 +26,10 @@ impl Execute for Put {
         let (before, after) = store.put(&self.key, |before| {
             Item::next(before, id, &self.key, value, origin.user, lease)
         });
+
         let previous = before.as_ref().filter(|_| self.want_previous);
         let previous = previous.map(|item| item.to_key_value(&mut fetch_or_panic));
+
         store.commit(KeyChange {
             before,
             after: Some(after),
@@ -62,6 +65,7 @@ pub(super) fn resolve<'a>(
     if keeps(put) && current.is_none() {
         return Err(Refusal::NoSuchKey);
     }
+
     let lease = current.filter(|_| put.keep_lease);
     let lease = lease.map_or(put.lease, |item| item.metadata().lease);
     if lease != 0 {
@@ -72,5 +76,6 @@ pub(super) fn resolve<'a>(
             return Err(Refusal::LeaseFull);
         }
     }
+
     Ok(((!put.keep_value).then_some(&put.value), lease))
 }

@@ -15,6 +15,7 @@ impl Execute for SetAccess {
         if self.expected_version != version {
             return CommandReply::Refused(Refusal::AccessChanged { version });
         }
+
         // The leader has checked the document.
         let Ok(access) = self.access() else {
             return CommandReply::Refused(Refusal::AccessUnreadable);
@@ -22,16 +23,19 @@ impl Execute for SetAccess {
         if let Some(name) = store.rules.access().forgotten_by(&access) {
             return CommandReply::Refused(Refusal::UserForgotten(name.to_owned()));
         }
+
         // A new version would outdate the documents that others have read, and all connections and
         // watches would be checked again.
         if access == *store.rules.access() {
             return CommandReply::AccessSet(version);
         }
+
         // A user in both lists is a new one with an old name. That takes two changes.
         let mut removed = access.removed.difference(&store.rules.access().removed);
         if let Some(name) = removed.find(|name| access.users.contains_key(*name)) {
             return CommandReply::Refused(Refusal::UserNotRemoved(name.clone()));
         }
+
         store.set_access(access);
         CommandReply::AccessSet(version + 1)
     }

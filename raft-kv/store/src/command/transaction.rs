@@ -34,6 +34,7 @@ impl Execute for Transaction {
             Ok(done) => done,
             Err(refusal) => return CommandReply::Refused(refusal),
         };
+
         run.commit(store);
         CommandReply::Transaction(TransactionReply {
             succeeded,
@@ -171,10 +172,12 @@ impl<'a> Run<'a> {
         for condition in &transaction.conditions {
             self.visit(store.visited_by_condition(condition))?;
         }
+
         let succeeded = store
             .first_failed(&transaction.conditions, self.fetch)
             .is_none();
         self.decisions.push_back(succeeded);
+
         for step in branch(transaction, succeeded) {
             if let Step::Transaction(nested) = step {
                 self.decide(store, nested)?;
@@ -220,12 +223,14 @@ impl<'a> Run<'a> {
         if let Some(before) = before.filter(|_| put.want_previous || put.keep_value) {
             self.budget.take(before.key(), before.value_len())?;
         }
+
         let (value, lease) = put::resolve(put, before, &store.leases)?;
         let id = ItemId {
             revision: store.next_revision(),
             step: self.draft.steps(),
         };
         let after = Item::next(before, id, &put.key, value, self.user, lease);
+
         let previous = before.filter(|_| put.want_previous);
         let previous = previous.map(|item| item.to_key_value(self.fetch));
         self.draft.put(&store.keys, after);
@@ -242,12 +247,14 @@ impl<'a> Run<'a> {
         // The limit is for the whole transaction, because the node applies it without a pause.
         let left = self.deletions_left.checked_sub(count);
         self.deletions_left = left.ok_or(Refusal::TooManyDeleted)?;
+
         let previous = if delete.want_previous {
             // Read before the deletion below, and counted for the size of the reply.
             self.get(store, &Query::new(delete.keys.clone()))?.kvs
         } else {
             Vec::new()
         };
+
         self.draft.delete(&delete.keys);
         Ok((count as u64, previous))
     }
@@ -263,6 +270,7 @@ impl<'a> Run<'a> {
             self.sorted_bytes_left = left.ok_or(Refusal::ValuesTooLarge)?;
         }
         let bytes_max = usize::try_from(self.budget.left).unwrap_or(usize::MAX);
+
         let reply = self
             .draft
             .query(&store.keys, query, count, bytes_max, self.fetch);

@@ -195,6 +195,7 @@ impl<T: Keyed + Clone> CowMap<T> {
             }
             return;
         };
+
         let rest = chunk.change(|items| {
             let at_end = items.insert(item);
             let is_too_long = items.len() > CHUNK_KEYS_MAX;
@@ -207,6 +208,7 @@ impl<T: Keyed + Clone> CowMap<T> {
                 })
             })
         });
+
         if let Some(rest) = rest.and_then(Chunk::of) {
             self.start_first();
             self.chunks.insert(rest);
@@ -254,6 +256,7 @@ impl<T: Keyed + Clone> CowMap<T> {
     pub(super) fn extract(&mut self, from: &[u8], to: Option<&[u8]>, mut each: impl FnMut(T)) {
         let reach = self.reach(from, to);
         let begin = reach.start;
+
         let mut empty = Vec::new();
         for at in reach {
             let Some(chunk) = self.chunks.get_mut(at) else {
@@ -271,10 +274,12 @@ impl<T: Keyed + Clone> CowMap<T> {
                 empty.push(at);
             }
         }
+
         // Chunks that are inside the range become empty, so the empty ones are adjacent.
         if let (Some(&first), Some(&last)) = (empty.first(), empty.last()) {
             self.chunks.take(first..last + 1);
         }
+
         // The chunks at both ends of the removed range may be small now, or have new neighbours.
         for at in (begin.saturating_sub(1)..begin + 2).rev() {
             self.join_next(at);
@@ -287,6 +292,7 @@ impl<T: Keyed + Clone> CowMap<T> {
         let (Some(this), Some(next)) = (length(at), length(at + 1)) else {
             return;
         };
+
         if this + next <= JOINED_KEYS_MAX {
             let next = self.chunks.take(at + 1..at + 2).pop();
             if let (Some(this), Some(next)) = (self.chunks.get_mut(at), next) {
@@ -318,6 +324,7 @@ impl CowMap<Item> {
         }));
         // The results do not matter. This only keeps the compiler from removing the reads.
         black_box(chunks.iter().map(|(_, items)| items.len()).sum::<usize>());
+
         let mut items = Vec::with_capacity(keys.len());
         items.extend(chunks.iter().filter_map(|(key, chunk)| chunk.near(key)));
         black_box(items.iter().map(|item| item.place()).sum::<usize>());

@@ -77,6 +77,7 @@ impl<T: Keyed> SortedVec<T> {
             [one, ..] => usize::from(*one == word),
             [] => 0,
         };
+
         let found = self
             .things
             .get(first_alike..first_alike + alike)
@@ -84,6 +85,7 @@ impl<T: Keyed> SortedVec<T> {
             .binary_search_by(|thing| thing.key().cmp(key))
             .map(|at| first_alike + at)
             .map_err(|at| first_alike + at);
+
         // If the key does not start with the common prefix, its word has no meaning. Then the key
         // does not exist, and only the position is wrong.
         match (found, self.first()) {
@@ -121,8 +123,10 @@ impl<T: Keyed> SortedVec<T> {
         let key = thing.key();
         let fits = self.fits(key);
         let word = word(key, self.common);
+
         self.words.insert(at, word);
         self.things.insert(at, thing);
+
         // Without the common prefix in the new key, all words are wrong.
         if !fits {
             self.set_words();
@@ -148,6 +152,7 @@ impl<T: Keyed> SortedVec<T> {
         // Release the memory: this vector is not going to grow to its old size again.
         self.words.shrink_to_fit();
         self.things.shrink_to_fit();
+
         self.set_words();
         rest.set_words();
         rest
@@ -164,10 +169,12 @@ impl<T: Keyed> SortedVec<T> {
     pub(super) fn replace_first(&mut self, thing: T) {
         let fits = self.fits(thing.key());
         let word = word(thing.key(), self.common);
+
         if let (Some(first), Some(first_word)) = (self.things.first_mut(), self.words.first_mut()) {
             *first = thing;
             *first_word = word;
         }
+
         if !fits {
             self.set_words();
         }
@@ -179,6 +186,7 @@ impl<T: Keyed> SortedVec<T> {
         let (Some(first), Some(last)) = (self.first(), self.last()) else {
             return;
         };
+
         let both = first.key().iter().zip(last.key());
         self.common = both.take_while(|(a, b)| a == b).count();
         for (to, thing) in self.words.iter_mut().zip(&self.things) {

@@ -99,6 +99,7 @@ impl<'a> FieldReader<'a> {
         let key = self.length()?;
         let value = self.length()?;
         let (numbers, owner) = self.metadata()?;
+
         let mut content = std::mem::take(&mut self.content);
         self.read(&mut content, key + value)?;
         let (key, value) = content.split_at(key);
@@ -260,6 +261,7 @@ impl<'a> FieldWriter<'a> {
                 return self.to.write_all(bytes);
             }
         }
+
         self.buffer.extend_from_slice(bytes);
         Ok(())
     }
@@ -304,6 +306,7 @@ impl<'a> FieldWriter<'a> {
         for number in numbers.all() {
             self.u64(number)?;
         }
+
         if numbers.step == 0 {
             return self.owner(owner);
         }
@@ -335,6 +338,7 @@ impl<'a> FieldWriter<'a> {
                 ),
             ));
         }
+
         self.bytes(&(bytes.len() as u32).to_le_bytes())
     }
 

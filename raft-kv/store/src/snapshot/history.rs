@@ -87,6 +87,7 @@ pub(crate) fn current_values(history: &History) -> Vec<bool> {
         begins.push(count);
         count += events.len();
     }
+
     let mut is_current = vec![true; count];
     // Each change knows the item that it replaced. That one is not current any more.
     for past in history.iter().flat_map(|(_, events)| events) {
@@ -108,6 +109,7 @@ fn which_left(events: &[KeyChange], found: &Item) -> Option<usize> {
         let after = past.after.as_ref();
         after.is_some_and(|item| item.key() == found.key())
     };
+
     match events {
         // Fast path: most revisions have only one change.
         [_] => Some(0),
@@ -187,6 +189,7 @@ fn read_key(
     let before_at = from.u8()?;
     let after_at = from.u8()?;
     let key = from.counted()?;
+
     let before = match before_at {
         NONE => None,
         // The item before a change comes from an earlier revision.
@@ -199,6 +202,7 @@ fn read_key(
         COMPACTED if revision == store.history.compacted() => Some(Item::compacted(&key)),
         _ => return Err(from.malformed("a place of an unknown kind")),
     };
+
     let after = match after_at {
         NONE => None,
         INLINE => Some(read_item(from, items, &key, revision)?),
@@ -209,6 +213,7 @@ fn read_key(
         }
         _ => return Err(from.malformed("a place of an unknown kind")),
     };
+
     // The snapshot may be malicious, so check what is true after every command.
     let changed = after
         .as_ref()
@@ -218,6 +223,7 @@ fn read_key(
         before.is_some() || after.is_some(),
         "a change from nothing to nothing",
     )?;
+
     left.insert(key, after.clone());
     Ok(KeyChange { before, after })
 }

@@ -25,6 +25,7 @@ pub(super) fn write(out: &mut FieldWriter<'_>, store: &Store, base: Revision) ->
     let items = sorted_items(store);
     let (old, new) = items.split_at(items.partition_point(|item| item.id().revision <= base));
     let ids: ItemIds = old.iter().map(Item::id).collect();
+
     out.u64(base)?;
     out.u64(ids.encoded().len() as u64)?;
     out.bytes(ids.encoded())?;
@@ -43,14 +44,17 @@ pub(super) fn read(
     let revision = from.u64()?;
     let needs_base = || StoreSnapshotError::NeedsBase { revision };
     let mut base = base.ok_or_else(needs_base)?.into_iter();
+
     let length = usize::try_from(from.u64()?).unwrap_or(usize::MAX);
     let ids = ItemIds::decode(from.bytes(length)?);
     let ids = ids.map_err(|_| from.malformed("the ids do not ascend"))?;
+
     let mut items = Vec::new();
     for id in ids.iter() {
         // The items that this skips have been overwritten or deleted since the base.
         items.push(base.find(|item| item.id() == id).ok_or_else(needs_base)?);
     }
+
     for number in 1..=from.u64()? {
         from.at("new key", number);
         let item = read_item(from)?;

@@ -113,6 +113,7 @@ impl ItemReader {
             let start = file.position.load(Ordering::Relaxed);
             (file, start)
         };
+
         match source.supplied {
             Some(items) => Self::supplied(items),
             None => Self::Inline {
@@ -138,6 +139,7 @@ impl ItemReader {
         let Self::Inline { file, base } = self else {
             return Err(from.malformed("a checkpoint cannot be incremental"));
         };
+
         let (revision, items) = incremental::read(from, base.take(), |from| {
             Ok(placed(from.item()?, file, from))
         })?;
@@ -225,6 +227,7 @@ fn sorted_by_key(items: Vec<Item>) -> Vec<Item> {
             .count()
     };
     let common = items.iter().map(common_with).min().unwrap_or(0);
+
     let with_start = |item: Item| {
         let mut start = [0; 16];
         start
@@ -233,6 +236,7 @@ fn sorted_by_key(items: Vec<Item>) -> Vec<Item> {
             .for_each(|(to, from)| *to = *from);
         (u128::from_be_bytes(start), item)
     };
+
     let mut sorted: Vec<_> = items.into_iter().map(with_start).collect();
     sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.key().cmp(b.1.key())));
     sorted.into_iter().map(|(_, item)| item).collect()

@@ -118,18 +118,22 @@ impl Store {
         out.u8(u8::from(matches!(form, Form::Incremental(_))))?;
         out.u8(u8::from(self.full.is_some()))?;
         self.write_head(&mut out)?;
+
         out.u64(self.rules.version())?;
         out.counted(self.rules.encoded())?;
+
         // There are at most 128 alarms, so their number fits.
         out.u8(u8::try_from(self.alarms.len()).unwrap_or(0))?;
         for alarm in &self.alarms {
             out.u64(alarm.member)?;
             out.u8(alarm.kind as u8)?;
         }
+
         if let Some(full) = self.full {
             out.u64(full.limit)?;
             out.u64(full.fits_at)?;
         }
+
         for (lease, found) in self.leases.iter() {
             out.u64(lease)?;
             out.u64(found.granted_at)?;
@@ -137,6 +141,7 @@ impl Store {
             out.u64(found.remaining_ms)?;
             out.owner(&found.owner)?;
         }
+
         if let Form::Incremental(base) = form {
             incremental::write(&mut out, self, base)?;
         }
@@ -154,6 +159,7 @@ impl Store {
                 out.counted(ItemIds::from_iter(past).encoded())?;
             }
         }
+
         history::write(&mut out, &self.history, form)?;
         out.u64(self.state_hash())?;
         out.finish()
@@ -168,10 +174,12 @@ impl Store {
             history_revisions_max,
             history_bytes_max,
         } = self.settings;
+
         // First the fields that all versions have, see `read_front`.
         out.u16(self.cluster_version)?;
         out.u16(cluster_version)?;
         out.bytes(self.raised_by.as_bytes())?;
+
         for number in [
             deleted_bytes_max,
             leases_max as u64,
@@ -212,11 +220,13 @@ impl Store {
         let front = read_front(&mut from, version_max)?;
         let is_incremental = front.is_incremental;
         let (mut store, keys) = read_after_front(&mut from, front, version_max)?;
+
         if is_incremental {
             store.base_revision = Some(items.add_to_base(&mut from)?);
         }
         read_keys(&mut from, &mut store, keys, &mut items)?;
         history::read(&mut from, &mut store, &mut items)?;
+
         from.at("end", 0);
         let written = from.u64()?;
         // Finds all damage that the checks of the single items cannot find.
@@ -274,15 +284,18 @@ struct Front {
 fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, StoreSnapshotError> {
     let version = from.u8()?;
     from.check(version > 0, "there is no such version")?;
+
     let name_bytes = usize::from(from.u8()?);
     let name_fits = name_bytes <= RELEASE_BYTES_MAX;
     from.check(name_fits, "a release's name is longer than it can be")?;
+
     let is_incremental = from.u8()?;
     let is_full = from.u8()?;
     let cluster_version = from.u16()?;
     let settings_cluster_version = from.u16()?;
     let raised_by = String::from_utf8(from.bytes(name_bytes)?.to_vec())
         .map_err(|_| from.malformed("a release's name is no text"))?;
+
     // The version is checked after reading `raised_by`, because the error names that release.
     if version > STORE_SNAPSHOT_VERSION {
         return Err(StoreSnapshotError::UnknownVersion {
@@ -290,6 +303,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
             release: raised_by,
         });
     }
+
     // Checked only for known versions, because a newer one may use these bytes.
     from.check(
         is_incremental <= 1 && is_full <= 1,
@@ -302,6 +316,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
             version_max,
         });
     }
+
     Ok(Front {
         is_incremental: is_incremental == 1,
         is_full: is_full == 1,
@@ -324,12 +339,15 @@ fn read_head(
         raised_by,
         ..
     } = front;
+
     let settings = read_settings(from, settings_cluster_version)?;
     let mut store = Store::supporting(settings, version_max);
     store.raised_by = raised_by;
+
     let never_lowered = cluster_version >= settings.cluster_version;
     from.check(never_lowered, "the cluster version is below the first one")?;
     store.cluster_version = cluster_version;
+
     store.revision = from.u64()?;
     from.check(
         store.revision < NUMBERS_END,
@@ -340,6 +358,7 @@ fn read_head(
         (FIRST_REVISION..=store.revision).contains(&oldest),
         "the oldest revision is above the newest",
     )?;
+
     let counts = Counts {
         leases: from.u64()?,
         keys: from.u64()?,
@@ -351,6 +370,7 @@ fn read_head(
     )?;
     // `history::read` adds the changes.
     store.history = History::empty(compacted, oldest);
+
     // The number of keys has no limit. If it is wrong, the bytes end too early.
     let fits = |count, max: usize| usize::try_from(count).is_ok_and(|count| count <= max);
     let leases_fit = fits(counts.leases, settings.leases_max);
@@ -380,6 +400,7 @@ fn read_access(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), Stor
     from.at("access", 0);
     let version = from.u64()?;
     let encoded = from.counted()?;
+
     let access = Access::decode(&encoded).ok();
     let access = access.filter(|access| access.validate().is_ok());
     let rules = access.map(|access| Rules::new(version, access, 0));
@@ -393,6 +414,7 @@ fn read_alarms(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), Stor
     from.at("alarm", 0);
     let count = from.u8()?;
     from.check(usize::from(count) <= ALARMS_MAX, "there are too many")?;
+
     for number in 1..=count {
         from.at("alarm", number.into());
         let member = from.u64()?;
@@ -401,6 +423,7 @@ fn read_alarms(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), Stor
             1 => AlarmKind::Corrupt,
             _ => return Err(from.malformed("there is no such kind")),
         };
+
         let alarm = Alarm { member, kind };
         let ascends = store.alarms.last() < Some(&alarm);
         from.check(ascends, "the alarms do not ascend")?;
@@ -421,10 +444,12 @@ fn read_leases(
         let granted_at = Index(from.u64()?);
         let ttl_ms = from.u64()?;
         let remaining_ms = from.u64()?;
+
         // Ascending, because equal states must have equal snapshots.
         from.check(id > last, "the leases do not ascend")?;
         last = id;
         from.check(remaining_ms <= ttl_ms, "more time is left than it had")?;
+
         let mut lease = Lease::new(id, granted_at, ttl_ms, from.owner()?);
         lease.remaining_ms = remaining_ms;
         store.leases.add(lease);
@@ -443,9 +468,11 @@ fn read_keys(
         from.at("key", number);
         let item = items.key(from)?;
         check_revisions(from, item.metadata(), store.revision)?;
+
         let lease = item.metadata().lease;
         let lives = lease == 0 || store.leases.get(lease).is_some();
         from.check(lives, "it lives by a lease that is not there")?;
+
         // The snapshot does not list the keys of a lease, because each key names its lease.
         store.leases.move_key(item.key(), 0, lease);
         let ascends = store.keys.restore(item);

@@ -142,11 +142,13 @@ impl BackupError {
             let what = "it ends inside its header".into();
             return Self::Content { file, what };
         }
+
         let what = error.to_string();
         let is_content = error.kind() == io::ErrorKind::InvalidData;
         let Some(inner) = error.into_inner() else {
             return Self::Io { file, what };
         };
+
         // The reader of the file wraps its own errors in those of I/O.
         let inner = match inner.downcast::<SnapshotReadError>() {
             Ok(error) => return Self::of_file(path, *error),

@@ -116,6 +116,7 @@ impl<'a> BackupInput<'a> {
             let file = self.file.try_clone().map_err(failed)?;
             SnapshotReader::from_handle(file, self.path, bytes).map_err(|why| self.explain(why))
         };
+
         // Padding comes second, because a value near the end of a plain backup may look like it.
         let whole = start(self.file.metadata().map_err(failed)?.len());
         whole.or_else(|error| start(padding::backup_bytes(&self.file).ok_or(error)?))

@@ -32,10 +32,12 @@ pub fn etcd_padding(backup_bytes: u64) -> Vec<u8> {
 pub(super) fn backup_bytes(file: &File) -> Option<u64> {
     let file_bytes = file.metadata().ok()?.len();
     let fields_at = file_bytes.checked_sub(FIELDS_BYTES + SHA256_BYTES)?;
+
     let mut length = [0; 8];
     let mut magic = [0; 8];
     file.read_exact_at(&mut length, fields_at).ok()?;
     file.read_exact_at(&mut magic, fields_at + 8).ok()?;
+
     let length = u64::from_le_bytes(length);
     (magic == MAGIC && length <= fields_at).then_some(length)
 }

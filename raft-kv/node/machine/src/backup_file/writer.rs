@@ -113,6 +113,7 @@ impl BackupWriter {
             Ok(_) => path.canonicalize().ok()?,
             Err(_) => path.to_path_buf(),
         };
+
         let mut part = path.file_name()?.to_owned();
         // Two processes that save to the same path must not share a temporary file.
         part.push(format!(".{}.part", std::process::id()));
@@ -263,6 +264,7 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
         file: path.to_path_buf(),
         what,
     };
+
     let found = if names_stdout(path) {
         stdout().and_then(|stdout| stdout.metadata())
     } else {
@@ -275,6 +277,7 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
             Ok(None)
         };
     };
+
     if found.is_dir() {
         return Err(BackupWriteError::Directory(path.to_path_buf()));
     }
@@ -285,6 +288,7 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
             Err(unfit("neither a file nor a pipe"))
         };
     }
+
     // A socket cannot be opened by its path, and a file would be overwritten from its start.
     let opened = match stdout_if(&found) {
         Some(stdout) => Ok(stdout),
@@ -295,6 +299,7 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
         what: "open it",
         source,
     })?;
+
     if stream.is_terminal() {
         Err(unfit("a terminal"))
     } else {

@@ -208,16 +208,19 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
             self.compared = Arc::new(OnceLock::from((self.applied, self.state_hash())));
             return;
         }
+
         // The thread for an earlier comparison still has a copy of the state. The operator's
         // client asks again.
         if Arc::strong_count(&self.compared) > 1 {
             return;
         }
+
         self.compared = Arc::default();
         let compared = self.compared.clone();
         let at = self.applied;
         let sessions = self.table.hash();
         let snapshot = self.machine.snapshot();
+
         let hash = move || match hash_of_snapshot(snapshot) {
             Ok(machine) => drop(compared.set((at, whole_hash(at, sessions, machine)))),
             Err(why) => tracing::warn!("cannot hash the state for a comparison: {why}"),
@@ -302,6 +305,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
             // A command without content is not for the state machine.
             (None, _) => return Ok(EntryReply::Session(self.manage_session(at, sender))),
         };
+
         Ok(match self.table.begin_command(at.index.0, sender) {
             Verdict::Known(reply) => reply,
             Verdict::Fresh => {
@@ -320,6 +324,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         if !self.machine.admits(sender.user, compares) {
             return SessionReply::Expired;
         }
+
         match (numbers.session, numbers.sequence) {
             // `apply` does that later, when the entry counts as applied.
             (0, 1..) => SessionReply::Hashed,
@@ -334,11 +339,13 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     fn run(&mut self, at: LogId, user: &[u8], command: &Bytes) -> Result<Encoded, ApplyError> {
         let needed_users = self.machine.needs_users();
         let reply = self.machine.apply_for(at, user, command)?;
+
         // The replies of a session without an owner would be available to the first user who names
         // it.
         if !needed_users && self.machine.needs_users() {
             self.table.end_unowned();
         }
+
         if let Some(changes) = self.changes.get()
             && changes.receiver_count() > 0
         {
@@ -360,6 +367,7 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
 
     fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<EntryReply, ApplyError> {
         self.assert_next(at.index);
+
         let halt = |why: &dyn fmt::Display| ApplyError(format!("entry {at}: {why}"));
         let header = wire::command_header(payload).map_err(|error| halt(&error))?;
         // Checked before the rest is decoded, because only this header is the same in all formats.
@@ -369,6 +377,7 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
                 header.format
             )));
         }
+
         // A leader should never have appended it.
         let in_force = self.machine.version();
         if header.cluster_version > in_force {
@@ -377,10 +386,12 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
                 header.cluster_version
             )));
         }
+
         let (sender, command) = wire::split_command(payload).map_err(|error| halt(&error))?;
         let reply = self.apply_once(at, sender, command)?;
         // Only after success. A node that stops here has not applied the entry.
         self.advance(at.index);
+
         // After `advance`, because the hash includes the applied index.
         if reply == EntryReply::Session(SessionReply::Hashed) {
             self.hash_for_comparison();

@@ -156,6 +156,7 @@ impl Session {
         if let Ok(kept) = self.find(sequence) {
             return Verdict::Known(kept.reply());
         }
+
         let refused = self
             .refused
             .is_some_and(|(low, high)| (low..=high).contains(&sequence));
@@ -180,6 +181,7 @@ impl Session {
             ahead.is_some_and(|ahead| ahead < settings.outstanding_max)
         };
         let refused = |(low, high)| low <= high && high >= self.first_outstanding;
+
         (self.id..=applied).contains(&self.last_used)
             && self.owner.len() <= OWNER_BYTES_MAX
             && self.first_outstanding >= 1
@@ -219,6 +221,7 @@ impl Users {
             of_user.heavy.insert(session.last_used, session.id);
         }
         of_user.reply_bytes += session.reply_bytes;
+
         let count = of_user.by_use.len();
         self.recount(&session.owner, count - 1, count);
     }
@@ -228,9 +231,11 @@ impl Users {
         let Some(of_user) = self.map.get_mut(&session.owner) else {
             return;
         };
+
         of_user.by_use.remove(&session.last_used);
         of_user.heavy.remove(&session.last_used);
         of_user.reply_bytes -= session.reply_bytes;
+
         let count = of_user.by_use.len();
         // Otherwise, the map would grow with every user who ever had a session.
         if count == 0 {
@@ -246,6 +251,7 @@ impl Users {
                 self.by_count.remove(&before);
             }
         }
+
         if now > 0 {
             let owners = self.by_count.entry(now).or_default();
             owners.insert(owner.clone());
@@ -323,6 +329,7 @@ impl Table {
         let Some(session) = session.map(Arc::make_mut) else {
             return Verdict::Known(EntryReply::Session(SessionReply::Expired));
         };
+
         // The fields that change below are part of the hash.
         self.hash.remove(session.hash());
         if session.owner.is_empty() && !user.is_empty() {
@@ -330,12 +337,14 @@ impl Table {
             session.owner = Bytes::copy_from_slice(user);
             self.users.add(session);
         }
+
         // The sessions are sorted by their last use, which changes now.
         let of_user = self.users.map.entry(session.owner.clone()).or_default();
         of_user.by_use.remove(&session.last_used);
         of_user.by_use.insert(index, session.id);
         of_user.heavy.remove(&session.last_used);
         session.last_used = index;
+
         // A client cannot acknowledge the command that it is sending, so its sequence number is the
         // limit.
         let acknowledged = numbers.first_outstanding.min(numbers.sequence);
@@ -353,10 +362,12 @@ impl Table {
             // Commands below this number are never applied again, so they need not be remembered.
             session.refused = session.refused.filter(|&(_, high)| high >= acknowledged);
         }
+
         session.heavy = session.reply_bytes > fair_share;
         if session.heavy {
             of_user.heavy.insert(index, session.id);
         }
+
         let verdict = session.judge(numbers.sequence, self.settings.outstanding_max);
         self.hash.add(session.hash());
         verdict
@@ -380,21 +391,25 @@ impl Table {
         let Err(at) = session.find(numbers.sequence) else {
             return;
         };
+
         let fits = session.reply_bytes + reply.byte_count() as u64
             <= self.settings.session_reply_bytes_max;
         // Without the reply, a retry gets `Forgotten`.
         let reply = fits.then(|| reply.clone());
         let kept = Kept::new(session.id, numbers.sequence, reply);
+
         let of_user = self.users.map.entry(session.owner.clone()).or_default();
         session.reply_bytes += kept.bytes();
         of_user.reply_bytes += kept.bytes();
         self.reply_bytes += kept.bytes();
         self.hash.add(kept.hash);
         session.replies.insert(at, kept);
+
         session.heavy = session.reply_bytes > fair_share;
         if session.heavy {
             of_user.heavy.insert(session.last_used, session.id);
         }
+
         self.enforce(numbers.session);
     }
 
@@ -429,6 +444,7 @@ impl Table {
         let Some(session) = self.map.remove(&id) else {
             return SessionReply::Expired;
         };
+
         self.users.remove(&session);
         self.reply_bytes -= session.reply_bytes;
         self.hash.remove(session.hash());
@@ -447,6 +463,7 @@ impl Table {
         {
             self.end(oldest);
         }
+
         while self.reply_bytes > self.settings.reply_bytes_max
             && let Some(oldest) = self.oldest_that_keeps_much(in_use)
         {
@@ -467,6 +484,7 @@ impl Table {
     /// fair share come first.
     fn oldest_that_keeps_much(&self, in_use: SessionId) -> Option<SessionId> {
         let used = self.map.get(&in_use)?;
+
         let oldest = |(owner, of_user): (&Bytes, &OfUser)| {
             // The session in use does not end, so what it keeps does not count.
             let own = if *owner == used.owner {
@@ -481,6 +499,7 @@ impl Table {
             // used session decides.
             Some((others, Reverse(last_used), id, heavy.is_some()))
         };
+
         let (.., id, is_heavy) = self.users.map.iter().filter_map(oldest).max()?;
         // The replies of the session in use may come on top.
         let others = self.reply_bytes - used.reply_bytes;
@@ -515,12 +534,14 @@ impl Table {
             };
             return Err(io::Error::new(io::ErrorKind::InvalidData, newer));
         }
+
         let (index, settings, count, hash): (u64, SessionSettings, u64, u64) = read_packed(from)?;
         // With the sessions of another entry, commands could be applied twice or never.
         if index != applied.0 {
             let why = format!("it is of index {index}, and was taken for {applied}");
             return Err(invalid(why));
         }
+
         let mut table = Self::new(settings);
         let mut used = BTreeSet::new();
         for number in 1..=count {
@@ -535,6 +556,7 @@ impl Table {
                     "session {number} in it contradicts itself"
                 )));
             }
+
             session.reply_bytes = session.replies.iter().map(Kept::bytes).sum();
             session.heavy = session.reply_bytes > table.fair_share();
             // The hashes are not in the snapshot.
@@ -544,6 +566,7 @@ impl Table {
             }
             table.insert(session);
         }
+
         if table.hash() == hash {
             Ok(table)
         } else {
@@ -594,30 +617,36 @@ impl Table {
         let mut hash = HashSum::default();
         let mut reply_bytes = 0;
         let mut of_users = BTreeMap::<&Bytes, (usize, usize, u64)>::new();
+
         for (&id, session) in &self.map {
             hash.add(session.hash());
             for kept in &session.replies {
                 let again = Kept::new(id, kept.sequence, kept.reply.clone());
                 hash.add(again.hash);
             }
+
             let bytes: u64 = session.replies.iter().map(Kept::bytes).sum();
             assert_eq!(session.reply_bytes, bytes);
             assert_eq!(session.heavy, bytes > self.fair_share());
             assert!(session.replies.len() as u64 <= self.settings.outstanding_max);
+
             let of_user = &self.users.map[&session.owner];
             assert_eq!(of_user.by_use.get(&session.last_used), Some(&id));
             assert_eq!(
                 of_user.heavy.contains_key(&session.last_used),
                 session.heavy
             );
+
             let (count, heavy, of_user) = of_users.entry(&session.owner).or_default();
             *count += 1;
             *of_user += bytes;
             *heavy += usize::from(session.heavy);
             reply_bytes += bytes;
         }
+
         assert_eq!(self.hash.value(), hash.value());
         assert_eq!(self.reply_bytes, reply_bytes);
+
         let sizes = |of_user: &OfUser| {
             let heavy = of_user.heavy.len();
             (of_user.by_use.len(), heavy, of_user.reply_bytes)
@@ -625,6 +654,7 @@ impl Table {
         let kept = self.users.map.iter();
         let kept = kept.map(|(owner, of_user)| (owner, sizes(of_user)));
         assert_eq!(kept.collect::<BTreeMap<_, _>>(), of_users);
+
         let mut by_count = BTreeMap::<usize, BTreeSet<Bytes>>::new();
         for (owner, (count, ..)) in of_users {
             by_count.entry(count).or_default().insert(owner.clone());

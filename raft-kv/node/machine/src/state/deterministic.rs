@@ -31,6 +31,7 @@ use super::machine::{OldState, decode, encode};
 pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Command>) {
     let mut running = T::default();
     let mut restarted = T::default();
+
     for (command, number) in commands.into_iter().zip(1..) {
         // Each copy gets its own decoded command, as each node does.
         let command = to_bytes("command", &command);
@@ -38,17 +39,20 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
             let output = state.apply(from_bytes("command", &command));
             to_bytes("output", &output)
         };
+
         let outputs = [apply(&mut running), apply(&mut restarted)];
         assert!(
             outputs[0] == outputs[1],
             "command {number} has different outputs on two nodes: `apply` must use only the state and the command, and the state must \
              not skip fields"
         );
+
         let state = to_bytes("state", &running);
         assert!(
             state == to_bytes("state", &restarted),
             "two nodes have different states after command {number}: use a BTreeMap instead of a HashMap, and no clock or random numbers"
         );
+
         // Only this copy passes through its encoding, so a field that the encoding loses makes the
         // copies differ.
         restarted = from_bytes("state", &state);
@@ -69,6 +73,7 @@ pub fn assert_convertible<Old: State, New: State>(
 ) {
     let mut old = Old::default();
     let mut new = New::default();
+
     let check = |old: &Old, new: &New, number: u64| {
         let old = OldState {
             version: Old::VERSION,
@@ -80,6 +85,7 @@ pub fn assert_convertible<Old: State, New: State>(
             "after {number} commands, `convert` returns another state than the new program has"
         );
     };
+
     // A node may be upgraded before the first command, too.
     check(&old, &new, 0);
     for (command, number) in commands.into_iter().zip(1..) {

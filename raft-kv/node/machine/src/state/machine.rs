@@ -112,6 +112,7 @@ impl<T: State> StateMachine for Machine<T> {
             Some((&COMMAND, command)) => command,
             _ => return Err("this is not a command of this program".into()),
         };
+
         // Decode the command before it is proposed. In the log, a command that cannot be decoded
         // would stop every node.
         let decoded = decode::<T::Command>("command", command);
@@ -124,6 +125,7 @@ impl<T: State> StateMachine for Machine<T> {
                 "{error}; was a type changed without a new version?"
             ))
         };
+
         match command.split_last() {
             Some((&COMMAND, command)) => {
                 let command = decode("command", command).map_err(failed)?;
@@ -166,6 +168,7 @@ impl<T: State> StateMachine for Machine<T> {
                 "some members still run an older version of the program, which could not read it";
             return StateSnapshot::new(move |_| Err(io::Error::other(why)));
         }
+
         let begun = Instant::now();
         // Encoded now, because the state changes while the snapshot is written.
         let state = encode("state", &self.state);
@@ -176,6 +179,7 @@ impl<T: State> StateMachine for Machine<T> {
                 "the state is too large: the node was busy while it encoded a snapshot, which can cause an election"
             );
         }
+
         StateSnapshot::new(move |out| {
             let state = state.map_err(io::Error::other)?;
             out.write_all(&T::VERSION.to_le_bytes())?;
@@ -193,6 +197,7 @@ impl<T: State> StateMachine for Machine<T> {
         let mut encoded = Vec::new();
         from.read_to_end(&mut encoded)?;
         let version = u16::from_le_bytes(version);
+
         // With this kind of error, the node reports the state of another program, and not damage.
         let unsupported = |why| io::Error::new(io::ErrorKind::Unsupported, why);
         let old = OldState {
@@ -205,6 +210,7 @@ impl<T: State> StateMachine for Machine<T> {
             _ => T::convert(&old),
         };
         self.state = state.map_err(|error| unsupported(error.to_string()))?;
+
         // The version in force stays that of the snapshot, although the state is converted. Only a
         // command raises it, at the same entry on all nodes.
         self.version = version;

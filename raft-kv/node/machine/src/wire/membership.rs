@@ -61,6 +61,7 @@ fn encode_membership(membership: &Membership) -> Bytes {
         })
     });
     let replaced = membership.replaced().iter();
+
     let packed = PackedMembership {
         members: members.collect(),
         voters: ids(membership.voters()),
@@ -76,6 +77,7 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
     let packed = Reader::new(WHAT, bytes)?.rest_taken();
     // It has six lists.
     let packed: PackedMembership = unpack(WHAT, &packed, 6 * MEMBERS_MAX)?;
+
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId).collect();
     let member = |packed: PackedMember| {
         let mut member = Member::new(Incarnation(packed.incarnation), packed.context);
@@ -87,6 +89,7 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
     };
+
     Ok(Membership::from_parts(MembershipParts {
         members: packed.members.into_iter().map(member).collect(),
         voters: ids(packed.voters),
@@ -120,6 +123,7 @@ pub fn cluster_id(initial_membership: &Membership) -> ClusterId {
     // With this text, the hash of the same bytes for another purpose is different.
     hash.update(b"raft-kv cluster identity 1\n");
     hash.update(encode_membership(initial_membership));
+
     let mut id = [0; 16];
     id.iter_mut()
         .zip(hash.finalize())

@@ -98,11 +98,13 @@ pub fn read_head_before_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Op
     let membership_at = read_log_id(&mut reader)?;
     let initial_membership = read_membership(&mut reader)?;
     let membership = read_membership(&mut reader)?;
+
     // Only the header of a checkpoint has another field.
     let ids_bytes = (reader.remaining() == 8)
         .then(|| reader.u64())
         .transpose()?;
     reader.finish()?;
+
     let head = SnapshotHead {
         cluster,
         initial_membership,
@@ -135,6 +137,7 @@ fn read_head(what: &'static str, from: &mut dyn Read) -> io::Result<Reader> {
     from.read_exact(&mut first)?;
     let mut reader = Reader::new(what, Bytes::copy_from_slice(&first))?;
     reader.reserved(3)?;
+
     let length = reader.u32()? as usize;
     if length > SNAPSHOT_HEAD_BYTES_MAX {
         let too_long = DecodeError::TooMany {
