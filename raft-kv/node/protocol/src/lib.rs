@@ -1,1 +1,46 @@
 //! What any client and any node exchange: requests, replies, status and errors.
+//!
+//! This crate is internal. Programs use `raft-node` or `raft-kv-client`.
+//!
+//! - [`Request`] and [`Response`] have what every node knows. A [`Protocol`] adds the types of one
+//!   kind of state machine. [`Opaque`] is the protocol of programs with their own.
+//! - [`wire`]: the encodings, with versions.
+//! - [`access`]: the names of users, and their tokens.
+//! - [`release`]: the name and the versions of this release.
+//!
+//! These types are sent as they are. A change of a field changes the format that `wire_format.rs`
+//! specifies.
+
+#![allow(missing_docs)]
+
+pub mod access;
+mod admin;
+mod alarm;
+pub mod base64;
+mod command;
+mod error;
+mod file_check;
+mod protocol;
+pub mod release;
+mod reply;
+mod request;
+mod status;
+mod text;
+pub mod wire;
+#[cfg(doc)]
+pub mod wire_format;
+
+pub use admin::{Admin, AdminReply, PAUSE_MS_MAX};
+pub use alarm::{Alarm, AlarmKind};
+pub use command::{Command, SessionId, SessionReply, validate_numbers};
+pub use error::{LeaderHint, RequestError, at_most};
+pub use file_check::{DamagedFile, FileCheck, FileKind};
+pub use protocol::{AppError, Custom, LogOperation, Never, Opaque, Part, Protocol};
+pub use reply::{BackupChunk, Header, Reply, Response};
+pub use request::Request;
+pub use status::{
+    Activity, CERTIFICATES_UNUSED, DISK_HANGS, DISK_IS_FULL, FILE_DAMAGED, MemberAddresses,
+    MemberStatus, NodeStatus, QuotaUse, Readability, TASK_FAILED, days_until, ends_in,
+    state_percent,
+};
+pub use text::{bytes_text, counted, escape, escape_json, host_of, unescape};

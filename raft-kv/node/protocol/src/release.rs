@@ -52,7 +52,7 @@ impl Default for Release {
 
 /// Truncates the name of a release to [`RELEASE_BYTES_MAX`], at a character boundary.
 #[must_use]
-pub(crate) fn clip(name: &str) -> &str {
+pub fn clip(name: &str) -> &str {
     let mut end = name.len().min(RELEASE_BYTES_MAX);
     while !name.is_char_boundary(end) {
         end -= 1;

@@ -61,10 +61,8 @@ pub struct NodeStatus {
     pub access: String,
     /// The size of its log on disk, in bytes. 0 if the client may not know it.
     pub disk_bytes: u64,
-    /// The number of keys in its store. None if it replicates another state machine.
-    pub keys: Option<u64>,
-    /// The approximate size of the keys and values, in bytes; at least `state_max` while the store
-    /// is full. 0 if the client may not know it.
+    /// The approximate size of the data, in bytes; at least `state_max` while there is no space for
+    /// more. 0 if the client may not know it.
     pub state_bytes: u64,
     /// The limit on `state_bytes` while this node leads; 0 for none.
     pub state_max: u64,
@@ -105,6 +103,9 @@ pub struct NodeStatus {
     /// The alarms that admins have raised.
     #[serde(deserialize_with = "packed::list")]
     pub alarms: Vec<Alarm>,
+    /// What only the service of this node counts, by name, such as the keys of a store.
+    #[serde(deserialize_with = "packed::list")]
+    pub figures: Vec<(String, u64)>,
 }
 
 /// How full a node is, for programs that compare the size of etcd's database with its quota.
@@ -125,15 +126,24 @@ pub struct Activity {
     pub writes: u64,
     /// The 99th percentile of the duration of writes, in microseconds. None without writes.
     pub write_p99_us: Option<u64>,
-    /// Open watches.
-    pub watches: u64,
-    /// Leases that exist.
-    pub leases: u64,
     /// The Unix time when the last backup was fetched from this node since its start.
     pub last_backup_seconds: Option<u64>,
 }
 
 impl NodeStatus {
+    /// One of the [`figures`](Self::figures). None if the service does not count it.
+    #[must_use]
+    pub fn figure(&self, name: &str) -> Option<u64> {
+        let found = self.figures.iter().find(|(known, _)| known == name);
+        found.map(|&(_, value)| value)
+    }
+
+    /// Adds or replaces one of the [`figures`](Self::figures).
+    pub fn set_figure(&mut self, name: &str, value: u64) {
+        self.figures.retain(|(known, _)| known != name);
+        self.figures.push((name.to_owned(), value));
+    }
+
     /// Whether the node is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {

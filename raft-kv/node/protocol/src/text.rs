@@ -1,11 +1,9 @@
-//! Keys, ranges and numbers as text, for people, logs and arguments.
+//! Bytes and numbers as text, for people, logs and arguments.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use bytes::Bytes;
-
-use super::KeyRange;
 
 /// Formats bytes on one line. Control characters and invalid UTF-8 become `\xNN`, one for each
 /// byte. So does the backslash of a `\xNN` in the bytes, so different bytes have different texts.
@@ -107,7 +105,7 @@ fn escaped_byte(text: &[u8]) -> Option<u8> {
 }
 
 /// Replaces each `\xNN` by its byte.
-fn unescape(mut text: &[u8]) -> Bytes {
+pub fn unescape(mut text: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(text.len());
     while let [first, rest @ ..] = text {
         let escaped = escaped_byte(text);
@@ -121,56 +119,21 @@ fn unescape(mut text: &[u8]) -> Bytes {
     bytes.into()
 }
 
-impl KeyRange {
-    /// Parses `KEY`, `PREFIX*` or `[FROM,TO)`, with `\xNN` for any byte. Without TO, the range has
-    /// no end.
-    #[must_use]
-    pub fn parse(text: &[u8]) -> Self {
-        let range = text.strip_prefix(b"[").and_then(|t| t.strip_suffix(b")"));
-        // Without a comma, the text is an ordinary key.
-        if let Some(range) = range
-            && let Some(comma) = range.iter().position(|&byte| byte == b',')
-        {
-            let (from, to) = range.split_at(comma);
-            let to = to.get(1..).filter(|to| !to.is_empty());
-            return Self::Range(unescape(from), to.map(unescape));
-        }
-        match text.strip_suffix(b"*") {
-            Some(prefix) => Self::Prefix(unescape(prefix)),
-            None => Self::Key(unescape(text)),
-        }
-    }
-}
-
-impl fmt::Display for KeyRange {
-    /// Formats as text for [`parse`](KeyRange::parse), which returns the same range.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Key(key) => {
-                let text = escape(key);
-                // At the end, `*` would mean a prefix. Brackets would mean a range.
-                match (text.strip_suffix('*'), text.strip_prefix('[')) {
-                    (Some(start), _) => write!(f, "{start}\\x2a"),
-                    (_, Some(rest)) if rest.ends_with(')') => write!(f, "\\x5b{rest}"),
-                    _ => f.write_str(&text),
-                }
-            }
-            Self::Prefix(prefix) => write!(f, "{}*", escape(prefix)),
-            // This range is empty, but the text without an end would stand for one that is not.
-            Self::Range(_, Some(to)) if to.is_empty() => f.write_str("[\\x00,\\x00)"),
-            Self::Range(from, to) => {
-                let from = escape(from).replace(',', "\\x2c");
-                let to = to.as_ref().map_or_else(Cow::default, |to| escape(to));
-                write!(f, "[{from},{to})")
+/// Formats errors with `{:?}` as with `{}`. An error that leaves `main` is printed with `{:?}`, and
+/// people need its message.
+#[macro_export]
+macro_rules! debug_like_display {
+    ($($error:ty),+) => {$(
+        impl std::fmt::Debug for $error {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Display::fmt(self, f)
             }
         }
-    }
+    )+};
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
     #[test]
@@ -182,22 +145,6 @@ mod tests {
         assert_eq!(escape("\u{9b}".as_bytes()), r"\xc2\x9b");
         assert_eq!(escape(br"\x0a"), r"\x5cx0a");
         assert_eq!(escape_json("\"\u{9b}2J\"".to_owned()), r#""\u009b2J""#);
-    }
-
-    #[test]
-    fn a_range_has_a_short_text() {
-        let key = |key: &'static str| KeyRange::Key(key.into());
-        for (range, text) in [
-            (key("a*b"), "a*b"),
-            (key("*"), r"\x2a"),
-            (key("[a,b)"), r"\x5ba,b)"),
-            (KeyRange::Prefix(Bytes::new()), "*"),
-            (KeyRange::Prefix("a*".into()), "a**"),
-            (KeyRange::Range("a".into(), Some("c".into())), "[a,c)"),
-            (KeyRange::Range("b".into(), None), "[b,)"),
-        ] {
-            assert_eq!(range.to_string(), text);
-        }
     }
 
     #[test]
@@ -214,30 +161,5 @@ mod tests {
     fn sizes_are_shown_with_units() {
         let sizes = [0, 1023, 1024, 1536, 5 << 30].map(bytes_text);
         assert_eq!(sizes, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "5.0 GiB"]);
-    }
-
-    /// A key with many characters that have a meaning.
-    fn odd_key() -> impl Strategy<Value = Bytes> {
-        let bytes = b"\\x05bfa*[,)\n\xff".to_vec();
-        prop::collection::vec(prop::sample::select(bytes), 1..9).prop_map(Bytes::from)
-    }
-
-    proptest! {
-        /// A text that is copied from an error into a grant must allow exactly what was meant.
-        #[test]
-        fn the_text_of_a_range_means_exactly_that_range(
-            from in odd_key(),
-            to in prop::option::of(odd_key()),
-        ) {
-            for range in [
-                KeyRange::Key(from.clone()),
-                KeyRange::Prefix(from.clone()),
-                KeyRange::Range(from, to),
-            ] {
-                let text = range.to_string();
-                prop_assert!(!text.contains(char::is_control));
-                prop_assert_eq!(KeyRange::parse(text.as_bytes()), range, "{}", text);
-            }
-        }
     }
 }

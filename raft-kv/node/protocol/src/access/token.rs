@@ -106,7 +106,8 @@ impl fmt::Debug for Token {
 }
 
 impl TokenHash {
-    pub(super) fn of(secret: &str) -> Self {
+    /// The hash of the text of a token.
+    pub fn of(secret: &str) -> Self {
         Self(hmac_sha256::Hash::hash(secret.as_bytes()))
     }
 

@@ -3,22 +3,25 @@
 //! The format version of a command, and the cluster version that it needs, are at the same place in
 //! every version.
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 
 use super::buffer::{Chunks, Reader};
-use super::packed::{append, pack, unpack};
-use super::{DecodeError, Encoded, KEY_VALUES_MAX, LIST_MAX, VERSION, buffer};
-use crate::api::{Command, Custom, Header, Operation, Request, Response, SessionId};
+use super::packed::{append, malformed, pack, unpack};
+use super::{DecodeError, Encoded, LIST_MAX, RESPONSE_LIST_MAX, VERSION, buffer};
+use crate::{Command, Header, LogOperation, Protocol, Reply, Request, Response, SessionId};
 
 /// The size of a command's header: the format version and the cluster version.
 const COMMAND_HEADER_BYTES: usize = 3;
 
-/// The second byte of a request. A command follows, encoded as in the log.
+/// The size of what comes before the command in a request: the version, the kind and the protocol.
+const REQUEST_HEADER_BYTES: usize = 3;
+
+/// The kind of a request with a command, and of a response with the output of one.
 const WRITE: u8 = 0;
-/// The second byte of any other request.
+/// The kind of a request that every node knows, and of any other response.
 const OTHER: u8 = 1;
-/// A command of another state machine than the store follows, exactly as the log holds it.
-const CUSTOM: u8 = 2;
+/// The kind of a request that only the nodes of one protocol know.
+const APP: u8 = 2;
 
 /// The header of a command, which is the same in all versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,46 +34,46 @@ pub struct CommandHeader {
 
 /// The numbers that make a retry of a command safe: see [`Command`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Numbers {
-    pub(crate) session: SessionId,
-    pub(crate) sequence: u64,
-    pub(crate) first_outstanding: u64,
+pub struct Numbers {
+    pub session: SessionId,
+    pub sequence: u64,
+    pub first_outstanding: u64,
 }
 
 /// A command of a session, and the user who sent it. The user is empty for clients without TLS, and
 /// for what leaders propose by themselves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sender<'a> {
-    pub(crate) numbers: Numbers,
-    pub(crate) user: &'a [u8],
+    pub numbers: Numbers,
+    pub user: &'a [u8],
 }
 
 /// The fields of a [`Command`] before the operation, and whether there is one.
 type Front<'a> = (u64, u64, u64, &'a [u8], bool);
 
-fn pack_command(mut out: Vec<u8>, command: &Command) -> Vec<Bytes> {
+fn pack_command<O: LogOperation>(mut out: Vec<u8>, command: &Command<O>) -> Vec<Bytes> {
+    let operation = command.operation.as_ref();
     out.put_u8(VERSION);
-    let needs = command.operation.as_ref();
     // Commands about sessions exist since version 1.
-    out.put_u16_le(needs.map_or(1, Operation::cluster_version));
-    let Some(Operation::Custom(custom)) = &command.operation else {
-        return pack(out, command);
-    };
+    out.put_u16_le(operation.map_or(1, O::cluster_version));
+
     let front: Front<'_> = (
         command.session,
         command.sequence,
         command.first_outstanding,
         &command.principal,
-        true,
+        operation.is_some(),
     );
-    let mut chunks = Chunks::begin(append(out, &front));
-    chunks.add(&custom.command);
-    chunks.finish()
+    let out = append(out, &front);
+    match operation {
+        Some(operation) => operation.encode(out),
+        None => Chunks::begin(out).finish(),
+    }
 }
 
 /// Encodes a command as the log holds it.
 #[must_use]
-pub fn encode_command(command: &Command) -> Bytes {
+pub fn encode_command<O: LogOperation>(command: &Command<O>) -> Bytes {
     let mut chunks = pack_command(buffer::open(), command);
     match chunks.len() {
         1 => chunks.swap_remove(0),
@@ -95,31 +98,18 @@ pub fn command_header(bytes: &[u8]) -> Result<CommandHeader, DecodeError> {
 /// Decodes a command that an entry of the log holds. Its byte strings are slices of it.
 ///
 /// # Errors
-/// What is wrong with the bytes. [`validate_command`](crate::validate_command) checks
-/// the limits of keys and values.
-pub fn decode_command(bytes: Bytes) -> Result<Command, DecodeError> {
-    let what = "command";
-    let mut reader = Reader::new(what, bytes)?;
-    let _cluster_version = reader.u16()?;
-    unpack(what, &reader.rest_taken(), LIST_MAX)
-}
+/// What is wrong with the bytes. It does not check the limits of the operation's fields.
+pub fn decode_command<O: LogOperation>(bytes: Bytes) -> Result<Command<O>, DecodeError> {
+    let version = Reader::new("command", bytes.clone())?.u16()?;
+    let (Sender { numbers, user }, operation) = split_command(&bytes)?;
+    let operation = operation.map(|operation| O::decode(version, operation));
 
-/// Decodes a command of another state machine than the store.
-///
-/// # Errors
-/// What is wrong with the bytes before the state machine's own.
-pub fn decode_custom(bytes: &Bytes) -> Result<Command, DecodeError> {
-    let what = "command";
-    let version = Reader::new(what, bytes.clone())?.u16()?;
-    let (Sender { numbers, user }, command) = split_command(bytes)?;
-    let detail = "a custom command without content";
-    let command = command.ok_or(DecodeError::Malformed { what, detail })?;
     Ok(Command {
         session: numbers.session,
         sequence: numbers.sequence,
         first_outstanding: numbers.first_outstanding,
         principal: bytes.slice_ref(user),
-        operation: Some(Operation::Custom(Custom { version, command })),
+        operation: operation.transpose()?,
     })
 }
 
@@ -133,8 +123,8 @@ pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), Dec
     let packed = command.get(COMMAND_HEADER_BYTES..);
     let packed = packed.ok_or(DecodeError::Truncated { what })?;
     // The operation stays encoded, because only the state machine knows its format.
-    let (front, rest) = postcard::take_from_bytes::<Front<'_>>(packed)
-        .map_err(|_| DecodeError::Truncated { what })?;
+    let (front, rest) =
+        postcard::take_from_bytes::<Front<'_>>(packed).map_err(|error| malformed(what, &error))?;
     let (session, sequence, first_outstanding, user, has_operation) = front;
     let numbers = Numbers {
         session,
@@ -150,7 +140,7 @@ pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), Dec
 }
 
 /// Finds the operation in a command without checking anything, for prefetching.
-pub(crate) fn operation_in(command: &[u8]) -> Option<&[u8]> {
+pub fn operation_in(command: &[u8]) -> Option<&[u8]> {
     let (front, rest) =
         postcard::take_from_bytes::<Front<'_>>(command.get(COMMAND_HEADER_BYTES..)?).ok()?;
     front.4.then_some(rest)
@@ -158,7 +148,7 @@ pub(crate) fn operation_in(command: &[u8]) -> Option<&[u8]> {
 
 /// Encodes a command for an operation that the leader itself proposes, for the cluster version in
 /// force.
-pub(crate) fn own_command(cluster_version: u16, operation: &Bytes) -> Bytes {
+pub fn own_command(cluster_version: u16, operation: &Bytes) -> Bytes {
     let front: Front<'_> = (0, 0, 0, &[], true);
     let mut out = buffer::open();
     out.put_u8(VERSION);
@@ -168,73 +158,58 @@ pub(crate) fn own_command(cluster_version: u16, operation: &Bytes) -> Bytes {
     buffer::seal(out)
 }
 
-/// Finds the key that an operation puts, without decoding the rest.
-pub(crate) fn key_put(operation: &[u8]) -> Option<&[u8]> {
-    const PUT: u32 = 0;
-    // An operation begins with its number, and a put with its key.
-    let (begin, _) = postcard::take_from_bytes::<(u32, &[u8])>(operation).ok()?;
-    (begin.0 == PUT).then_some(begin.1)
-}
-
-/// The number of conditions of a put, without decoding them. None for other operations.
-pub(crate) fn put_condition_count(operation: &[u8]) -> Option<usize> {
-    /// The number of the operation, then the fields of a put, then the length of the list.
-    type Begin<'a> = (u32, &'a [u8], &'a [u8], u64, [bool; 3], usize);
-    key_put(operation)?;
-    let (begin, _) = postcard::take_from_bytes::<Begin<'_>>(operation).ok()?;
-    Some(begin.5)
-}
-
 /// Encodes a request as a frame's body, in chunks: byte strings of 1 KiB and more are shared, not
 /// copied.
 #[must_use]
-pub fn encode_request(request: &Request) -> Vec<Bytes> {
-    let mut out = buffer::open();
-    out.put_u8(VERSION);
-    // Encoded as in the log, so that the leader can append these bytes unchanged.
-    if let Request::Write(command) = request {
-        out.put_u8(match command.operation {
-            Some(Operation::Custom(_)) => CUSTOM,
-            _ => WRITE,
-        });
-        return pack_command(out, command);
+pub fn encode_request<P: Protocol>(request: &Request<P>) -> Vec<Bytes> {
+    let begin = |kind| {
+        let mut out = buffer::open();
+        out.put_slice(&[VERSION, kind, P::ID]);
+        out
+    };
+
+    match request {
+        // Encoded as in the log, so that the leader can append these bytes unchanged.
+        Request::Write(command) => pack_command(begin(WRITE), command),
+        Request::App(request) => pack(begin(APP), request),
+        request => pack(begin(OTHER), request),
     }
-    out.put_u8(OTHER);
-    pack(out, request)
 }
 
 /// Whether a request's body has a command for the log.
 pub fn is_write(body: &[u8]) -> bool {
-    matches!(body.get(1), Some(&(WRITE | CUSTOM)))
+    matches!(body.get(1), Some(&WRITE))
 }
 
 /// The command in the body of a [`Request::Write`], as the client encoded it: the log holds the
 /// same bytes.
 #[must_use]
 pub fn command_in(body: &Bytes) -> Bytes {
-    body.slice(2.min(body.len())..)
+    body.slice(REQUEST_HEADER_BYTES.min(body.len())..)
 }
 
 /// Decodes the request in a frame's body. Its byte strings are slices of it.
 ///
+/// A client of another protocol may send what every node knows, and commands about sessions.
+///
 /// # Errors
-/// What is wrong with the bytes.
-pub fn decode_request(body: Bytes) -> Result<Request, DecodeError> {
+/// What is wrong with the bytes, or [`DecodeError::OtherProtocol`].
+pub fn decode_request<P: Protocol>(body: Bytes) -> Result<Request<P>, DecodeError> {
     let what = "request";
     let mut reader = Reader::new(what, body)?;
     let kind = reader.u8()?;
+    let is_foreign = reader.u8()? != P::ID;
     let rest = reader.rest_taken();
+
+    let foreign = DecodeError::OtherProtocol {
+        why: P::OTHER_PROTOCOL,
+    };
     match kind {
+        WRITE if is_foreign && operation_in(&rest).is_some() => Err(foreign),
         WRITE => decode_command(rest).map(Request::Write),
-        CUSTOM => decode_custom(&rest).map(Request::Write),
-        OTHER => match unpack(what, &rest, LIST_MAX)? {
-            // The log needs the command's header.
-            Request::Write(_) => Err(DecodeError::Malformed {
-                what,
-                detail: "a command without its header",
-            }),
-            request => Ok(request),
-        },
+        OTHER => unpack(what, &rest, LIST_MAX),
+        APP if is_foreign => Err(foreign),
+        APP => unpack(what, &rest, LIST_MAX).map(Request::App),
         kind => Err(DecodeError::UnknownKind { what, kind }),
     }
 }
@@ -242,29 +217,49 @@ pub fn decode_request(body: Bytes) -> Result<Request, DecodeError> {
 /// Encodes a response as a frame's body, in chunks: byte strings of 1 KiB and more are shared, not
 /// copied.
 #[must_use]
-pub fn encode_response(response: &Response) -> Vec<Bytes> {
+pub fn encode_response<P: Protocol>(response: &Response<P>) -> Vec<Bytes> {
+    if let Ok(Reply::Command(output)) = &response.body {
+        return P::encode_output(before_output(&response.header), output);
+    }
+
     let mut out = buffer::open();
-    out.put_u8(VERSION);
+    out.put_slice(&[VERSION, OTHER]);
     pack(out, response)
 }
 
-/// Encodes the response to a command whose reply is encoded already: the same bytes as
-/// [`encode_response`] gives.
-pub fn encode_applied(header: &Header, reply: &Encoded) -> Vec<Bytes> {
-    /// The numbers of [`Ok`] and of [`Reply::Command`](crate::api::Reply::Command).
-    const BODY: (u32, u32) = (0, 0);
-    let mut out = buffer::open();
-    out.put_u8(VERSION);
-    let mut chunks = Chunks::begin(append(out, &(header, BODY)));
-    reply.chunks().for_each(|chunk| chunks.add(chunk));
+/// Encodes the response to a command whose output is encoded already: the same bytes as
+/// [`encode_response`] gives, in any protocol.
+pub fn encode_applied(header: &Header, output: &Encoded) -> Vec<Bytes> {
+    let mut chunks = Chunks::begin(before_output(header));
+    output.chunks().for_each(|chunk| chunks.add(chunk));
     chunks.finish()
+}
+
+fn before_output(header: &Header) -> Vec<u8> {
+    let mut out = buffer::open();
+    out.put_slice(&[VERSION, WRITE]);
+    append(out, header)
 }
 
 /// Decodes the response in a frame's body. Its byte strings are slices of it.
 ///
 /// # Errors
 /// What is wrong with the bytes.
-pub fn decode_response(body: Bytes) -> Result<Response, DecodeError> {
+pub fn decode_response<P: Protocol>(body: Bytes) -> Result<Response<P>, DecodeError> {
     let what = "response";
-    unpack(what, &Reader::new(what, body)?.rest_taken(), KEY_VALUES_MAX)
+    let mut reader = Reader::new(what, body)?;
+    let kind = reader.u8()?;
+    let mut rest = reader.rest_taken();
+
+    match kind {
+        WRITE => {
+            let (header, output) =
+                postcard::take_from_bytes(&rest).map_err(|error| malformed(what, &error))?;
+            rest.advance(rest.len() - output.len());
+            let body = Ok(Reply::Command(P::decode_output(rest)?));
+            Ok(Response { header, body })
+        }
+        OTHER => unpack(what, &rest, RESPONSE_LIST_MAX),
+        kind => Err(DecodeError::UnknownKind { what, kind }),
+    }
 }

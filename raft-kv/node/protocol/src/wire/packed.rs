@@ -37,7 +37,7 @@ thread_local! {
 ///
 /// # Panics
 /// Never: writing to memory cannot fail, and postcard supports all of our types.
-pub(super) fn pack<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<Bytes> {
+pub fn pack<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<Bytes> {
     postcard::serialize_with_flavor(value, Chunks::begin(out)).expect("memory takes every message")
 }
 
@@ -45,7 +45,7 @@ pub(super) fn pack<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<Bytes> {
 ///
 /// # Panics
 /// Never, as [`pack`].
-pub(super) fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<u8> {
+pub fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<u8> {
     let packed = postcard::to_extend(value, out).expect("memory takes every message");
     // A long byte string was copied. Do not keep it in memory.
     LONG.take();
@@ -53,7 +53,7 @@ pub(super) fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<u8> {
 }
 
 /// Encodes a value. Byte strings of 1 KiB and more are shared, not copied.
-pub(crate) fn encode<T: Serialize>(value: &T) -> Encoded {
+pub fn encode<T: Serialize>(value: &T) -> Encoded {
     pack(open(), value).into()
 }
 
@@ -61,12 +61,12 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Encoded {
 ///
 /// # Panics
 /// Never, as [`pack`].
-pub(crate) fn pack_whole<T: Serialize>(value: &T) -> Bytes {
+pub fn pack_whole<T: Serialize>(value: &T) -> Bytes {
     seal(append(open(), value))
 }
 
 /// Decodes a value, whose lists may have `elements_max` elements altogether.
-pub(crate) fn unpack<T: for<'a> Deserialize<'a>>(
+pub fn unpack<T: for<'a> Deserialize<'a>>(
     what: &'static str,
     body: &Bytes,
     elements_max: usize,
@@ -79,16 +79,20 @@ pub(crate) fn unpack<T: for<'a> Deserialize<'a>>(
     let unpacked = postcard::take_from_bytes(body);
     // Do not keep the message in memory.
     BODY.take();
-    let (value, rest) = unpacked.map_err(|error| match error {
+    let (value, rest) = unpacked.map_err(|error| malformed(what, &error))?;
+    match rest.len() {
+        0 => Ok(value),
+        bytes => Err(DecodeError::Remainder { what, bytes }),
+    }
+}
+
+pub(super) fn malformed(what: &'static str, error: &postcard::Error) -> DecodeError {
+    match error {
         postcard::Error::DeserializeUnexpectedEnd => DecodeError::Truncated { what },
         _ => DecodeError::Malformed {
             what,
             detail: "a field has the wrong type, or exceeds its limit",
         },
-    })?;
-    match rest.len() {
-        0 => Ok(value),
-        bytes => Err(DecodeError::Remainder { what, bytes }),
     }
 }
 
@@ -119,10 +123,10 @@ impl Flavor for Chunks {
 }
 
 /// Byte strings that share the memory of the message.
-pub(crate) mod shared {
+pub mod shared {
     use super::*;
 
-    pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, out: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(bytes: &Bytes, out: S) -> Result<S::Ok, S::Error> {
         if bytes.len() >= SHARE_BYTES_MIN {
             // serde passes on only a slice. With this value, `try_extend` can share the memory
             // instead.
@@ -131,7 +135,7 @@ pub(crate) mod shared {
         out.serialize_bytes(bytes)
     }
 
-    pub(crate) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Bytes, D::Error> {
+    pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Bytes, D::Error> {
         let slice = <&'a [u8]>::deserialize(from)?;
         Ok(BODY.with_borrow(|body| {
             let all = body.as_ptr_range();
@@ -147,7 +151,7 @@ pub(crate) mod shared {
 }
 
 /// Decodes a list, within the limits of the message.
-pub(crate) fn list<'a, D, T>(from: D) -> Result<Vec<T>, D::Error>
+pub fn list<'a, D, T>(from: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'a>,
     T: Deserialize<'a>,

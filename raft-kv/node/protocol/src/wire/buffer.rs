@@ -12,7 +12,7 @@ use super::{DecodeError, VERSION};
 
 /// Byte strings of at least this length are sent as chunks of their own, without a copy. For
 /// shorter ones, a copy is cheaper than another element in a vectored write and a reference count.
-pub(super) const SHARE_BYTES_MIN: usize = 1024;
+pub const SHARE_BYTES_MIN: usize = 1024;
 
 /// The largest buffer that a thread keeps for encoding.
 const SCRATCH_BYTES_MAX: usize = 4096;
@@ -24,13 +24,13 @@ thread_local! {
 }
 
 /// Returns an empty buffer to encode into. [`seal`] takes it back.
-pub(super) fn open() -> Vec<u8> {
+pub fn open() -> Vec<u8> {
     // The thread-local value no longer exists while a thread ends.
     SCRATCH.try_with(Cell::take).unwrap_or_default()
 }
 
 /// Returns the encoded bytes, in an allocation of exactly their length.
-pub(super) fn seal(mut open: Vec<u8>) -> Bytes {
+pub fn seal(mut open: Vec<u8>) -> Bytes {
     // Too large to keep, so it needs no copy.
     if open.len() > SCRATCH_BYTES_MAX {
         return open.into();
@@ -45,14 +45,14 @@ pub(super) fn seal(mut open: Vec<u8>) -> Bytes {
 }
 
 /// A message that is being encoded, in chunks.
-pub(super) struct Chunks {
+pub struct Chunks {
     closed: Vec<Bytes>,
     open: Vec<u8>,
 }
 
 impl Chunks {
     /// Starts a message with these bytes.
-    pub(super) fn begin(open: Vec<u8>) -> Self {
+    pub fn begin(open: Vec<u8>) -> Self {
         Self {
             closed: Vec::new(),
             open,
@@ -60,7 +60,7 @@ impl Chunks {
     }
 
     /// Appends a byte string: shares it if it is long, and copies it otherwise.
-    pub(super) fn add(&mut self, bytes: &Bytes) {
+    pub fn add(&mut self, bytes: &Bytes) {
         if bytes.len() < SHARE_BYTES_MIN {
             self.extend(bytes);
         } else {
@@ -70,7 +70,7 @@ impl Chunks {
     }
 
     /// Appends a copy of bytes.
-    pub(super) fn extend(&mut self, bytes: &[u8]) {
+    pub fn extend(&mut self, bytes: &[u8]) {
         self.open.extend_from_slice(bytes);
     }
 
@@ -81,21 +81,21 @@ impl Chunks {
     }
 
     /// Returns the chunks in order.
-    pub(super) fn finish(mut self) -> Vec<Bytes> {
+    pub fn finish(mut self) -> Vec<Bytes> {
         self.close();
         self.closed
     }
 }
 
 /// Reads the fields of a received message.
-pub(super) struct Reader {
+pub struct Reader {
     bytes: Bytes,
     what: &'static str,
 }
 
 impl Reader {
     /// Reads an encoding after its version, which must be known.
-    pub(super) fn new(what: &'static str, bytes: Bytes) -> Result<Self, DecodeError> {
+    pub fn new(what: &'static str, bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Self::part(what, bytes);
         match reader.u8()? {
             VERSION => Ok(reader),
@@ -108,32 +108,32 @@ impl Reader {
     }
 
     /// Reads a part of an encoding, which has no version of its own.
-    pub(super) fn part(what: &'static str, bytes: Bytes) -> Self {
+    pub fn part(what: &'static str, bytes: Bytes) -> Self {
         Self { bytes, what }
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, DecodeError> {
+    pub fn u8(&mut self) -> Result<u8, DecodeError> {
         let what = self.what;
         self.bytes
             .try_get_u8()
             .map_err(|_| DecodeError::Truncated { what })
     }
 
-    pub(super) fn u16(&mut self) -> Result<u16, DecodeError> {
+    pub fn u16(&mut self) -> Result<u16, DecodeError> {
         let what = self.what;
         self.bytes
             .try_get_u16_le()
             .map_err(|_| DecodeError::Truncated { what })
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, DecodeError> {
+    pub fn u32(&mut self) -> Result<u32, DecodeError> {
         let what = self.what;
         self.bytes
             .try_get_u32_le()
             .map_err(|_| DecodeError::Truncated { what })
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, DecodeError> {
+    pub fn u64(&mut self) -> Result<u64, DecodeError> {
         let what = self.what;
         self.bytes
             .try_get_u64_le()
@@ -141,7 +141,7 @@ impl Reader {
     }
 
     /// Reads a byte that must be 0 or 1.
-    pub(super) fn bool(&mut self) -> Result<bool, DecodeError> {
+    pub fn bool(&mut self) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -149,7 +149,7 @@ impl Reader {
         }
     }
 
-    pub(super) fn cluster(&mut self) -> Result<[u8; 16], DecodeError> {
+    pub fn cluster(&mut self) -> Result<[u8; 16], DecodeError> {
         let mut id = [0; 16];
         let what = self.what;
         self.bytes
@@ -159,7 +159,7 @@ impl Reader {
     }
 
     /// Reads bytes that must be 0 in this version.
-    pub(super) fn reserved(&mut self, count: usize) -> Result<(), DecodeError> {
+    pub fn reserved(&mut self, count: usize) -> Result<(), DecodeError> {
         for _ in 0..count {
             if self.u8()? != 0 {
                 return Err(self.malformed("a reserved byte is not 0"));
@@ -169,7 +169,7 @@ impl Reader {
     }
 
     /// Reads a byte string. It shares the memory of the message.
-    pub(super) fn take(&mut self, length: usize) -> Result<Bytes, DecodeError> {
+    pub fn take(&mut self, length: usize) -> Result<Bytes, DecodeError> {
         // `split_to` would panic.
         if length > self.bytes.len() {
             return Err(DecodeError::Truncated { what: self.what });
@@ -178,23 +178,23 @@ impl Reader {
     }
 
     /// Reads a length of four bytes, then that many bytes.
-    pub(super) fn take_u32(&mut self) -> Result<Bytes, DecodeError> {
+    pub fn take_u32(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
         self.take(length)
     }
 
     /// Reads all remaining bytes.
-    pub(super) fn rest_taken(&mut self) -> Bytes {
+    pub fn rest_taken(&mut self) -> Bytes {
         std::mem::take(&mut self.bytes)
     }
 
     /// The number of remaining bytes.
-    pub(super) fn remaining(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.bytes.len()
     }
 
     /// Checks that no bytes remain.
-    pub(super) fn finish(self) -> Result<(), DecodeError> {
+    pub fn finish(self) -> Result<(), DecodeError> {
         match self.bytes.len() {
             0 => Ok(()),
             bytes => Err(DecodeError::Remainder {
@@ -204,7 +204,7 @@ impl Reader {
         }
     }
 
-    pub(super) fn malformed(&self, detail: &'static str) -> DecodeError {
+    pub fn malformed(&self, detail: &'static str) -> DecodeError {
         DecodeError::Malformed {
             what: self.what,
             detail,
@@ -237,7 +237,7 @@ impl Encoded {
     }
 
     /// The first bytes in one piece, at most this number.
-    pub(crate) fn start(&self, bytes_max: usize) -> Bytes {
+    pub fn start(&self, bytes_max: usize) -> Bytes {
         // Usually the first chunk is enough, and nothing is copied.
         if self.rest.is_empty() || self.first.len() >= bytes_max {
             return self.first.slice(..self.first.len().min(bytes_max));

@@ -1,0 +1,44 @@
+//! The names of users, and how a client proves its name. What a user may do is up to the service.
+
+mod caller;
+mod token;
+
+pub use caller::{Caller, HELLO_BYTES_MAX, decode_hello, encode_hello};
+pub use token::{Token, TokenHash};
+
+/// The user who may do everything. It always exists, and cannot be removed or restricted.
+pub const ADMIN: &str = "admin";
+
+/// The user for monitoring. While access is closed, it may see the pages of a node, which show how
+/// much data there is. It has no other rights than those granted to it.
+pub const MONITOR: &str = "monitor";
+
+/// Whether a user may see how much data there is while access is closed. Others could learn the
+/// length of each new value from it.
+#[must_use]
+pub fn may_monitor(user: &[u8]) -> bool {
+    [ADMIN, MONITOR, NODE]
+        .iter()
+        .any(|name| name.as_bytes() == user)
+}
+
+/// A node that acts for no user, such as for its status page. No user can have this name. It is
+/// known, but has no rights, so that a request without a user cannot use those of the node.
+pub const NODE: &str = "(node)";
+
+/// Checks the name of a user or a role: 1 to 63 ASCII letters, digits and signs of `-_.@:/+=`, with
+/// no `-` at the start. Such a name needs no quotes in a shell, a log or an HTTP header. Only
+/// [some names](raft_net_tcp::is_user_name) fit into a certificate.
+///
+/// # Errors
+/// What is wrong, in words.
+pub fn check_name(name: &str) -> Result<(), String> {
+    const SIGNS: &str = "-_.@:/+=";
+    let fits = |c: char| c.is_ascii_alphanumeric() || SIGNS.contains(c);
+    if (1..=63).contains(&name.len()) && name.chars().all(fits) && !name.starts_with('-') {
+        return Ok(());
+    }
+    Err(format!(
+        "{name:?} is not a name; use 1 to 63 of a to z, A to Z, 0 to 9 and {SIGNS}, with no - at the start"
+    ))
+}

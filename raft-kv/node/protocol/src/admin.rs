@@ -1,0 +1,109 @@
+//! The requests of operators.
+
+use serde::{Deserialize, Serialize};
+
+use crate::wire::packed;
+use crate::{FileCheck, MemberStatus};
+
+/// The longest pause of replacements: a day.
+pub const PAUSE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+
+/// An operator's request to the leader. Only one change runs at a time. A request that is already
+/// fulfilled changes nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Admin {
+    /// Add the node at this address. It must have this id and not belong to another cluster. It
+    /// becomes a learner. With `voter`, the leader promotes it when it has caught up. It replaces a
+    /// member with the same id that lost its disk. Only `force` replaces a member that still
+    /// answers.
+    ///
+    /// If no node answers there, the member is [unstarted](MemberStatus::is_unstarted) until one
+    /// does. It replaces no other member then.
+    AddMember {
+        /// The id of the node; 0 for whichever node answers at the address, or else a new one.
+        id: u64,
+        /// The address at which the other nodes reach it.
+        address: String,
+        /// Whether it becomes a voter.
+        voter: bool,
+        /// Whether it becomes a standby. Not together with `voter`.
+        standby: bool,
+        /// Whether to replace a member that answers.
+        force: bool,
+    },
+    /// Promote a learner to a voter as soon as it has caught up.
+    PromoteMember {
+        /// The id of the learner.
+        id: u64,
+    },
+    /// Change the address of a member. The member must answer at the new address, unless `force` is
+    /// set.
+    UpdateMember {
+        /// The id of the member.
+        id: u64,
+        /// The new address.
+        address: String,
+        /// Whether to change it even if the member does not answer there.
+        force: bool,
+    },
+    /// Remove a member.
+    RemoveMember {
+        /// The id of the member.
+        id: u64,
+        /// Whether to remove it even if fewer than a majority of the remaining voters answer now.
+        force: bool,
+    },
+    /// Transfer leadership.
+    TransferLeadership {
+        /// The id of the next leader; 0 to let the leader choose.
+        to: u64,
+    },
+    /// Let every member hash its whole state after the same log entry, to compare them.
+    HashState,
+    /// Make a learner a standby, or an ordinary learner again. The leader replaces a dead voter by
+    /// a standby.
+    SetStandby {
+        /// The id of the learner.
+        id: u64,
+        /// Whether it is a standby afterwards.
+        standby: bool,
+    },
+    /// Replace no dead voter for a time. It takes the place of an earlier pause.
+    PauseReplacements {
+        /// The time from now on, at most [`PAUSE_MS_MAX`]; 0 to end a pause.
+        pause_ms: u64,
+    },
+    /// Report on the last check of the node's files that an operator has started. Unlike the other
+    /// requests, this one is for the node that receives it, which need not lead.
+    CheckFiles {
+        /// Whether to start a check first, unless one is in progress.
+        start: bool,
+    },
+}
+
+/// The result of an operator's request.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AdminReply {
+    /// The membership after the request.
+    Members {
+        /// Whether the request changed it.
+        changed: bool,
+        /// All members.
+        #[serde(deserialize_with = "packed::list")]
+        members: Vec<MemberStatus>,
+    },
+    /// The leader is transferring leadership, and accepts no writes meanwhile. The status of the
+    /// next leader shows whether it succeeded.
+    Transferring {
+        /// The id of the next leader.
+        to: u64,
+    },
+    /// Each member hashes its state after this log entry, as soon as it has applied it. Its status
+    /// shows the hash ([`hashes`](crate::NodeStatus::hashes)).
+    Hashing {
+        /// The log index.
+        at: u64,
+    },
+    /// The last check of the files. None if no operator has started one since the node's start.
+    FileCheck(Option<FileCheck>),
+}

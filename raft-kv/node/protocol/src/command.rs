@@ -1,0 +1,120 @@
+//! Commands, and the sessions that make their retries safe.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{LogOperation, RequestError};
+
+/// The id of a session: the log index of the entry that registered it. 0 is none.
+pub type SessionId = u64;
+
+/// A command as the log holds it: an operation, with the numbers that make a retry safe.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Command<O> {
+    /// The session it belongs to; 0 for a command that opens one, and for those that a leader
+    /// proposes by itself.
+    pub session: SessionId,
+    /// Its number within the session, from 1. A retry has the same number, and the command is
+    /// applied once.
+    pub sequence: u64,
+    /// The client has the replies to all commands below this number, so they can be discarded.
+    pub first_outstanding: u64,
+    /// The user who sends it. Empty for clients without TLS, and for what leaders propose by
+    /// themselves.
+    pub principal: Bytes,
+    /// What to do. None: if `session` is not 0, end it. If it is 0, open one, or hash the state if
+    /// `sequence` is not 0.
+    pub operation: Option<O>,
+}
+
+impl<O: LogOperation> Command<O> {
+    /// Opens a session. The reply is [`SessionReply::Registered`].
+    #[must_use]
+    pub fn register_session() -> Self {
+        Self::end_session(0)
+    }
+
+    /// The name of the command in logs and traces.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match (&self.operation, self.session) {
+            (Some(operation), _) => operation.name(),
+            (None, 0) if self.sequence > 0 => "hash_state",
+            (None, 0) => "register_session",
+            (None, _) => "end_session",
+        }
+    }
+
+    /// Lets every replica hash its whole state. The reply is [`SessionReply::Hashed`].
+    #[must_use]
+    pub fn hash_state() -> Self {
+        Self {
+            sequence: 1,
+            ..Self::register_session()
+        }
+    }
+
+    /// Ends a session.
+    #[must_use]
+    pub fn end_session(session: SessionId) -> Self {
+        Self {
+            session,
+            sequence: 0,
+            first_outstanding: 0,
+            principal: Bytes::new(),
+            operation: None,
+        }
+    }
+}
+
+/// A reply that does not come from the state machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SessionReply {
+    /// The session is open.
+    Registered {
+        /// Its id.
+        session: SessionId,
+    },
+    /// The session is closed.
+    Ended,
+    /// There is no such session, or it has ended, or it belongs to another user. The command was
+    /// not applied *now*, but an earlier try may have been.
+    Expired,
+    /// The command was applied earlier, and its reply is no longer kept: the client has
+    /// acknowledged it, or it was too large.
+    Forgotten,
+    /// The command's number is too far ahead of the oldest command without an acknowledged reply.
+    /// No retry under this number will ever be applied.
+    TooManyOutstanding,
+    /// Every replica has hashed its state after this command.
+    Hashed,
+}
+
+/// Checks the numbers of a command, which do not depend on the state machine.
+///
+/// # Errors
+/// [`RequestError::Invalid`].
+pub fn validate_numbers<O, E>(command: &Command<O>) -> Result<(), RequestError<E>> {
+    let invalid = |why: &str| Err(RequestError::Invalid(why.to_owned()));
+    if command.operation.is_none() {
+        return match command.sequence {
+            0 => Ok(()),
+            // Only the leader lets all members hash their states, because that can take long.
+            _ => invalid("a command with a number, but without content"),
+        };
+    }
+
+    let numbered = 1..=command.sequence;
+    if command.session == 0 {
+        return invalid("a command needs a session");
+    }
+    if command.sequence == 0 {
+        return invalid("a session's commands are numbered from 1");
+    }
+    if !numbered.contains(&command.first_outstanding) {
+        return invalid(
+            "first_outstanding must be at least 1 and at most the command's own sequence",
+        );
+    }
+    Ok(())
+}

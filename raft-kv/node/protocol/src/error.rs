@@ -1,0 +1,118 @@
+//! Why a request failed.
+
+use serde::{Deserialize, Serialize};
+
+use crate::wire::DecodeError;
+use crate::{AppError, Never};
+
+/// Why a request failed. "Not applied" means that it never will be.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+pub enum RequestError<E = Never> {
+    /// This node is not the leader. Not applied.
+    #[error("this node does not lead{}", .leader.as_ref().map(|l| format!("; node {} at {} does", l.node, l.address)).unwrap_or_default())]
+    NotLeader {
+        /// The leader, if this node knows it.
+        leader: Option<LeaderHint>,
+    },
+    /// The node has too many requests in progress. Not applied; try again soon.
+    #[error("the node is busy; try again soon")]
+    Busy,
+    /// The disk of the leader, or of too many followers, is full. Not applied.
+    #[error(
+        "the disk is full, on that node or on a majority; writes are refused until there is space (see `raft-cli status`)"
+    )]
+    DiskFull,
+    /// The data of the cluster takes as much space as the leader allows. Commands that add data
+    /// are refused until some is deleted. The command was not applied.
+    #[error(
+        "the data has reached its size limit: delete keys, or raise --state-max of every node (see `raft-cli status`)"
+    )]
+    StateFull,
+    /// The node has not joined a cluster yet. Says what it waits for. Not applied.
+    #[error("this node has not joined a cluster yet: {0}")]
+    NotFormed(String),
+    /// The node lost its leadership or is stopping. The command may have been applied, or may still
+    /// be.
+    #[error("the leader changed during the request; it may have been applied, or may still be")]
+    Unknown,
+    /// A change of the leader interrupted the read. Try again.
+    #[error("the read could not be confirmed; ask again")]
+    ReadFailed,
+    /// The request is not valid. Not applied, and a retry does not help.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request is not possible at the moment and was not applied. It may work soon.
+    #[error("{0}")]
+    NotNow(String),
+    /// The request, or a part of it, exceeds a size limit. Not applied.
+    #[error("{what} is {bytes} bytes; at most {max} are allowed")]
+    TooLarge {
+        /// The part that is too large.
+        what: String,
+        /// Its size in bytes.
+        bytes: u64,
+        /// The limit in bytes.
+        max: u64,
+    },
+    /// The client has not proven who it is, or its token has ended. Not applied.
+    #[error("log in with a certificate or a token")]
+    Unauthenticated,
+    /// An error that only the service of this protocol reports. Not applied, and a retry at once
+    /// does not help.
+    #[error(transparent)]
+    App(E),
+}
+
+impl<E: AppError> RequestError<E> {
+    /// The error for a request that the node cannot decode.
+    #[must_use]
+    pub fn unreadable(error: DecodeError) -> Self {
+        match error {
+            DecodeError::OtherProtocol { why } => Self::Invalid(why.to_owned()),
+            error => Self::Invalid(format!("cannot decode the request: {error}")),
+        }
+    }
+
+    /// Whether access control refuses the request. A follower may do that only because it does not
+    /// know a new token or right yet.
+    pub fn is_denial(&self) -> bool {
+        match self {
+            Self::Unauthenticated => true,
+            Self::App(error) => error.is_denial(),
+            _ => false,
+        }
+    }
+
+    /// Whether the client may do nothing, because its user is not proven or not known.
+    pub fn is_about_stranger(&self) -> bool {
+        match self {
+            Self::Unauthenticated => true,
+            Self::App(error) => error.is_about_stranger(),
+            _ => false,
+        }
+    }
+}
+
+/// The leader and its address.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LeaderHint {
+    /// The id of the leader.
+    pub node: u64,
+    /// The address of the leader.
+    pub address: String,
+}
+
+/// Checks a length, in bytes.
+///
+/// # Errors
+/// [`RequestError::TooLarge`].
+pub fn at_most<E>(what: &str, bytes: usize, max: usize) -> Result<(), RequestError<E>> {
+    if bytes <= max {
+        return Ok(());
+    }
+    Err(RequestError::TooLarge {
+        what: what.to_owned(),
+        bytes: bytes as u64,
+        max: max as u64,
+    })
+}

@@ -1,0 +1,42 @@
+//! Requests of clients.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Admin, Command, Protocol};
+
+/// A client's request.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub enum Request<P: Protocol> {
+    /// Answer as if this were a read, but without data. It shows that the node serves.
+    Confirm {
+        /// Whether this node answers by itself. Otherwise the leader does, after a majority has
+        /// confirmed its leadership.
+        stale: bool,
+        /// Wait until this node has applied this index; 0 to answer at once.
+        min_applied: u64,
+    },
+    /// Describe this node and, if it leads, the others.
+    Status,
+    /// Change the membership, or transfer leadership.
+    Admin(Admin),
+    /// Send a chunk of a backup. A client requests the chunks in order, and may repeat the last
+    /// request.
+    Backup {
+        /// The id of the backup. 0 to start a new one, which contains all writes that were
+        /// acknowledged before.
+        id: u64,
+        /// The offset of the chunk in the backup file, in bytes.
+        offset: u64,
+        /// For a new backup: the revision of an earlier one, whose data it leaves out. 0 for all
+        /// data.
+        base: u64,
+    },
+    // These two have encodings of their own. They come last, so that the others keep their numbers.
+    /// Replicate a command and apply it.
+    #[serde(skip)]
+    Write(Command<P::Operation>),
+    /// A request that only the service of this protocol knows.
+    #[serde(skip)]
+    App(P::Request),
+}

@@ -1,0 +1,132 @@
+//! The encodings of commands, requests and responses. `wire_format.rs` specifies them.
+//!
+//! Every encoding starts with its version. So far there is only version 1. When there are two, the
+//! `encode_…` functions will choose: for a message, the newest version that both ends of the
+//! connection support; for a command, which stays in the log, the oldest version that has all of
+//! its fields.
+//!
+//! Received bytes may be malicious. No decoder panics, allocates more than a small multiple of its
+//! input, or ignores bytes at the end. Decoded byte strings share the memory of the message. Copy
+//! those that are kept for long, because each of them keeps the whole frame in memory.
+
+pub mod buffer;
+pub mod packed;
+mod requests;
+
+use raft_net_tcp::Versions;
+
+pub use crate::release::{PROTOCOL_MAX, PROTOCOL_MIN};
+pub use buffer::{Chunks, Encoded, Reader};
+pub use requests::{
+    CommandHeader, Numbers, Sender, command_header, command_in, decode_command, decode_request,
+    decode_response, encode_applied, encode_command, encode_request, encode_response, is_write,
+    operation_in, own_command, split_command,
+};
+
+/// The first byte of every encoding.
+pub const VERSION: u8 = 1;
+
+/// The newest version of the format of commands that this release reads.
+pub const COMMAND_FORMAT_MAX: u8 = VERSION;
+
+/// The protocol versions to offer in a handshake.
+pub const PROTOCOL: Versions = Versions {
+    min: PROTOCOL_MIN,
+    max: PROTOCOL_MAX,
+};
+
+/// The kinds of frames.
+pub mod kind {
+    /// A Raft message from one member to another.
+    pub const ENVELOPE: u8 = 1;
+    /// A bootstrap message between the first members of a cluster.
+    pub const BOOTSTRAP: u8 = 2;
+    /// A request of a member for data of another one, or the answer.
+    pub const FETCH: u8 = 3;
+    /// A message about a snapshot, between a leader and a follower.
+    pub const SNAPSHOT: u8 = 4;
+    /// A ping between members.
+    pub const PING: u8 = 5;
+    /// A client's [`Request`](crate::Request).
+    pub const REQUEST: u8 = 16;
+    /// The [`Response`](crate::Response) to it.
+    pub const RESPONSE: u8 = 17;
+}
+
+/// The request id of the responses that a node sends without a request. They contain the addresses
+/// of the members. Clients number their requests from 1.
+pub const NOT_ASKED: u64 = 0;
+
+/// The most elements in the lists of a response, altogether.
+pub const RESPONSE_LIST_MAX: usize = 1 << 18;
+
+/// The largest frame between a client and a node, in bytes. An event with the largest key and
+/// value, and with the previous value, fits.
+pub const CLIENT_FRAME_BYTES_MAX: u32 = 4 << 20;
+
+/// The most elements in the lists of a request, altogether.
+pub const LIST_MAX: usize = 4096;
+
+/// Why bytes cannot be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DecodeError {
+    /// A newer release, or another program, has encoded the bytes.
+    #[error(
+        "{what}: format version {version} is unknown to this release (it knows up to {newest}); upgrade this node"
+    )]
+    UnknownVersion {
+        /// The kind of message or value.
+        what: &'static str,
+        /// The version found.
+        version: u8,
+        /// The newest version that this release decodes.
+        newest: u8,
+    },
+    /// The number of the message's kind is unknown.
+    #[error("{what}: kind {kind} is unknown")]
+    UnknownKind {
+        /// The kind of message or value.
+        what: &'static str,
+        /// The unknown number.
+        kind: u8,
+    },
+    /// The bytes end too early.
+    #[error("{what}: the bytes end too early")]
+    Truncated {
+        /// The kind of message or value.
+        what: &'static str,
+    },
+    /// There are more bytes after the end.
+    #[error("{what}: {bytes} bytes are left over")]
+    Remainder {
+        /// The kind of message or value.
+        what: &'static str,
+        /// The number of additional bytes.
+        bytes: usize,
+    },
+    /// A count or a length exceeds its limit. No memory was allocated for it.
+    #[error("{what}: {count} is over the limit of {max}")]
+    TooMany {
+        /// The elements that were counted.
+        what: &'static str,
+        /// The count in the message.
+        count: u64,
+        /// The limit.
+        max: u64,
+    },
+    /// A field has an impossible value.
+    #[error("{what}: {detail}")]
+    Malformed {
+        /// The kind of message or value.
+        what: &'static str,
+        /// What is wrong.
+        detail: &'static str,
+    },
+    /// The request is for another kind of state machine.
+    #[error("{why}")]
+    OtherProtocol {
+        /// What the node runs instead, for the user.
+        why: &'static str,
+    },
+}
