@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Buf;
 use crc32c::{crc32c, crc32c_append};
 use raft_log::{FileHandle, Files, FlippedBit, find_flipped_bit};
-use rustix::io::Errno;
+use raft_node_disk::lacks_resources;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -434,28 +434,6 @@ impl BlockFile {
         };
         postcard::from_bytes(table).map_err(|error| self.damaged(error))
     }
-}
-
-/// Counts what a check reads, and sets its pace.
-pub trait Progress {
-    /// May sleep. Returns whether to go on.
-    fn add_bytes(&mut self, bytes: u64) -> bool;
-
-    fn add_files(&mut self, files: u64);
-}
-
-/// Whether the process has too many open files, or no memory. That says nothing about the disk.
-pub(super) fn lacks_resources(error: &io::Error) -> bool {
-    let errno = Errno::from_io_error(error);
-    matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
-}
-
-/// Whether an error means that the disk is full.
-pub(super) fn is_full(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    )
 }
 
 /// The content of an error of [`BlockFile::damaged`].

@@ -222,6 +222,7 @@ impl DataFile {
     /// returns whether to go on. Returns whether it has reached the end.
     pub(super) fn verify(self: &Arc<Self>, pace: &mut dyn FnMut(u64) -> bool) -> io::Result<bool> {
         self.blocks.read_table::<Table>()?;
+
         let mut start = 0;
         for &(block, _) in &self.record_blocks {
             self.blocks
@@ -232,6 +233,7 @@ impl DataFile {
                     large.push(record.item(self));
                 }
             })?;
+
             for item in large {
                 if !pace(item.read_evicted()?.len() as u64) {
                     return Ok(false);
@@ -255,6 +257,7 @@ pub(super) fn write<'a>(
     /// A damaged block of records costs its whole group, so a file has at least this many.
     const GROUPS_MIN: u64 = 64;
     let group_bytes_max = (items.iter().map(item_bytes).sum::<u64>() / GROUPS_MIN).max(1024);
+
     let mut blocks = Vec::new();
     let mut offsets = Vec::new();
     let mut records = Vec::new();
@@ -274,19 +277,23 @@ pub(super) fn write<'a>(
             small = item.read_value()?;
             Value::Here(&small)
         };
+
         postcard::to_io(&Record::of(item, value), &mut records).map_err(io::Error::other)?;
         group_bytes += item_bytes(item);
+
         if records.len() >= block_bytes || group_bytes >= group_bytes_max || count == items.len() {
             out.block(&(records.len() as u64).to_le_bytes())?;
             blocks.push((out.block(&records)?, before));
             for item in large.drain(..) {
                 offsets.push((item, out.block(&item.read_value()?)?.offset));
             }
+
             before = count;
             group_bytes = 0;
             records.clear();
         }
     }
+
     let ids = ItemIds::from_iter(items.iter().map(Item::id))
         .encoded()
         .clone();

@@ -16,7 +16,7 @@ use raft_log::{FileHandle, Files};
 
 use crate::wire;
 
-pub(crate) const NAME: &str = "members";
+pub const NAME: &str = "members";
 const DRAFT_NAME: &str = "members.part";
 /// The halves do not share a page, because a disk loses whole pages.
 const PAGE_BYTES: usize = 4096;
@@ -25,7 +25,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The recorded membership, with its index. None if the file is missing, or both halves are
 /// damaged.
-pub(crate) fn read<F: Files>(files: &F, dir: &Path) -> Option<(Index, Membership)> {
+pub fn read<F: Files>(files: &F, dir: &Path) -> Option<(Index, Membership)> {
     read_halves(files, dir).ok()?.into_iter().flatten().next()
 }
 
@@ -59,6 +59,7 @@ fn decode(mut half: Bytes) -> Option<(Index, Membership)> {
     if half.try_get_u32_le().ok()? != crc32c::crc32c(&half) {
         return None;
     }
+
     let at = half.try_get_u64_le().ok()?;
     let length = half.try_get_u32_le().ok()?;
     let kind = half.try_get_u8().ok()?;
@@ -81,6 +82,7 @@ pub(crate) fn write<F: Files>(
     if read(files, dir).is_some_and(|(recorded, _)| recorded > at) {
         return Ok(());
     }
+
     let (kind, payload) = wire::encode_payload(&Payload::Membership(membership.clone()));
     let mut content = Vec::new();
     content.put_u64_le(at.0);
@@ -89,6 +91,7 @@ pub(crate) fn write<F: Files>(
     content.put(payload);
     content.resize((content.len() + 4).next_multiple_of(PAGE_BYTES) - 4, 0);
     let half = [&crc32c::crc32c(&content).to_le_bytes()[..], &content].concat();
+
     let draft = dir.join(DRAFT_NAME);
     let file = files.create(&draft)?;
     file.write_all_at(&half.repeat(2), 0)?;

@@ -15,7 +15,7 @@ use raft_log::{FileHandle, Files, OsFiles};
 
 /// The file system. Clones share what they know.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WatchedFiles(Arc<Shared>);
+pub struct WatchedFiles(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -32,22 +32,22 @@ struct State {
 
 /// A call of the operating system that has not returned yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Call {
+pub struct Call {
     verb: &'static str,
     path: Arc<Path>,
     thread: Thread,
     /// Its age.
-    pub(crate) ticks: u32,
+    pub ticks: u32,
     /// The part of its age in which requests have waited for it.
     held_ticks: u32,
 }
 
 /// How long the calls in progress have taken.
 #[derive(Debug, Default)]
-pub(crate) struct Waits {
-    pub(crate) oldest: Option<Call>,
+pub struct Waits {
+    pub oldest: Option<Call>,
     /// The longest time for which one of them has held up requests.
-    pub(crate) held_ticks: u32,
+    pub held_ticks: u32,
 }
 
 /// Dropping this ends a call.
@@ -57,7 +57,7 @@ struct Running {
 }
 
 /// An open file.
-pub(crate) struct WatchedFile {
+pub struct WatchedFile {
     file: File,
     /// The name with which it was opened.
     path: Arc<Path>,
@@ -90,7 +90,7 @@ impl WatchedFiles {
     /// thread with this name.
     ///
     /// The caller counts the time, because a pause of the whole process must not count.
-    pub(crate) fn advance(&self, ticks: u32, holds_requests: impl Fn(&str) -> bool) -> Waits {
+    pub fn advance(&self, ticks: u32, holds_requests: impl Fn(&str) -> bool) -> Waits {
         let mut state = self.state();
         for call in state.calls.iter_mut().flatten() {
             call.ticks = call.ticks.saturating_add(ticks);
@@ -109,22 +109,22 @@ impl WatchedFiles {
     }
 
     /// Describes the first sync that has failed. The node must stop then.
-    pub(crate) fn failed_sync(&self) -> Option<&String> {
+    pub fn failed_sync(&self) -> Option<&String> {
         self.0.failed_sync.get()
     }
 
     /// Reports the failure of work whose result the node loop does not receive.
-    pub(crate) fn report_failure(&self, why: String) {
+    pub fn report_failure(&self, why: String) {
         self.state().failure = Some(why);
     }
 
     /// Takes the last failure that was reported.
-    pub(crate) fn take_failure(&self) -> Option<String> {
+    pub fn take_failure(&self) -> Option<String> {
         self.state().failure.take()
     }
 
     /// Runs a call of the operating system that uses this path.
-    pub(crate) fn watch<T>(&self, verb: &'static str, path: &Path, call: impl FnOnce() -> T) -> T {
+    pub fn watch<T>(&self, verb: &'static str, path: &Path, call: impl FnOnce() -> T) -> T {
         let _running = self.begin(verb, path.into());
         call()
     }

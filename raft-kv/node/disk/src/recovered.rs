@@ -68,6 +68,7 @@ pub fn recovered<F: raft_log::Files>(
         what: "the metadata",
         source,
     })?;
+
     let memberships = memberships(recovery, reader)?;
     let snapshot = match recovery.snapshot.map(convert::snapshot_file) {
         None => None,
@@ -87,6 +88,7 @@ pub fn recovered<F: raft_log::Files>(
             Some((file, head))
         }
     };
+
     let initial_membership = match &snapshot {
         Some((_, head)) => Some(head.initial_membership.clone()),
         // Every cluster begins with an entry that contains its first membership.
@@ -101,6 +103,7 @@ pub fn recovered<F: raft_log::Files>(
             "entries without the cluster's first membership",
         ));
     }
+
     Ok(Some(FormedDisk {
         cluster,
         initial_membership,
@@ -128,6 +131,7 @@ fn memberships<F: raft_log::Files>(
         if kind != MEMBERSHIP_KIND {
             continue;
         }
+
         // Even with a limit of 0 bytes, this returns one record.
         let records = reader.read(index, 0)?.into_iter().take(1).collect();
         let entries = entries(records).map_err(|source| DiskError::Decode {

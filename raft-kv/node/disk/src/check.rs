@@ -20,21 +20,60 @@ use crate::node::members_file;
 use crate::node::replica::events::{DiskEvent, FoundDamage};
 
 /// A check pauses after this many bytes.
-const BURST_BYTES: u64 = 1 << 20;
+pub const BURST_BYTES: u64 = 1 << 20;
 
 /// What only the node loop knows about the files.
-pub(crate) struct ExpectedFiles {
-    pub(crate) archive: Archive,
+pub struct ExpectedFiles<S: StorageFiles> {
+    /// The files that the storage knows.
+    pub storage: S::Expected,
     /// Whether the node has had the time to write the file `members`.
-    pub(crate) has_members: bool,
+    pub has_members: bool,
 }
 
-/// The order for a check. It ends the one in progress.
-pub(crate) struct CheckJob {
-    pub(crate) number: u64,
-    /// The check reads at most this many MiB a second.
-    pub(crate) mib_per_second: u32,
-    pub(crate) expected: ExpectedFiles,
+/// What a check reports. The storage marks the damage of its files in its own lists instead.
+pub enum Finding {
+    Damage(FoundDamage),
+    MembersIntact,
+}
+
+/// Counts what a check reads, and sets its pace.
+pub trait Progress {
+    /// May sleep. Returns whether to go on.
+    fn add_bytes(&mut self, bytes: u64) -> bool;
+
+    fn add_files(&mut self, files: u64);
+}
+
+/// Follows a check of all files.
+pub trait CheckObserver: Progress {
+    fn found(&mut self, finding: Finding);
+}
+
+impl<S: StorageFiles> NodeFiles<S> {
+    /// Reads all files in the directory, at the pace of the observer.
+    pub fn check_all(
+        &self,
+        dir: &Path,
+        expected: &ExpectedFiles<S>,
+        observer: &mut impl CheckObserver,
+    ) {
+        empty_cache(dir);
+
+        let members = check_members(&self.files, dir, expected.has_members);
+        observer.add_files(members.is_some().into());
+        if let Some(checked) = members {
+            observer.found(members_finding(checked));
+        }
+
+        // The superblock, the segments and the snapshot.
+        let log_files = 1 + self.reader.segment_files().len() + self.reader.snapshot().iter().len();
+        for found in check(&self.reader, &self.snapshots, |it| observer.add_bytes(it)) {
+            observer.found(Finding::Damage(found));
+        }
+        observer.add_files(log_files as u64);
+
+        S::check_files(&self.data, &expected.storage, observer);
+    }
 }
 
 /// Reads the superblock, the segments and the snapshot, and returns the damage of each. `pace` is
@@ -103,11 +142,11 @@ pub(crate) fn check_members<F: Files>(
     Some(Err(FoundDamage::new(FileKind::Members, &file, what)))
 }
 
-/// The event for a result of [`check_members`].
-pub(super) fn members_event(checked: Result<(), FoundDamage>) -> LocalEvent {
+/// The report for a result of [`check_members`].
+pub(crate) fn members_finding(checked: Result<(), FoundDamage>) -> Finding {
     match checked {
-        Ok(()) => LocalEvent::Check(CheckEvent::MembersIntact),
-        Err(found) => LocalEvent::Disk(DiskEvent::Damage(found)),
+        Ok(()) => Finding::MembersIntact,
+        Err(found) => Finding::Damage(found),
     }
 }
 
@@ -125,109 +164,6 @@ fn read_snapshot<F: Files>(
         if read == 0 || !pace(read) {
             return Ok(());
         }
-    }
-}
-
-/// Starts the thread that checks the files. It ends when the returned sender is dropped.
-pub(crate) fn spawn(
-    node: NodeFiles,
-    dir: PathBuf,
-    events: UnboundedSender<LocalEvent>,
-) -> io::Result<mpsc::Sender<CheckJob>> {
-    let (sender, jobs) = mpsc::channel::<CheckJob>();
-    spawn_thread("file-check", events.clone(), move || {
-        let mut next = None;
-        while let Some(job) = next.or_else(|| jobs.recv().ok()) {
-            let mut run = Run {
-                job: &job,
-                jobs: &jobs,
-                events: &events,
-                files: 0,
-                bytes: 0,
-                is_stopped: false,
-                next: None,
-            };
-            run.read_all(&node, &dir);
-            next = run.next;
-        }
-    })?;
-    Ok(sender)
-}
-
-/// A check in progress.
-struct Run<'a> {
-    job: &'a CheckJob,
-    jobs: &'a mpsc::Receiver<CheckJob>,
-    events: &'a UnboundedSender<LocalEvent>,
-    files: u64,
-    bytes: u64,
-    /// Whether the node has stopped, or has ordered the `next` check.
-    is_stopped: bool,
-    next: Option<CheckJob>,
-}
-
-impl Run<'_> {
-    fn read_all(&mut self, node: &NodeFiles, dir: &Path) {
-        let expected = &self.job.expected;
-        empty_cache(dir);
-
-        let members = check_members(&node.files, dir, expected.has_members);
-        self.add_files(members.is_some().into());
-        if let Some(event) = members.map(members_event) {
-            self.send(event);
-        }
-
-        // The superblock, the segments and the snapshot.
-        let log_files = 1 + node.reader.segment_files().len() + node.reader.snapshot().iter().len();
-        for found in check(&node.reader, &node.snapshots, |it| self.add_bytes(it)) {
-            self.send(LocalEvent::Disk(DiskEvent::Damage(found)));
-        }
-        self.add_files(log_files as u64);
-
-        // The node loop finds their damage in its lists.
-        node.data.check(self);
-        expected.archive.check_files(&node.files, self);
-        self.report(!self.is_stopped);
-    }
-
-    fn report(&self, has_read_all: bool) {
-        self.send(LocalEvent::Check(CheckEvent::Progress {
-            number: self.job.number,
-            files: self.files,
-            bytes: self.bytes,
-            has_read_all,
-        }));
-    }
-
-    fn send(&self, event: LocalEvent) {
-        // This fails only if the node has stopped.
-        let _ = self.events.send(event);
-    }
-}
-
-impl Progress for Run<'_> {
-    fn add_bytes(&mut self, bytes: u64) -> bool {
-        let bursts = (self.bytes + bytes) / BURST_BYTES - self.bytes / BURST_BYTES;
-        self.bytes += bytes;
-        if bursts == 0 || self.is_stopped {
-            return !self.is_stopped;
-        }
-
-        self.report(false);
-        let pause = Duration::from_secs(bursts) / self.job.mib_per_second;
-        match self.jobs.recv_timeout(pause) {
-            Err(RecvTimeoutError::Timeout) => true,
-            received => {
-                self.next = received.ok();
-                self.is_stopped = true;
-                false
-            }
-        }
-    }
-
-    fn add_files(&mut self, files: u64) {
-        self.files += files;
-        self.report(false);
     }
 }
 

@@ -23,7 +23,7 @@ const NAME: &str = "restored.state";
 /// The name while the file is being written.
 const UNFINISHED_NAME: &str = "restored.state.part";
 /// Size of the buffers for reading and writing.
-const BUFFER_BYTES: usize = 256 << 10;
+pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
 /// A restored state that was loaded into the state machine.
 pub struct LoadedState {
@@ -54,6 +54,7 @@ pub(crate) fn create<F: Files>(
             dir: dir.to_path_buf(),
         });
     }
+
     let identity = wire::DirectoryIdentity {
         node: NodeId(id),
         incarnation,
@@ -61,6 +62,7 @@ pub(crate) fn create<F: Files>(
     };
     // The open log locks the directory until the file has its final name.
     let directory = super::open_as(files.clone(), dir, &identity, options)?;
+
     // The log of the new cluster begins after this entry, in the first term.
     let last = LogId {
         index: raft_core::Index(index),
@@ -96,11 +98,14 @@ fn write<F: Files>(
     let out = io::BufWriter::with_capacity(BUFFER_BYTES, out);
     let encoder = SnapshotEncoder::new(last.index.0, last.term.0, out)?;
     let mut out = io::BufWriter::with_capacity(BUFFER_BYTES, encoder);
+
     out.write_all(&wire::encode_restored_state_head(head))?;
     image.write_to(&mut out)?;
+
     let encoder = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     let (id, out) = encoder.finish()?;
     let out = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+
     out.file.sync_all()?;
     files.rename(&path, &dir.join(NAME))?;
     files.sync_dir(dir)?;
@@ -113,11 +118,11 @@ fn write<F: Files>(
 /// # Errors
 /// [`DirectoryError::Unfinished`] if the file is missing, or [`DirectoryError::RestoredState`] if
 /// it cannot be read.
-pub(crate) fn load<F: Files, S: ReplicaState>(
+pub(crate) fn load<S: StorageFiles, F: Files>(
     files: &F,
     dir: &Path,
-    value_memory: u64,
-    machine: &mut S,
+    data: &S::Open<F>,
+    machine: &mut S::Machine,
 ) -> Result<LoadedState, DirectoryError> {
     let open = || SnapshotReader::open_file(files, &dir.join(NAME));
     let (reader, other) = match open().and_then(|reader| Ok((reader, open()?))) {
@@ -129,19 +134,16 @@ pub(crate) fn load<F: Files, S: ReplicaState>(
         }
         Err(error) => return Err(unreadable(dir, io::Error::other(error))),
     };
+
     let file = convert::snapshot_file(reader.id());
-    // The first snapshot copies these values to data files, before the file is removed.
-    let (values, reader) = read_leaving_values(reader, other, value_memory);
-    if let Some(store) = machine.store_mut() {
-        store.leave_values_in(values);
-    }
+    let reader = S::prepare_restored_state(data, reader, other, machine);
     read(file, reader, machine).map_err(|source| unreadable(dir, source))
 }
 
-fn read<S: ReplicaState>(
+fn read(
     file: wire::SnapshotFile,
     mut reader: impl Read,
-    machine: &mut S,
+    machine: &mut impl StateMachine,
 ) -> io::Result<LoadedState> {
     let RestoredStateHead {
         source_cluster: _,
@@ -149,6 +151,7 @@ fn read<S: ReplicaState>(
         initial_members,
     } = wire::read_restored_state_head(&mut reader)?;
     machine.restore(file.last, &mut reader)?;
+
     // Only an attempt to read more shows whether this is the end.
     let left = io::copy(&mut reader.take(1), &mut io::sink())?;
     if left > 0
@@ -172,13 +175,13 @@ fn unreadable(dir: &Path, source: io::Error) -> DirectoryError {
 }
 
 /// The path of the file in a data directory. It may not exist.
-pub(crate) fn path(dir: &Path) -> PathBuf {
+pub fn path(dir: &Path) -> PathBuf {
     dir.join(NAME)
 }
 
 /// Removes the file after the log has marked the snapshot that was made from it. If this fails, a
 /// later start removes it.
-pub(crate) fn remove<F: Files>(files: &F, dir: &Path) {
+pub fn remove<F: Files>(files: &F, dir: &Path) {
     match files.remove(&path(dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             tracing::warn!(file = %path(dir).display(), %error, "cannot remove the file with the restored state, which is no longer needed");

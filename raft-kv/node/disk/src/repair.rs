@@ -61,18 +61,18 @@ impl NoRepair {
 }
 
 /// Damage that a start has found.
-pub(super) struct Found {
+pub(crate) struct Found {
     /// The place and the kind, in words.
     what: String,
     /// Whether a whole file is missing.
     is_missing: bool,
-    /// Whether the data files lack keys of the snapshot. Then it counts as damaged.
-    pub(super) is_in_data_files: bool,
+    /// Whether the storage lacks parts of the snapshot. Then that counts as damaged.
+    pub(crate) is_in_storage: bool,
 }
 
 impl Found {
     /// None if the error has another cause.
-    pub(super) fn in_error(error: &DirectoryError) -> Option<Self> {
+    pub(crate) fn in_error<S: StorageFiles>(error: &DirectoryError) -> Option<Self> {
         match error {
             DirectoryError::Open {
                 source: damage @ OpenError::Corrupt { what, .. },
@@ -83,7 +83,7 @@ impl Found {
                     what,
                     Damage::SuperblockMissing | Damage::SegmentMissing | Damage::SnapshotMissing
                 ),
-                is_in_data_files: false,
+                is_in_storage: false,
             }),
             // A bad sector is damage too, and a repair can read the rest of the file. Other I/O
             // errors say nothing about the content.
@@ -93,15 +93,14 @@ impl Found {
             } if failure.is_bad_sector() => Some(Self {
                 what: format!("{}: {}", failure.file.display(), failure.source),
                 is_missing: false,
-                is_in_data_files: false,
+                is_in_storage: false,
             }),
             DirectoryError::Snapshot { source, .. } => {
-                let missing = MissingItems::in_error(source)?;
+                let missing = S::missing_parts(source)?;
                 Some(Self {
-                    what: missing.to_string(),
-                    // If items are missing although no file is damaged, a whole data file is gone.
-                    is_missing: missing.damage.is_none(),
-                    is_in_data_files: true,
+                    what: missing.why,
+                    is_missing: missing.absent_file.is_some(),
+                    is_in_storage: true,
                 })
             }
             _ => None,
@@ -110,7 +109,7 @@ impl Found {
 }
 
 /// Repairs the directory of node `id`, in which opening has found damage.
-pub(super) fn repair<F: Files>(
+pub(crate) fn repair<F: Files>(
     files: F,
     dir: &Path,
     id: NodeId,
@@ -133,12 +132,14 @@ pub(super) fn repair<F: Files>(
             source,
         },
     };
-    let salvage = if found.is_in_data_files {
+
+    let salvage = if found.is_in_storage {
         Salvage::open_without_snapshot(files, dir)
     } else {
         Salvage::open_with(files, dir)
     };
     let mut salvage = salvage.map_err(|source| failed(source, 0))?;
+
     let member = member(&salvage, dir, id)?;
     let fallback = plan(&mut salvage, member).map_err(refused)?;
     let Metadata {
@@ -147,15 +148,18 @@ pub(super) fn repair<F: Files>(
     } = fallback.metadata;
     let kept = kept(&salvage);
     let bytes = repair_bytes(&salvage);
+
     // A script that omits a file does so on all nodes. After their repairs, none of them could
     // lead, and putting the file back would not help.
     if is_missing && hard_state.claim.is_some() {
         return Err(refused(NoRepair::FileMissing { kept }));
     }
+
     let metadata = wire::encode_metadata(&fallback.metadata);
     let next = encode_fallback(cluster, hard_state, fallback.is_only_voter);
     let repaired = salvage.repair(options.clone(), &metadata, &next);
     repaired.map_err(|source| failed(source, bytes))?;
+
     let outcome = match hard_state.claim {
         None => "no entry is lost, and the node has repaired them",
         Some(_) => "the node will ask the others for the entries that it has lost",
@@ -170,7 +174,7 @@ fn member<F: Files>(
     dir: &Path,
     id: NodeId,
 ) -> Result<MemberId, DirectoryError> {
-    let identity = super::decode_identity(salvage.identity.clone(), dir, id)?;
+    let identity = decode_identity(salvage.identity.clone(), dir, id)?;
     Ok(MemberId {
         node: identity.node,
         incarnation: identity.incarnation,
@@ -182,6 +186,7 @@ fn plan<F: Files>(salvage: &mut Salvage<F>, me: MemberId) -> Result<Fallback, No
     let metadata = safe_metadata(salvage).map_err(NoRepair::failed)?;
     let metadata = metadata.ok_or(NoRepair::VotesLost)?;
     let disk = salvaged(salvage, metadata).map_err(NoRepair::failed)?;
+
     let is_only_voter = match fallback(salvage).map_err(NoRepair::failed)? {
         Some(fallback) => fallback.is_only_voter,
         // The readable memberships may be outdated, so they are the second choice.
@@ -189,6 +194,7 @@ fn plan<F: Files>(salvage: &mut Salvage<F>, me: MemberId) -> Result<Fallback, No
             .and_then(|disk| disk.newest_membership())
             .is_some_and(|(_, newest)| newest.is_only_voter(me)),
     };
+
     // The node would wait forever. Unchanged files leave all options to the operator.
     if is_only_voter && metadata.hard_state.claim.is_some() {
         let kept = kept(salvage);
@@ -234,6 +240,7 @@ pub(crate) fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Met
             let Some(Fallback { mut metadata, .. }) = fallback(salvage)? else {
                 return Ok(None);
             };
+
             // Only a repair sets a claim, so earlier metadata has every claim that may still hold.
             let earlier = salvage
                 .recovery
@@ -242,6 +249,7 @@ pub(crate) fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Met
                 .map(decode)
                 .transpose()?;
             metadata.hard_state.claim = earlier.and_then(|it| it.hard_state.claim);
+
             let last = LogId::new(last.index, last.term);
             metadata.hard_state = metadata.hard_state.after_damage(last);
             metadata
@@ -251,9 +259,11 @@ pub(crate) fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Met
             None => return Ok(None),
         },
     };
+
     let state = &mut metadata.hard_state;
     let kept = kept(salvage);
     state.claim.take_if(|claim| *claim <= kept);
+
     // A snapshot arrives before the term of its leader is stored.
     if kept.term > state.term {
         state.term = kept.term;
@@ -275,7 +285,7 @@ fn salvaged<F: Files>(
 }
 
 /// Says where the damage is, without the advice of the log.
-pub(super) fn describe(error: &OpenError) -> String {
+pub(crate) fn describe(error: &OpenError) -> String {
     match error {
         OpenError::Corrupt { file, what, .. } if what.affects_whole_file() => {
             format!("{}: {what}", file.display())

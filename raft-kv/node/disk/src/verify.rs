@@ -18,20 +18,30 @@ use crate::node::members_file;
 pub use crate::node::replica::events::FoundDamage;
 use crate::wire::ItemIds;
 
-/// Shown for a data file whose name is unknown.
-const ALL_DATA_FILES: &str = "data-*";
-
-/// What an intact log says about the other files.
+/// What an intact log says about the other files. `P` is a [`StorageFiles::PartList`].
 #[derive(Debug)]
-pub struct IntactLog {
+pub struct IntactLog<P> {
     /// That of the directory.
     pub incarnation: Incarnation,
-    /// The items of its snapshot, if that is a checkpoint.
-    pub items: Option<ItemIds>,
+    /// The parts of its snapshot that the storage keeps, if there are any.
+    pub parts: Option<P>,
     /// Whether the node has certainly written the file `members`.
     pub has_members: bool,
     /// Whether the newest membership has only one voter.
     pub has_one_voter: bool,
+}
+
+/// The damage in the files of a storage.
+#[derive(Debug, Default)]
+pub struct StorageFindings {
+    /// One for each file.
+    pub files: Vec<FoundDamage>,
+    /// Whether a file is damaged of which it is unknown whether a start needs it.
+    pub may_lack_parts: bool,
+    /// Whether parts of the snapshot cannot be read.
+    pub lacks_parts: bool,
+    /// Whether that is because a whole file is missing.
+    pub lacks_file: bool,
 }
 
 /// The damage in a directory.
@@ -41,7 +51,7 @@ pub struct Findings {
     pub files: Vec<FoundDamage>,
     /// Whether a file that the node needs is missing, or is not its own.
     lacks_file: bool,
-    /// Whether a start may need entries or keys of other nodes.
+    /// Whether a start may need entries or a snapshot of other nodes.
     needs_others: bool,
     is_restored_state_damaged: bool,
     has_one_voter: bool,
@@ -50,7 +60,7 @@ pub struct Findings {
 impl Findings {
     /// Reads all files that the log has not verified. `log` is the result of that.
     #[must_use]
-    pub fn of(inspection: &Inspection, dir: &Path, log: Result<&IntactLog, &OpenError>) -> Self {
+    pub fn of<S: StorageFiles>(inspection: &Inspection, dir: &Path, log: Result<&IntactLog<S::PartList>, &OpenError>) -> Self {
         let mut findings = Self::default();
         let names = OsFiles.list(dir).unwrap_or_default();
 
@@ -61,20 +71,9 @@ impl Findings {
         let errors = || log.err().into_iter().chain(&errors);
         findings.files = one_for_each_file(errors());
         findings.lacks_file = errors().any(is_missing_or_foreign);
+        findings.needs_others = log.is_err() && !loses_nothing(Salvage::open(dir));
 
-        match log {
-            Ok(log) => findings.add_data_files(dir, log.incarnation, log.items.as_ref()),
-            Err(_) => {
-                findings.needs_others = !loses_nothing(Salvage::open(dir));
-                for incarnation in incarnations_of_data_files(&names) {
-                    findings.add_data_files(dir, incarnation, None);
-                }
-            }
-        }
-        findings.add(
-            FileKind::History,
-            Archive::check_directory(&OsFiles, dir, &names),
-        );
+        findings.add_storage(dir, S::verify(dir, &names, log.ok()));
         findings.add_restored_state(dir);
 
         let members = check_members(&OsFiles, dir, log.is_ok_and(|log| log.has_members));
@@ -87,35 +86,12 @@ impl Findings {
         findings
     }
 
-    fn add(&mut self, kind: FileKind, files: Vec<(PathBuf, String)>) {
-        let found = |(path, what): (PathBuf, String)| FoundDamage::new(kind, &path, what);
-        self.files.extend(files.into_iter().map(found));
-    }
-
-    fn add_data_files(&mut self, dir: &Path, incarnation: Incarnation, items: Option<&ItemIds>) {
-        let all_files = dir.join(ALL_DATA_FILES);
-        let mut data = match DataFiles::open(OsFiles, dir, incarnation) {
-            Ok(data) => data,
-            Err(error) => {
-                let what = format!("{}: {error}", all_files.display());
-                return self.add(FileKind::Data, vec![(all_files, what)]);
-            }
-        };
-
-        // Only the check matters, so do not keep large values in memory.
-        data.config.value_memory = 0;
-        data.verify(|_| true);
-        let damaged = data.catalog.damaged_files();
-        // Without the list of items, it is unknown whether the start needs the damaged ones.
-        self.needs_others |= items.is_none() && !damaged.is_empty();
-        self.add(FileKind::Data, damaged);
-
-        if let Some(Err(error)) = items.map(|ids| data.load(ids, &|| false)) {
+    fn add_storage(&mut self, dir: &Path, found: StorageFindings) {
+        self.files.extend(found.files);
+        self.lacks_file |= found.lacks_file;
+        self.needs_others |= found.may_lack_parts;
+        if found.lacks_parts {
             self.needs_others = !loses_nothing(Salvage::open_without_snapshot(OsFiles, dir));
-            if lacks_data_file(&error) {
-                self.lacks_file = true;
-                self.add(FileKind::Data, vec![(all_files, error.to_string())]);
-            }
         }
     }
 
@@ -125,7 +101,8 @@ impl Findings {
             Ok(()) | Err(SnapshotReadError::Missing { .. }) => {}
             Err(error) => {
                 self.is_restored_state_damaged = true;
-                self.add(FileKind::Snapshot, vec![(path, error.to_string())]);
+                let found = FoundDamage::new(FileKind::Snapshot, &path, error.to_string());
+self.files.push(found);
             }
         }
     }
@@ -150,7 +127,7 @@ impl Findings {
 }
 
 /// The damaged files of a directory that has failed to open with this error.
-pub(super) fn damage_at_start<F: Files>(
+pub(crate) fn damage_at_start<S: StorageFiles, F: Files>(
     files: &F,
     dir: &Path,
     error: &DirectoryError,
@@ -161,21 +138,12 @@ pub(super) fn damage_at_start<F: Files>(
             let others = inspection.map(|it| it.damaged_files()).unwrap_or_default();
             one_for_each_file([source].into_iter().chain(&others))
         }
-        // The catalog will list the damaged data files, but not the missing ones.
-        DirectoryError::Snapshot { source, .. } if lacks_data_file(source) => {
-            let all_files = dir.join(ALL_DATA_FILES);
-            vec![FoundDamage::new(
-                FileKind::Data,
-                &all_files,
-                source.to_string(),
-            )]
+        // The storage will list its damaged files, but not the missing ones.
+        DirectoryError::Snapshot { source, .. } => {
+            Vec::from_iter(S::missing_parts(source).and_then(|missing| missing.absent_file))
         }
         _ => Vec::new(),
     }
-}
-
-fn lacks_data_file(error: &io::Error) -> bool {
-    MissingItems::in_error(error).is_some_and(|missing| missing.damage.is_none())
 }
 
 /// Whether a repair of the log would lose nothing, and so needs no other node.
@@ -208,13 +176,4 @@ fn is_missing_or_foreign(error: &OpenError) -> bool {
             ..
         }
     )
-}
-
-/// A damaged log may not tell the incarnation of its directory, so the names have to.
-fn incarnations_of_data_files(names: &[String]) -> BTreeSet<Incarnation> {
-    let incarnation = |name: &String| {
-        let (digits, _) = name.strip_prefix("data-")?.split_once('-')?;
-        u64::from_str_radix(digits, 16).ok().map(Incarnation)
-    };
-    names.iter().filter_map(incarnation).collect()
 }

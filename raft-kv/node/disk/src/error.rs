@@ -1,0 +1,107 @@
+//! Why a data directory cannot be used.
+
+use std::path::PathBuf;
+
+use raft_core::{LogId, NodeId};
+use raft_log::OpenError;
+use raft_node_protocol::DecodeError;
+
+use crate::{DiskError, NoRepair};
+
+/// Why the node cannot use a data directory.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DirectoryError {
+    /// The directory is locked, or cannot be read or written.
+    #[error("cannot use the data directory: {source}")]
+    Open {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cause.
+        source: OpenError,
+    },
+    /// The directory is damaged, and was not repaired.
+    #[error("data directory {} is damaged: {damage}. {why}", dir.display())]
+    Damaged {
+        /// The data directory.
+        dir: PathBuf,
+        /// The first damage that was found.
+        damage: String,
+        /// Why there was no repair, and what to do.
+        why: NoRepair,
+    },
+    /// The directory belongs to another node.
+    #[error("data directory {} belongs to node {stored}, but was given to node {given}; use a separate directory for each node", dir.display())]
+    OtherNode {
+        /// The data directory.
+        dir: PathBuf,
+        /// The node in the directory.
+        stored: NodeId,
+        /// The node that was started.
+        given: NodeId,
+    },
+    /// The directory contains the log of another program.
+    #[error("data directory {} holds a log of another program: {source}; choose another directory", dir.display())]
+    OtherProgram {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cause.
+        source: DecodeError,
+    },
+    /// The snapshot before the first log entry cannot be read.
+    #[error("data directory {}: cannot read the snapshot at {last}, which the log depends on: {source}; replace this node, using an empty directory", dir.display())]
+    Snapshot {
+        /// The data directory.
+        dir: PathBuf,
+        /// The last entry in the snapshot.
+        last: LogId,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The state machine does not support the state in the snapshot.
+    #[error("data directory {}: {source}", dir.display())]
+    OtherState {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// A backup cannot be restored into this directory, because it is not empty.
+    #[error("data directory {} is not empty; choose a new one. Remove this one only if an interrupted `raft-kv restore` created it", dir.display())]
+    NotNew {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// An earlier restore into this directory did not finish.
+    #[error("data directory {} was made by `raft-kv restore`, which did not finish; remove the directory and run that command again", dir.display())]
+    Unfinished {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// The restored state cannot be written or read.
+    #[error("data directory {}: the restored state cannot be used: {source}; remove the directory and run `raft-kv restore` again", dir.display())]
+    RestoredState {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The directory was restored for a cluster with other initial members.
+    #[error("data directory {} was restored for a new cluster of {initial_members}, but this node was started with {given}; use the same list, or none", dir.display())]
+    OtherInitialMembers {
+        /// The data directory.
+        dir: PathBuf,
+        /// The initial members in the directory, as `ID=HOST:PORT,…`.
+        initial_members: String,
+        /// The settings of this node.
+        given: String,
+    },
+    /// The content of the log is invalid.
+    #[error("data directory {}: {source}; restore the directory, or start a newer version of raft-kv", dir.display())]
+    Content {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cause.
+        source: DiskError,
+    },
+}

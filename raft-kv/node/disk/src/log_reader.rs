@@ -1,0 +1,35 @@
+//! Reads log entries for the replica.
+
+use x;
+
+/// Reads log entries. Returns none if they were truncated or compacted since the request.
+pub fn fetch<F: Files, S: Storage>(
+    reader: &Reader<F>,
+    job: FetchJob,
+) -> Result<DiskEvent<S>, String> {
+    let id = job.id;
+    let mut records = match reader.read(job.from.0, job.bytes_max) {
+        Ok(records) => records,
+        Err(ReadError::Compacted { .. } | ReadError::BeyondEnd { .. }) => Vec::new(),
+        Err(ReadError::Corrupt {
+            file,
+            offset,
+            index,
+        }) => {
+            let what = format!(
+                "{}, byte {offset}: entry {index} is corrupt",
+                file.display()
+            );
+            let index = Index(index);
+            let found = FoundDamage::new(FileKind::Segment, &file, what);
+            return Ok(DiskEvent::DamagedEntry { id, index, found });
+        }
+        Err(error) => return Err(error.to_string()),
+    };
+
+    // The reader only limits the number of bytes.
+    records.retain(|record| record.index <= job.to.0);
+    let entries = convert::entries(records);
+    let entries = entries.map_err(|error| format!("cannot decode a log entry: {error}"))?;
+    Ok(DiskEvent::Fetched { id, entries })
+}

@@ -1,0 +1,134 @@
+//! Checks that the data directory and its files are still there.
+//!
+//! A node can use its open files after another program has deleted them, but the next start would
+//! not find them. So such a file counts as damaged, and the node replaces it while it still can.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::mpsc::{self, SyncSender};
+
+use raft_log::{Files, Reader, SnapshotReadError, Snapshots};
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::OpenedDirectory;
+use super::check::{ExpectedFiles, check_members, members_event};
+use crate::api::FileKind;
+use crate::convert;
+use crate::node::data::DataFiles;
+use crate::node::inbox::{LocalEvent, spawn_thread};
+use crate::node::replica::events::{DiskEvent, FoundDamage};
+use crate::node::watched_files::WatchedFiles;
+
+/// Tells whether the data directory was deleted or replaced. The log writes to open files, so
+/// writes succeed until it needs a new one.
+pub struct OpenedDirectory {
+    path: PathBuf,
+    /// A file that never changes its name. While it is open, no other file gets its inode.
+    superblock: File,
+}
+
+impl OpenedDirectory {
+    pub fn new(path: PathBuf) -> std::io::Result<Self> {
+        let superblock = File::open(path.join(SUPERBLOCK))?;
+        Ok(Self { path, superblock })
+    }
+
+    fn is_lost(&self) -> bool {
+        let inode = |found: std::fs::Metadata| (found.dev(), found.ino());
+        let now = std::fs::metadata(self.path.join(SUPERBLOCK)).map(inode);
+        // Another inode means that the directory was replaced, for example by an empty volume.
+        match (now, self.superblock.metadata().map(inode)) {
+            (Ok(now), Ok(opened)) => now != opened,
+            (Err(error), _) => {
+                matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+            }
+            // If the disk has failed, the next write reports that.
+            _ => false,
+        }
+    }
+
+    /// A failure to write or read the log. A lost directory is the better reason.
+    pub fn failed<S: Storage>(&self, why: String) -> DiskEvent<S> {
+        if self.is_lost() {
+            DiskEvent::DirectoryLost(self.path.clone())
+        } else {
+            DiskEvent::Failed(why)
+        }
+    }
+}
+
+/// The data directory was deleted or replaced. Has its path.
+#[derive(Debug)]
+pub struct DirectoryLost(pub PathBuf);
+
+/// The files of a running node.
+pub struct NodeFiles<S: StorageFiles> {
+    pub files: WatchedFiles,
+    pub reader: Reader<WatchedFiles>,
+    pub snapshots: Snapshots<WatchedFiles>,
+    /// The files of the storage.
+    pub data: S::Open<WatchedFiles>,
+}
+
+impl<S: StorageFiles> Clone for NodeFiles<S> {
+    fn clone(&self) -> Self {
+        Self {
+            files: self.files.clone(),
+            reader: self.reader.clone(),
+            snapshots: self.snapshots.clone(),
+            data: self.data.clone(),
+        }
+    }
+}
+
+impl<S: StorageFiles> NodeFiles<S> {
+    /// Checks that all files still have their names.
+    pub fn check_names(
+        &self,
+        dir: &OpenedDirectory,
+        expected: &ExpectedFiles<S>,
+        mut report: impl FnMut(Finding),
+    ) -> Result<(), DirectoryLost> {
+        if self.files.watch("find", &dir.path, || dir.is_lost()) {
+            return Err(DirectoryLost(dir.path.clone()));
+        }
+
+        for found in self.lost_segments().chain(self.lost_snapshot()) {
+            report(Finding::Damage(found));
+        }
+
+        // This file is small enough to read it each time.
+        if let Some(checked) = check_members(&self.files, &dir.path, expected.has_members) {
+            report(members_finding(checked));
+        }
+
+        S::check_names(&self.data, &expected.storage);
+        Ok(())
+    }
+
+    fn lost_segments(&self) -> impl Iterator<Item = FoundDamage> {
+        let segments = self.reader.segment_files().into_iter();
+        let lost = segments.filter(|path| {
+            let opened = self.files.open_read(path);
+            opened.is_err_and(|error| error.kind() == ErrorKind::NotFound)
+                // Otherwise it was compacted meanwhile.
+                && self.reader.segment_files().contains(path)
+        });
+        lost.map(|path| {
+            let what = format!("{}: it was deleted or moved", path.display());
+            FoundDamage::new(FileKind::Segment, &path, what)
+        })
+    }
+
+    fn lost_snapshot(&self) -> Option<FoundDamage> {
+        let id = self.reader.snapshot()?;
+        let Err(SnapshotReadError::Missing { file }) = self.snapshots.open(&id) else {
+            return None;
+        };
+        // Otherwise a newer snapshot has replaced it.
+        (self.reader.snapshot() == Some(id)).then(|| {
+            let what = format!("{}: it was deleted or moved", file.display());
+            FoundDamage::in_snapshot(convert::snapshot_file(id), what)
+        })
+    }
+}
