@@ -2,22 +2,14 @@
 //! node loop decides when.
 
 use std::io::{self, ErrorKind, Read};
-use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
+use std::path::Path;
 
 use raft_log::{Files, OpenError, Reader, SUPERBLOCK, SnapshotId, SnapshotReadError, Snapshots};
-use tokio::sync::mpsc::UnboundedSender;
+use raft_node_protocol::FileKind;
+use raft_node_replica::{FoundDamage, convert};
 
-use super::names::NodeFiles;
-use super::repair::describe;
-use crate::api::FileKind;
-use crate::convert;
-use crate::node::blocks::{Progress, lacks_resources};
-use crate::node::history::Archive;
-use crate::node::inbox::{CheckEvent, LocalEvent, spawn_thread};
-use crate::node::members_file;
-use crate::node::replica::events::{DiskEvent, FoundDamage};
+use crate::repair::describe;
+use crate::{NodeFiles, StorageFiles, lacks_resources, members_file};
 
 /// A check pauses after this many bytes.
 pub const BURST_BYTES: u64 = 1 << 20;

@@ -1,33 +1,26 @@
 //! Opens the data directory, and loads its state.
 
-use std::fs::{File, Permissions};
+use std::fs::Permissions;
+use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::ErrorKind;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
-use raft_core::{Boot, FetchJob, Incarnation, Index, JobId, LogId, MemberId, NodeId};
-use raft_log::writer::{Completion, Writer, WriterOptions};
+use raft_core::{Boot, Incarnation, MemberId, NodeId};
 use raft_log::{
-    Failure, Files, Log, OpenError, Options, OsFiles, ReadError, Reader, SUPERBLOCK,
-    SnapshotReader, Space, TrimmedTail, peek_identity, peek_identity_with,
+    Failure, Files, Log, OpenError, Options, OsFiles, Reader, SnapshotReader, TrimmedTail,
+    peek_identity, peek_identity_with,
 };
-use tokio::sync::mpsc::UnboundedSender;
+use raft_node_machine::StateMachine;
+use raft_node_replica::wire::{self, DirectoryIdentity};
+use raft_node_replica::{FormedDisk, FoundDamage};
 use tracing::{info, warn};
 
-use super::data::{DataConfig, DataFiles};
-use super::inbox::{LocalEvent, spawn_thread};
-use super::replica::FormedDisk;
-use super::replica::events::{DiskEvent, FoundDamage};
-use super::watched_files::WatchedFiles;
-use super::{ReplicaState, disk_use, members_file, random, snapshot};
-use crate::api::FileKind;
-use crate::convert;
-use crate::wire::{self, DecodeError, DirectoryIdentity};
-pub use recovered::{DiskError, recovered};
-pub use repair::NoRepair;
-use restored_state::LoadedState;
+use crate::repair::{self, Found};
+use crate::{
+    DirectoryError, LoadedState, StorageFiles, WatchedFiles, check, members_file, recovered,
+    restored_state, snapshot, space, verify,
+};
 
 /// An open data directory.
 pub struct Directory<S: StorageFiles, F: Files = OsFiles> {
@@ -107,7 +100,9 @@ pub fn load<S: StorageFiles, F: Files>(
     let mut repairs = 0;
     let mut damaged_files = Vec::new();
     loop {
-        let opened = open_with::<S, F>(files.clone(), dir, id, options.clone(), config, || incarnation);
+        let opened = open_with::<S, F>(files.clone(), dir, id, options.clone(), config, || {
+            incarnation
+        });
         let loaded = opened.and_then(|mut directory| {
             directory.repaired = repairs > 0;
             directory.damage.clone_from(&damaged_files);
@@ -121,10 +116,9 @@ pub fn load<S: StorageFiles, F: Files>(
             Ok((directory, loaded))
         });
 
-        // The repair of the log does not look at the storage, so its files may need a second one.
+        // The repair of the log does not look at the storage, so that may need a second one.
         let damage = loaded.as_ref().err().and_then(Found::in_error::<S>);
-        let Some(damage) = damage.filter(|it| repairs < 1 + usize::from(it.is_in_storage))
-        else {
+        let Some(damage) = damage.filter(|it| repairs < 1 + usize::from(it.is_in_storage)) else {
             return loaded;
         };
 
@@ -378,4 +372,3 @@ pub fn draw_incarnation() -> Incarnation {
     let random = RandomState::new().build_hasher().finish();
     Incarnation(random.max(1))
 }
-

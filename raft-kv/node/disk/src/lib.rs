@@ -1,1 +1,59 @@
 //! The data directory of a node: opens, checks, repairs and restores it.
+//!
+//! This crate is internal. Programs use `raft-node` or `raft-kv`.
+//!
+//! Its functions wait for the disk, and start no threads. A node calls them from threads of its
+//! own, and the simulator calls them directly.
+//!
+//! - [`open`] opens a directory, repairs it if it is damaged, and loads its state.
+//! - [`Worker`] runs the jobs of the replica, such as those on [`snapshot`] files.
+//! - [`NodeFiles`] checks the files of a running node, and [`verify`] those of a stopped one.
+//! - [`restore_with`] creates a directory from a backup.
+//! - [`StorageFiles`] adds the files that a state keeps beside its snapshot.
+
+#![allow(missing_docs)]
+
+mod check;
+mod directory;
+mod error;
+mod in_memory;
+mod io_errors;
+mod log_reader;
+mod marker_file;
+pub mod members_file;
+mod names;
+mod object_reader;
+mod recovered;
+mod repair;
+mod restore;
+pub mod restored_state;
+pub mod snapshot;
+mod space;
+mod storage_files;
+pub mod verify;
+mod watched_files;
+mod worker;
+
+pub use check::{BURST_BYTES, CheckObserver, ExpectedFiles, Finding, Progress, check};
+pub use directory::{
+    Directory, draw_incarnation, is_new, load, load_state, log_options, open, open_with,
+};
+pub use error::DirectoryError;
+pub use in_memory::InMemoryWorker;
+pub use io_errors::{is_full, lacks_resources};
+pub use log_reader::fetch;
+pub use marker_file::write_marker;
+pub use names::{DirectoryLost, NodeFiles, OpenedDirectory};
+pub use recovered::{DiskError, recovered};
+pub use repair::{NoRepair, safe_metadata};
+pub use restore::{NotRestored, REVISION_JUMP, Restored, restore_with};
+pub use restored_state::LoadedState;
+pub use space::{DiskSpace, space};
+pub use storage_files::{MissingParts, PartReceiver, StorageFiles, StorageWorker, TakeError};
+pub use watched_files::{Call, Waits, WatchedFile, WatchedFiles};
+pub use worker::{Lane, Task, Worker, log_result};
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -1,6 +1,9 @@
 //! Reads log entries for the replica.
 
-use x;
+use raft_core::{FetchJob, Index};
+use raft_log::{Files, ReadError, Reader};
+use raft_node_protocol::FileKind;
+use raft_node_replica::{DiskEvent, FoundDamage, Storage, convert};
 
 /// Reads log entries. Returns none if they were truncated or compacted since the request.
 pub fn fetch<F: Files, S: Storage>(

@@ -13,8 +13,7 @@ use std::path::Path;
 use bytes::{Buf, BufMut, Bytes};
 use raft_core::{Index, Membership, Payload};
 use raft_log::{FileHandle, Files};
-
-use crate::wire;
+use raft_node_machine::wire;
 
 pub const NAME: &str = "members";
 const DRAFT_NAME: &str = "members.part";

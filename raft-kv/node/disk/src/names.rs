@@ -3,21 +3,17 @@
 //! A node can use its open files after another program has deleted them, but the next start would
 //! not find them. So such a file counts as damaged, and the node replaces it while it still can.
 
-use std::io::{self, ErrorKind};
-use std::sync::Arc;
-use std::sync::mpsc::{self, SyncSender};
+use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 
-use raft_log::{Files, Reader, SnapshotReadError, Snapshots};
-use tokio::sync::mpsc::UnboundedSender;
+use raft_log::{Files, Reader, SUPERBLOCK, SnapshotReadError, Snapshots};
+use raft_node_protocol::FileKind;
+use raft_node_replica::{DiskEvent, FoundDamage, Storage, convert};
 
-use super::OpenedDirectory;
-use super::check::{ExpectedFiles, check_members, members_event};
-use crate::api::FileKind;
-use crate::convert;
-use crate::node::data::DataFiles;
-use crate::node::inbox::{LocalEvent, spawn_thread};
-use crate::node::replica::events::{DiskEvent, FoundDamage};
-use crate::node::watched_files::WatchedFiles;
+use crate::check::{check_members, members_finding};
+use crate::{ExpectedFiles, Finding, StorageFiles, WatchedFiles};
 
 /// Tells whether the data directory was deleted or replaced. The log writes to open files, so
 /// writes succeed until it needs a new one.

@@ -1,5 +1,5 @@
-//! Reads blocks of [objects](super::objects) from the files of this node, for another member or for
-//! this one. It may wait for the disk, so one of the [`workers`](super::workers) runs it.
+//! Reads blocks of [objects](raft_node_replica::objects) from the files of this node, for another
+//! member or for this one. It may wait for the disk, so a [`Worker`](crate::Worker) runs it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,36 +8,34 @@ use bytes::Bytes;
 use raft_log::{
     Files, OwnedRecord, RecordId, Remains, SnapshotId, SnapshotReadError, SnapshotReader, Snapshots,
 };
-
-use super::data::{Catalog, HeldFiles, ItemReader};
-use super::fetch::pack;
-use super::history::ChangeReader;
-use super::objects::block_item;
-use super::replica::fetch::{LogEnd, ObjectToRead};
-use crate::convert::snapshot_id;
-use crate::wire::{
-    self, EntryRun, FetchRequest, INVENTORY_MAX, Inventory, ListedSnapshot, SnapshotFile,
+use raft_node_machine::wire::SnapshotFile;
+use raft_node_replica::convert::snapshot_id;
+use raft_node_replica::fetch::pack;
+use raft_node_replica::wire::{
+    self, EntryRun, FetchRequest, INVENTORY_MAX, Inventory, ListedSnapshot,
 };
+use raft_node_replica::{LogEnd, ObjectToRead};
+
+use crate::{StorageFiles, StorageWorker};
 
 /// No part of a snapshot file is longer.
 const PART_BYTES_MAX: u32 = 4096;
 /// About how many bytes of entries are read at once.
 const ENTRY_BYTES: usize = 256 << 10;
 
-pub(crate) struct ObjectReader<F: Files> {
+pub(crate) struct ObjectReader<S: StorageFiles, F: Files> {
     files: F,
     dir: PathBuf,
     snapshots: Snapshots<F>,
-    catalog: Catalog,
     /// The announced snapshots. They stay readable when newer ones replace them.
-    held: BTreeMap<SnapshotFile, HeldSnapshot<F>>,
+    held: BTreeMap<SnapshotFile, HeldSnapshot<S, F>>,
     /// What the files had when the log ended there.
     remains: Option<(LogEnd, Remains<F>)>,
 }
 
-struct HeldSnapshot<F: Files> {
+struct HeldSnapshot<S: StorageFiles, F: Files> {
     reader: SnapshotReader<F>,
-    data_files: HeldFiles,
+    parts: <S::Worker<F> as StorageWorker<S, F>>::Held,
 }
 
 /// The blocks for a response.
@@ -47,25 +45,24 @@ pub(crate) struct ReadBlocks {
     pub(crate) error: Option<String>,
 }
 
-impl<F: Files> ObjectReader<F> {
-    pub(crate) fn new(files: F, dir: &Path, snapshots: Snapshots<F>, catalog: Catalog) -> Self {
+impl<S: StorageFiles, F: Files> ObjectReader<S, F> {
+    pub(crate) fn new(files: F, dir: &Path, snapshots: Snapshots<F>) -> Self {
         Self {
             files,
             dir: dir.to_path_buf(),
             snapshots,
-            catalog,
             held: BTreeMap::new(),
             remains: None,
         }
     }
 
-    /// Keeps a snapshot and its data files open. If it cannot be opened, this node has no copy.
-    pub(crate) fn hold(&mut self, file: SnapshotFile) {
-        // The data files come first. A snapshot is removed before its data files, so if it can
-        // still be opened, this list has them.
-        let data_files = self.catalog.hold();
+    /// Keeps a snapshot and its parts open. If it cannot be opened, this node has no copy.
+    pub(crate) fn hold(&mut self, file: SnapshotFile, storage: &S::Worker<F>) {
+        // The parts come first. A snapshot is removed before them, so if it can still be opened,
+        // they are held.
+        let parts = storage.hold();
         if let Ok(reader) = self.snapshots.open(&snapshot_id(file)) {
-            self.held.insert(file, HeldSnapshot { reader, data_files });
+            self.held.insert(file, HeldSnapshot { reader, parts });
         }
     }
 
@@ -73,7 +70,12 @@ impl<F: Files> ObjectReader<F> {
         self.held.remove(&file);
     }
 
-    pub(crate) fn read(&mut self, request: &FetchRequest, object: ObjectToRead) -> ReadBlocks {
+    pub(crate) fn read(
+        &mut self,
+        request: &FetchRequest,
+        object: ObjectToRead<S::Object>,
+        storage: &S::Worker<F>,
+    ) -> ReadBlocks {
         let mut error = None;
         let blocks = match object {
             ObjectToRead::Snapshot { file, log_end } => {
@@ -91,15 +93,9 @@ impl<F: Files> ObjectReader<F> {
                     true
                 })
             }
-            ObjectToRead::Items { store } => {
-                let held = self.held.values().map(|held| &held.data_files);
-                let ids = request.blocks.iter().copied().map(block_item);
-                let mut items = ItemReader::new(&self.catalog, held, store.as_deref(), ids);
-                pack(request, |block, out| items.read(block_item(block), out))
-            }
-            ObjectToRead::History { archive, compacted } => {
-                let mut changes = ChangeReader::new(&archive, compacted);
-                pack(request, |block, out| changes.read(block, out))
+            ObjectToRead::Storage(object) => {
+                let held = self.held.values().map(|held| &held.parts);
+                storage.read(request, object, held)
             }
             ObjectToRead::Unknown => pack(request, |_, _| false),
         };

@@ -2,13 +2,11 @@
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Entry, Index, LogId, Membership, Payload, Term};
-
-use crate::convert::{self, entries};
-use crate::node::replica::FormedDisk;
-use crate::wire::{self, DecodeError, Metadata, SnapshotFile, SnapshotHead};
-
-/// The record kind of a membership. [`wire::encode_payload`] assigns it.
-const MEMBERSHIP_KIND: u8 = 2;
+use raft_node_machine::wire::{PAYLOAD_MEMBERSHIP, SnapshotFile, SnapshotHead};
+use raft_node_protocol::DecodeError;
+use raft_node_replica::FormedDisk;
+use raft_node_replica::convert::{self, entries};
+use raft_node_replica::wire::{self, Metadata};
 
 /// Why the content of an intact log does not belong to a node.
 #[derive(Debug, thiserror::Error)]
@@ -128,7 +126,7 @@ fn memberships<F: raft_log::Files>(
 ) -> Result<Vec<(LogId, Membership)>, DiskError> {
     let mut memberships = Vec::new();
     for &(index, kind) in &recovery.kinds {
-        if kind != MEMBERSHIP_KIND {
+        if kind != PAYLOAD_MEMBERSHIP {
             continue;
         }
 

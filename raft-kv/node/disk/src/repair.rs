@@ -5,13 +5,13 @@ use std::path::Path;
 
 use raft_core::{LogId, MemberId, NodeId};
 use raft_log::{Damage, End, Files, OpenError, Options, Salvage};
+use raft_node_machine::wire::read_snapshot_head;
+use raft_node_replica::wire::{self, Fallback, Metadata};
+use raft_node_replica::{FormedDisk, encode_fallback};
 use tracing::warn;
 
-use super::{DirectoryError, DiskError, recovered};
-use crate::node::data::MissingItems;
-use crate::node::replica::FormedDisk;
-use crate::node::replica::persist::encode_fallback;
-use crate::wire::{self, Fallback, Metadata};
+use crate::directory::decode_identity;
+use crate::{DirectoryError, DiskError, StorageFiles, recovered};
 
 /// Why a damaged data directory was not repaired.
 #[derive(Debug, thiserror::Error)]
@@ -223,7 +223,7 @@ fn decode(metadata: &[u8]) -> Result<Metadata, DiskError> {
 }
 
 /// The metadata with which a node breaks no promise of its damaged log. None if there is none.
-pub(crate) fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>, DiskError> {
+pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>, DiskError> {
     let mut metadata = match &salvage.end {
         End::Known {
             last,
@@ -280,7 +280,7 @@ fn salvaged<F: Files>(
     salvage.recovery.metadata = Some(wire::encode_metadata(&metadata).to_vec());
     recovered(&salvage.recovery, &salvage.reader, |_| {
         let snapshot = salvage.snapshot.as_mut();
-        wire::read_snapshot_head(snapshot.ok_or(std::io::ErrorKind::NotFound)?)
+        read_snapshot_head(snapshot.ok_or(std::io::ErrorKind::NotFound)?)
     })
 }
 

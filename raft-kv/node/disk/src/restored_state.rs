@@ -10,13 +10,15 @@ use std::path::{Path, PathBuf};
 
 use raft_core::{Incarnation, LogId, NodeId, Raft};
 use raft_log::{FileHandle, Files, Options, SnapshotEncoder, SnapshotReader, peek_identity_with};
+use raft_node_machine::backup_file::EncodedState;
+use raft_node_machine::wire::{self, RestoredState, RestoredStateHead};
+use raft_node_machine::{StateMachine, StateSnapshot};
+use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::wire::DirectoryIdentity;
+use raft_node_replica::{InMemory, convert};
 
-use super::DirectoryError;
-use crate::client::backup_file::read_leaving_values;
-use crate::convert;
-use crate::node::bootstrap::NodeAddresses;
-use crate::node::{ReplicaState, StateSnapshot};
-use crate::wire::{self, RestoredState, RestoredStateHead};
+use crate::directory::open_as;
+use crate::{DirectoryError, StorageFiles};
 
 /// The name of the file. The log ignores it.
 const NAME: &str = "restored.state";
@@ -55,13 +57,15 @@ pub(crate) fn create<F: Files>(
         });
     }
 
-    let identity = wire::DirectoryIdentity {
+    let identity = DirectoryIdentity {
         node: NodeId(id),
         incarnation,
         restored: true,
     };
-    // The open log locks the directory until the file has its final name.
-    let directory = super::open_as(files.clone(), dir, &identity, options)?;
+    // The open log locks the directory until the file has its final name. A new directory has
+    // no files of a storage.
+    let directory =
+        open_as::<InMemory<EncodedState>, F>(files.clone(), dir, &identity, options, ())?;
 
     // The log of the new cluster begins after this entry, in the first term.
     let last = LogId {

@@ -1,22 +1,16 @@
 //! Finds all damaged files in the directory of a stopped node, and says what to do about them.
 
 use std::collections::BTreeSet;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use raft_core::Incarnation;
 use raft_log::inspect::Inspection;
 use raft_log::{Damage, Files, OpenError, OsFiles, Salvage, SnapshotReadError, SnapshotReader};
+use raft_node_protocol::FileKind;
+pub use raft_node_replica::FoundDamage;
 
-use super::check::{check_members, damage_of_log};
-use super::repair::safe_metadata;
-use super::{DirectoryError, restored_state};
-use crate::api::FileKind;
-use crate::node::data::{DataFiles, MissingItems};
-use crate::node::history::Archive;
-use crate::node::members_file;
-pub use crate::node::replica::events::FoundDamage;
-use crate::wire::ItemIds;
+use crate::check::{check_members, damage_of_log};
+use crate::{DirectoryError, StorageFiles, members_file, restored_state, safe_metadata};
 
 /// What an intact log says about the other files. `P` is a [`StorageFiles::PartList`].
 #[derive(Debug)]
@@ -60,7 +54,11 @@ pub struct Findings {
 impl Findings {
     /// Reads all files that the log has not verified. `log` is the result of that.
     #[must_use]
-    pub fn of<S: StorageFiles>(inspection: &Inspection, dir: &Path, log: Result<&IntactLog<S::PartList>, &OpenError>) -> Self {
+    pub fn of<S: StorageFiles>(
+        inspection: &Inspection,
+        dir: &Path,
+        log: Result<&IntactLog<S::PartList>, &OpenError>,
+    ) -> Self {
         let mut findings = Self::default();
         let names = OsFiles.list(dir).unwrap_or_default();
 
@@ -102,7 +100,7 @@ impl Findings {
             Err(error) => {
                 self.is_restored_state_damaged = true;
                 let found = FoundDamage::new(FileKind::Snapshot, &path, error.to_string());
-self.files.push(found);
+                self.files.push(found);
             }
         }
     }

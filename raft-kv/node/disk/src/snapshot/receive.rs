@@ -4,61 +4,63 @@ use std::io;
 
 use raft_core::ClusterId;
 use raft_log::{Files, SnapshotReceiver, Snapshots};
+use raft_node_machine::wire::{self, SnapshotFile, SnapshotHead};
+use raft_node_replica::convert::snapshot_id;
+use raft_node_replica::fetch::Block;
+use raft_node_replica::{Received, Written};
 
-use super::check_head;
-use crate::convert::snapshot_id;
-use crate::node::blocks::is_full;
-use crate::node::data::{DataFiles, ItemReceiver};
-use crate::node::fetch::Block;
-use crate::node::replica::Received;
-use crate::node::replica::events::Written;
-use crate::store::Store;
-use crate::wire::{self, SnapshotFile, SnapshotHead};
+use super::{check_head, read_head_and_parts};
+use crate::{PartReceiver, StorageFiles, StorageWorker, is_full};
 
 /// The snapshot that is being received.
 pub(crate) struct Receiver<F: Files> {
     snapshots: Snapshots<F>,
-    data: DataFiles<F>,
     draft: Option<SnapshotReceiver<F>>,
-    /// Set when the file of a checkpoint has arrived.
-    items: Option<(SnapshotHead, ItemReceiver)>,
+    /// Set when a file has arrived that lists parts.
+    parts: Option<(SnapshotHead, Box<dyn PartReceiver>)>,
 }
 
 impl<F: Files> Receiver<F> {
-    pub(crate) fn new(snapshots: Snapshots<F>, data: DataFiles<F>) -> Self {
+    pub(crate) fn new(snapshots: Snapshots<F>) -> Self {
         Self {
             snapshots,
-            data,
             draft: None,
-            items: None,
+            parts: None,
         }
     }
 
     /// Writes the next blocks, up to the first one that is not intact.
-    pub(crate) fn write(
+    pub(crate) fn write<S: StorageFiles>(
         &mut self,
         file: SnapshotFile,
-        received: Received,
+        received: Received<S::Base>,
+        storage: &S::Worker<F>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Written {
         let written = match received {
             Received::File {
                 cluster,
                 blocks,
-                store,
+                base,
             } => self
                 .write_file(file, &blocks)
                 .and_then(|count| match count {
                     Some(count) => Ok(Written::Blocks(count)),
-                    None => self.on_file_complete(file, cluster, store.as_deref(), is_cancelled),
+                    None => self.on_file_complete::<S>(
+                        file,
+                        cluster,
+                        base.as_ref(),
+                        storage,
+                        is_cancelled,
+                    ),
                 }),
-            Received::Items(blocks) => self.write_items(&blocks, is_cancelled),
+            Received::Parts(blocks) => self.write_parts(&blocks, is_cancelled),
         };
 
         written.unwrap_or_else(|error| {
             // This removes the file, because the next attempt begins at its start.
             self.draft = None;
-            self.items = None;
+            self.parts = None;
             Written::Failed {
                 why: error.to_string(),
                 is_full: is_full(&error),
@@ -87,42 +89,43 @@ impl<F: Files> Receiver<F> {
         Ok((draft.received() < file.bytes).then_some(blocks.len()))
     }
 
-    fn on_file_complete(
+    fn on_file_complete<S: StorageFiles>(
         &mut self,
         file: SnapshotFile,
         cluster: ClusterId,
-        store: Option<&Store>,
+        base: Option<&S::Base>,
+        storage: &S::Worker<F>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<Written> {
         let draft = self.draft.as_mut().ok_or_else(ended)?;
-        let (head, ids) = wire::read_head_and_ids(&mut draft.open()?)?;
+        let (head, list) = read_head_and_parts::<S>(&mut draft.open()?)?;
         // The checksums are right, but the file may belong to another cluster.
         let head = check_cluster(check_head(head, file)?, cluster)?;
-        let Some(ids) = ids else {
+        let Some(list) = list else {
             return self.finish(head);
         };
 
-        let (items, missing) = ItemReceiver::begin(&ids, &self.data, store, is_cancelled)?;
-        self.items = Some((head, items));
+        let (parts, missing) = storage.receive(&list, base, is_cancelled)?;
+        self.parts = Some((head, parts));
         if missing.is_empty() {
-            return self.write_items(&[], is_cancelled);
+            return self.write_parts(&[], is_cancelled);
         }
         Ok(Written::Lacks(missing))
     }
 
-    fn write_items(
+    fn write_parts(
         &mut self,
         blocks: &[Block],
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<Written> {
-        let (_, items) = self.items.as_mut().ok_or_else(ended)?;
-        let count = items.add(blocks, &self.data, is_cancelled)?;
+        let (_, parts) = self.parts.as_mut().ok_or_else(ended)?;
+        let count = parts.add(blocks, is_cancelled)?;
 
-        let Some((head, items)) = self.items.take_if(|(_, items)| items.is_complete()) else {
+        let Some((head, parts)) = self.parts.take_if(|(_, parts)| parts.is_complete()) else {
             return Ok(Written::Blocks(count));
         };
         // First, because the next start may use a snapshot as soon as it has its name.
-        items.finish(&self.data, is_cancelled)?;
+        parts.finish(is_cancelled)?;
         self.finish(head)
     }
 
@@ -131,12 +134,12 @@ impl<F: Files> Receiver<F> {
         Ok(Written::Whole(Box::new(head), draft.finish()?))
     }
 
-    /// Removes an incomplete file. Its items stay for the next transfer.
+    /// Removes an incomplete file. Its parts stay for the next transfer.
     pub(crate) fn discard(&mut self, is_cancelled: &dyn Fn() -> bool) {
         self.draft = None;
-        if let Some((_, mut items)) = self.items.take() {
-            // If this fails, the next transfer fetches these items again.
-            let _ = items.save(&self.data, is_cancelled);
+        if let Some((_, parts)) = self.parts.take() {
+            // If this fails, the next transfer fetches these parts again.
+            let _ = parts.save(is_cancelled);
         }
     }
 }
