@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{KeyRange, KeyValue, LeaseId, Revision};
 use crate::wire::packed;
+use crate::{KeyRange, KeyValue, LeaseId, Revision};
 
 /// A fencing token: the create revision of the key that holds a lock. Each holder has a higher
 /// token than those before it, so a system that remembers the highest token can refuse requests of

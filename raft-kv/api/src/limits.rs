@@ -2,12 +2,12 @@
 //! answered. They are not checked when a command is applied, because every replica must apply what
 //! is in the log.
 //!
-//! Each command checks its own fields, in `Execute::validate`. For example, `Put` checks the size
+//! Each command checks its own fields, in `Describe::validate`. For example, `Put` checks the size
 //! of its value.
 
 use bytes::Bytes;
 
-use crate::api::{Command, KeyRange, Query, RequestError};
+use crate::{Command, KeyRange, Query, RequestError};
 
 /// The largest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
@@ -30,31 +30,12 @@ pub fn validate_command(command: &Command) -> Result<(), RequestError> {
     }
 }
 
-/// Checks the numbers of a command, which do not depend on the state machine.
+/// Checks the numbers of a command, which make its retries safe.
 ///
 /// # Errors
 /// [`RequestError::Invalid`].
 pub fn validate_numbers(command: &Command) -> Result<(), RequestError> {
-    if command.operation.is_none() {
-        return match command.sequence {
-            0 => Ok(()),
-            // Only the leader lets all members hash their states, because that can take long.
-            _ => invalid("a command with a number, but without content"),
-        };
-    }
-    let numbered = 1..=command.sequence;
-    if command.session == 0 {
-        return invalid("a command needs a session");
-    }
-    if command.sequence == 0 {
-        return invalid("a session's commands are numbered from 1");
-    }
-    if !numbered.contains(&command.first_outstanding) {
-        return invalid(
-            "first_outstanding must be at least 1 and at most the command's own sequence",
-        );
-    }
-    Ok(())
+    raft_node_protocol::validate_numbers(command)
 }
 
 /// Checks a query's keys.
@@ -87,7 +68,11 @@ pub fn validate_range(range: &KeyRange) -> Result<(), RequestError> {
     }
 }
 
-pub(super) fn validate_key(key: &Bytes) -> Result<(), RequestError> {
+/// Checks a key.
+///
+/// # Errors
+/// [`RequestError::Invalid`] or [`RequestError::TooLarge`].
+pub fn validate_key(key: &Bytes) -> Result<(), RequestError> {
     if key.is_empty() {
         return invalid("a key must not be empty");
     }
@@ -99,14 +84,7 @@ pub(super) fn validate_key(key: &Bytes) -> Result<(), RequestError> {
 /// # Errors
 /// [`RequestError::TooLarge`].
 pub fn at_most(what: &str, bytes: usize, max: usize) -> Result<(), RequestError> {
-    if bytes <= max {
-        return Ok(());
-    }
-    Err(RequestError::TooLarge {
-        what: what.to_owned(),
-        bytes: bytes as u64,
-        max: max as u64,
-    })
+    raft_node_protocol::at_most(what, bytes, max)
 }
 
 /// Checks a number of things.

@@ -5,13 +5,13 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use crate::api::KeyRange;
+use crate::KeyRange;
 
 /// The ends of a range with possible keys.
 #[derive(Clone, Copy, Debug)]
 pub struct RangeEnds<'a> {
     /// The first key.
-    pub(crate) from: &'a [u8],
+    pub from: &'a [u8],
     /// The first key after the range. None if the range extends to the last key.
     pub to: Option<End<'a>>,
 }
@@ -25,7 +25,7 @@ pub struct End<'a> {
 
 impl End<'_> {
     /// Compares it with a key.
-    pub(crate) fn cmp(self, key: &[u8]) -> Ordering {
+    pub fn cmp(self, key: &[u8]) -> Ordering {
         match key.split_at_checked(self.start.len()) {
             Some((start, rest)) => (self.start.cmp(start)).then(self.last.as_slice().cmp(rest)),
             // The key is shorter than the common part, so the last byte cannot decide.

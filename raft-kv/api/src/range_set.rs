@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::api::KeyRange;
+use crate::KeyRange;
 
 /// A set of keys that consists of ranges.
 #[derive(Clone, Debug, Default)]

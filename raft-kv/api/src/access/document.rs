@@ -6,10 +6,9 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ADMIN, ROOT, TokenHash};
-use crate::api::{KeyRange, RequestError};
-use crate::validate_range;
+use super::{ADMIN, ROOT, TokenHash, check_name};
 use crate::wire::{DecodeError, packed};
+use crate::{KeyRange, RequestError, validate_range};
 
 /// The largest encoded document, in bytes. Each change writes the whole document to the log.
 pub const ACCESS_BYTES_MAX: usize = 1 << 20;
@@ -138,26 +137,9 @@ impl Rights {
     }
 }
 
-/// Checks the name of a user or a role: 1 to 63 ASCII letters, digits and signs of `-_.@:/+=`, with
-/// no `-` at the start. Such a name needs no quotes in a shell, a log or an HTTP header. Only
-/// [some names](raft_net_tcp::is_user_name) fit into a certificate.
-///
-/// # Errors
-/// What is wrong, in words.
-pub fn check_name(name: &str) -> Result<(), String> {
-    const SIGNS: &str = "-_.@:/+=";
-    let fits = |c: char| c.is_ascii_alphanumeric() || SIGNS.contains(c);
-    if (1..=63).contains(&name.len()) && name.chars().all(fits) && !name.starts_with('-') {
-        return Ok(());
-    }
-    Err(format!(
-        "{name:?} is not a name; use 1 to 63 of a to z, A to Z, 0 to 9 and {SIGNS}, with no - at the start"
-    ))
-}
-
 impl Access {
     /// Encodes the document. Equal documents have equal bytes.
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         packed::pack_whole(self)
     }
 
@@ -165,7 +147,7 @@ impl Access {
     ///
     /// # Errors
     /// What is wrong with the bytes.
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
+    pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let what = "access document";
         if bytes.len() > ACCESS_BYTES_MAX {
             let detail = "it is larger than 1 MiB";
@@ -175,7 +157,7 @@ impl Access {
     }
 
     /// Checks everything that does not depend on the document before.
-    pub(crate) fn validate(&self) -> Result<(), RequestError> {
+    pub fn validate(&self) -> Result<(), RequestError> {
         let invalid = |why: String| Err(RequestError::Invalid(why));
         let count = self.users.len() + self.roles.len();
         if count > NAMES_MAX {
@@ -234,7 +216,7 @@ impl Access {
 
     /// Finds a user of this document who would be forgotten by the next one. A name must stay,
     /// either as a user or as a removed one.
-    pub(crate) fn forgotten_by<'a>(&'a self, next: &Self) -> Option<&'a str> {
+    pub fn forgotten_by<'a>(&'a self, next: &Self) -> Option<&'a str> {
         let dropped = |name: &&String| {
             !next.users.contains_key(*name) && !next.removed.contains(*name) && *name != ADMIN
         };

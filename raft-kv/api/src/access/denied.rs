@@ -1,0 +1,76 @@
+//! What access control refuses.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::ADMIN;
+use crate::{KeyRange, LeaseId};
+
+/// What a user may not do.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Denied {
+    /// The user. Empty for connections without TLS.
+    pub user: String,
+    /// What the user asked for. It contains only what the request contained.
+    pub action: DeniedAction,
+}
+
+/// Something that a user asked for.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum DeniedAction {
+    /// Anything: the cluster does not know the user.
+    Anything,
+    /// Reading keys.
+    Read(Box<KeyRange>),
+    /// Writing keys.
+    Write(Box<KeyRange>),
+    /// Using a lease.
+    UseLease(LeaseId),
+    /// Ending a lease, which deletes its keys.
+    RevokeLease(LeaseId),
+    /// Something that only admins may do.
+    Administer,
+    /// Changing users, roles and grants.
+    ChangeAccess,
+}
+
+impl fmt::Display for Denied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.action, self.user.as_str()) {
+            (action, "") => write!(f, "a request without a user may not {action}"),
+            (DeniedAction::Anything, user) => write!(f, "unknown user {user}"),
+            (action, user) => write!(f, "user {user} may not {action}"),
+        }
+    }
+}
+
+impl fmt::Display for DeniedAction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Anything => f.write_str("do anything"),
+            Self::Read(keys) => write!(f, "read \"{keys}\""),
+            Self::Write(keys) => write!(f, "write \"{keys}\""),
+            Self::UseLease(lease) => write!(f, "use lease {lease}"),
+            Self::RevokeLease(lease) => {
+                write!(
+                    f,
+                    "revoke lease {lease:x}, because it has keys that the user may not write"
+                )
+            }
+            Self::Administer => write!(f, "do this; only {ADMIN} may"),
+            Self::ChangeAccess => write!(f, "change users and rights; only {ADMIN} may"),
+        }
+    }
+}
+
+/// Requests of a user that would have been refused if access were closed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WouldRefuse {
+    /// The last one.
+    pub last: Denied,
+    /// How long ago that was, in milliseconds.
+    pub ago_ms: u64,
+    /// The number of these requests, as this node counts them.
+    pub count: u64,
+}

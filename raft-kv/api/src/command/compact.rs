@@ -1,0 +1,37 @@
+//! Discards old revisions.
+
+use serde::{Deserialize, Serialize};
+
+use super::Describe;
+use crate::limits::invalid;
+use crate::{RequestError, Revision};
+
+/// Discards the history before a revision, with the values that this revision has overwritten or
+/// deleted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Compact {
+    /// The oldest revision that remains available for reads and watches.
+    pub revision: Revision,
+}
+
+/// The history before a revision is discarded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CompactReply {
+    /// The highest revision that any command has compacted. No older one can be read or watched.
+    pub oldest: Revision,
+    /// Whether this command discarded revisions. False if an earlier command had done so.
+    pub compacted: bool,
+}
+
+impl Describe for Compact {
+    fn name(&self) -> &'static str {
+        "compact"
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        match self.revision {
+            0 => invalid("revisions start at 1"),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Conditions, which compare a field of a key with a value.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{VALUE_BYTES_MAX, at_most, count_at_most, validate_range};
+use crate::wire::packed;
+use crate::{Hidden, KeyRange, LeaseId, RequestError, Revision};
+
+/// The most conditions of a command. Each nested transaction has the same limit.
+pub const CONDITIONS_MAX: usize = 256;
+
+/// A comparison of a field of keys with a value.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Condition {
+    /// The key. In a transaction, it can be a range, whose keys must all fulfil the condition. An
+    /// empty range counts as a missing key.
+    pub keys: KeyRange,
+    /// How the field of the key must relate to the value in `field`.
+    pub relation: Relation,
+    /// The field, and the value to compare it with.
+    pub field: Field,
+}
+
+/// A field of a key, with the value to compare it with. All numbers of a missing key are 0.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Field {
+    /// The value, compared byte by byte. The value of a missing key is not equal to any other, and
+    /// neither less nor greater.
+    Value(#[serde(with = "packed::shared")] Bytes),
+    /// The revision that created the key.
+    CreateRevision(Revision),
+    /// The revision that last changed the key.
+    ModRevision(Revision),
+    /// How many times the key was written since it was created.
+    Version(u64),
+    /// The lease that the key is bound to; 0 for none.
+    Lease(LeaseId),
+}
+
+/// The relation between a field of a key and the given value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Relation {
+    /// The field is equal.
+    Equal,
+    /// The field is not equal.
+    NotEqual,
+    /// The field is less.
+    Less,
+    /// The field is greater.
+    Greater,
+}
+
+impl Condition {
+    /// Compares a field.
+    #[must_use]
+    pub fn new(keys: impl Into<KeyRange>, relation: Relation, field: Field) -> Self {
+        Self {
+            keys: keys.into(),
+            relation,
+            field,
+        }
+    }
+
+    /// Requires that the key does not exist.
+    #[must_use]
+    pub fn absent(key: impl Into<Bytes>) -> Self {
+        Self::new(key.into(), Relation::Equal, Field::Version(0))
+    }
+
+    /// Requires that the key exists.
+    #[must_use]
+    pub fn exists(key: impl Into<Bytes>) -> Self {
+        Self::new(key.into(), Relation::Greater, Field::Version(0))
+    }
+
+    /// Requires that the key exists and has this value.
+    #[must_use]
+    pub fn value(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self::new(key.into(), Relation::Equal, Field::Value(value.into()))
+    }
+
+    /// Requires that the key was last changed at this revision; 0 requires that it does not exist.
+    #[must_use]
+    pub fn mod_revision(key: impl Into<Bytes>, revision: Revision) -> Self {
+        Self::new(key.into(), Relation::Equal, Field::ModRevision(revision))
+    }
+
+    /// Requires that the key was created at this revision; 0 requires that it does not exist. This
+    /// is how a fencing token is compared.
+    #[must_use]
+    pub fn create_revision(key: impl Into<Bytes>, revision: Revision) -> Self {
+        Self::new(key.into(), Relation::Equal, Field::CreateRevision(revision))
+    }
+
+    /// Whether it compares one key, and not a range.
+    #[must_use]
+    pub fn is_for_one_key(&self) -> bool {
+        matches!(self.keys, KeyRange::Key(_))
+    }
+}
+
+impl fmt::Debug for Field {
+    /// Formats only the length of a value.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, number) = match self {
+            Self::Value(value) => return f.debug_tuple("Value").field(&Hidden(value)).finish(),
+            Self::CreateRevision(revision) => ("CreateRevision", revision),
+            Self::ModRevision(revision) => ("ModRevision", revision),
+            Self::Version(version) => ("Version", version),
+            Self::Lease(lease) => ("Lease", lease),
+        };
+        f.debug_tuple(name).field(number).finish()
+    }
+}
+
+/// Checks the number of conditions, and the lengths of their keys and values.
+pub(super) fn validate(conditions: &[Condition]) -> Result<(), RequestError> {
+    count_at_most("conditions", conditions.len(), CONDITIONS_MAX)?;
+    conditions.iter().try_for_each(|condition| {
+        validate_range(&condition.keys)?;
+        match &condition.field {
+            Field::Value(value) => at_most("a condition's value", value.len(), VALUE_BYTES_MAX),
+            _ => Ok(()),
+        }
+    })
+}

@@ -1,0 +1,43 @@
+//! Deletes keys.
+
+use serde::{Deserialize, Serialize};
+
+use super::Describe;
+use crate::wire::packed;
+use crate::{KeyRange, KeyValue, RequestError, Revision, validate_range};
+
+/// Deletes keys.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Delete {
+    /// The keys.
+    pub keys: KeyRange,
+    /// Whether to return the previous key-values. If they do not fit into one reply, nothing is
+    /// deleted.
+    pub want_previous: bool,
+}
+
+/// The keys were deleted, if there were any.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DeleteReply {
+    /// The number of deleted keys, which may be 0.
+    pub count: u64,
+    /// The revision of the store after the command. It is a new one only if keys were deleted.
+    pub revision: Revision,
+    /// The previous key-values, if they were asked for.
+    #[serde(deserialize_with = "packed::list")]
+    pub previous: Vec<KeyValue>,
+}
+
+impl Describe for Delete {
+    fn name(&self) -> &'static str {
+        "delete"
+    }
+
+    fn keys(&self) -> Option<KeyRange> {
+        Some(self.keys.clone())
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        validate_range(&self.keys)
+    }
+}

@@ -1,0 +1,124 @@
+//! Grants, revokes and expires leases.
+
+use serde::{Deserialize, Serialize};
+
+use super::Describe;
+use crate::limits::invalid;
+use crate::wire::packed;
+use crate::{LeaseId, RequestError, Revision};
+
+/// The shortest time to live of a lease, in milliseconds.
+pub const TTL_MS_MIN: u64 = 1_000;
+/// The longest time to live of a lease, in milliseconds: about a year.
+pub const TTL_MS_MAX: u64 = 366 * 24 * 3_600_000;
+
+/// Grants a lease.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Grant {
+    /// The lease expires if it is not renewed for this time, in milliseconds.
+    pub ttl_ms: u64,
+    /// Its id; 0 to let the store choose one that no earlier lease had.
+    pub lease: LeaseId,
+}
+
+impl Grant {
+    /// Grants a lease whose id the store chooses.
+    #[must_use]
+    pub const fn new(ttl_ms: u64) -> Self {
+        Self { ttl_ms, lease: 0 }
+    }
+}
+
+/// The lease is granted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct GrantReply {
+    /// Its id.
+    pub lease: LeaseId,
+}
+
+/// Ends a lease and deletes the keys that are bound to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Revoke {
+    /// The lease.
+    pub lease: LeaseId,
+}
+
+/// Leases have ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RevokeReply {
+    /// The number of keys that were deleted.
+    pub count: u64,
+    /// The revision of the store after the command.
+    pub revision: Revision,
+}
+
+/// Ends leases that were not renewed in time. Only a leader proposes it, by its own clock. Replicas
+/// read no clock when they apply a command.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Expire {
+    /// The leases. Those that have ended already are skipped.
+    #[serde(deserialize_with = "packed::list")]
+    pub leases: Vec<LeaseId>,
+    /// Leases that were granted after this log index are skipped too. They only have the same id.
+    pub granted_until: u64,
+}
+
+/// Records how much time leases have left, so that a new leader continues from there. Only a leader
+/// proposes it, for leases with a long time to live.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct LeaseCheckpoint {
+    /// Leases in ascending order, and their remaining times in milliseconds. Those that have ended
+    /// are skipped.
+    #[serde(deserialize_with = "packed::list")]
+    pub leases: Vec<(LeaseId, u64)>,
+    /// Leases that were granted after this log index are skipped too. They only have the same id.
+    pub granted_until: u64,
+}
+
+impl Describe for Grant {
+    fn name(&self) -> &'static str {
+        "grant"
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        match self.ttl_ms {
+            TTL_MS_MIN..=TTL_MS_MAX => Ok(()),
+            ttl_ms => invalid(&format!(
+                "a lease of {ttl_ms} ms; {TTL_MS_MIN} to {TTL_MS_MAX} ms are allowed"
+            )),
+        }
+    }
+}
+
+impl Describe for Revoke {
+    fn name(&self) -> &'static str {
+        "revoke"
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        match self.lease {
+            0 => invalid("there is no lease 0"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Describe for Expire {
+    fn name(&self) -> &'static str {
+        "expire"
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        invalid("only the leader can expire a lease; revoke it instead")
+    }
+}
+
+impl Describe for LeaseCheckpoint {
+    fn name(&self) -> &'static str {
+        "lease_checkpoint"
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        invalid("only the leader can record the remaining times of leases")
+    }
+}

@@ -1,0 +1,188 @@
+//! The commands. Each has a file with its fields, their limits and its reply. The store has a file
+//! of the same name with its effect.
+//!
+//! To add a command, write its file, and add it to [`Operation`] and to `Operation::parts`.
+
+mod alarm;
+mod cluster_version;
+mod compact;
+mod condition;
+mod delete;
+mod lease;
+mod put;
+mod reply;
+mod set_access;
+mod set_full;
+mod transaction;
+
+use bytes::Bytes;
+use raft_node_protocol::LogOperation;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::invalid;
+use crate::wire::{DecodeError, LIST_MAX, packed};
+use crate::{KeyRange, RequestError};
+
+pub use alarm::SetAlarm;
+pub use cluster_version::SetClusterVersion;
+pub use compact::{Compact, CompactReply};
+pub use condition::{CONDITIONS_MAX, Condition, Field, Relation};
+pub use delete::{Delete, DeleteReply};
+pub use lease::{
+    Expire, Grant, GrantReply, LeaseCheckpoint, Revoke, RevokeReply, TTL_MS_MAX, TTL_MS_MIN,
+};
+pub use put::{Put, PutReply};
+pub use reply::{CommandReply, Refusal};
+pub use set_access::SetAccess;
+pub use set_full::SetFull;
+pub use transaction::{DEPTH_MAX, STEPS_MAX, Step, StepReply, Transaction, TransactionReply};
+
+/// The operation of a command.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Operation {
+    /// Set a key, if all conditions hold.
+    Put(
+        Put,
+        #[serde(deserialize_with = "packed::list")] Vec<Condition>,
+    ),
+    /// Delete keys, if all conditions hold.
+    Delete(
+        Delete,
+        #[serde(deserialize_with = "packed::list")] Vec<Condition>,
+    ),
+    /// Execute several steps at one revision, depending on conditions.
+    Transaction(Transaction),
+    /// Grant a lease.
+    Grant(Grant),
+    /// End a lease.
+    Revoke(Revoke),
+    /// End leases that were not renewed. Only a leader proposes it.
+    Expire(Expire),
+    /// Discard old revisions.
+    Compact(Compact),
+    /// Raise the cluster version. Only a leader proposes it.
+    SetClusterVersion(SetClusterVersion),
+    /// Replace the users and what they may do.
+    SetAccess(SetAccess),
+    /// Record the remaining times of leases. Only a leader proposes it.
+    LeaseCheckpoint(LeaseCheckpoint),
+    /// Raise or disarm an alarm.
+    SetAlarm(SetAlarm),
+    /// Record that a write has found no space. Only a leader proposes it.
+    SetFull(SetFull),
+}
+
+/// What every command can say about itself, without the state.
+trait Describe {
+    /// The name in logs and traces.
+    fn name(&self) -> &'static str;
+
+    /// The affected keys, for logs and traces. None if they are not one range.
+    fn keys(&self) -> Option<KeyRange> {
+        None
+    }
+
+    /// Checks the limits of the fields, before the command is proposed.
+    fn validate(&self) -> Result<(), RequestError>;
+
+    /// The lowest cluster version that supports the command.
+    fn cluster_version(&self) -> u16 {
+        1
+    }
+
+    /// The total size of the keys and values that it writes, in bytes.
+    fn bytes(&self) -> usize {
+        0
+    }
+}
+
+impl Operation {
+    /// The command and its conditions.
+    fn parts(&self) -> (&dyn Describe, &[Condition]) {
+        match self {
+            Self::Put(put, conditions) => (put, conditions),
+            Self::Delete(delete, conditions) => (delete, conditions),
+            Self::Transaction(transaction) => (transaction, &[]),
+            Self::Grant(grant) => (grant, &[]),
+            Self::Revoke(revoke) => (revoke, &[]),
+            Self::Expire(expire) => (expire, &[]),
+            Self::Compact(compact) => (compact, &[]),
+            Self::SetClusterVersion(raise) => (raise, &[]),
+            Self::SetAccess(set) => (set, &[]),
+            Self::LeaseCheckpoint(checkpoint) => (checkpoint, &[]),
+            Self::SetAlarm(set) => (set, &[]),
+            Self::SetFull(set) => (set, &[]),
+        }
+    }
+
+    /// The conditions of a put or a delete. A transaction has its own.
+    #[must_use]
+    pub fn conditions(&self) -> &[Condition] {
+        self.parts().1
+    }
+
+    /// The name in logs and traces.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.parts().0.name()
+    }
+
+    /// The affected keys. None if they are not one range.
+    #[must_use]
+    pub fn keys(&self) -> Option<KeyRange> {
+        self.parts().0.keys()
+    }
+
+    /// The lowest cluster version that supports the command.
+    pub fn cluster_version(&self) -> u16 {
+        self.parts().0.cluster_version()
+    }
+
+    /// The total size of the keys and values that it writes, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.parts().0.bytes()
+    }
+
+    /// All puts that it may execute, in any branch.
+    pub fn puts(&self) -> Vec<&Put> {
+        match self {
+            Self::Put(put, _) => vec![put],
+            Self::Transaction(transaction) => transaction.puts(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Checks everything that does not depend on the state. Clients check it as well, because a
+    /// node cannot even decode a command with far too many parts.
+    pub fn validate(&self) -> Result<(), RequestError> {
+        let (command, conditions) = self.parts();
+        condition::validate(conditions)?;
+        // Only transactions have a limit on the keys that they visit.
+        if !conditions.iter().all(Condition::is_for_one_key) {
+            return invalid("only the conditions of a transaction can be for a range of keys");
+        }
+        command.validate()
+    }
+}
+
+impl LogOperation for Operation {
+    fn name(&self) -> &'static str {
+        Self::name(self)
+    }
+
+    fn cluster_version(&self) -> u16 {
+        Self::cluster_version(self)
+    }
+
+    fn bytes(&self) -> usize {
+        Self::bytes(self)
+    }
+
+    fn encode(&self, out: Vec<u8>) -> Vec<Bytes> {
+        packed::pack(out, self)
+    }
+
+    fn decode(_: u16, bytes: Bytes) -> Result<Self, DecodeError> {
+        packed::unpack("command", &bytes, LIST_MAX)
+    }
+}

@@ -1,0 +1,89 @@
+//! Sets a key.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::Describe;
+use crate::limits::{VALUE_BYTES_MAX, at_most, validate_key};
+use crate::wire::packed;
+use crate::{Hidden, KeyRange, KeyValue, LeaseId, RequestError, Revision};
+
+/// Sets a key.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Put {
+    /// The key.
+    #[serde(with = "packed::shared")]
+    pub key: Bytes,
+    /// Its new value.
+    #[serde(with = "packed::shared")]
+    pub value: Bytes,
+    /// The lease to bind the key to; 0 for none. The lease must exist.
+    pub lease: LeaseId,
+    /// Whether to keep the current value, and ignore `value`. The key must exist.
+    pub keep_value: bool,
+    /// Whether to keep the current lease, and ignore `lease`. The key must exist.
+    pub keep_lease: bool,
+    /// Whether to return the previous key-value.
+    pub want_previous: bool,
+}
+
+/// The key was set.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PutReply {
+    /// The revision of the change.
+    pub revision: Revision,
+    /// The previous key-value, if it was requested and the key existed.
+    pub previous: Option<KeyValue>,
+}
+
+impl fmt::Debug for Put {
+    /// Formats only the length of the value.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Put")
+            .field("key", &self.key)
+            .field("value", &Hidden(&self.value))
+            .field("lease", &self.lease)
+            .field("keep_value", &self.keep_value)
+            .field("keep_lease", &self.keep_lease)
+            .field("want_previous", &self.want_previous)
+            .finish()
+    }
+}
+
+impl Put {
+    /// Sets a key without a lease.
+    #[must_use]
+    pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self {
+            key: key.into(),
+            value: value.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether it needs the current key-value of its key.
+    pub fn keeps(&self) -> bool {
+        self.keep_value || self.keep_lease
+    }
+}
+
+impl Describe for Put {
+    fn name(&self) -> &'static str {
+        "put"
+    }
+
+    fn keys(&self) -> Option<KeyRange> {
+        Some(KeyRange::Key(self.key.clone()))
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        validate_key(&self.key)?;
+        at_most("the value", self.value.len(), VALUE_BYTES_MAX)
+    }
+
+    fn bytes(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}

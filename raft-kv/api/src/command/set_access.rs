@@ -1,0 +1,52 @@
+//! Replaces the access document: users, roles, grants and tokens.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::Describe;
+use crate::wire::{DecodeError, packed};
+use crate::{Access, RequestError};
+
+/// Replaces the access document. Only admins may do that, also while access is open. If the new one
+/// is the same, its version stays.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SetAccess {
+    /// The version of the document that this one replaces.
+    pub expected_version: u64,
+    /// The encoded document. It is decoded only after the user was checked, because it may have
+    /// many more parts than other requests.
+    #[serde(with = "packed::shared")]
+    document: Bytes,
+}
+
+impl SetAccess {
+    /// Replaces the document of this version.
+    #[must_use]
+    pub fn new(expected_version: u64, access: &Access) -> Self {
+        Self {
+            expected_version,
+            document: access.encode(),
+        }
+    }
+
+    /// The new document.
+    ///
+    /// # Errors
+    /// What is wrong with its bytes.
+    pub fn access(&self) -> Result<Access, DecodeError> {
+        Access::decode(&self.document)
+    }
+}
+
+impl Describe for SetAccess {
+    fn name(&self) -> &'static str {
+        "set_access"
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        match self.access() {
+            Ok(access) => access.validate(),
+            Err(error) => Err(RequestError::Invalid(error.to_string())),
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Executes several steps at one revision, depending on conditions.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Condition, Delete, Describe, Put, condition};
+use crate::limits::{count_at_most, invalid, validate_query};
+use crate::wire::{LIST_MAX, packed};
+use crate::{KeyValue, Query, QueryReply, RequestError, Revision};
+
+/// The most steps in each branch of a transaction.
+pub const STEPS_MAX: usize = 128;
+
+/// The deepest nesting of transactions. A transaction without a nested one has depth 1.
+pub const DEPTH_MAX: usize = 8;
+
+/// Conditions, with steps for the case that all are true, and steps for the other case. All changes
+/// get one revision.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Transaction {
+    /// The conditions. Those of nested transactions are evaluated together with them, before the
+    /// first step.
+    #[serde(deserialize_with = "packed::list")]
+    pub conditions: Vec<Condition>,
+    /// The steps if all conditions are true. Each sees the changes of those before it.
+    #[serde(deserialize_with = "packed::list")]
+    pub then: Vec<Step>,
+    /// The steps if a condition is false.
+    #[serde(deserialize_with = "packed::list")]
+    pub otherwise: Vec<Step>,
+}
+
+/// A step of a transaction. If one step is refused, the whole transaction is refused and changes
+/// nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Step {
+    /// Set a key.
+    Put(Put),
+    /// Delete keys.
+    Delete(Delete),
+    /// Read keys, with the changes of the steps before. The revision of the query must be 0.
+    Get(Query),
+    /// Execute a nested transaction, at the same revision.
+    Transaction(Transaction),
+}
+
+/// The transaction was executed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TransactionReply {
+    /// Whether all conditions were true, so that the steps of `then` were executed.
+    pub succeeded: bool,
+    /// The revision of the store after the transaction. If nothing has changed in the end, it is
+    /// not a new one. In that case, key-values that were written and read by steps have a higher
+    /// revision, which the next write will get.
+    pub revision: Revision,
+    /// The replies of the executed steps, in order.
+    #[serde(deserialize_with = "packed::list")]
+    pub steps: Vec<StepReply>,
+}
+
+/// The reply to a step of a transaction.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StepReply {
+    /// The key was set.
+    Put {
+        /// The previous key-value, if it was requested and the key existed.
+        previous: Option<KeyValue>,
+    },
+    /// The keys were deleted, if there were any.
+    Deleted {
+        /// The number of deleted keys, which may be 0.
+        count: u64,
+        /// The previous key-values, if they were requested.
+        #[serde(deserialize_with = "packed::list")]
+        previous: Vec<KeyValue>,
+    },
+    /// The keys that were read. Only the limit of the query can make them incomplete.
+    Got(QueryReply),
+    /// The nested transaction was executed.
+    Transaction {
+        /// Whether all its conditions were true.
+        succeeded: bool,
+        /// The replies of its steps.
+        #[serde(deserialize_with = "packed::list")]
+        steps: Vec<StepReply>,
+    },
+}
+
+impl Transaction {
+    /// Whether no step writes, in either branch. Such a transaction needs no log entry.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.steps().all(|step| match step {
+            Step::Get(_) => true,
+            Step::Transaction(nested) => nested.is_read_only(),
+            Step::Put(_) | Step::Delete(_) => false,
+        })
+    }
+
+    /// Checks a transaction that is sent as a read.
+    ///
+    /// # Errors
+    /// It exceeds a limit, or it writes.
+    pub fn validate_read(&self) -> Result<(), RequestError> {
+        self.validate()?;
+        if !self.is_read_only() {
+            return invalid("a transaction that writes must be sent as a command");
+        }
+        Ok(())
+    }
+
+    /// All queries, including those of nested transactions.
+    #[must_use]
+    pub fn queries(&self) -> Vec<&Query> {
+        let queries = self.steps().flat_map(|step| match step {
+            Step::Get(query) => vec![query],
+            Step::Transaction(nested) => nested.queries(),
+            Step::Put(_) | Step::Delete(_) => Vec::new(),
+        });
+        queries.collect()
+    }
+
+    /// The steps for this result of the conditions.
+    pub fn branch(&self, succeeded: bool) -> &[Step] {
+        if succeeded {
+            &self.then
+        } else {
+            &self.otherwise
+        }
+    }
+
+    /// The steps of both branches.
+    pub fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.then.iter().chain(&self.otherwise)
+    }
+
+    /// All puts, including those of nested transactions.
+    pub fn puts(&self) -> Vec<&Put> {
+        let puts = self.steps().flat_map(|step| match step {
+            Step::Put(put) => vec![put],
+            Step::Transaction(nested) => nested.puts(),
+            Step::Delete(_) | Step::Get(_) => Vec::new(),
+        });
+        puts.collect()
+    }
+
+    /// The number of conditions and steps, including those of nested transactions.
+    #[must_use]
+    pub fn part_count(&self) -> usize {
+        let nested = self.steps().map(|step| match step {
+            Step::Transaction(nested) => nested.part_count(),
+            _ => 0,
+        });
+        self.conditions.len() + self.then.len() + self.otherwise.len() + nested.sum::<usize>()
+    }
+
+    fn validate_at(&self, depth: usize) -> Result<(), RequestError> {
+        // First, because this limit ends the recursion.
+        count_at_most("transactions in each other", depth, DEPTH_MAX)?;
+        for branch in [&self.then, &self.otherwise] {
+            count_at_most("steps in a branch", branch.len(), STEPS_MAX)?;
+        }
+        condition::validate(&self.conditions)?;
+        self.steps().try_for_each(|step| match step {
+            Step::Put(put) => put.validate(),
+            Step::Delete(delete) => delete.validate(),
+            Step::Get(query) if query.revision != 0 => {
+                invalid("a transaction cannot read older revisions")
+            }
+            Step::Get(query) => validate_query(query),
+            Step::Transaction(nested) => nested.validate_at(depth + 1),
+        })
+    }
+}
+
+impl Describe for Transaction {
+    fn name(&self) -> &'static str {
+        "transaction"
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        self.validate_at(1)?;
+        // The decoder accepts no more list elements in one message.
+        count_at_most("conditions and steps", self.part_count(), LIST_MAX)
+    }
+
+    fn bytes(&self) -> usize {
+        self.puts().into_iter().map(Put::bytes).sum()
+    }
+}

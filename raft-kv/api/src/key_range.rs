@@ -1,0 +1,190 @@
+//! Ranges of keys, and their text for people and arguments.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use bytes::Bytes;
+use raft_node_protocol::{escape, unescape};
+use serde::{Deserialize, Serialize};
+
+use crate::range_ends::{End, range_ends};
+use crate::wire::packed;
+
+/// Keys, in byte order.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum KeyRange {
+    /// One key.
+    Key(#[serde(with = "packed::shared")] Bytes),
+    /// All keys with this prefix; all keys if it is empty.
+    Prefix(Bytes),
+    /// All keys from the first (inclusive) to the second (exclusive). Without a second, to the last
+    /// key.
+    Range(Bytes, Option<Bytes>),
+}
+
+impl<K: Into<Bytes>> From<K> for KeyRange {
+    /// The range with only this key.
+    fn from(key: K) -> Self {
+        Self::Key(key.into())
+    }
+}
+
+impl KeyRange {
+    /// Whether a key is in the range.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Key(one) => one == key,
+            Self::Prefix(prefix) => key.starts_with(prefix),
+            Self::Range(from, to) => **from <= *key && to.as_ref().is_none_or(|to| *key < **to),
+        }
+    }
+
+    /// The lowest key that can be in the range.
+    #[must_use]
+    pub fn start(&self) -> &Bytes {
+        let (Self::Key(start) | Self::Prefix(start) | Self::Range(start, _)) = self;
+        start
+    }
+
+    /// The first key, and the first key after the range, if there is one. None if no key can be in
+    /// the range.
+    #[must_use]
+    pub fn bounds(&self) -> Option<(Bytes, Option<Bytes>)> {
+        let to = range_ends(self)?.to.map(End::to_bytes);
+        Some((self.start().clone(), to))
+    }
+
+    /// The rest of the range, after a query that did not return all keys. `last` is the last key
+    /// that it returned, and `reverse` the order of the query.
+    #[must_use]
+    pub fn after(&self, last: &[u8], reverse: bool) -> Self {
+        let Some(ends) = range_ends(self) else {
+            return self.clone();
+        };
+        // The query has returned the last keys, so the rest is at the start.
+        if reverse {
+            let from = Bytes::copy_from_slice(ends.from);
+            return Self::Range(from, Some(Bytes::copy_from_slice(last)));
+        }
+        // The next possible key has an additional zero byte.
+        let next = [last, &[0]].concat();
+        Self::Range(next.into(), ends.to.map(End::to_bytes))
+    }
+
+    /// Copies the keys. Those of a request are slices of its frame, and keep all of it in memory.
+    pub fn copied(&self) -> Self {
+        let copy = |key: &Bytes| Bytes::copy_from_slice(key);
+        match self {
+            Self::Key(key) => Self::Key(copy(key)),
+            Self::Prefix(prefix) => Self::Prefix(copy(prefix)),
+            Self::Range(from, to) => Self::Range(copy(from), to.as_ref().map(copy)),
+        }
+    }
+
+    /// Parses `KEY`, `PREFIX*` or `[FROM,TO)`, with `\xNN` for any byte. Without TO, the range has
+    /// no end.
+    #[must_use]
+    pub fn parse(text: &[u8]) -> Self {
+        let range = text.strip_prefix(b"[").and_then(|t| t.strip_suffix(b")"));
+        // Without a comma, the text is an ordinary key.
+        if let Some(range) = range
+            && let Some(comma) = range.iter().position(|&byte| byte == b',')
+        {
+            let (from, to) = range.split_at(comma);
+            let to = to.get(1..).filter(|to| !to.is_empty());
+            return Self::Range(unescape(from), to.map(unescape));
+        }
+        match text.strip_suffix(b"*") {
+            Some(prefix) => Self::Prefix(unescape(prefix)),
+            None => Self::Key(unescape(text)),
+        }
+    }
+}
+
+impl fmt::Display for KeyRange {
+    /// Formats as text for [`parse`](KeyRange::parse), which returns the same range.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Key(key) => {
+                let text = escape(key);
+                // At the end, `*` would mean a prefix. Brackets would mean a range.
+                match (text.strip_suffix('*'), text.strip_prefix('[')) {
+                    (Some(start), _) => write!(f, "{start}\\x2a"),
+                    (_, Some(rest)) if rest.ends_with(')') => write!(f, "\\x5b{rest}"),
+                    _ => f.write_str(&text),
+                }
+            }
+            Self::Prefix(prefix) => write!(f, "{}*", escape(prefix)),
+            // This range is empty, but the text without an end would stand for one that is not.
+            Self::Range(_, Some(to)) if to.is_empty() => f.write_str("[\\x00,\\x00)"),
+            Self::Range(from, to) => {
+                let from = escape(from).replace(',', "\\x2c");
+                let to = to.as_ref().map_or_else(Cow::default, |to| escape(to));
+                write!(f, "[{from},{to})")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_list_continues_after_its_last_key() {
+        let range = |from: &'static str, to: Option<&'static str>| {
+            KeyRange::Range(from.into(), to.map(Bytes::from))
+        };
+        let all = KeyRange::Prefix(Bytes::new());
+        let rest = all.after(b"k", false);
+        assert_eq!(rest, range("k\0", None));
+        assert_eq!(rest.after(b"m", true), range("k\0", Some("m")));
+        let prefix = KeyRange::Prefix("ab".into());
+        assert_eq!(prefix.after(b"abc", false), range("abc\0", Some("ac")));
+        assert_eq!(prefix.after(b"abc", true), range("ab", Some("abc")));
+    }
+
+    #[test]
+    fn a_range_has_a_short_text() {
+        let key = |key: &'static str| KeyRange::Key(key.into());
+        for (range, text) in [
+            (key("a*b"), "a*b"),
+            (key("*"), r"\x2a"),
+            (key("[a,b)"), r"\x5ba,b)"),
+            (KeyRange::Prefix(Bytes::new()), "*"),
+            (KeyRange::Prefix("a*".into()), "a**"),
+            (KeyRange::Range("a".into(), Some("c".into())), "[a,c)"),
+            (KeyRange::Range("b".into(), None), "[b,)"),
+        ] {
+            assert_eq!(range.to_string(), text);
+        }
+    }
+
+    /// A key with many characters that have a meaning.
+    fn odd_key() -> impl Strategy<Value = Bytes> {
+        let bytes = b"\\x05bfa*[,)\n\xff".to_vec();
+        prop::collection::vec(prop::sample::select(bytes), 1..9).prop_map(Bytes::from)
+    }
+
+    proptest! {
+        /// A text that is copied from an error into a grant must allow exactly what was meant.
+        #[test]
+        fn the_text_of_a_range_means_exactly_that_range(
+            from in odd_key(),
+            to in prop::option::of(odd_key()),
+        ) {
+            for range in [
+                KeyRange::Key(from.clone()),
+                KeyRange::Prefix(from.clone()),
+                KeyRange::Range(from, to),
+            ] {
+                let text = range.to_string();
+                prop_assert!(!text.contains(char::is_control));
+                prop_assert_eq!(KeyRange::parse(text.as_bytes()), range, "{}", text);
+            }
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! What the store adds to the requests, replies and errors of every node.
+
+use bytes::Bytes;
+use raft_node_protocol::{AppError, Protocol};
+use serde::{Deserialize, Serialize};
+
+use crate::wire::{DecodeError, KEY_VALUES_MAX, packed};
+use crate::{
+    Access, CommandReply, Denied, DeniedAction, LeaseReply, LeaseRequest, Operation, Query,
+    QueryReply, Refusal, Revision, RevisionError, Transaction, TransactionReply, Watch, WatchReply,
+    WouldRefuse, bytes_text,
+};
+
+/// The protocol of the key-value store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Kv;
+
+/// A command of the store, as the log holds it.
+pub type Command = raft_node_protocol::Command<Operation>;
+/// A request to a node of the store.
+pub type Request = raft_node_protocol::Request<Kv>;
+/// The reply to a [`Request`].
+pub type Reply = raft_node_protocol::Reply<Kv>;
+/// The response of a node of the store.
+pub type Response = raft_node_protocol::Response<Kv>;
+/// Why a [`Request`] failed.
+pub type RequestError = raft_node_protocol::RequestError<KvError>;
+
+impl Protocol for Kv {
+    const ID: u8 = 1;
+    const OTHER_PROTOCOL: &'static str =
+        "this cluster runs the key-value store, which does not know the commands of other programs";
+
+    type Operation = Operation;
+    type Output = CommandReply;
+    type Request = KvRequest;
+    type Reply = KvReply;
+    type Error = KvError;
+
+    fn encode_output(out: Vec<u8>, output: &CommandReply) -> Vec<Bytes> {
+        packed::pack(out, output)
+    }
+
+    fn decode_output(bytes: Bytes) -> Result<CommandReply, DecodeError> {
+        packed::unpack("reply", &bytes, KEY_VALUES_MAX)
+    }
+}
+
+/// A request that only the store knows, and that needs no log entry.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum KvRequest {
+    /// Read keys.
+    Read {
+        /// The keys to read.
+        query: Query,
+        /// Whether to read the current state of this node, which may be old. Otherwise the leader
+        /// answers, and the read is linearizable.
+        stale: bool,
+        /// Wait until this node has applied this index; 0 to answer at once.
+        min_applied: u64,
+    },
+    /// Read or renew leases, linearizably.
+    Lease(LeaseRequest),
+    /// Watch keys. The node sends [`KvReply::Watch`] repeatedly, until an error,
+    /// [`KvRequest::Unwatch`] or the end of the connection ends the watch.
+    Watch(Watch),
+    /// End a watch of this connection. The last message of the watch is [`WatchReply::Ended`].
+    Unwatch {
+        /// The request id of the watch.
+        request: u64,
+    },
+    /// Read the users and what they may do, linearizably.
+    Access,
+    /// Ask for the progress of a watch of this connection. When the node has applied `revision`, it
+    /// sends [`WatchReply::Progress`], unless the watch is behind. There is no other answer.
+    WatchProgress {
+        /// The request id of the watch.
+        request: u64,
+        /// The least revision of the progress.
+        revision: Revision,
+    },
+    /// Execute a transaction that [only reads](Transaction::is_read_only), without a log entry.
+    ReadTransaction {
+        /// The transaction.
+        transaction: Transaction,
+        /// As in [`KvRequest::Read`].
+        stale: bool,
+        /// As in [`KvRequest::Read`].
+        min_applied: u64,
+    },
+}
+
+/// The reply to a [`KvRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum KvReply {
+    /// The reply to [`KvRequest::Read`].
+    Query(QueryReply),
+    /// The reply to [`KvRequest::Lease`].
+    Lease(LeaseReply),
+    /// A message of a [`KvRequest::Watch`].
+    Watch(WatchReply),
+    /// The reply to [`KvRequest::Access`].
+    Access(AccessReply),
+    /// The reply to [`KvRequest::ReadTransaction`]. The limits are those of every transaction.
+    Transaction(Result<TransactionReply, Refusal>),
+}
+
+/// The access document.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AccessReply {
+    /// How many times it was changed.
+    pub version: u64,
+    /// The encoded document.
+    #[serde(with = "packed::shared")]
+    pub document: Bytes,
+    /// While access is open: requests that would be refused if it were closed, by user. Only the
+    /// answering node's own counts, since the last change of the document.
+    #[serde(deserialize_with = "packed::list")]
+    pub would_refuse: Vec<WouldRefuse>,
+    /// For how long the node has counted them, in milliseconds.
+    pub counted_ms: u64,
+    /// The approximate size of the keys that each user wrote last, in bytes. The name is empty
+    /// for clients without TLS.
+    #[serde(deserialize_with = "packed::list")]
+    pub data_bytes: Vec<(String, u64)>,
+}
+
+impl AccessReply {
+    /// The document.
+    ///
+    /// # Errors
+    /// What is wrong with its bytes.
+    pub fn access(&self) -> Result<Access, DecodeError> {
+        Access::decode(&self.document)
+    }
+}
+
+/// Why the store has refused a request. "Not applied" means that it never will be.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+pub enum KvError {
+    /// The revision cannot be read or watched.
+    #[error(transparent)]
+    Revision(#[from] RevisionError),
+    /// The lease does not exist, or is about to expire. Do not rely on it any more.
+    #[error("the lease no longer exists")]
+    NoSuchLease,
+    /// The user may not do this. Not applied.
+    #[error("{0}")]
+    Forbidden(Denied),
+    /// The node has too many watches, or too many that are neither for a key nor for a short
+    /// prefix. Another node may have room.
+    #[error("there are too many watches; those of single keys and short prefixes need less room")]
+    TooManyWatches,
+    /// The user has as much data as one user may have, or the command would take it beyond both
+    /// its share and the limit for all. Not applied.
+    #[error(
+        "user {user} has used up its share of the data, or would with this write (it has {}): delete keys, or ask an admin for more", bytes_text(*.bytes)
+    )]
+    ShareUsed {
+        /// The name of the user.
+        user: String,
+        /// The approximate size of its keys and values, in bytes.
+        bytes: u64,
+    },
+}
+
+impl AppError for KvError {
+    fn is_denial(&self) -> bool {
+        matches!(self, Self::Forbidden(_))
+    }
+
+    fn is_about_stranger(&self) -> bool {
+        matches!(self, Self::Forbidden(denied) if denied.action == DeniedAction::Anything)
+    }
+}
+
+impl From<KvRequest> for Request {
+    fn from(request: KvRequest) -> Self {
+        Self::App(request)
+    }
+}
+
+impl From<KvReply> for Reply {
+    fn from(reply: KvReply) -> Self {
+        Self::App(reply)
+    }
+}
+
+impl From<KvError> for RequestError {
+    fn from(error: KvError) -> Self {
+        Self::App(error)
+    }
+}
+
+impl From<RevisionError> for RequestError {
+    fn from(error: RevisionError) -> Self {
+        Self::App(KvError::Revision(error))
+    }
+}
+
+impl From<Denied> for RequestError {
+    /// The lease of another user looks as if it did not exist.
+    fn from(denied: Denied) -> Self {
+        match denied.action {
+            DeniedAction::UseLease(_) => Self::App(KvError::NoSuchLease),
+            _ => Self::App(KvError::Forbidden(denied)),
+        }
+    }
+}

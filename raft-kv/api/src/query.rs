@@ -1,0 +1,134 @@
+//! Reads of keys.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::wire::packed;
+use crate::{KeyRange, LeaseId, Revision};
+
+/// A key with its value and its numbers.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyValue {
+    /// The key.
+    #[serde(with = "packed::shared")]
+    pub key: Bytes,
+    /// The value; empty if only keys were asked for.
+    #[serde(with = "packed::shared")]
+    pub value: Bytes,
+    /// The revision that created the key.
+    pub create_revision: Revision,
+    /// The revision that last changed the key.
+    pub mod_revision: Revision,
+    /// How many times the key was written since it was created: 1 at creation.
+    pub version: u64,
+    /// The lease that the key is bound to; 0 for none.
+    pub lease: LeaseId,
+}
+
+impl KeyValue {
+    /// Whether a compaction has left only the key. That happens to the previous key-values in the
+    /// [events](crate::Event) of the compacted revision.
+    #[must_use]
+    pub fn is_compacted(&self) -> bool {
+        self.mod_revision == 0
+    }
+}
+
+impl fmt::Debug for KeyValue {
+    /// Formats only the length of the value.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyValue")
+            .field("key", &self.key)
+            .field("value", &Hidden(&self.value))
+            .field("create_revision", &self.create_revision)
+            .field("mod_revision", &self.mod_revision)
+            .field("version", &self.version)
+            .field("lease", &self.lease)
+            .finish()
+    }
+}
+
+/// Formats only the length of a value. Values do not belong in logs.
+pub struct Hidden<'a>(pub &'a Bytes);
+
+impl fmt::Debug for Hidden<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "[{} bytes]", self.0.len())
+    }
+}
+
+/// A read of a range of keys. The bounds are applied first, then the order, then the limit.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Query {
+    /// The keys to read.
+    pub keys: KeyRange,
+    /// The most keys to return; 0 for as many as fit into one reply.
+    pub limit: u64,
+    /// Leaves out the values.
+    pub keys_only: bool,
+    /// Returns only the number of keys in the range. It ignores the bounds.
+    pub count_only: bool,
+    /// The field to sort by. Keys with equal fields are in ascending order, also with `reverse`.
+    pub sort_by: SortBy,
+    /// Sorts in descending order.
+    pub reverse: bool,
+    /// The lowest create revision; 0 for no bound.
+    pub min_create_revision: Revision,
+    /// The highest create revision; 0 for no bound.
+    pub max_create_revision: Revision,
+    /// The lowest mod revision; 0 for no bound.
+    pub min_mod_revision: Revision,
+    /// The highest mod revision; 0 for no bound.
+    pub max_mod_revision: Revision,
+    /// Reads the state right after this revision; 0 for the newest.
+    pub revision: Revision,
+}
+
+impl Query {
+    /// Reads all of a range as it is now, in key order.
+    #[must_use]
+    pub fn new(keys: KeyRange) -> Self {
+        Self {
+            keys,
+            limit: 0,
+            keys_only: false,
+            count_only: false,
+            sort_by: SortBy::Key,
+            reverse: false,
+            min_create_revision: 0,
+            max_create_revision: 0,
+            min_mod_revision: 0,
+            max_mod_revision: 0,
+            revision: 0,
+        }
+    }
+}
+
+/// The field that a query sorts by.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SortBy {
+    /// The key, byte by byte.
+    Key,
+    /// The revision that created the key.
+    CreateRevision,
+    /// The revision that last changed the key.
+    ModRevision,
+    /// The number of writes since the key was created.
+    Version,
+    /// The value, byte by byte.
+    Value,
+}
+
+/// The keys that a query has found.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct QueryReply {
+    /// The keys.
+    #[serde(deserialize_with = "packed::list")]
+    pub kvs: Vec<KeyValue>,
+    /// The number of keys in the range, whatever the bounds and the limit.
+    pub count: u64,
+    /// Whether a limit left out keys.
+    pub more: bool,
+}
