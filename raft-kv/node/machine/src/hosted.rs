@@ -5,8 +5,8 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::{LogId, Term};
-use raft_node_protocol::Encoded;
 use raft_node_protocol::release::Release;
+use raft_node_protocol::wire::Encoded;
 
 use crate::{ApplyError, StateMachine, StateSnapshot};
 

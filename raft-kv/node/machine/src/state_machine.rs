@@ -5,7 +5,6 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::{LogId, Term};
-
 use raft_node_protocol::release::Release;
 
 /// A deterministic state machine. All nodes apply the same commands in the same order, and must
@@ -20,7 +19,7 @@ use raft_node_protocol::release::Release;
 /// snapshots and versions.
 pub trait StateMachine: Any + Send {
     /// The result of a command, for the caller who proposed it. In a node it is
-    /// [`Encoded`](raft_node_protocol::Encoded), because the node sends it and keeps it for
+    /// [`Encoded`](raft_node_protocol::wire::Encoded), because the node sends it and keeps it for
     /// retries. The simulator accepts any type.
     type Output: Send + 'static;
 

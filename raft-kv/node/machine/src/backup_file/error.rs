@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use raft_core::ClusterId;
 use raft_log::SnapshotReadError;
-use raft_node_protocol::DecodeError;
+use raft_node_protocol::wire::DecodeError;
 
 /// Why a backup cannot be read.
 #[derive(thiserror::Error)]

@@ -4,7 +4,7 @@ use std::io::{self, BufReader, Read};
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
-use raft_node_protocol::Encoded;
+use raft_node_protocol::wire::Encoded;
 
 use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary};
 use crate::{ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot};

@@ -19,16 +19,17 @@ use std::thread;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
+use raft_node_protocol::SessionReply;
 use raft_node_protocol::release::Release;
-use raft_node_protocol::wire::{self, COMMAND_FORMAT_MAX, Sender};
-use raft_node_protocol::{Encoded, SessionReply};
+use raft_node_protocol::wire::{self, COMMAND_FORMAT_MAX, Encoded, Sender};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 use crate::hash::{ItemHash, Kind};
 use crate::{AnyMachine, ApplyError, Hosted, Image, StateMachine, StateSnapshot};
-pub use image::SessionsImage;
 use table::{Table, Verdict};
+
+pub use image::SessionsImage;
 
 /// The interval of the stored state hashes, in entries. Replicas that apply entries all the time
 /// can be compared only at the same entry.

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::Index;
-use raft_node_protocol::wire::{Numbers, Sender, packed};
-use raft_node_protocol::{DecodeError, Encoded, SessionId, SessionReply};
+use raft_node_protocol::wire::{DecodeError, Encoded, Numbers, Sender, packed};
+use raft_node_protocol::{SessionId, SessionReply};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{EntryReply, SessionSettings};

@@ -1,11 +1,12 @@
 //! Sessions over a state machine that counts what it applies.
 
 use proptest::prelude::*;
+use raft_node_protocol::Custom;
+use raft_node_protocol::wire::Numbers;
 
 use super::*;
-use crate::api::Command;
-use crate::wire::Encoded;
-use crate::wire::Numbers;
+
+type Command = raft_node_protocol::Command<Custom>;
 
 /// How many commands it has applied. A reply is the command after that number.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +38,14 @@ impl StateMachine for Counter {
         from.read_exact(&mut state)?;
         self.0 = u64::from_le_bytes(state);
         Ok(())
+    }
+}
+
+impl Hosted for Counter {
+    type Image = StateSnapshot;
+
+    fn image(&self) -> StateSnapshot {
+        self.snapshot()
     }
 }
 

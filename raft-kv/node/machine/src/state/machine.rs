@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_core::LogId;
-use raft_node_protocol::Encoded;
 use raft_node_protocol::release::Release;
+use raft_node_protocol::wire::Encoded;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::BufMut;
 use raft_core::{Index, LogId, NodeId, Term};
-use raft_node_protocol::DecodeError;
-use raft_node_protocol::wire::buffer::Reader;
 use raft_node_protocol::wire::packed;
+use raft_node_protocol::wire::{DecodeError, Reader};
 use serde::{Deserialize, Serialize};
 
 use super::{ADDRESS_BYTES_MAX, SnapshotFile};

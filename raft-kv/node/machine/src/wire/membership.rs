@@ -2,12 +2,11 @@
 
 use bytes::{BufMut, Bytes};
 use raft_core::{
-    ClusterId, Incarnation, Member, MemberId, Membership, MembershipParts, NodeId, Payload,
+    ClusterId, Incarnation, Member, MemberId, Membership, MembershipError, MembershipParts, NodeId,
+    Payload,
 };
-use raft_node_protocol::DecodeError;
-use raft_node_protocol::wire::VERSION;
-use raft_node_protocol::wire::buffer::Reader;
 use raft_node_protocol::wire::packed::{self, append, unpack};
+use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 use serde::{Deserialize, Serialize};
 
 use super::MEMBERS_MAX;
@@ -90,14 +89,30 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
         incarnation: Incarnation(incarnation),
     };
 
-    Ok(Membership::from_parts(MembershipParts {
+    let membership = Membership::from_parts(MembershipParts {
         members: packed.members.into_iter().map(member).collect(),
         voters: ids(packed.voters),
         outgoing: ids(packed.outgoing),
         demoted: ids(packed.demoted),
         replaced: packed.replaced.into_iter().map(replaced).collect(),
         removed: ids(packed.removed),
-    })?)
+    });
+    membership.map_err(|error| DecodeError::Malformed {
+        what: WHAT,
+        detail: describe(error),
+    })
+}
+
+/// What is wrong with a membership, without the ids of its nodes.
+fn describe(error: MembershipError) -> &'static str {
+    match error {
+        MembershipError::NoVoter => "a membership needs at least one voter",
+        MembershipError::BadNode(_) => "a node id is 0 or appears twice",
+        MembershipError::UnknownVoter(_) => "a voter is not a member",
+        MembershipError::TooMany(_) => "it has too many members",
+        MembershipError::ContextTooLong(_) => "the context of a member is too long",
+        _ => "the data for a node is contradictory",
+    }
 }
 
 /// Appends the length of a membership, and the membership.

@@ -4,10 +4,8 @@ use std::io::{self, Read};
 
 use bytes::{BufMut, Bytes};
 use raft_core::{ClusterId, Snapshot};
-use raft_node_protocol::DecodeError;
-use raft_node_protocol::wire::VERSION;
-use raft_node_protocol::wire::buffer::Reader;
 use raft_node_protocol::wire::packed::{append, unpack};
+use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 
 use super::fields::{PackedAddresses, put_file, put_log_id, read_file, read_log_id};
 use super::membership::{put_membership, read_membership};
