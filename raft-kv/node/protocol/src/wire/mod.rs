@@ -130,3 +130,9 @@ pub enum DecodeError {
         why: &'static str,
     },
 }
+
+impl From<DecodeError> for std::io::Error {
+    fn from(error: DecodeError) -> Self {
+        Self::new(std::io::ErrorKind::InvalidData, error)
+    }
+}
