@@ -73,9 +73,9 @@ fn by_token(endpoints: Vec<String>, home: &Path, ca: &Authority, token: &Token) 
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("ca.crt"), ca.pem()).unwrap();
     let mut options = Options::default();
-options.timeout = Duration::from_secs(30);
-options.tls_dir = Some(dir);
-options.token = Some(token.clone());
+    options.timeout = Duration::from_secs(30);
+    options.tls_dir = Some(dir);
+    options.token = Some(token.clone());
     Client::connect(endpoints, options).unwrap()
 }
 
@@ -204,10 +204,10 @@ fn read(keys: KeyRange, min_applied: u64) -> Request {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     let early = |mut config: ServerConfig| {
-config.node.snapshot_every = 40;
-config.node.snapshot_tail = 0;
-config
-};
+        config.node.snapshot_every = 40;
+        config.node.snapshot_tail = 0;
+        config
+    };
     let mut nodes = Nodes::start(early).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     soon(admin.put("/secret", "1")).await.unwrap();
@@ -248,8 +248,8 @@ config
     assert_eq!((started.keys, started.access.as_str()), (Some(2), ""));
     let at_node = |user| {
         let mut options = Options::default();
-options.timeout = Duration::from_secs(2);
-options.tls_dir = Some(nodes.ca.user(user));
+        options.timeout = Duration::from_secs(2);
+        options.tls_dir = Some(nodes.ca.user(user));
         Client::connect([address.clone()], options).unwrap()
     };
     for user in ["web", "stranger"] {
@@ -363,8 +363,8 @@ async fn the_certificate_of_a_removed_node_is_refused() {
     soon(async { while pages(other).await != "401" {} }).await;
     // The removed node itself still accepts its certificate, so ask only the members.
     let mut options = Options::default();
-options.timeout = Duration::from_secs(60);
-options.tls_dir = Some(certificate);
+    options.timeout = Duration::from_secs(60);
+    options.tls_dir = Some(certificate);
     let members = [leader, other].map(|id| nodes.cluster[&id].clone());
     let new = Client::connect(members, options).unwrap();
     let refused = ReadError::Refused(RequestError::Unauthenticated);
@@ -581,7 +581,7 @@ async fn only_monitors_see_how_much_data_there_is() {
 #[tokio::test]
 async fn a_client_does_not_send_its_token_without_tls() {
     let mut options = Options::default();
-options.token = Some(Token::generate("web").unwrap());
+    options.token = Some(Token::generate("web").unwrap());
     let refused = Client::connect(["127.0.0.1:1"], options).unwrap_err();
     assert_eq!(refused, ConnectError::TokenWithoutTls);
 }
@@ -622,8 +622,8 @@ async fn a_token_is_never_written_down() {
     let mut node = xtask_process::Process::start(&mut command).unwrap();
     let endpoint = format!("127.0.0.1:{port}");
     let mut options = Options::default();
-options.timeout = Duration::from_secs(60);
-options.tls_dir = Some(ca.user("admin"));
+    options.timeout = Duration::from_secs(60);
+    options.tls_dir = Some(ca.user("admin"));
     let admin = Client::connect([endpoint.clone()], options).unwrap();
     let token = add_worker(&admin).await;
     let worker = by_token(vec![endpoint], home.path(), &ca, &token);
@@ -662,9 +662,9 @@ options.tls_dir = Some(ca.user("admin"));
 #[tokio::test]
 async fn a_user_who_writes_without_end_leaves_room_for_others() {
     let nodes = Nodes::start(|mut config: ServerConfig| {
-config.state_max = 1 << 20;
-config
-})
+        config.state_max = 1 << 20;
+        config
+    })
     .await;
     let [admin, eve, web] =
         ["admin", "eve", "web"].map(|user| nodes.client(Some(nodes.ca.user(user))));

@@ -50,7 +50,7 @@ async fn the_audit_log_says_who_has_changed_what() {
     node.says("role=\"leader\"");
     let connect = |name: &str| {
         let mut options = patient();
-options.tls_dir = Some(ca.user(name));
+        options.tls_dir = Some(ca.user(name));
         Client::connect([format!("127.0.0.1:{port}")], options).unwrap()
     };
     let admin = connect("admin");

@@ -11,7 +11,7 @@ use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply};
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
 use raft_kv::client::Client;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
-use raft_kv::node::{ServerConfig, Server, Sessions, StateMachine};
+use raft_kv::node::{Server, ServerConfig, Sessions, StateMachine};
 use raft_kv::store::{self, Settings, Store};
 use raft_kv::wire::{self, SnapshotHead};
 use raft_log::SnapshotEncoder;

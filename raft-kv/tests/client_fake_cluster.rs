@@ -17,9 +17,9 @@ use raft_kv::node::Sessions;
 
 fn options(timeout_ms: u64) -> Options {
     let mut options = Options::default();
-options.timeout = Duration::from_millis(timeout_ms);
-options.seed = Some(1);
-options
+    options.timeout = Duration::from_millis(timeout_ms);
+    options.seed = Some(1);
+    options
 }
 
 fn client(cluster: &FakeCluster, timeout_ms: u64) -> Client {
@@ -103,7 +103,7 @@ async fn a_cluster_far_away_is_reached() {
         }
     });
     let mut options = options(30_000);
-options.connect_timeout = Duration::from_millis(200);
+    options.connect_timeout = Duration::from_millis(200);
     let client = Client::connect([address], options).unwrap();
     client.put("a", "1").await.unwrap();
 }

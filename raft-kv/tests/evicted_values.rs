@@ -10,7 +10,7 @@ use raft_kv::api::{Event, KeyRange, SortBy, StepReply};
 use raft_kv::backup::recover;
 use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
 use raft_kv::client::{Client, WriteError};
-use raft_kv::node::{Exit, ServerConfig, Server};
+use raft_kv::node::{Exit, Server, ServerConfig};
 
 use crate::binary::{refused, run};
 use crate::nodes::{Nodes, client_of, restore_node, soon, until};
@@ -19,15 +19,15 @@ const KEYS: u8 = 20;
 
 fn evicting(mut config: ServerConfig) -> ServerConfig {
     config.value_memory = 0;
-config.node.snapshot_every = 10;
-config.node.snapshot_tail = 0;
-config
+    config.node.snapshot_every = 10;
+    config.node.snapshot_tail = 0;
+    config
 }
 
 fn loading(config: ServerConfig) -> ServerConfig {
     let mut config = evicting(config);
-config.value_memory = 64 << 20;
-config
+    config.value_memory = 64 << 20;
+    config
 }
 
 fn key(number: u8) -> String {
@@ -63,7 +63,8 @@ async fn filled(count: u64) -> (Nodes, Client) {
     }
     evict(&client).await;
     for id in 1..=count {
-        until(async || file_with(&nodes.config(id).node.data_dir, &value(KEYS - 1)).is_some()).await;
+        until(async || file_with(&nodes.config(id).node.data_dir, &value(KEYS - 1)).is_some())
+            .await;
     }
     (nodes, client)
 }
@@ -187,10 +188,10 @@ async fn a_damaged_value_of_a_small_state_is_fetched_before_a_command_reads_it()
     nodes.stop_all().await;
     damage(&nodes.config(1).node.data_dir, 0);
     let roomy = |config| {
-let mut config = evicting(config);
-config.value_memory = 1 << 20;
-config
-};
+        let mut config = evicting(config);
+        config.value_memory = 1 << 20;
+        config
+    };
     nodes.start_all(roomy).await;
     let swapped = client.put(key(0), "new").if_value(value(0));
     swapped.await.unwrap();
@@ -294,7 +295,9 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
     for count in [1, 3] {
         let (mut nodes, client) = filled(count).await;
         nodes.stop_all().await;
-        let dirs: Vec<_> = (1..=count).map(|id| nodes.config(id).node.data_dir).collect();
+        let dirs: Vec<_> = (1..=count)
+            .map(|id| nodes.config(id).node.data_dir)
+            .collect();
         for dir in &dirs {
             damage(dir, 0);
         }
@@ -334,10 +337,10 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
     let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
     let with_long_log = |config| {
-let mut config = evicting(config);
-config.node.snapshot_tail = 10_000;
-config
-};
+        let mut config = evicting(config);
+        config.node.snapshot_tail = 10_000;
+        config
+    };
     nodes.start_all(with_long_log).await;
     // If node 3 were behind, it would get a snapshot, and would never need the value.
     client.put("other", "before").await.unwrap();
@@ -429,8 +432,8 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
     // Each start adds the same no-op to the log of its directory.
     let start = async |nodes: &mut Nodes, dir: usize, snapshot_every| {
         let mut config = evicting(nodes.config(1));
-config.node.data_dir = dirs[dir].clone();
-config.node.snapshot_every = snapshot_every;
+        config.node.data_dir = dirs[dir].clone();
+        config.node.snapshot_every = snapshot_every;
         nodes.run(config).await;
         client.get("other").await.unwrap();
     };

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use raft_kv::api::{FileCheck, FileKind};
 use raft_kv::client::Client;
-use raft_kv::node::{ServerConfig, Server};
+use raft_kv::node::{Server, ServerConfig};
 use serde_json::Value;
 use tokio::task::block_in_place;
 
@@ -18,9 +18,9 @@ use crate::nodes::{Nodes, found, until};
 /// With these limits, a little data makes files of all kinds.
 fn small(mut config: ServerConfig) -> ServerConfig {
     config.value_memory = 0;
-config.node.snapshot_every = 10;
-config.history_max = 32 << 20;
-config
+    config.node.snapshot_every = 10;
+    config.history_max = 32 << 20;
+    config
 }
 
 /// The complete files whose names contain a text, in the order of their names.
@@ -58,8 +58,8 @@ async fn filled(count: u64) -> (Nodes, Client, PathBuf) {
 
 fn unhurried(config: ServerConfig) -> ServerConfig {
     let mut config = small(config);
-config.node.snapshot_every = 100_000;
-config
+    config.node.snapshot_every = 100_000;
+    config
 }
 
 /// Damages files of all kinds, and returns their names.

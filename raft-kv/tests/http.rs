@@ -312,9 +312,9 @@ async fn a_full_store_is_ready_but_not_healthy() {
     let state_max = 10_000;
     nodes
         .start_all(|mut config: ServerConfig| {
-config.state_max = state_max;
-config
-})
+            config.state_max = state_max;
+            config
+        })
         .await;
     let client = nodes.client();
     let mut keys = 0;

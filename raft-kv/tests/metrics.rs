@@ -51,9 +51,9 @@ async fn metrics_of_a_leader() -> String {
     let mut nodes = Nodes::new(3);
     // After an election, another node would have counted the requests.
     let steady = |mut config: ServerConfig| {
-config.node.election_timeout = Duration::from_secs(2);
-config
-};
+        config.node.election_timeout = Duration::from_secs(2);
+        config
+    };
     nodes.start_all(steady).await;
     let client = nodes.client();
     for key in 0..20 {

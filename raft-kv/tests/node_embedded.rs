@@ -167,10 +167,10 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
 
     // It waits longer for the others, because this machine may be busy.
     let mut restarted = configs[0].clone();
-restarted.election_timeout = Duration::from_secs(5);
-restarted.heartbeat = Duration::from_millis(500);
-// Without this, it would not wait at all, because only this machine can reach it.
-restarted.advertise = Some(configs[0].listen.clone());
+    restarted.election_timeout = Duration::from_secs(5);
+    restarted.heartbeat = Duration::from_millis(500);
+    // Without this, it would not wait at all, because only this machine can reach it.
+    restarted.advertise = Some(configs[0].listen.clone());
     let wiped = Node::start(restarted, Counter::default()).await;
     let exit = wiped.unwrap().ended().await;
     assert!(
@@ -199,7 +199,7 @@ async fn a_node_stops_with_its_last_handle() {
 async fn a_new_directory_needs_a_list_and_is_not_made_without() {
     let home = tempfile::tempdir().unwrap();
     let mut config = configs(home.path(), 1).remove(0);
-config.cluster = BTreeMap::new();
+    config.cluster = BTreeMap::new();
     let refused = Node::start(config.clone(), Counter::default())
         .await
         .unwrap_err();

@@ -75,11 +75,11 @@ type Nodes = BTreeMap<u64, NodeHandle<Lines>>;
 /// Starts three nodes that take snapshots often.
 async fn start_all(home: &Path) -> (Vec<NodeConfig>, Nodes) {
     let often = |mut config: NodeConfig| {
-config.segment_bytes = 64 << 10;
-config.snapshot_every = 100;
-config.snapshot_tail = 10;
-config
-};
+        config.segment_bytes = 64 << 10;
+        config.snapshot_every = 100;
+        config.snapshot_tail = 10;
+        config
+    };
     let configs: Vec<_> = nodes::configs(home, 3).into_iter().map(often).collect();
     let mut nodes = Nodes::new();
     for config in &configs {
@@ -257,8 +257,8 @@ async fn a_missing_snapshot_can_be_put_back() {
 async fn a_running_node_replaces_damaged_files_from_its_memory() {
     let home = tempfile::tempdir().unwrap();
     let mut config = nodes::configs(home.path(), 1).remove(0);
-config.segment_bytes = 64 << 10;
-config.check_interval = Duration::from_millis(20);
+    config.segment_bytes = 64 << 10;
+    config.check_interval = Duration::from_millis(20);
     let dir = &config.data_dir;
     let nodes = Nodes::from([(1, start(&config).await)]);
     write(&nodes, 100).await;

@@ -46,8 +46,8 @@ pub(crate) fn until(mut holds: impl AsyncFnMut() -> bool) -> impl Future<Output 
 /// The options of a client that does not give up on a busy machine.
 pub(crate) fn patient() -> Options {
     let mut options = Options::default();
-options.timeout = PATIENCE;
-options
+    options.timeout = PATIENCE;
+    options
 }
 
 /// A patient client that knows one address.
@@ -63,10 +63,10 @@ pub(crate) async fn stop<M: StateMachine>(node: &NodeHandle<M>) {
 /// The settings of a node that elects quickly, and has small files.
 pub(crate) fn config(home: &Path, id: u64, cluster: &BTreeMap<u64, String>) -> NodeConfig {
     let mut config = NodeConfig::new(id, home.join(id.to_string()), cluster.clone());
-config.election_timeout = Duration::from_millis(500);
-config.heartbeat = Duration::from_millis(50);
-config.segment_bytes = 1 << 20;
-config
+    config.election_timeout = Duration::from_millis(500);
+    config.heartbeat = Duration::from_millis(50);
+    config.segment_bytes = 1 << 20;
+    config
 }
 
 /// The settings of all nodes of a new cluster.

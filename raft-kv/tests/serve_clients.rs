@@ -78,7 +78,7 @@ async fn a_retry_gets_its_reply(address: &str) {
 async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     let mut nodes = Nodes::new(1);
     let mut config = nodes.config(1);
-config.state_max = 50_000;
+    config.state_max = 50_000;
     let address = nodes.run(config).await;
     let client = nodes.client();
     let full = WriteError::Refused(WriteRefusal::Request(RequestError::StateFull));

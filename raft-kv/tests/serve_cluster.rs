@@ -7,7 +7,7 @@ use raft_kv::api::Admin;
 use raft_kv::client::{Client, Options};
 use raft_kv::node::bootstrap::BootstrapError;
 use raft_kv::node::replica::Fatal;
-use raft_kv::node::{Exit, ServerConfig, Server};
+use raft_kv::node::{Exit, Server, ServerConfig};
 use raft_kv::wire::PROTOCOL;
 use raft_net_tcp::{AdmitAll, Config, Identity, Listener, Local};
 
@@ -22,7 +22,7 @@ async fn until_it_says(client: &Client, address: &str, what: impl Fn(&str) -> bo
 /// Settings for a node that has the membership in its directory, and so needs no list.
 fn without_list(mut config: ServerConfig) -> ServerConfig {
     config.node.cluster = BTreeMap::new();
-config
+    config
 }
 
 fn add(id: u64, address: &str, voter: bool, force: bool) -> Admin {
@@ -260,7 +260,7 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
     let address = format!("127.0.0.1:{}", port());
     nodes.cluster.insert(2, address.clone());
     let mut joining = without_list(nodes.config(2));
-joining.node.join = true;
+    joining.node.join = true;
     nodes.run(joining.clone()).await;
     client.admin(add(2, &address, false, false)).await.unwrap();
     let id = 2;
@@ -283,8 +283,8 @@ joining.node.join = true;
 async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     let (mut nodes, client) = Nodes::working(3).await;
     let mut second = nodes.config(2);
-second.node.listen = "127.0.0.1:0".to_owned();
-second.node.data_dir = nodes.home.path().join("second");
+    second.node.listen = "127.0.0.1:0".to_owned();
+    second.node.data_dir = nodes.home.path().join("second");
     let second = Server::start(second).await.unwrap();
     let address = second.local_addr().to_string();
     let expected = "already belongs to a cluster, and expects node 2 at another address";
@@ -305,10 +305,10 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
     let (mut nodes, client) = Nodes::working(3).await;
     let id = 1 + nodes.leader(&client).await % 3;
     let mut other = nodes.config(id);
-other.node.data_dir = nodes.home.path().join("other");
-other.node.listen = "127.0.0.1:0".to_owned();
-other.node.cluster = BTreeMap::new();
-other.node.join = true;
+    other.node.data_dir = nodes.home.path().join("other");
+    other.node.listen = "127.0.0.1:0".to_owned();
+    other.node.cluster = BTreeMap::new();
+    other.node.join = true;
     let other = Server::start(other).await.unwrap();
     let address = other.local_addr().to_string();
     let add = |force| add(id, &address, false, force);
@@ -339,8 +339,8 @@ other.node.join = true;
 async fn an_unreachable_node_reports_how_to_set_its_address() {
     let (mut nodes, client) = Nodes::working(3).await;
     let mut moved = nodes.config(3);
-moved.node.listen = "127.0.0.1:0".to_owned();
-moved.node.advertise = Some("127.0.0.1:1".to_owned());
+    moved.node.listen = "127.0.0.1:0".to_owned();
+    moved.node.advertise = Some("127.0.0.1:1".to_owned());
     let address = nodes.run(moved).await;
     let expected = format!(
         "no member can reach this node at {}, its address in the membership",
@@ -420,8 +420,8 @@ async fn a_node_at_a_new_address_is_found_and_the_others_show_the_command() {
     let elsewhere = addresses(1).remove(&1).unwrap();
     let address = elsewhere.replace("127.0.0.1", "localhost");
     let mut moved = without_list(nodes.config(2));
-moved.node.listen = elsewhere;
-moved.node.advertise = Some(address.clone());
+    moved.node.listen = elsewhere;
+    moved.node.advertise = Some(address.clone());
     nodes.run(moved).await;
     correct(&client, &nodes.cluster[&1], 2, &address).await;
     until_it_says(&client, &nodes.cluster[&1], str::is_empty).await;
@@ -472,11 +472,11 @@ impl FoundedOnLocalhost {
         let one = format!("127.0.0.2:{one}");
         let two = format!("127.0.0.2:{two}");
         let mut first = nodes.config(1);
-first.node.listen = one.clone();
-first.node.advertise = advertise;
+        first.node.listen = one.clone();
+        first.node.advertise = advertise;
         let mut second = without_list(nodes.config(2));
-second.node.listen = two.clone();
-second.node.join = true;
+        second.node.listen = two.clone();
+        second.node.join = true;
         nodes.run(first).await;
         nodes.run(second).await;
         let client = client_of(&one);

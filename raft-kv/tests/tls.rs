@@ -11,7 +11,7 @@ use std::time::Duration;
 use raft_kv::access::encode_hello;
 use raft_kv::api::Admin;
 use raft_kv::client::{Client, Options, WriteError};
-use raft_kv::node::{ServerConfig, Server};
+use raft_kv::node::{Server, ServerConfig};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{CloseReason, Config, Dial, Identity, Link, Local, Refusal, Role};
 use tempfile::TempDir;
@@ -57,8 +57,8 @@ impl Nodes {
     /// The settings of a node with TLS.
     pub(crate) fn config(&self, id: u64) -> ServerConfig {
         let mut config = config(self.home.path(), id, &self.cluster);
-config.node.tls_dir = Some(self.certificates(&format!("node-{id}")));
-config
+        config.node.tls_dir = Some(self.certificates(&format!("node-{id}")));
+        config
     }
 
     /// Starts a node for the first time or again.
@@ -92,19 +92,19 @@ config
 
     pub(crate) fn client(&self, certificates: Option<PathBuf>) -> Client {
         let mut options = patient();
-options.tls_dir = certificates;
+        options.tls_dir = certificates;
         Client::connect(self.cluster.values().cloned(), options).unwrap()
     }
 }
 
 pub(crate) fn plain(mut config: ServerConfig) -> ServerConfig {
     config.node.tls_dir = None;
-config
+    config
 }
 
 pub(crate) fn migrating(mut config: ServerConfig) -> ServerConfig {
     config.node.tls_migrate = true;
-config
+    config
 }
 
 /// Counts to the end in one key, by comparing and swapping. Every error ends the test.
@@ -208,15 +208,15 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     let join = |id: u64, certificate: PathBuf| {
-let mut config = nodes.config(1);
-config.node.cluster = BTreeMap::new();
-config.node.join = true;
-config.node.listen = "127.0.0.1:0".into();
-config.node.tls_dir = Some(certificate);
-config.node.data_dir = nodes.home.path().join(format!("new-{id}"));
-config.node.id = id;
-config
-};
+        let mut config = nodes.config(1);
+        config.node.cluster = BTreeMap::new();
+        config.node.join = true;
+        config.node.listen = "127.0.0.1:0".into();
+        config.node.tls_dir = Some(certificate);
+        config.node.data_dir = nodes.home.path().join(format!("new-{id}"));
+        config.node.id = id;
+        config
+    };
     // The node itself refuses a certificate for another id.
     let error = Server::start(join(4, nodes.certificates("node-3"))).await;
     let error = error.unwrap_err().to_string();
@@ -245,8 +245,8 @@ config
     soon(other.ready()).await.unwrap();
     // Embedded nodes are as careful as the program.
     let mut open = join(6, PathBuf::new());
-open.node.listen = "0.0.0.0:0".into();
-open.node.tls_dir = None;
+    open.node.listen = "0.0.0.0:0".into();
+    open.node.tls_dir = None;
     let error = Server::start(open).await.unwrap_err().to_string();
     assert!(error.contains("can be reached by others"), "{error}");
 }
@@ -345,8 +345,8 @@ async fn clients_refuse_an_impostor_at_every_address() {
     let other = Authority::new(&nodes.certificates("other"));
     // A client that no node accepts does not wait until its time is over.
     let mut options = Options::default();
-options.timeout = Duration::from_secs(3600);
-options.tls_dir = Some(other.user("web"));
+    options.timeout = Duration::from_secs(3600);
+    options.tls_dir = Some(other.user("web"));
     let says = "no CA in ca.crt has signed";
     for endpoint in [address.clone(), format!("localhost:{port}")] {
         let client = Client::connect([endpoint], options.clone()).unwrap();
@@ -431,9 +431,9 @@ async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
 async fn a_node_that_is_no_member_keeps_no_member_out() {
     // Otherwise, the nodes would close the connections of a slow thief.
     let slow = |mut config: ServerConfig| {
-config.node.election_timeout = Duration::from_secs(3);
-config
-};
+        config.node.election_timeout = Duration::from_secs(3);
+        config
+    };
     let mut nodes = Nodes::start(slow).await;
     let client = nodes.client(Some(nodes.ca.user("web")));
     soon(client.put("a", "1")).await.unwrap();
@@ -594,7 +594,7 @@ impl Processes {
 
     fn client(&self) -> Client {
         let mut options = patient();
-options.tls_dir = Some(self.ca.user("web"));
+        options.tls_dir = Some(self.ca.user("web"));
         Client::connect((1..=3).map(|id| self.address(id)), options).unwrap()
     }
 

@@ -88,9 +88,9 @@ async fn a_watch_continues_while_nodes_stop_and_restart() {
 async fn a_slow_watcher_delays_no_one_and_misses_nothing() {
     let cluster = FakeCluster::start(1).await;
     let mut machine = machine::Config::default();
-machine.watch_bytes_max = 20_000;
+    machine.watch_bytes_max = 20_000;
     let mut options = options(10_000);
-options.machine = machine;
+    options.machine = machine;
     let client = Client::connect(cluster.endpoints(), options).unwrap();
     let mut watch = client.watch(all()).await.unwrap();
     for number in 0..300_u32 {
@@ -111,9 +111,9 @@ async fn a_watch_leaves_nodes_that_are_silent() {
     for speaks in 1..=3 {
         let cluster = FakeCluster::start(3).await;
         let mut machine = machine::Config::default();
-machine.watch_check = Duration::from_millis(100);
+        machine.watch_check = Duration::from_millis(100);
         let mut options = options(10_000);
-options.machine = machine;
+        options.machine = machine;
         let client = Client::connect(cluster.endpoints(), options).unwrap();
         let mut watch = client.watch(all()).from(1).await.unwrap();
         client.put("k", "0").await.unwrap();

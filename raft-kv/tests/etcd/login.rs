@@ -559,9 +559,9 @@ async fn certificates_work_while_the_leader_has_no_tls_yet() {
 #[ignore = "needs curl"]
 async fn only_the_user_who_used_up_its_share_gets_no_space() {
     let nodes = Nodes::start(|mut config: ServerConfig| {
-config.state_max = 100_000;
-config
-})
+        config.state_max = 100_000;
+        config
+    })
     .await;
     let curl = Curl::new(&nodes, 1);
     let [eve, web] = ["eve", "web"].map(|user| curl.certified(&nodes.ca.user(user)));

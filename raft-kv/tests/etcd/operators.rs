@@ -217,9 +217,9 @@ fn signs_of_no_space(etcd: &Etcd) -> [bool; 4] {
 async fn a_put_that_would_cross_the_limit_makes_all_nodes_full() {
     let mut nodes = Nodes::new(2);
     let limited = |mut config: ServerConfig| {
-config.state_max = 100_000;
-config
-};
+        config.state_max = 100_000;
+        config
+    };
     nodes.start_all(limited).await;
     let client = nodes.client();
     client.put("a", vec![0; 60_000]).await.unwrap();
@@ -253,11 +253,11 @@ async fn deleting_compacting_and_defragmenting_frees_the_disk() {
     let mut nodes = Nodes::new(1);
     // With data files, and with history files of 1 MiB.
     let small = |mut config: ServerConfig| {
-config.value_memory = 0;
-config.node.snapshot_every = 10;
-config.history_max = 32 << 20;
-config
-};
+        config.value_memory = 0;
+        config.node.snapshot_every = 10;
+        config.history_max = 32 << 20;
+        config
+    };
     nodes.start_all(small).await;
     let client = nodes.client();
     let rng = &mut fastrand::Rng::with_seed(1);

@@ -13,9 +13,9 @@ use crate::nodes::{Nodes, soon};
 async fn reporting() -> (Nodes, Etcd) {
     let mut nodes = Nodes::new(1);
     let often = |mut config: ServerConfig| {
-config.watch_progress_notify_interval = Duration::from_millis(20);
-config
-};
+        config.watch_progress_notify_interval = Duration::from_millis(20);
+        config
+    };
     nodes.start_all(often).await;
     nodes.client().confirm().await.unwrap();
 
