@@ -57,6 +57,9 @@ pub enum RequestError<E = Never> {
     /// The client has not proven who it is, or its token has ended. Not applied.
     #[error("log in with a certificate or a token")]
     Unauthenticated,
+    /// The node has no access document, and does not serve this user. Not applied.
+    #[error("unknown user {0}")]
+    UnknownUser(String),
     /// An error that only the service of this protocol reports. Not applied, and a retry at once
     /// does not help.
     #[error(transparent)]
@@ -77,7 +80,7 @@ impl<E: AppError> RequestError<E> {
     /// know a new token or right yet.
     pub fn is_denial(&self) -> bool {
         match self {
-            Self::Unauthenticated => true,
+            Self::Unauthenticated | Self::UnknownUser(_) => true,
             Self::App(error) => error.is_denial(),
             _ => false,
         }
@@ -86,7 +89,7 @@ impl<E: AppError> RequestError<E> {
     /// Whether the client may do nothing, because its user is not proven or not known.
     pub fn is_about_stranger(&self) -> bool {
         match self {
-            Self::Unauthenticated => true,
+            Self::Unauthenticated | Self::UnknownUser(_) => true,
             Self::App(error) => error.is_about_stranger(),
             _ => false,
         }

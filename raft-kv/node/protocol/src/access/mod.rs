@@ -42,3 +42,19 @@ pub fn check_name(name: &str) -> Result<(), String> {
         "{name:?} is not a name; use 1 to 63 of a to z, A to Z, 0 to 9 and {SIGNS}, with no - at the start"
     ))
 }
+
+/// Whether a user who has `own` may take more, while `left` is free. One user gets at most half,
+/// and cannot keep the others out.
+#[must_use]
+pub fn is_fair(user: &[u8], own: usize, left: usize) -> bool {
+    !has_limited_share(user) || own < left
+}
+
+/// False for `admin`, and for clients without TLS, which are no users.
+#[must_use]
+pub fn has_limited_share(user: &[u8]) -> bool {
+    !user.is_empty() && user != ADMIN.as_bytes()
+}
+
+/// The target of audit records. Changed keys have the level DEBUG, and all others INFO.
+pub const AUDIT: &str = "raft_kv::audit";
