@@ -1,0 +1,196 @@
+//! Checks the rights and the content of requests, before they reach the node loop.
+
+use raft_kv_api::{
+    Command, Kv, KvRequest, Operation, Request, RequestError, Revision, Watch, validate_command,
+    validate_query, validate_range,
+};
+use raft_kv_store::access::Rules;
+use raft_kv_store::access::need::{self, Need};
+use raft_node_protocol::access::Caller;
+use raft_node_runtime::{Access, Admission, Admit, Admitted, Kind};
+
+use crate::KvService;
+use crate::reads::{REPLY_BYTES_MAX, StoreRead};
+
+/// Limit on the memory for the reply to a range read. Small key-values take up to twice the memory
+/// that is counted for them.
+const RANGE_REPLY_BYTES: usize = 2 * REPLY_BYTES_MAX;
+
+// The positions in `KINDS`.
+const WATCH: Kind = Kind::Service(0);
+const LEASE: Kind = Kind::Service(1);
+
+/// A valid request about a watch. `request` is the id of the request that has begun the watch.
+#[derive(Debug)]
+pub enum WatchRequest {
+    Begin(Watch),
+    End { request: u64 },
+    Progress { request: u64, revision: Revision },
+}
+
+impl Admit for KvService {
+    type Protocol = Kv;
+    type Rules = Rules;
+    type Read = StoreRead;
+    type Stream = WatchRequest;
+
+    const KINDS: &'static [&'static str] = &["watch", "lease"];
+
+    fn access(rules: &Rules) -> Option<Access> {
+        Some(Access {
+            version: rules.version(),
+            is_closed: rules.is_closed(),
+        })
+    }
+
+    fn knows(rules: &Rules, caller: &Caller) -> bool {
+        rules.knows(caller)
+    }
+
+    fn may_know(rules: &Rules, caller: &Caller) -> bool {
+        rules.admit(caller).is_ok()
+    }
+
+    /// The node loop checks reads and watches against the state that answers them, and every
+    /// replica checks commands when it applies them.
+    fn authorize(admission: &Admission<'_, Self>, request: &Request) -> Result<(), RequestError> {
+        let Admission {
+            caller,
+            rules,
+            observed,
+        } = *admission;
+        rules.admit(caller)?;
+
+        // Whether the user owns a lease is checked later, against the state.
+        let owns = |_| true;
+
+        // Validating an access document is slow, so first check that the user may change access.
+        if let Request::Write(command) = request
+            && let Some(Operation::SetAccess(_)) = command.operation
+        {
+            rules.authorize(&caller.user, &owns, |check| check(Need::ChangeAccess))?;
+        }
+
+        if !knows_rights(admission) && needs_current_rights(request) {
+            let why = "this node may not know all changes of the rights yet";
+            return Err(RequestError::NotNow(why.into()));
+        }
+
+        // Reads of a removed user must not keep the leader busy.
+        if observed.leads && rules.is_closed() && !matches!(request, Request::Write(_)) {
+            rules.authorize(&caller.user, &owns, |check| check(Need::KnownUser))?;
+        }
+
+        // Commands of a node's own client have no user, and need one while access is closed.
+        let user = match request {
+            Request::Write(command) => &command.principal,
+            _ => &caller.user,
+        };
+        if decides(admission, request) && !rules.is_idle() {
+            rules.authorize(user, &owns, |check| need::of_request(request, check))?;
+        }
+        Ok(())
+    }
+
+    fn validate(_: &Rules, command: &Command) -> Result<(), RequestError> {
+        validate_command(command)
+    }
+
+    fn admit(request: KvRequest) -> Result<Admitted<Self>, RequestError> {
+        let linearizable = |request| Admitted::read(request, false, 0);
+        Ok(match request {
+            KvRequest::Read {
+                query,
+                stale,
+                min_applied,
+            } => {
+                validate_query(&query)?;
+                Admitted::read(StoreRead::Query(query), stale, min_applied)
+            }
+            KvRequest::ReadTransaction {
+                transaction,
+                stale,
+                min_applied,
+            } => {
+                transaction.validate_read()?;
+                Admitted::read(StoreRead::Transaction(transaction), stale, min_applied)
+            }
+            KvRequest::Lease(request) => linearizable(StoreRead::Lease(request)),
+            KvRequest::Access => linearizable(StoreRead::Access),
+            KvRequest::Watch(watch) => {
+                validate_range(&watch.keys)?;
+                Admitted::Stream(WatchRequest::Begin(watch))
+            }
+            KvRequest::Unwatch { request } => Admitted::Stream(WatchRequest::End { request }),
+            KvRequest::WatchProgress { request, revision } => {
+                Admitted::Stream(WatchRequest::Progress { request, revision })
+            }
+        })
+    }
+
+    fn reply_bytes(read: &StoreRead) -> usize {
+        if read.has_large_reply() {
+            RANGE_REPLY_BYTES
+        } else {
+            0
+        }
+    }
+
+    fn kind(request: &Request) -> Kind {
+        match request {
+            Request::Write(command) => match command.operation {
+                Some(Operation::Grant(_) | Operation::Revoke(_)) => LEASE,
+                _ => Kind::Write,
+            },
+            Request::App(KvRequest::Read { .. } | KvRequest::ReadTransaction { .. }) => Kind::Read,
+            Request::App(KvRequest::Lease(_)) => LEASE,
+            Request::App(
+                KvRequest::Watch(_) | KvRequest::Unwatch { .. } | KvRequest::WatchProgress { .. },
+            ) => WATCH,
+            Request::App(KvRequest::Access) => Kind::Admin,
+            _ => Kind::of(request),
+        }
+    }
+}
+
+/// Whether this node knows the rights in force, or that everyone may do everything.
+fn knows_rights(admission: &Admission<'_, KvService>) -> bool {
+    let observed = admission.observed;
+    observed.has_caught_up && (observed.hears_leader || !admission.rules.is_closed())
+}
+
+/// Whether only this node's rules protect the data from a user whose rights were taken away.
+fn needs_current_rights(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::App(
+            KvRequest::Read { stale: true, .. }
+                | KvRequest::ReadTransaction { stale: true, .. }
+                | KvRequest::Watch(_)
+        ) | Request::Confirm { stale: true, .. }
+            | Request::Admin(_)
+            | Request::Backup { id: 0, .. }
+    )
+}
+
+/// Whether the rights for this request are checked here. Otherwise, the state that answers it is
+/// checked.
+fn decides(admission: &Admission<'_, KvService>, request: &Request) -> bool {
+    match request {
+        // Refuse it early, so that a removed user cannot fill the log.
+        Request::Write(_) => admission.observed.leads && admission.rules.is_closed(),
+        // The node answers it without the state. A follower may not know a new user yet, and sends
+        // a linearizable one to the leader.
+        Request::Confirm { stale, .. } => *stale,
+        Request::Status | Request::Admin(_) | Request::Backup { .. } => true,
+        Request::App(
+            KvRequest::Read { .. }
+            | KvRequest::ReadTransaction { .. }
+            | KvRequest::Lease(_)
+            | KvRequest::Watch(_)
+            | KvRequest::Unwatch { .. }
+            | KvRequest::WatchProgress { .. }
+            | KvRequest::Access,
+        ) => false,
+    }
+}

@@ -1,0 +1,51 @@
+//! The store's part of the status of a node, and of the header of a response.
+
+use raft_kv_api::{Header, NodeStatus};
+use raft_kv_store::Store;
+use raft_kv_store::access::Rules;
+use raft_node_protocol::access::may_monitor;
+use raft_node_replica::View;
+use raft_node_runtime::header_at;
+
+/// The header of a response from this state.
+pub fn header(view: &View, store: &Store) -> Header {
+    header_at(view, store.revision())
+}
+
+/// Adds the store's part to the status. `state_max` is the limit on the data; 0 for none.
+pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64) {
+    node.set_figure(KEYS, store.key_count() as u64);
+    node.state_bytes = store.used_bytes(state_max);
+    node.state_max = state_max;
+
+    let rules = store.rules();
+    // Version 0 means that nobody has set an access document.
+    if rules.version() > 0 {
+        node.access = if rules.is_closed() { "closed" } else { "open" }.into();
+    }
+
+    node.alarms = store.alarms().collect();
+    let alarm = store.alarms().map(|alarm| alarm.kind).max();
+    let alarm = alarm.map(|kind| kind.to_string());
+    for problem in node.state_warning().into_iter().chain(alarm) {
+        if !node.error.is_empty() {
+            node.error.push('\n');
+        }
+        node.error += &problem;
+    }
+}
+
+/// Removes from the status what a user may not see. Until the node has caught up, access may be
+/// closed although its rules are open.
+pub(crate) fn hide_secrets(node: &mut NodeStatus, rules: &Rules, user: &[u8], has_caught_up: bool) {
+    let is_secret = rules.is_closed() || !has_caught_up;
+    if !is_secret || rules.is_admin(user) {
+        return;
+    }
+
+    // With a hash of the whole state, a user could check a guess of a secret value.
+    node.hashes.clear();
+    if !may_monitor(user) {
+        node.hide_sizes();
+    }
+}
