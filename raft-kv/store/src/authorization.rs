@@ -10,13 +10,29 @@ use crate::access::Rules;
 use crate::access::need::{self, Check, Need};
 use crate::command::{self, Origin};
 use raft_kv_api::access::Denied;
-use raft_kv_api::{CommandReply, LeaseId, LeaseInfo, Operation, Refusal, Revoke};
+use raft_kv_api::{AccessReply, CommandReply, LeaseId, LeaseInfo, Operation, Refusal, Revoke};
 
 impl Store {
     /// The rules in force.
     #[must_use]
     pub fn rules(&self) -> &Arc<Rules> {
         &self.rules
+    }
+
+    /// The access document, with what this node has counted about its users.
+    #[must_use]
+    pub fn access_reply(&self) -> AccessReply {
+        let bytes = |(user, bytes): (&[u8], usize)| {
+            let user = String::from_utf8_lossy(user).into_owned();
+            (user, bytes as u64)
+        };
+        AccessReply {
+            version: self.rules.version(),
+            document: self.rules.encoded().clone(),
+            would_refuse: self.rules.would_refuse(),
+            counted_ms: self.rules.counted_ms(),
+            data_bytes: self.keys.bytes().users().map(bytes).collect(),
+        }
     }
 
     /// Whether this node leads and has applied an entry of its term. Then it knows all rights in

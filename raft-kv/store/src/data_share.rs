@@ -10,7 +10,7 @@ use super::Store;
 use crate::access::{ADMIN, Counts};
 use crate::item::{Item, counted_bytes};
 use crate::large_value::without_evicted;
-use raft_kv_api::{Operation, Put, RequestError, SetFull, Step, Transaction};
+use raft_kv_api::{KvError, Operation, Put, RequestError, SetFull, Step, Transaction};
 
 /// The keys of leases, and the data of `admin`, may exceed the limit by this part of it. This keeps
 /// locks working and lets an admin make room when the store is full.
@@ -82,7 +82,7 @@ impl Store {
     /// have more. An operation that replaces values by others of at most the same size adds none.
     ///
     /// # Errors
-    /// [`RequestError::StateFull`] or [`RequestError::ShareUsed`].
+    /// [`RequestError::StateFull`] or [`KvError::ShareUsed`].
     pub fn check_capacity(
         &self,
         user: &[u8],
@@ -129,10 +129,10 @@ impl Store {
     }
 
     fn share_used(&self, user: &[u8]) -> RequestError {
-        RequestError::ShareUsed {
+        RequestError::App(KvError::ShareUsed {
             user: String::from_utf8_lossy(user).into_owned(),
             bytes: self.keys.bytes().all.of(user) as u64,
-        }
+        })
     }
 
     /// The command that makes the store full, after an operation was refused with
@@ -326,7 +326,7 @@ mod tests {
         fn is_full_for(&self, user: &str) -> bool {
             match self.check(user, key("new")) {
                 Ok(()) => false,
-                Err(RequestError::ShareUsed { user: named, .. }) => named == user,
+                Err(RequestError::App(KvError::ShareUsed { user: named, .. })) => named == user,
                 Err(error) => panic!("{error}"),
             }
         }
@@ -595,10 +595,10 @@ mod tests {
             cluster.execute("eve", &Operation::Put(Put::new("e", ""), vec![]));
 
             let expected = if is_beyond {
-                RequestError::ShareUsed {
+                RequestError::App(KvError::ShareUsed {
                     user: "eve".into(),
                     bytes: 161,
-                }
+                })
             } else {
                 RequestError::StateFull
             };

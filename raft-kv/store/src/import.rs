@@ -8,9 +8,9 @@ use raft_core::Index;
 use crate::history::History;
 use crate::item::{Item, Metadata};
 use crate::leases::Lease;
-use crate::limits::{DELETED_MAX, VALUE_BYTES_MAX, at_most, count_at_most, invalid, validate_key};
 use crate::snapshot::NUMBERS_END;
 use crate::{FIRST_REVISION, SessionSettings, Sessions, Settings, Store};
+use raft_kv_api::{DELETED_MAX, VALUE_BYTES_MAX, at_most, count_at_most, invalid, validate_key};
 use raft_kv_api::{KeyValue, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_MIN};
 
 /// A store without history that is being filled: first with leases, then with keys.

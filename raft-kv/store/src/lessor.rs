@@ -18,7 +18,7 @@ use raft_core::Term;
 use super::cow_map::{CowMap, Keyed};
 use super::leases::{Lease, Leases};
 use crate::access::Rules;
-use raft_kv_api::{LeaseCheckpoint, LeaseId, RequestError};
+use raft_kv_api::{KvError, LeaseCheckpoint, LeaseId, RequestError};
 
 /// The most leases that one `Expire` command ends.
 const EXPIRED_MAX: usize = 256;
@@ -271,12 +271,12 @@ impl Lessor {
     /// Renews a lease.
     ///
     /// # Errors
-    /// [`RequestError::NoSuchLease`] if it does not exist or its end was proposed.
+    /// [`KvError::NoSuchLease`] if it does not exist or its end was proposed.
     /// [`RequestError::Busy`] if a new leader could start it with less than its full time. Then the
     /// next checkpoint changes that.
     pub(super) fn keep_alive(&mut self, id: LeaseId, lease: &Lease) -> Result<(), RequestError> {
         if !self.renewed.contains_key(&id) && self.end(id).is_none() {
-            return Err(RequestError::NoSuchLease);
+            return Err(RequestError::App(KvError::NoSuchLease));
         }
 
         let ttl_ms = lease.ttl_ms;

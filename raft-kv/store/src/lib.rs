@@ -50,8 +50,8 @@ use raft_kv_api::access::ADMIN;
 use raft_kv_api::range_ends::range_ends;
 use raft_kv_api::wire::LIST_MAX;
 use raft_kv_api::{
-    Alarm, CommandReply, Expire, KeyRange, LeaseId, LeaseInfo, Operation, Query, QueryReply,
-    RequestError, Revision, RevisionError, SetFull,
+    Alarm, CommandReply, Expire, KeyRange, KvError, LeaseId, LeaseInfo, Operation, Query,
+    QueryReply, RequestError, Revision, RevisionError, SetFull,
 };
 use raft_node_machine::hash::{ItemHash, Kind};
 use raft_node_protocol::release::CLUSTER_VERSION_MAX;
@@ -365,12 +365,15 @@ impl Store {
     /// Renewals are not replicated. A new leader restarts the lease with its full time.
     ///
     /// # Errors
-    /// [`RequestError::NoSuchLease`], or [`RequestError::ReadFailed`] if this node does not track
+    /// [`KvError::NoSuchLease`], or [`RequestError::ReadFailed`] if this node does not track
     /// the leases in that term yet. [`RequestError::Busy`] if the state contains a shorter
     /// remaining time. Then try again after the next command, because [`tick`](Self::tick) returns
     /// one that changes this.
     pub fn keep_alive(&mut self, lease: LeaseId, leading: Term) -> Result<u64, RequestError> {
-        let found = self.leases.get(lease).ok_or(RequestError::NoSuchLease)?;
+        let found = self
+            .leases
+            .get(lease)
+            .ok_or(RequestError::App(KvError::NoSuchLease))?;
         // The end times belong to one term. After it, another leader may have renewed leases.
         if self.lessor.leading() != Some(leading) {
             return Err(RequestError::ReadFailed);

@@ -4,8 +4,8 @@ use std::io;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
-use raft_kv_api::wire::{self, KEY_VALUES_MAX, LIST_MAX};
-use raft_kv_api::{Command, CommandReply, Operation, SetClusterVersion};
+use raft_kv_api::wire::{self, LIST_MAX};
+use raft_kv_api::{Command, CommandReply, Operation, Reply, SetClusterVersion};
 use raft_node_machine::backup_file::JumpTooFar;
 use raft_node_machine::{
     ApplyError, EntryReply, Hosted, Image, SessionSettings, Sessions, StateMachine, StateSnapshot,
@@ -29,10 +29,10 @@ pub fn with_sessions(settings: Settings) -> Sessions<Store> {
 ///
 /// # Errors
 /// If another state machine has encoded the reply.
-pub fn decode_reply(outcome: &EntryReply) -> Result<CommandReply, DecodeError> {
+pub fn decode_reply(outcome: &EntryReply) -> Result<Reply, DecodeError> {
     match outcome {
-        EntryReply::Session(reply) => Ok(CommandReply::Session(*reply)),
-        EntryReply::Machine(reply) => packed::unpack("reply", &reply.whole(), KEY_VALUES_MAX),
+        EntryReply::Session(reply) => Ok(Reply::Session(*reply)),
+        EntryReply::Machine(reply) => CommandReply::decode(reply).map(Reply::Command),
     }
 }
 
@@ -45,7 +45,7 @@ pub trait StoreSessions {
     ///
     /// # Panics
     /// If `at` is not the entry after the last applied one.
-    fn apply_command(&mut self, at: LogId, command: &Command) -> Result<CommandReply, ApplyError>;
+    fn apply_command(&mut self, at: LogId, command: &Command) -> Result<Reply, ApplyError>;
 
     /// Turns this into the initial state of a new cluster, after its entry `at`. Raises the
     /// revision by `jump`, so that no revision of the old cluster can refer to another state. Keys
@@ -59,7 +59,7 @@ pub trait StoreSessions {
 }
 
 impl StoreSessions for Sessions<Store> {
-    fn apply_command(&mut self, at: LogId, command: &Command) -> Result<CommandReply, ApplyError> {
+    fn apply_command(&mut self, at: LogId, command: &Command) -> Result<Reply, ApplyError> {
         let outcome = self.apply(at, &wire::encode_command(command))?;
         decode_reply(&outcome).map_err(|error| ApplyError(error.to_string()))
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::Store;
 use crate::access::has_limited_share;
-use crate::wire::{self, LIST_MAX, packed};
+use raft_kv_api::wire::{self, LIST_MAX, packed};
 use raft_kv_api::{KeyRange, Operation, Query, Revoke, Step, Transaction};
 
 /// A larger command may be long, even if it sets only one key.

@@ -9,8 +9,8 @@ use bytes::Bytes;
 pub use crate::leases::LeaseKeys;
 use raft_kv_api::access::Denied;
 use raft_kv_api::{
-    Command, Condition, Delete, KeyRange, LeaseId, LeaseRequest, Operation, Put, Query, Request,
-    Revoke, Step, Transaction, Watch,
+    Command, Condition, Delete, KeyRange, KvRequest, LeaseId, LeaseRequest, Operation, Put, Query,
+    Request, Revoke, Step, Transaction, Watch,
 };
 
 /// Something that a user needs for a request.
@@ -60,23 +60,34 @@ pub type Check<'c, 'a> = &'c mut dyn FnMut(Need<'a>) -> Result<(), Denied>;
 pub fn of_request<'a>(request: &'a Request, check: Check<'_, 'a>) -> Result<(), Denied> {
     match request {
         Request::Write(command) => of_command(command, check),
-        Request::Read {
+        Request::Confirm {
+            stale: _,
+            min_applied: _,
+        }
+        | Request::Status => check(Need::KnownUser),
+        Request::Admin(_) | Request::Backup { .. } => check(Need::Admin),
+        Request::App(request) => of_store_request(request, check),
+    }
+}
+
+fn of_store_request<'a>(request: &'a KvRequest, check: Check<'_, 'a>) -> Result<(), Denied> {
+    match request {
+        KvRequest::Read {
             query,
             stale: _,
             min_applied: _,
         } => of_query(query, check),
-        Request::ReadTransaction {
+        KvRequest::ReadTransaction {
             transaction,
             stale: _,
             min_applied: _,
         } => of_transaction(transaction, check),
-        Request::Status => check(Need::KnownUser),
-        Request::Admin(_) | Request::Backup { .. } | Request::Access => check(Need::Admin),
-        Request::Lease(question) => of_lease_request(question, check),
-        Request::Watch(watch) => of_watch(watch, check),
+        KvRequest::Access => check(Need::Admin),
+        KvRequest::Lease(question) => of_lease_request(question, check),
+        KvRequest::Watch(watch) => of_watch(watch, check),
         // These are only about watches of the same connection.
-        Request::Unwatch { request: _ }
-        | Request::WatchProgress {
+        KvRequest::Unwatch { request: _ }
+        | KvRequest::WatchProgress {
             request: _,
             revision: _,
         } => Ok(()),

@@ -14,7 +14,7 @@ use crate::item::Item;
 use crate::keys::Keys;
 use crate::large_value::Fetch;
 use crate::{Store, query};
-use raft_kv_api::range_set::RangeSet;
+use raft_kv_api::RangeSet;
 use raft_kv_api::{KeyRange, Query, QueryReply};
 
 /// The changes so far.

@@ -1,6 +1,6 @@
 //! Executes the commands, one file each. `raft-kv-api` has their fields, limits and replies.
 //!
-//! To add a command, write its file, and add it to [`parts`].
+//! To add a command, write its file, and add it to [`effect`].
 
 mod alarm;
 mod cluster_version;
@@ -15,7 +15,7 @@ mod set_full;
 mod transaction;
 
 use raft_core::Index;
-use raft_kv_api::{CommandReply, Condition, Operation, Put, Refusal, Step};
+use raft_kv_api::{CommandReply, Operation, Put, Refusal, Step};
 
 use crate::Store;
 use crate::large_value::{Fetch, fetch_or_panic};
@@ -42,21 +42,21 @@ trait Execute {
     fn fetch_values(&self, _: &Store, _: Fetch<'_>) {}
 }
 
-/// The command and its conditions.
-fn parts(operation: &Operation) -> (&dyn Execute, &[Condition]) {
+/// The command without its conditions.
+fn effect(operation: &Operation) -> &dyn Execute {
     match operation {
-        Operation::Put(put, conditions) => (put, conditions),
-        Operation::Delete(delete, conditions) => (delete, conditions),
-        Operation::Transaction(transaction) => (transaction, &[]),
-        Operation::Grant(grant) => (grant, &[]),
-        Operation::Revoke(revoke) => (revoke, &[]),
-        Operation::Expire(expire) => (expire, &[]),
-        Operation::Compact(compact) => (compact, &[]),
-        Operation::SetClusterVersion(raise) => (raise, &[]),
-        Operation::SetAccess(set) => (set, &[]),
-        Operation::LeaseCheckpoint(checkpoint) => (checkpoint, &[]),
-        Operation::SetAlarm(set) => (set, &[]),
-        Operation::SetFull(set) => (set, &[]),
+        Operation::Put(put, _) => put,
+        Operation::Delete(delete, _) => delete,
+        Operation::Transaction(transaction) => transaction,
+        Operation::Grant(grant) => grant,
+        Operation::Revoke(revoke) => revoke,
+        Operation::Expire(expire) => expire,
+        Operation::Compact(compact) => compact,
+        Operation::SetClusterVersion(raise) => raise,
+        Operation::SetAccess(set) => set,
+        Operation::LeaseCheckpoint(checkpoint) => checkpoint,
+        Operation::SetAlarm(set) => set,
+        Operation::SetFull(set) => set,
     }
 }
 
@@ -92,14 +92,14 @@ pub(crate) fn execute(
 ) -> CommandReply {
     match check_conditions(operation, store, &mut fetch_or_panic) {
         Some(reply) => reply,
-        None => parts(operation).0.execute(store, origin),
+        None => effect(operation).execute(store, origin),
     }
 }
 
 /// Reads the values that [`execute`](Operation::execute) would read, and changes nothing.
 pub(crate) fn fetch_values(operation: &Operation, store: &Store, fetch: Fetch<'_>) {
     if check_conditions(operation, store, fetch).is_none() {
-        parts(operation).0.fetch_values(store, fetch);
+        effect(operation).fetch_values(store, fetch);
     }
 }
 
@@ -109,7 +109,7 @@ fn check_conditions(
     store: &Store,
     fetch: Fetch<'_>,
 ) -> Option<CommandReply> {
-    let conditions = parts(operation).1;
+    let conditions = operation.conditions();
     let visits = conditions.iter().map(|it| store.visited_by_condition(it));
     if visits.sum::<usize>() > transaction::VISITED_MAX {
         return Some(CommandReply::Refused(Refusal::TooManyKeys));

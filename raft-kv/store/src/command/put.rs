@@ -12,7 +12,7 @@ use crate::leases::Leases;
 impl Execute for Put {
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         // `Store::put` searches the key too, so search it here only if necessary.
-        let current = keeps(self).then(|| store.keys.item(&self.key).cloned());
+        let current = self.keeps().then(|| store.keys.item(&self.key).cloned());
         let current = current.flatten();
         let (value, lease) = match resolve(self, current.as_ref(), &store.leases) {
             Ok(resolved) => resolved,
@@ -49,11 +49,6 @@ impl Execute for Put {
     }
 }
 
-/// Whether a put needs the current item of its key.
-fn keeps(put: &Put) -> bool {
-    put.keep_value || put.keep_lease
-}
-
 /// The value and the lease that the key gets. Without a value, it keeps that of `current`, its
 /// current item.
 pub(super) fn resolve<'a>(
@@ -62,7 +57,7 @@ pub(super) fn resolve<'a>(
     leases: &Leases,
 ) -> Result<(Option<&'a [u8]>, LeaseId), Refusal> {
     // The same as for `ignore_value` and `ignore_lease` in etcd.
-    if keeps(put) && current.is_none() {
+    if put.keeps() && current.is_none() {
         return Err(Refusal::NoSuchKey);
     }
 

@@ -49,14 +49,6 @@ impl Execute for Transaction {
     }
 }
 
-fn branch(transaction: &Transaction, succeeded: bool) -> &[Step] {
-    if succeeded {
-        &transaction.then
-    } else {
-        &transaction.otherwise
-    }
-}
-
 /// The steps that would be executed in this state, with those of nested transactions instead of
 /// these. Empty if the conditions are refused.
 pub(super) fn chosen_steps<'a>(
@@ -73,7 +65,8 @@ pub(super) fn chosen_steps<'a>(
 
 fn steps_after<'a>(transaction: &'a Transaction, decisions: &mut VecDeque<bool>) -> Vec<&'a Step> {
     let succeeded = decisions.pop_front().unwrap_or_default();
-    let steps = branch(transaction, succeeded)
+    let steps = transaction
+        .branch(succeeded)
         .iter()
         .flat_map(|step| match step {
             Step::Transaction(nested) => steps_after(nested, decisions),
@@ -178,7 +171,7 @@ impl<'a> Run<'a> {
             .is_none();
         self.decisions.push_back(succeeded);
 
-        for step in branch(transaction, succeeded) {
+        for step in transaction.branch(succeeded) {
             if let Step::Transaction(nested) = step {
                 self.decide(store, nested)?;
             }
@@ -193,7 +186,7 @@ impl<'a> Run<'a> {
     ) -> Result<(bool, Vec<StepReply>), Refusal> {
         // `decide` has visited the same transactions in the same order.
         let succeeded = self.decisions.pop_front().unwrap_or_default();
-        let steps = branch(transaction, succeeded).iter();
+        let steps = transaction.branch(succeeded).iter();
         let replies: Result<_, _> = steps.map(|step| self.step(store, step)).collect();
         Ok((succeeded, replies?))
     }
