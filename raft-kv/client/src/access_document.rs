@@ -1,10 +1,10 @@
 //! Reads and replaces the access document.
 
-use super::machine::{Ask, End};
+use super::machine::{Ask, End, Read};
 use super::read::{ReadError, refused};
 use super::write::{WriteError, unexpected_reply, write};
 use super::{Cause, Client};
-use crate::api::{Access, AccessReply, CommandReply, Operation, Reply, SetAccess};
+use crate::api::{Access, AccessReply, CommandReply, KvReply, Operation, Reply, SetAccess};
 
 impl Client {
     /// Reads the users, their rights, and what would be refused if access were closed.
@@ -12,9 +12,10 @@ impl Client {
     /// # Errors
     /// See [`ReadError`].
     pub async fn access(&self) -> Result<AccessReply, ReadError> {
-        match self.ask(Ask::Access).await {
+        let ask = Ask::Read { read: Read::Access, stale: false };
+        match self.ask(ask).await {
             End::Replied {
-                reply: Reply::Access(reply),
+                reply: Reply::App(KvReply::Access(reply)),
                 ..
             } => Ok(reply),
             End::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),

@@ -1,14 +1,13 @@
 //! Deletes keys.
 
 use bytes::Bytes;
-use raft_kv_store::DELETED_MAX;
 
 use super::Client;
-use super::failure::Cause;
+use super::Cause;
 use super::lock::Lock;
 use super::read::ReadError;
 use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
-use crate::api::{
+use crate::api::{DELETED_MAX, 
     self, CommandReply, Condition, Header, KeyRange, KeyValue, Operation, Refusal, RequestError,
     Revision,
 };

@@ -5,28 +5,7 @@ use super::{
     WatchError, WriteError,
 };
 
-/// Formats errors with `{:?}` as with `{}`. An error that leaves `main` is printed with `{:?}`, and
-/// people need its message.
-#[doc(hidden)]
-#[macro_export]
-macro_rules! debug_like_display {
-    ($($error:ty),+) => {$(
-        impl std::fmt::Debug for $error {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                std::fmt::Display::fmt(self, f)
-            }
-        }
-    )+};
-}
-
-debug_like_display!(
-    AdminError,
-    BackupFailure,
-    ComparisonError,
-    ConnectError,
-    Error
-);
-debug_like_display!(LeaseError, LockError, ReadError, WatchError, WriteError);
+raft_node_protocol::debug_like_display!(Error, LeaseError, LockError, ReadError, WatchError, WriteError);
 
 /// Any error of a [`Client`](super::Client). Every method returns its own type, which names all
 /// that can happen there. `?` converts it to this one.

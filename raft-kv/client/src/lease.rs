@@ -16,12 +16,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Client;
-use super::failure::{Cause, Failure};
-use super::machine::{Ask, End};
+use super::{Cause, Failure};
+use super::machine::{Ask, End, Read};
 use super::read::{ReadError, refused};
 use super::write::{WriteError, WriteRefusal, unexpected_reply, write};
 use crate::api::{
-    CommandReply, Grant, GrantReply, Header, LeaseId, LeaseInfo, LeaseReply, LeaseRequest,
+    CommandReply, Grant, GrantReply, Header, KvReply, LeaseId, LeaseInfo, LeaseReply, LeaseRequest,
     Operation, Refusal, Reply, RequestError, Revision, Revoke, RevokeReply,
 };
 
@@ -489,10 +489,11 @@ pub async fn lease_request(
     client: &Client,
     request: LeaseRequest,
 ) -> Result<(Header, LeaseReply), ReadError> {
-    match client.ask(Ask::Lease(request)).await {
+    let ask = Ask::Read { read: Read::Lease(request), stale: false };
+    match client.ask(ask).await {
         End::Replied {
             header,
-            reply: Reply::Lease(answer),
+            reply: Reply::App(KvReply::Lease(answer)),
         } => Ok((header, answer)),
         End::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
         End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Client;
-use super::failure::{Cause, Failure};
+use super::{Cause, Failure};
 use super::lease::Lease;
 use super::lock_queue::{self, QueuePosition};
 use super::read::{ReadError, read};

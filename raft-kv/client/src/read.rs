@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::Client;
-use super::failure::{Cause, EndpointState, Failure};
-use super::machine::{Ask, End};
+use super::{Cause, EndpointState, Failure};
+use super::machine::{Ask, End, Read};
 use crate::api::{
-    Header, KeyRange, Query, QueryReply, Refusal, Reply, RequestError, RevisionError, Transaction,
+    Header, KeyRange, KvReply, Query, QueryReply, Refusal, Reply, RequestError, RevisionError, Transaction,
     TransactionReply,
 };
 
@@ -31,8 +31,7 @@ impl Client {
     /// # Errors
     /// See [`ReadError`].
     pub async fn confirm(&self) -> Result<(), ReadError> {
-        // Every state machine can count the keys that it does not have.
-        self.range(NO_KEYS).count_only().await.map(drop)
+        self.inner.confirm().await.map_err(refused)
     }
 }
 
@@ -44,11 +43,8 @@ pub trait Readable: Clone {
     /// What a node answers.
     type Reply;
 
-    /// The request to the leader, or with `stale` to any node.
-    fn ask(self, stale: bool) -> Ask;
-
-    /// The request to the node at an address.
-    fn ask_node(self, address: String, has_seen: bool) -> Ask;
+    /// The request.
+    fn into_read(self) -> Read;
 
     /// None if the reply belongs to another kind of request.
     fn reply(reply: Reply) -> Option<Self::Reply>;
@@ -57,21 +53,13 @@ pub trait Readable: Clone {
 impl Readable for Query {
     type Reply = QueryReply;
 
-    fn ask(self, stale: bool) -> Ask {
-        Ask::Read { query: self, stale }
-    }
-
-    fn ask_node(self, address: String, has_seen: bool) -> Ask {
-        Ask::ReadNode {
-            address,
-            query: self,
-            has_seen,
-        }
+    fn into_read(self) -> Read {
+        Read::Query(self)
     }
 
     fn reply(reply: Reply) -> Option<Self::Reply> {
         match reply {
-            Reply::Query(reply) => Some(reply),
+            Reply::App(KvReply::Query(reply)) => Some(reply),
             _ => None,
         }
     }
@@ -80,24 +68,13 @@ impl Readable for Query {
 impl Readable for Transaction {
     type Reply = Result<TransactionReply, Refusal>;
 
-    fn ask(self, stale: bool) -> Ask {
-        Ask::ReadTransaction {
-            transaction: self,
-            stale,
-        }
-    }
-
-    fn ask_node(self, address: String, has_seen: bool) -> Ask {
-        Ask::ReadNodeTransaction {
-            address,
-            transaction: self,
-            has_seen,
-        }
+    fn into_read(self) -> Read {
+        Read::Transaction(self)
     }
 
     fn reply(reply: Reply) -> Option<Self::Reply> {
         match reply {
-            Reply::Transaction(reply) => Some(reply),
+            Reply::App(KvReply::Transaction(reply)) => Some(reply),
             _ => None,
         }
     }
@@ -112,7 +89,8 @@ pub async fn read<R: Readable>(
     what: R,
     stale: bool,
 ) -> Result<(Header, R::Reply), ReadError> {
-    answer::<R>(client.ask(what.ask(stale)).await)
+    let read = what.into_read();
+    answer::<R>(client.ask(Ask::Read { read, stale }).await)
 }
 
 /// Reads from the state of the client's first endpoint. With `has_seen`, the answer is not older
@@ -127,7 +105,8 @@ pub async fn read_first<R: Readable>(
 ) -> Result<(Header, R::Reply), ReadError> {
     // A client within a node has that node as its first endpoint.
     let address = client.endpoints().first().cloned().unwrap_or_default();
-    answer::<R>(client.ask(what.ask_node(address, has_seen)).await)
+    let ask = Ask::ReadNode { address, read: what.into_read(), has_seen };
+    answer::<R>(client.ask(ask).await)
 }
 
 fn answer<R: Readable>(end: End) -> Result<(Header, R::Reply), ReadError> {

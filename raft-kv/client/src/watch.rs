@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use tokio::sync::mpsc;
 
 use super::Client;
-use super::failure::{Cause, Failure};
+use super::{Cause, Failure};
 use super::machine::{WatchKey, WatchMessage};
 use super::read::{NO_KEYS, ReadError, read};
 use super::write::into_future;
-use crate::api::{self, Change, Event, KeyRange, Query, RequestError, Revision, RevisionError};
+use crate::api::{self, Change, Event, KeyRange, KvRequest, Query, RequestError, Revision, RevisionError};
 
 /// Why a watch cannot begin, or has ended.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +86,8 @@ impl BeginWatch {
             watch.from = newest_revision(&client).await?.saturating_add(1);
         }
         let seen = watch.from - 1;
-        let (key, messages) = client.begin_watch(watch)?;
+        let opened = client.inner.open_stream(watch.into());
+        let (key, messages) = opened.map_err(WatchError::Unavailable)?;
         Ok(Watch {
             client,
             key,
@@ -105,10 +106,10 @@ into_future!(BeginWatch::begin -> Watch, WatchError);
 
 /// A watch. It returns every change once and in order, even if nodes fail. Dropping it ends it.
 ///
-/// At most 1 MiB of changes (see [`watch_bytes_max`](super::machine::Config::watch_bytes_max)) wait
-/// for [`next`](Watch::next), or 16 times as much within a large revision. If more are pending, the
-/// watch pauses, and later continues from the store's history. If that is compacted meanwhile, the
-/// error is [`WatchError::Compacted`]. A paused watch does not delay other requests.
+/// At most 1 MiB of changes (see [`stream_bytes_max`](crate::MachineConfig::stream_bytes_max))
+/// wait for [`next`](Watch::next), or 16 times as much within a large revision. If more are
+/// pending, the watch pauses, and later continues from the store's history. If that is compacted
+/// meanwhile, the error is [`WatchError::Compacted`]. A paused watch does not delay other requests.
 ///
 /// ```no_run
 /// use raft_kv_client::api::{Event, KeyRange};
@@ -195,7 +196,10 @@ impl Watch {
                 Some(WatchMessage::Changes {
                     changes,
                     unfinished,
-                }) => (self.changes, self.unfinished) = (changes.into(), unfinished),
+                }) => {
+self.changes = changes.into();
+self.unfinished = unfinished;
+}
                 Some(WatchMessage::Progress { revision }) => {
                     self.seen = self.seen.max(revision);
                     return Ok(Update {
@@ -223,22 +227,23 @@ impl Watch {
     /// [`next_or_progress`](Watch::next_or_progress). There may be no answer if the node or the
     /// watch is behind, so ask again after some time.
     pub fn request_progress(&self, revision: Revision) {
-        self.client.request_progress(self.key, revision);
+        let progress = |request| KvRequest::WatchProgress { request, revision };
+        self.client.inner.send_on_stream(self.key, progress);
     }
 
     /// Reports the taken bytes to the machine, but not after every small message.
     fn report_taken(&mut self) {
         self.unreported_bytes += std::mem::take(&mut self.message_bytes);
-        if self.unreported_bytes > self.client.watch_bytes_max() / 4 {
+        if self.unreported_bytes > self.client.inner.stream_bytes_max() / 4 {
             let bytes = std::mem::take(&mut self.unreported_bytes);
-            self.client.taken(self.key, bytes);
+            self.client.inner.taken(self.key, bytes);
         }
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.client.unwatch(self.key);
+        self.client.inner.close_stream(self.key);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 
 use super::Client;
-use super::failure::{Cause, Failure};
+use super::{Cause, Failure};
 use super::machine::{Ask, End};
 use crate::api::{
     CommandReply, Header, KeyValue, Operation, Refusal, Reply, RequestError, Revision,
@@ -87,7 +87,7 @@ async fn send(client: &Client, operation: Operation) -> Result<(Header, CommandR
 }
 
 /// The reply to a command, or the reason why it has none.
-pub(super) fn command_reply(end: End) -> Result<(Header, CommandReply), WriteError> {
+fn command_reply(end: End) -> Result<(Header, CommandReply), WriteError> {
     match end {
         End::Replied {
             header,

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Client;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
-use super::machine::{Ask, End};
-use crate::api::{Admin, AdminReply, FileCheck, Reply, RequestError};
+use super::machine::{Ask, End, Extension};
+use crate::api::{Protocol, Admin, AdminReply, FileCheck, Reply, RequestError};
 
 /// The longest wait for the status of one node, while the client looks for the leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub enum AdminError {
     Unknown(Failure),
 }
 
-impl Client {
+impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// Sends an operator's request to the leader. It is safe to repeat a request, because it
     /// changes nothing if it is already fulfilled.
     ///
@@ -79,8 +79,8 @@ impl Client {
     /// Finds the leader and sends it a request. Returns the leader's address and its reply.
     pub(super) async fn find_and_ask_leader(
         &self,
-        ask: &(dyn Fn(String) -> Ask + Sync),
-    ) -> Result<(String, Reply), AdminError> {
+        ask: &(dyn Fn(String) -> Ask<P, X::Read> + Sync),
+    ) -> Result<(String, Reply<P>), AdminError> {
         let deadline = self.deadline();
         let mut reports: Vec<EndpointReport> = Vec::new();
         let mut hint = None;
@@ -154,8 +154,8 @@ impl Client {
     async fn attempt(
         &self,
         deadline: Instant,
-        ask: Ask,
-    ) -> Result<Result<Reply, EndpointState>, AdminError> {
+        ask: Ask<P, X::Read>,
+    ) -> Result<Result<Reply<P>, EndpointState>, AdminError> {
         match self.until(deadline).ask(ask).await {
             End::Replied { reply, .. } => Ok(Ok(reply)),
             End::Unknown(failure) => Err(AdminError::Unknown(failure)),

@@ -1,5 +1,6 @@
 //! Fetches a backup in chunks.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,11 +8,9 @@ use tokio::time::{Instant, sleep};
 
 use super::Client;
 use super::admin::AdminError;
-#[cfg(feature = "backup-file")]
-use super::backup_file::Backup;
 use super::failure::{Cause, EndpointState, Failure};
-use super::machine::{Ask, End};
-use crate::api::{BackupChunk, Reply, RequestError};
+use super::machine::{Ask, End, Extension};
+use crate::api::{Protocol, BackupChunk, Reply, RequestError};
 
 /// The pause before a chunk is requested again after an error.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -47,12 +46,11 @@ pub enum BackupFailure {
 
 /// A backup that is being fetched from a node: the bytes of a snapshot file
 /// (`raft-log/src/snapshot_format.rs`). They are not verified. To do that, write them to a file
-/// with `raft_kv::client::backup_file::BackupWriter`.
+/// with the `BackupWriter` of `raft-node-machine`.
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
-#[derive(Debug)]
-pub struct BackupStream {
-    client: Client,
+pub struct BackupStream<P: Protocol, X: Extension<P> = ()> {
+    client: Client<P, X>,
     /// The time limit for each chunk.
     silence: Duration,
     address: String,
@@ -63,30 +61,23 @@ pub struct BackupStream {
     ended: bool,
 }
 
-impl Client {
+impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// Starts a backup. It contains every write that was acknowledged before this call. The client
     /// fetches it from the node that is the leader now, even if another node becomes the leader
     /// meanwhile. The client's timeout applies to the start, and again to each chunk.
     ///
     /// # Errors
     /// [`BackupFailure::NotBegun`].
-    pub async fn backup(&self) -> Result<BackupStream, BackupFailure> {
-        self.begin_backup(0).await
+    pub async fn backup(&self) -> Result<BackupStream<P, X>, BackupFailure> {
+        self.incremental_backup(0).await
     }
 
-    /// Like [`backup`](Self::backup), but leaves out the keys that an earlier backup of this
-    /// cluster has. The result can only be [read](Backup::read_after) together with that one. A
-    /// state machine other than the store is always sent whole.
+    /// Like [`backup`](Self::backup), but the node may leave out what an earlier backup of this
+    /// cluster has. `base` is the revision of that one, or 0 for a full backup.
     ///
     /// # Errors
     /// [`BackupFailure::NotBegun`].
-    #[cfg(feature = "backup-file")]
-    pub async fn incremental_backup(&self, base: &Backup) -> Result<BackupStream, BackupFailure> {
-        self.begin_backup(base.summary().revision.unwrap_or(0))
-            .await
-    }
-
-    async fn begin_backup(&self, base: u64) -> Result<BackupStream, BackupFailure> {
+    pub async fn incremental_backup(&self, base: u64) -> Result<BackupStream<P, X>, BackupFailure> {
         let ask = |address| Ask::Backup {
             address,
             id: 0,
@@ -127,7 +118,16 @@ impl Client {
     }
 }
 
-impl BackupStream {
+impl<P: Protocol, X: Extension<P>> fmt::Debug for BackupStream<P, X> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupStream")
+            .field("address", &self.address)
+            .field("received", &self.received)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
     /// The address of the node that sends the backup.
     #[must_use]
     pub fn address(&self) -> &str {

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::machine::Extension;
 use super::{Client, Overview};
-use crate::api::{Admin, AdminReply, NodeStatus};
+use crate::api::{Protocol, Admin, AdminReply, NodeStatus};
 
 /// How long the members may take to answer one request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +52,7 @@ impl Comparison {
     }
 }
 
-impl Client {
+impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// Compares the states of all members that answer. They hash their states after the same log
     /// entry, which the leader writes for this purpose. Without a leader, the newest earlier hashes
     /// are compared.

@@ -6,9 +6,7 @@ use crate::api::{LeaderHint, NodeStatus, RequestError};
 
 /// Why a request has no reply, and the state of each endpoint.
 ///
-/// For writes, the enclosing error says whether the request may have been applied:
-/// [`WriteError::NotApplied`](super::WriteError::NotApplied) or
-/// [`WriteError::Unknown`](super::WriteError::Unknown).
+/// For writes, the enclosing error says whether the request may have been applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     /// The reason.
@@ -35,8 +33,8 @@ pub enum Cause {
     #[error("no node accepts this client")]
     Refusing,
     /// Another cluster runs at the endpoints now. Probably the old one was restored from a backup.
-    /// This client cannot use it, because its revisions and leases are from the old one: create
-    /// another client, and read again.
+    /// This client cannot use it, because all that it has seen is from the old one: create another
+    /// client, and read again.
     #[error("another cluster runs at the endpoints now")]
     OtherCluster,
     /// This client has too many open requests. The request was not sent.

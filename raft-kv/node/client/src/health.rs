@@ -212,7 +212,6 @@ impl Overview {
         }
     }
 
-    #[doc(hidden)]
     /// The command that starts a node of the store that does not run. `options` may have more
     /// options for `raft-kv serve`.
     pub fn start_command(&self, id: u64, address: &str, options: &str) -> String {

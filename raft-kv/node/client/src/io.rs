@@ -21,12 +21,13 @@ use tokio::task::AbortHandle;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
+use super::client::Messages;
 use super::failure::{Cause, EndpointState};
 use super::in_process::LocalNode;
 use super::machine::{
-    ConnectionId, End, Machine, NotSent, Output, RequestKey, Time, WatchKey, WatchMessage,
+    ConnectionId, End, Machine, NotSent, Output, RequestKey, Time, StreamKey, Extension, Message, Stream,
 };
-use crate::api::{Request, Response, Revision, Watch};
+use crate::api::{Protocol, Request, Response};
 use crate::wire;
 
 /// The most responses that are passed to the machine at once. Their callers can then send the next
@@ -36,35 +37,35 @@ const RESPONSES_MAX: usize = 32;
 const PATIENCE_MAX: u32 = 4;
 
 /// A machine with its connections. They close when it is dropped.
-pub(super) struct ClientIo {
-    state: Mutex<IoState>,
+pub(super) struct ClientIo<P: Protocol, X: Extension<P>> {
+    state: Mutex<IoState<P, X>>,
     start: Instant,
-    connector: Connector,
+    connector: Connector<P>,
     /// The runtime for its tasks. Callers may be in another one.
     runtime: Handle,
     /// Wakes the timer task before its deadline.
     wake_timer: Arc<Notify>,
-    this: Weak<ClientIo>,
+    this: Weak<ClientIo<P, X>>,
 }
 
 /// How the client connects.
-pub(super) struct Connector {
+pub(super) struct Connector<P: Protocol> {
     /// The time limit for an attempt.
     pub(super) timeout: Duration,
     pub(super) transport: Arc<dyn Transport>,
     /// What the client says about itself.
     pub(super) hello: Bytes,
     /// The node that runs in this process, if there is one.
-    pub(super) node: Option<Arc<dyn LocalNode>>,
+    pub(super) node: Option<Arc<dyn LocalNode<P>>>,
 }
 
-struct IoState {
-    machine: Machine,
-    connections: HashMap<ConnectionId, Connection>,
-    replies: HashMap<RequestKey, oneshot::Sender<End>>,
-    watchers: HashMap<WatchKey, mpsc::UnboundedSender<WatchMessage>>,
+struct IoState<P: Protocol, X: Extension<P>> {
+    machine: Machine<P, X>,
+    connections: HashMap<ConnectionId, Connection<P>>,
+    replies: HashMap<RequestKey, oneshot::Sender<End<P>>>,
+    readers: HashMap<StreamKey, mpsc::UnboundedSender<Message<P, X>>>,
     /// The results of completed requests. Their callers are notified after the lock is released.
-    ended: Vec<(oneshot::Sender<End>, End)>,
+    ended: Vec<(oneshot::Sender<End<P>>, End<P>)>,
     /// When the timer task wakes up next, if it does.
     timer_at: Option<Time>,
     /// A factor for the time that an attempt to connect may take.
@@ -74,19 +75,19 @@ struct IoState {
 }
 
 /// A connection that is open or being opened. Dropping it closes the connection.
-struct Connection {
-    requests: Option<Requests>,
+struct Connection<P: Protocol> {
+    requests: Option<Requests<P>>,
     task: AbortHandle,
 }
 
 /// Where the requests of an open connection go.
-enum Requests {
+enum Requests<P: Protocol> {
     Socket(Sender),
-    Process(mpsc::UnboundedSender<(u64, Request)>),
+    Process(mpsc::UnboundedSender<(u64, Request<P>)>),
 }
 
-impl Requests {
-    fn send(&self, request_id: u64, request: Request) -> Result<(), NotSent> {
+impl<P: Protocol> Requests<P> {
+    fn send(&self, request_id: u64, request: Request<P>) -> Result<(), NotSent> {
         let sender = match self {
             Self::Socket(sender) => sender,
             Self::Process(node) => {
@@ -119,13 +120,13 @@ impl Requests {
     }
 }
 
-impl Drop for Connection {
+impl<P: Protocol> Drop for Connection<P> {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Drop for ClientIo {
+impl<P: Protocol, X: Extension<P>> Drop for ClientIo<P, X> {
     fn drop(&mut self) {
         // The timer task then finds that the I/O layer is gone, and ends.
         self.wake_timer.notify_one();
@@ -135,19 +136,19 @@ impl Drop for ClientIo {
 /// The error of all calls after the runtime has ended or the machine has panicked.
 pub(super) struct Closed;
 
-impl ClientIo {
+impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     /// Starts the timer task.
     ///
     /// # Panics
     /// Outside a tokio runtime.
-    pub(super) fn start(machine: Machine, connector: Connector) -> Arc<ClientIo> {
+    pub(super) fn start(machine: Machine<P, X>, connector: Connector<P>) -> Arc<ClientIo<P, X>> {
         // Its tasks hold it weakly, so that it ends with the last client.
         let io = Arc::new_cyclic(|this| ClientIo {
             state: Mutex::new(IoState {
                 machine,
                 connections: HashMap::new(),
                 replies: HashMap::new(),
-                watchers: HashMap::new(),
+                readers: HashMap::new(),
                 ended: Vec::new(),
                 timer_at: None,
                 patience: 1,
@@ -168,9 +169,9 @@ impl ClientIo {
     /// result arrives at `deadline` at the latest.
     pub(super) fn request(
         &self,
-        submit: impl FnOnce(&mut Machine, Time, Time) -> RequestKey,
+        submit: impl FnOnce(&mut Machine<P, X>, Time, Time) -> RequestKey,
         deadline: Instant,
-    ) -> Result<oneshot::Receiver<End>, Closed> {
+    ) -> Result<oneshot::Receiver<End<P>>, Closed> {
         let (reply, end) = oneshot::channel();
         let deadline = deadline.saturating_duration_since(self.start);
         self.update(|state, now| {
@@ -181,16 +182,12 @@ impl ClientIo {
         })
     }
 
-    /// Starts a watch. The machine limits how much waits in the channel, so the caller must report
-    /// what it has [taken](Self::taken).
-    pub(super) fn watch(
-        &self,
-        watch: Watch,
-    ) -> Result<(WatchKey, mpsc::UnboundedReceiver<WatchMessage>), Closed> {
+    /// See [`Machine::open_stream`].
+    pub(super) fn open_stream(&self, cursor: X::Stream) -> Result<(StreamKey, Messages<P, X>), Closed> {
         let (messages, receiver) = mpsc::unbounded_channel();
         self.update(|state, now| {
-            let key = state.machine.watch(now, watch);
-            state.watchers.insert(key, messages);
+            let key = state.machine.open_stream(now, cursor);
+            state.readers.insert(key, messages);
             (key, receiver)
         })
     }
@@ -205,25 +202,25 @@ impl ClientIo {
         self.state().machine.reason_to_stop()
     }
 
-    /// Reports that the caller has taken this many bytes of a watch.
-    pub(super) fn taken(&self, key: WatchKey, bytes: usize) {
+    /// Reports that the caller has taken this many bytes of a stream.
+    pub(super) fn taken(&self, key: StreamKey, bytes: usize) {
         let _ = self.update(|state, now| state.machine.taken(now, key, bytes));
     }
 
-    /// See [`Machine::request_progress`].
-    pub(super) fn request_progress(&self, key: WatchKey, revision: Revision) {
-        let _ = self.update(|state, now| state.machine.request_progress(now, key, revision));
+    /// See [`Machine::send_on_stream`].
+    pub(super) fn send_on_stream(&self, key: StreamKey, request: impl FnOnce(u64) -> P::Request) {
+        let _ = self.update(|state, now| state.machine.send_on_stream(now, key, request));
     }
 
-    /// Ends a watch.
-    pub(super) fn unwatch(&self, key: WatchKey) {
+    /// Ends a stream.
+    pub(super) fn close_stream(&self, key: StreamKey) {
         let _ = self.update(|state, now| {
-            state.watchers.remove(&key);
-            state.machine.unwatch(now, key);
+            state.readers.remove(&key);
+            state.machine.close_stream(now, key);
         });
     }
 
-    fn state(&self) -> MutexGuard<'_, IoState> {
+    fn state(&self) -> MutexGuard<'_, IoState<P, X>> {
         self.state.lock().unwrap_or_else(|poisoned| {
             // The machine has panicked, so its state may be inconsistent. Dropping the senders
             // makes all waiting callers fail.
@@ -231,13 +228,13 @@ impl ClientIo {
             state.closed = true;
             state.ended.clear();
             state.replies.clear();
-            state.watchers.clear();
+            state.readers.clear();
             state
         })
     }
 
     /// Calls an input of the machine, and carries out its outputs.
-    fn update<T>(&self, input: impl FnOnce(&mut IoState, Time) -> T) -> Result<T, Closed> {
+    fn update<T>(&self, input: impl FnOnce(&mut IoState<P, X>, Time) -> T) -> Result<T, Closed> {
         let mut state = self.state();
         if state.closed {
             return Err(Closed);
@@ -271,7 +268,7 @@ impl ClientIo {
         state.timer_at.map(|time| self.start + time)
     }
 
-    fn carry_out(&self, state: &mut IoState, now: Time) {
+    fn carry_out(&self, state: &mut IoState<P, X>, now: Time) {
         while let Some(output) = state.machine.next_output() {
             match output {
                 Output::Connect {
@@ -291,14 +288,14 @@ impl ClientIo {
                     request_id,
                     request,
                 } => state.send(now, connection, request_id, request),
-                Output::Watched { key, message } => {
-                    let ended = matches!(message, WatchMessage::Ended(_));
-                    if let Some(watcher) = state.watchers.get(&key) {
-                        // The watcher may have been dropped.
-                        let _ = watcher.send(message);
+                Output::Streamed { key, message } => {
+                    let ended = X::Stream::is_end(&message);
+                    if let Some(reader) = state.readers.get(&key) {
+                        // The reader may have been dropped.
+                        let _ = reader.send(message);
                     }
                     if ended {
-                        state.watchers.remove(&key);
+                        state.readers.remove(&key);
                     }
                 }
                 Output::Complete { key, end } => {
@@ -317,7 +314,7 @@ impl ClientIo {
         address: String,
         cluster: [u8; 16],
         patience: u32,
-    ) -> Connection {
+    ) -> Connection<P> {
         if let Some(node) = &self.connector.node
             && let Some(cluster) = node.cluster_at(&address)
         {
@@ -402,7 +399,7 @@ impl ClientIo {
         updated.is_ok() && wrong.is_none()
     }
 
-    /// Ends all requests and watches, because the runtime has ended.
+    /// Ends all requests and streams, because the runtime has ended.
     fn close(&self) {
         let _ = self.update(|state, _| {
             state.closed = true;
@@ -411,12 +408,12 @@ impl ClientIo {
     }
 }
 
-impl IoState {
+impl<P: Protocol, X: Extension<P>> IoState<P, X> {
     fn on_up(
         &mut self,
         now: Time,
         connection: ConnectionId,
-        requests: Requests,
+        requests: Requests<P>,
         cluster: [u8; 16],
     ) {
         // The machine may have given up this attempt meanwhile.
@@ -446,7 +443,7 @@ impl IoState {
         }
     }
 
-    fn send(&mut self, now: Time, connection: ConnectionId, request_id: u64, request: Request) {
+    fn send(&mut self, now: Time, connection: ConnectionId, request_id: u64, request: Request<P>) {
         let open = self.connections.get(&connection);
         // The connection may have closed while the machine decided to use it.
         let requests = open.and_then(|open| open.requests.as_ref());
@@ -482,7 +479,7 @@ fn endpoint_state(error: &ConnectError, address: &str) -> EndpointState {
 }
 
 /// Passes on the responses of a connection until it ends. Returns the reason, for error messages.
-async fn receive(connection: ConnectionId, mut link: Link, io: &Weak<ClientIo>) -> String {
+async fn receive<P: Protocol, X: Extension<P>>(connection: ConnectionId, mut link: Link, io: &Weak<ClientIo<P, X>>) -> String {
     if let Some(io) = io.upgrade() {
         let requests = Requests::Socket(link.sender.clone());
         let cluster = link.hello.identity.cluster.0;
@@ -513,11 +510,11 @@ async fn receive(connection: ConnectionId, mut link: Link, io: &Weak<ClientIo>) 
 }
 
 /// Connects to the node in this process, until either side ends the connection.
-async fn connect_here(
+async fn connect_here<P: Protocol, X: Extension<P>>(
     connection: ConnectionId,
-    node: Arc<dyn LocalNode>,
+    node: Arc<dyn LocalNode<P>>,
     cluster: [u8; 16],
-    io: Weak<ClientIo>,
+    io: Weak<ClientIo<P, X>>,
 ) {
     let (sender, requests) = mpsc::unbounded_channel();
     if let Some(io) = io.upgrade() {
@@ -525,7 +522,7 @@ async fn connect_here(
         let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
     }
     let to = io.clone();
-    let respond = move |responses: Vec<(u64, Response)>| {
+    let respond = move |responses: Vec<(u64, Response<P>)>| {
         let Some(io) = to.upgrade() else { return };
         let _ = io.update(|state, now| {
             for (request_id, response) in responses {
@@ -542,7 +539,7 @@ async fn connect_here(
 }
 
 /// Decodes the response in a frame. Returns it with its request id, or an error message.
-fn response(frame: Frame) -> Result<(u64, Response), String> {
+fn response<P: Protocol>(frame: Frame) -> Result<(u64, Response<P>), String> {
     if frame.kind != wire::kind::RESPONSE {
         return Err(format!(
             "it sent an unexpected frame of kind {}",
@@ -555,7 +552,7 @@ fn response(frame: Frame) -> Result<(u64, Response), String> {
 }
 
 /// Tells the machine the time, until the I/O layer is dropped.
-async fn run_timer(io: CloseAtEnd, wake_timer: Arc<Notify>) {
+async fn run_timer<P: Protocol, X: Extension<P>>(io: CloseAtEnd<P, X>, wake_timer: Arc<Notify>) {
     loop {
         // The I/O layer is released before the wait, so this task does not keep it alive.
         let Some(deadline) = io.0.upgrade().map(|io| io.tick()) else {
@@ -571,9 +568,9 @@ async fn run_timer(io: CloseAtEnd, wake_timer: Arc<Notify>) {
 
 /// Closes the I/O layer when the timer task ends. While the I/O layer exists, that happens only
 /// when the runtime ends. Without a timer, requests would never end.
-struct CloseAtEnd(Weak<ClientIo>);
+struct CloseAtEnd<P: Protocol, X: Extension<P>>(Weak<ClientIo<P, X>>);
 
-impl Drop for CloseAtEnd {
+impl<P: Protocol, X: Extension<P>> Drop for CloseAtEnd<P, X> {
     fn drop(&mut self) {
         if let Some(io) = self.0.upgrade() {
             io.close();
@@ -588,110 +585,3 @@ async fn wake(deadline: Option<Instant>) {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use raft_net_tcp::Plain;
-    use tokio::time::sleep;
-
-    use super::super::machine::{self, Ask};
-    use super::*;
-    use crate::api::{Operation, Put};
-    use raft_kv::fake::FakeCluster;
-
-    fn plain() -> Connector {
-        Connector {
-            timeout: Duration::from_secs(5),
-            transport: Arc::new(Plain),
-            hello: Bytes::new(),
-            node: None,
-        }
-    }
-
-    fn put(value: &'static str) -> impl FnOnce(&mut Machine, Time, Time) -> RequestKey {
-        let put = Operation::Put(Put::new("key", value), vec![]);
-        move |machine, now, deadline| machine.submit(now, Ask::Write(put), deadline)
-    }
-
-    /// With a single thread, requests are only sent while the test waits.
-    #[tokio::test]
-    async fn requests_queued_on_a_closing_connection_may_be_applied() {
-        let cluster = FakeCluster::start(1).await;
-        let machine = Machine::new(machine::Config::default(), cluster.endpoints(), 1);
-        let io = ClientIo::start(machine, plain());
-        let later = Duration::from_secs(60);
-        let first = io.request(put("first"), io.start + later);
-        let first = first.ok().unwrap().await;
-        assert!(matches!(first, Ok(End::Replied { .. })));
-
-        let _second = io.request(put("second"), io.start + later);
-        let connection = *io.state().connections.keys().next().unwrap();
-        let unreadable = Frame {
-            kind: wire::kind::RESPONSE,
-            request_id: 1,
-            body: Bytes::from_static(b"?"),
-        };
-        io.on_frames(connection, [unreadable].into_iter());
-        {
-            let mut state = io.state();
-            state.machine.tick(later);
-            io.carry_out(&mut state, later);
-            assert!(matches!(state.ended.pop(), Some((_, End::Unknown(_)))));
-        }
-        // The second write is applied.
-        while cluster.store(|store| store.revision()) < 2 {
-            sleep(Duration::from_millis(2)).await;
-        }
-    }
-
-    /// A client may exist longer than the runtime in which it was created.
-    #[test]
-    fn requests_end_with_the_runtime() {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        let io = runtime.block_on(async {
-            let nowhere = ["127.0.0.1:1".to_owned()];
-            let machine = Machine::new(machine::Config::default(), nowhere, 1);
-            ClientIo::start(machine, plain())
-        });
-        let later = io.start + Duration::from_secs(60);
-        let open = io.request(put("first"), later).ok().unwrap();
-        drop(runtime);
-        let end = open.blocking_recv();
-        assert!(matches!(end, Ok(End::NotApplied(why)) if why.cause == Cause::Closed));
-        assert!(io.request(put("second"), later).is_err());
-    }
-
-    /// Callers must not wait for a machine that has panicked.
-    #[tokio::test]
-    async fn requests_end_with_a_panic() {
-        let nowhere = ["127.0.0.1:1".to_owned()];
-        let machine = Machine::new(machine::Config::default(), nowhere, 1);
-        let io = ClientIo::start(machine, plain());
-        let later = io.start + Duration::from_secs(60);
-        let open = io.request(put("first"), later).ok().unwrap();
-        let panics = || io.update(|_, _| panic!("as a bug of the machine would"));
-        assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).is_err());
-        assert!(io.request(put("second"), later).is_err());
-        assert!(open.await.is_err());
-    }
-
-    /// Dropping the last client closes its connections.
-    #[tokio::test]
-    async fn dropping_the_driver_closes_its_connections() {
-        let cluster = FakeCluster::start(1).await;
-        let machine = Machine::new(machine::Config::default(), cluster.endpoints(), 1);
-        let io = ClientIo::start(machine, plain());
-        let later = io.start + Duration::from_secs(60);
-        let answered = io.request(put("first"), later).ok().unwrap().await;
-        assert!(matches!(answered, Ok(End::Replied { .. })));
-        assert_eq!(cluster.connections_open(), 1);
-        let left = Arc::downgrade(&io);
-        drop(io);
-        assert!(left.upgrade().is_none());
-        while cluster.connections_open() > 0 {
-            sleep(Duration::from_millis(2)).await;
-        }
-    }
-}

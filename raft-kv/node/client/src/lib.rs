@@ -1,1 +1,44 @@
 //! Finds the leader of any cluster, and repeats requests safely.
+//!
+//! This crate is internal, and has no stable API. Programs use `raft-node` or `raft-kv-client`.
+//!
+//! - [`Client`] is the interface for async code. `io` connects it to the sockets.
+//! - [`machine`] makes all decisions, without sockets or a clock, so the simulator can run it too.
+//! - [`Overview`] merges the status of all nodes, and says in words what is wrong.
+//!
+//! # Guarantees
+//!
+//! - A write is applied at most once, however often it was sent, because it has a number in a
+//!   session (thesis §6.3).
+//! - [`End::NotApplied`](machine::End::NotApplied) means that the write was not applied and never
+//!   will be. If that is not certain, it ends as [`End::Unknown`](machine::End::Unknown).
+//! - Every request ends at its deadline at the latest.
+//! - Stale reads may be old, but never older than what this client has already seen.
+//! - Concurrent requests may be applied in any order.
+
+mod admin;
+mod backup;
+mod client;
+mod comparison;
+mod failure;
+mod health;
+mod in_process;
+mod io;
+pub mod machine;
+mod status;
+
+pub use admin::AdminError;
+pub use backup::{BackupFailure, BackupStream};
+pub use client::{Client, ConnectError, Messages, Options};
+pub use comparison::{Comparison, ComparisonError};
+pub use failure::{Cause, EndpointReport, EndpointState, Failure};
+pub use health::{Health, MemberProblem, shell_word};
+pub use in_process::{LocalNode, Respond};
+pub use status::{COLUMNS, Member, MemberRow, NUMBER_COLUMNS, Overview};
+
+raft_node_protocol::debug_like_display!(AdminError, BackupFailure, ComparisonError, ConnectError);
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

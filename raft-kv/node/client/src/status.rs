@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::Client;
 use super::failure::{Cause, EndpointState, Failure};
-use super::machine::{Ask, End};
-use crate::api::{Header, LeaderHint, MemberStatus, NodeStatus, Reply, bytes_text, counted};
+use super::machine::{Ask, End, Extension};
+use crate::api::{Protocol, Header, LeaderHint, MemberStatus, NodeStatus, Reply, bytes_text, counted};
 
 /// The most addresses to ask.
 const MEMBERS_MAX: usize = 64;
@@ -218,7 +218,7 @@ impl Overview {
     }
 }
 
-impl Client {
+impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// Asks the node at `address` for its status, once.
     ///
     /// # Errors
@@ -228,7 +228,6 @@ impl Client {
         Ok(status)
     }
 
-    #[doc(hidden)]
     /// Like [`status`](Self::status), with the header of the answer.
     pub async fn status_with_header(
         &self,
@@ -262,7 +261,6 @@ impl Client {
         self.overview_with(None).await
     }
 
-    #[doc(hidden)]
     /// Like [`overview`](Self::overview), for a node that need not ask itself. It gives its address
     /// and status.
     pub async fn overview_with(&self, own: Option<(String, NodeStatus)>) -> Overview {
@@ -424,13 +422,6 @@ fn not_asked(member: &MemberStatus) -> Member {
         id: Some(member.id),
         seen: Some(member.clone()),
         status: Err(EndpointState::NotAsked),
-    }
-}
-
-impl Client {
-    /// The deadline of a request that starts now.
-    pub(super) fn deadline(&self) -> Instant {
-        self.deadline_from(Instant::now())
     }
 }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 /// Limits and waiting times. The defaults are for a local network and an election timeout of about
 /// a second.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// The name of the user, for the commands. It must be the user of the connections. Default
     /// empty, for connections without TLS.
@@ -16,11 +17,11 @@ pub struct Config {
     pub requests_max: usize,
     /// The most requests that are sent to the leader and not answered. Others wait. Default 1,024.
     pub in_flight_max: usize,
-    /// The most bytes of keys and values in those requests, though one request is always sent. It
+    /// The most bytes of commands in those requests, though one request is always sent. It
     /// must be lower than the size of a connection's queue. Default 4 MiB.
     pub in_flight_bytes_max: usize,
     /// The largest distance between the newest write of the session and the oldest unanswered one.
-    /// It must be lower than the limit of the store. Default 1,000.
+    /// It must be lower than the limit of the nodes. Default 1,000.
     pub session_window: u64,
     /// If the leader does not answer open requests for this time, the client also asks the other
     /// nodes who leads. A shorter time causes more such requests under load. A longer time delays
@@ -43,20 +44,20 @@ pub struct Config {
     /// node that was removed or partitioned does not learn the new addresses of the members.
     /// Default 60 s.
     pub refresh_every: Duration,
-    /// The most open watches. Further ones fail at once with
+    /// The most open streams. Further ones fail at once with
     /// [`Cause::Busy`](crate::Cause::Busy). Default 16,384.
-    pub watches_max: usize,
-    /// The most bytes of a watch that wait for the caller, plus one message. Beyond that, the watch
+    pub streams_max: usize,
+    /// The most bytes of a stream that wait for the caller, plus one message. Beyond that, the stream
     /// pauses until the caller has taken half of them. Default 1 MiB.
-    pub watch_bytes_max: usize,
-    /// If an endpoint with watches sends nothing for this time, the client asks for its status. If
-    /// it does not answer or knows no leader for three times as long, the watches move to another
+    pub stream_bytes_max: usize,
+    /// If an endpoint with streams sends nothing for this time, the client asks for its status. If
+    /// it does not answer or knows no leader for three times as long, the streams move to another
     /// endpoint. A shorter time causes more such requests. A longer time delays the detection.
     /// Default 2 s.
-    pub watch_check: Duration,
-    /// A watch that receives nothing for this time moves to another endpoint. Nodes report progress
+    pub stream_check: Duration,
+    /// A stream that receives nothing for this time moves to another endpoint. Nodes report progress
     /// every 10 to 20 s. Default 30 s.
-    pub watch_silence: Duration,
+    pub stream_silence: Duration,
 }
 
 impl Default for Config {
@@ -74,10 +75,10 @@ impl Default for Config {
             idle_close: Duration::from_secs(10),
             reconnect_wait: (Duration::from_millis(500), Duration::from_secs(10)),
             refresh_every: Duration::from_secs(60),
-            watches_max: 16_384,
-            watch_bytes_max: 1 << 20,
-            watch_check: Duration::from_secs(2),
-            watch_silence: Duration::from_secs(30),
+            streams_max: 16_384,
+            stream_bytes_max: 1 << 20,
+            stream_check: Duration::from_secs(2),
+            stream_silence: Duration::from_secs(30),
         }
     }
 }

@@ -36,17 +36,17 @@ pub(super) struct Endpoint {
     pub(super) in_flight: usize,
     /// The time of the last request or response.
     pub(super) used_at: Time,
-    /// The number of watches on this endpoint.
-    pub(super) watches: usize,
+    /// The number of streams on this endpoint.
+    pub(super) streams: usize,
     /// When the endpoint last showed that it is connected to the rest of the cluster. Only valid
-    /// while it has watches.
+    /// while it has streams.
     pub(super) proved_at: Time,
     /// The index that the endpoint must have applied to show that. This is the highest one that the
     /// client knew at the check before.
     pub(super) wanted_applied: u64,
     /// The highest applied index that the client knew at the last check.
     pub(super) known_applied: u64,
-    /// The time of the next check. Only valid while it has watches.
+    /// The time of the next check. Only valid while it has streams.
     pub(super) check_at: Time,
     /// Requests for this endpoint only, which wait for the connection.
     pub(super) waiting: Vec<RequestKey>,
@@ -63,7 +63,7 @@ impl Endpoint {
             probe: None,
             in_flight: 0,
             used_at: Time::ZERO,
-            watches: 0,
+            streams: 0,
             proved_at: Time::ZERO,
             wanted_applied: 0,
             known_applied: 0,

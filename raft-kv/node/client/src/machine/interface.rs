@@ -1,9 +1,12 @@
 //! The inputs and outputs of the request machine.
 
-use crate::api::{Admin, Header, LeaseRequest, Operation, Query, Reply, Request, Transaction};
+use std::convert::Infallible;
+
+use crate::api::{Admin, Header, Protocol, Reply, Request};
 use crate::failure::Failure;
 
-use super::watches::{WatchKey, WatchMessage};
+use super::extension::{Extension, Message, Read};
+use super::streams::StreamKey;
 
 /// Identifies a request of a machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -13,52 +16,33 @@ pub struct RequestKey(pub(super) u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ConnectionId(pub(super) u64);
 
-/// A request to submit.
+/// A request to submit. `R` is the [`Read`] of an extension.
 #[derive(Clone)]
-#[non_exhaustive]
-pub enum Ask {
+pub enum Ask<P: Protocol, R = Infallible> {
     /// Apply a write once. The machine numbers it and repeats it as needed.
-    Write(Operation),
+    Write(P::Operation),
     /// End the session of the machine, unless it has open requests.
     EndSession,
-    /// Read keys.
+    /// Ask the leader to confirm that a majority still follows it.
+    Confirm,
+    /// Read the state.
     Read {
-        /// The keys to read.
-        query: Query,
+        /// What to read.
+        read: R,
         /// Whether any connected node may answer from its own state. The answer is never older than
         /// what this machine has already received. Otherwise the leader answers, and the read is
         /// linearizable.
         stale: bool,
     },
-    /// Read keys from the state of the node at an address, once. It may be old.
+    /// Read the state of the node at an address, once. It may be old.
     ReadNode {
         /// The address, which may be new to the machine.
         address: String,
-        /// The keys to read.
-        query: Query,
+        /// What to read.
+        read: R,
         /// Whether the answer must not be older than what this machine has already received.
         has_seen: bool,
     },
-    /// Like [`Read`](Ask::Read), for a transaction that only reads.
-    ReadTransaction {
-        /// The transaction.
-        transaction: Transaction,
-        /// Whether any connected node may answer from its own state.
-        stale: bool,
-    },
-    /// Like [`ReadNode`](Ask::ReadNode), for a transaction that only reads.
-    ReadNodeTransaction {
-        /// The address, which may be new to the machine.
-        address: String,
-        /// The transaction.
-        transaction: Transaction,
-        /// Whether the answer must not be older than what this machine has already received.
-        has_seen: bool,
-    },
-    /// Send a request about leases to the leader. It is safe to repeat it.
-    Lease(LeaseRequest),
-    /// Read the users and what they may do.
-    Access,
     /// Ask the node at an address for its status, once.
     Status {
         /// The address, which may be new to the machine.
@@ -84,29 +68,31 @@ pub enum Ask {
     },
 }
 
-impl Ask {
+impl<P: Protocol, R: Read<P>> Ask<P, R> {
     /// The address, if the request is for one node only.
     pub(super) fn address(&self) -> Option<&str> {
         match self {
             Ask::ReadNode { address, .. }
-            | Ask::ReadNodeTransaction { address, .. }
             | Ask::Status { address }
             | Ask::Admin { address, .. }
             | Ask::Backup { address, .. } => Some(address),
             Ask::Write(_)
             | Ask::EndSession
             | Ask::Read { .. }
-            | Ask::ReadTransaction { .. }
-            | Ask::Lease(_)
-            | Ask::Access => None,
+            | Ask::Confirm => None,
         }
+    }
+
+    /// Whether it is sent before all other requests that wait.
+    pub(crate) fn is_urgent(&self) -> bool {
+        matches!(self, Ask::Read { read, .. } if read.is_urgent())
     }
 
     /// The approximate size in bytes, for the limit on requests in flight.
     pub(super) fn bytes(&self) -> usize {
         const FIXED: usize = 64;
         match self {
-            Ask::Write(operation) => FIXED + operation.bytes(),
+            Ask::Write(operation) => FIXED + P::operation_bytes(operation),
             _ => FIXED,
         }
     }
@@ -114,13 +100,13 @@ impl Ask {
 
 /// The result of a request.
 #[derive(Clone, PartialEq, Eq)]
-pub enum End {
+pub enum End<P: Protocol> {
     /// The request was answered. The reply may be that a condition is false.
     Replied {
         /// The state of the answering node.
         header: Header,
         /// The reply.
-        reply: Reply,
+        reply: Reply<P>,
     },
     /// The request was not applied and never will be.
     NotApplied(Failure),
@@ -130,7 +116,7 @@ pub enum End {
 
 /// An action for the I/O layer.
 #[must_use]
-pub enum Output {
+pub enum Output<P: Protocol, X: Extension<P> = ()> {
     /// Open a connection. Report [`Machine::connected`](super::Machine::connected) or
     /// [`Machine::not_connected`](super::Machine::not_connected) within a limited time.
     Connect {
@@ -153,21 +139,21 @@ pub enum Output {
         /// The request id for the frame, which the response repeats. It is unique in this machine.
         request_id: u64,
         /// The request.
-        request: Request,
+        request: Request<P>,
     },
     /// A request is complete.
     Complete {
         /// The request.
         key: RequestKey,
         /// Its result.
-        end: End,
+        end: End<P>,
     },
-    /// A watch has received a message.
-    Watched {
-        /// The watch.
-        key: WatchKey,
+    /// A stream has received a message.
+    Streamed {
+        /// The stream.
+        key: StreamKey,
         /// The message.
-        message: WatchMessage,
+        message: Message<P, X>,
     },
 }
 

@@ -6,12 +6,12 @@
 //!
 //! Guards: the client uses the newest membership only, and stays with the first cluster it reached.
 
-use crate::api::{Reply, Response};
+use crate::api::{Protocol, Reply, Response};
 use crate::failure::EndpointState;
 
 use super::backoff::Backoff;
 use super::endpoint::Endpoint;
-use super::{Config, ConnectionId, Machine, Time};
+use super::{Extension, Config, ConnectionId, Machine, Time};
 
 /// When to connect next if no request needs a connection.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl Contact {
     }
 }
 
-impl Machine {
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// A connection has opened.
     pub(super) fn note_contact(&mut self, now: Time) {
         self.contact.reconnect.reset();
@@ -85,7 +85,7 @@ impl Machine {
         &mut self,
         now: Time,
         connection: ConnectionId,
-        response: &Response,
+        response: &Response<P>,
     ) {
         let Some(index) = self.endpoints.by_connection(connection) else {
             return;

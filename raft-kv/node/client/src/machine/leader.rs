@@ -1,21 +1,21 @@
 //! Finds the leader and follows changes of it.
 
-use crate::api::{LeaderHint, NodeStatus, Request};
+use crate::api::{Protocol, LeaderHint, NodeStatus, Request};
 use crate::failure::{Cause, EndpointState};
 
 use super::endpoint::{Endpoint, EndpointIndex, Link};
 use super::session::Session;
-use super::{Ask, Attempt, ConnectionId, Leader, Machine, Output, Purpose, RequestKey, Time};
+use super::{Extension, Ask, Attempt, ConnectionId, Leader, Machine, Output, Purpose, RequestKey, Time};
 
-impl Machine {
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Whether to ask the endpoints who leads. This is the case if a request waits, and the leader
     /// is unknown or does not answer.
     pub(super) fn is_seeking(&self, now: Time) -> bool {
         let waits = self.has_leader_bound_waiting() || self.in_flight > 0;
         let suspect = self.suspect_at().is_some_and(|at| now >= at);
         (waits && (self.leader.is_none() || suspect))
-            // Stale reads and watches can use any node.
-            || ((!self.stale_reads.is_empty() || self.watches.any_waiting())
+            // Stale reads and streams can use any node.
+            || ((!self.stale_reads.is_empty() || self.streams.any_waiting())
                 && !self.endpoints.any_up())
     }
 
@@ -271,9 +271,9 @@ impl Machine {
     fn lose_attempt(&mut self, id: u64) -> Option<RequestKey> {
         let attempt = self.drop_attempt(id)?;
         match attempt.purpose {
-            Purpose::Probe | Purpose::Unwatch => None,
-            Purpose::Watch(key) => {
-                self.restart_watch(key);
+            Purpose::Probe | Purpose::CloseStream => None,
+            Purpose::Stream(key) => {
+                self.restart_stream(key);
                 None
             }
             Purpose::Register => {

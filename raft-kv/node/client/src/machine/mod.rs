@@ -2,8 +2,9 @@
 //! how it ends.
 //!
 //! The machine has no sockets, clock or randomness. The I/O layer calls an input
-//! ([`submit`](Machine::submit), [`watch`](Machine::watch), [`unwatch`](Machine::unwatch),
-//! [`taken`](Machine::taken), [`connected`](Machine::connected),
+//! ([`submit`](Machine::submit), [`open_stream`](Machine::open_stream),
+//! [`close_stream`](Machine::close_stream), [`taken`](Machine::taken),
+//! [`connected`](Machine::connected),
 //! [`not_connected`](Machine::not_connected), [`disconnected`](Machine::disconnected),
 //! [`received`](Machine::received) or [`tick`](Machine::tick)), then carries out all outputs from
 //! [`next_output`](Machine::next_output). It must call `tick` at
@@ -14,7 +15,7 @@
 //!   increasing intervals. It never tries requests on nodes that do not lead.
 //! - Writes have sequence numbers within a session, so that retries are applied once. A write ends
 //!   as "not applied" only if no attempt can ever be applied.
-//! - A watch continues on any connected endpoint, without gaps or repetitions, until it is ended.
+//! - A stream continues on any connected endpoint, without gaps or repetitions, until it is ended.
 //!   The number of bytes that the caller has not [taken](Machine::taken) is limited.
 //! - If the leader does not answer for some time, the machine also asks the other endpoints. A
 //!   leader of a later term receives all unanswered requests.
@@ -24,6 +25,7 @@
 mod backoff;
 mod config;
 mod endpoint;
+mod extension;
 mod interface;
 mod keep_connected;
 mod leader;
@@ -31,14 +33,14 @@ mod responses;
 mod send;
 mod session;
 mod stop_waiting;
-mod watches;
+mod streams;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use fastrand::Rng;
 
-use crate::api::{CommandReply, Header, LeaseRequest, Reply, RequestError, SessionReply};
+use crate::api::{Header, Protocol, Reply, RequestError, SessionReply};
 
 use self::backoff::Backoff;
 pub use self::config::Config;
@@ -46,15 +48,16 @@ use self::endpoint::{Endpoint, EndpointIndex, Endpoints, Link};
 pub use self::interface::{Ask, ConnectionId, End, NotSent, Output, RequestKey};
 use self::keep_connected::Contact;
 use self::session::{Number, Session};
-use self::watches::Watches;
-pub use self::watches::{WatchKey, WatchMessage};
+use self::streams::Streams;
+pub use self::streams::StreamKey;
+pub use self::extension::{Extension, Message, Read, Stream, StreamReply};
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 
 /// The time since an arbitrary moment, which is the same for all inputs. It must not decrease.
 pub type Time = Duration;
 
 /// The request machine. See the [module](self).
-pub struct Machine {
+pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     config: Config,
     /// The time of the last input. Deadlines after it are still pending.
     now: Time,
@@ -65,15 +68,15 @@ pub struct Machine {
     was_connected: bool,
     /// Since when no node of this cluster has answered, but nodes of others have.
     only_others_since: Option<Time>,
-    requests: BTreeMap<RequestKey, Open>,
+    requests: BTreeMap<RequestKey, Open<P, X::Read>>,
     /// The next time to check each request. There is one entry for each.
     timers: BTreeSet<(Time, RequestKey)>,
     /// Writes without a sequence number.
     fresh_writes: BTreeSet<RequestKey>,
     /// Writes to send again with their sequence numbers.
     retried_writes: BTreeSet<RequestKey>,
-    /// Renewals of leases.
-    keep_alives: BTreeSet<RequestKey>,
+    /// Reads that must not be late.
+    urgent_reads: BTreeSet<RequestKey>,
     reads: BTreeSet<RequestKey>,
     stale_reads: BTreeSet<RequestKey>,
     attempts: BTreeMap<u64, Attempt>,
@@ -101,8 +104,8 @@ pub struct Machine {
     stale_hold_until: Time,
     applied_max: u64,
     contact: Contact,
-    watches: Watches,
-    outputs: VecDeque<Output>,
+    streams: Streams<X::Stream>,
+    outputs: VecDeque<Output<P, X>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -113,8 +116,8 @@ struct Leader {
 }
 
 /// An open request.
-struct Open {
-    ask: Ask,
+struct Open<P: Protocol, R> {
+    ask: Ask<P, R>,
     bytes: usize,
     deadline: Time,
     timer: Time,
@@ -126,7 +129,7 @@ struct Open {
     stale_retry_after: Duration,
 }
 
-impl std::fmt::Debug for Open {
+impl<P: Protocol, R> std::fmt::Debug for Open<P, R> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Open")
             .field("bytes", &self.bytes)
@@ -143,9 +146,9 @@ enum Purpose {
     Request(RequestKey),
     Register,
     Probe,
-    Watch(WatchKey),
-    /// Waits for the confirmation that a watch has ended.
-    Unwatch,
+    Stream(StreamKey),
+    /// Waits for the confirmation that a stream has ended.
+    CloseStream,
 }
 
 /// A request that was sent and is not answered.
@@ -159,10 +162,10 @@ struct Attempt {
     to_leader: bool,
 }
 
-impl Machine {
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Creates a machine that knows these endpoints. They may be any part of the cluster. `seed`
     /// determines random waiting times.
-    pub fn new(config: Config, endpoints: impl IntoIterator<Item = String>, seed: u64) -> Machine {
+    pub fn new(config: Config, endpoints: impl IntoIterator<Item = String>, seed: u64) -> Self {
         Machine {
             now: Time::ZERO,
             rng: Rng::with_seed(seed),
@@ -175,7 +178,7 @@ impl Machine {
             timers: BTreeSet::new(),
             fresh_writes: BTreeSet::new(),
             retried_writes: BTreeSet::new(),
-            keep_alives: BTreeSet::new(),
+            urgent_reads: BTreeSet::new(),
             reads: BTreeSet::new(),
             stale_reads: BTreeSet::new(),
             attempts: BTreeMap::new(),
@@ -195,7 +198,7 @@ impl Machine {
             stale_hold_until: Time::ZERO,
             applied_max: 0,
             contact: Contact::new(&config),
-            watches: Watches::new(&config),
+            streams: Streams::new(&config),
             outputs: VecDeque::new(),
             config,
         }
@@ -206,13 +209,13 @@ impl Machine {
     pub fn request_of(&self, request_id: u64) -> Option<RequestKey> {
         match self.attempts.get(&request_id)?.purpose {
             Purpose::Request(key) => Some(key),
-            Purpose::Register | Purpose::Probe | Purpose::Watch(_) | Purpose::Unwatch => None,
+            Purpose::Register | Purpose::Probe | Purpose::Stream(_) | Purpose::CloseStream => None,
         }
     }
 
     /// Submits a request. It ends with an [`Output::Complete`] with the returned key, at `deadline`
     /// at the latest.
-    pub fn submit(&mut self, now: Time, ask: Ask, deadline: Time) -> RequestKey {
+    pub fn submit(&mut self, now: Time, ask: Ask<P, X::Read>, deadline: Time) -> RequestKey {
         let key = RequestKey(self.fresh_id());
         if self.requests.len() >= self.config.requests_max {
             let failure = Failure {
@@ -240,7 +243,7 @@ impl Machine {
             // left to expire.
             Ask::EndSession if !self.session_is_idle() => {
                 self.requests.insert(key, open);
-                let reply = Reply::Command(CommandReply::Session(SessionReply::Ended));
+                let reply = Reply::Session(SessionReply::Ended);
                 self.complete(
                     key,
                     End::Replied {
@@ -251,7 +254,6 @@ impl Machine {
                 return key;
             }
             Ask::ReadNode { address, .. }
-            | Ask::ReadNodeTransaction { address, .. }
             | Ask::Status { address }
             | Ask::Admin { address, .. }
             | Ask::Backup { address, .. } => {
@@ -262,9 +264,7 @@ impl Machine {
             Ask::Write(_)
             | Ask::EndSession
             | Ask::Read { .. }
-            | Ask::ReadTransaction { .. }
-            | Ask::Lease(_)
-            | Ask::Access => {
+            | Ask::Confirm => {
                 self.requests.insert(key, open);
                 self.enqueue(key);
             }
@@ -336,9 +336,9 @@ impl Machine {
             }),
         };
         let purpose = self.attempts.get(&request_id).map(|a| a.purpose);
-        // Watches have queues of their own.
-        if let Some(purpose @ (Purpose::Watch(_) | Purpose::Unwatch)) = purpose {
-            self.watch_not_sent(now, request_id, purpose, refused);
+        // Streams have queues of their own.
+        if let Some(purpose @ (Purpose::Stream(_) | Purpose::CloseStream)) = purpose {
+            self.stream_not_sent(now, request_id, purpose, refused);
             return self.advance(now);
         }
         let Some(attempt) = self.drop_attempt(request_id) else {
@@ -370,7 +370,7 @@ impl Machine {
 
     /// Returns the next action for the I/O layer. None if there is nothing to do until the next
     /// input.
-    pub fn next_output(&mut self) -> Option<Output> {
+    pub fn next_output(&mut self) -> Option<Output<P, X>> {
         self.outputs.pop_front()
     }
 
@@ -394,8 +394,8 @@ impl Machine {
             consider(self.stale_hold_until);
         }
         let others = [
-            self.watches.next_deadline(now),
-            self.next_watch_check(),
+            self.streams.next_deadline(now),
+            self.next_stream_check(),
             self.next_contact(),
         ];
         others.into_iter().flatten().for_each(&mut consider);
@@ -423,9 +423,9 @@ impl Machine {
         self.endpoints.addresses()
     }
 
-    /// Ends all requests and watches, because the I/O layer stops.
+    /// Ends all requests and streams, because the I/O layer stops.
     pub fn close(&mut self) {
-        self.end_watches(&Cause::Closed);
+        self.end_streams(&Cause::Closed);
         let keys: Vec<RequestKey> = self.requests.keys().copied().collect();
         for key in keys {
             // Only a request that was sent can have been applied.
@@ -446,9 +446,9 @@ impl Machine {
         if self.is_seeking(now) && now >= self.next_round_at {
             self.run_round(now);
         }
-        self.check_watches(now);
+        self.check_streams(now);
         self.flush(now);
-        self.flush_watches(now);
+        self.flush_streams(now);
         // After the requests were sent, because those keep a connection in use.
         self.close_idle(now);
         self.stay_in_contact(now);
@@ -530,17 +530,11 @@ impl Machine {
                 self.retried_writes.insert(key)
             }
             Ask::Write(_) | Ask::EndSession => self.fresh_writes.insert(key),
-            Ask::Read { stale: true, .. } | Ask::ReadTransaction { stale: true, .. } => {
-                self.stale_reads.insert(key)
-            }
-            Ask::Lease(LeaseRequest::KeepAlive { .. }) => self.keep_alives.insert(key),
-            Ask::Read { stale: false, .. }
-            | Ask::ReadTransaction { stale: false, .. }
-            | Ask::Lease(_)
-            | Ask::Access => self.reads.insert(key),
+            Ask::Read { stale: true, .. } => self.stale_reads.insert(key),
+            Ask::Read { read, .. } if read.is_urgent() => self.urgent_reads.insert(key),
+            Ask::Read { .. } | Ask::Confirm => self.reads.insert(key),
             // `ask_endpoint` sends these.
             Ask::ReadNode { .. }
-            | Ask::ReadNodeTransaction { .. }
             | Ask::Status { .. }
             | Ask::Admin { .. }
             | Ask::Backup { .. } => false,
@@ -564,7 +558,7 @@ impl Machine {
         self.complete(key, end);
     }
 
-    fn complete(&mut self, key: RequestKey, end: End) {
+    fn complete(&mut self, key: RequestKey, end: End<P>) {
         let Some(open) = self.requests.remove(&key) else {
             return;
         };
@@ -576,13 +570,13 @@ impl Machine {
         for queue in [
             &mut self.fresh_writes,
             &mut self.retried_writes,
-            &mut self.keep_alives,
+            &mut self.urgent_reads,
             &mut self.reads,
             &mut self.stale_reads,
         ] {
             queue.remove(&key);
         }
-        // The store may then forget the reply.
+        // The cluster may then forget the reply.
         if let (Some(number), Session::Open(session)) = (open.number, &mut self.session) {
             session.finish(number);
         }
@@ -605,7 +599,7 @@ impl Machine {
     fn has_leader_bound_waiting(&self) -> bool {
         !(self.fresh_writes.is_empty()
             && self.retried_writes.is_empty()
-            && self.keep_alives.is_empty()
+            && self.urgent_reads.is_empty()
             && self.reads.is_empty())
     }
 

@@ -1,24 +1,25 @@
 //! Handles responses: their effect on requests, the session and the known leader.
 
-use crate::api::{CommandReply, Header, Reply, RequestError, Response, SessionReply};
+use crate::api::{Protocol, Header, Reply, RequestError, Response, SessionReply};
 use crate::failure::{Cause, EndpointState};
 use crate::wire::NOT_ASKED;
 
 use super::endpoint::{Endpoint, EndpointIndex};
+use super::extension::Read;
 use super::session::{OpenSession, Session};
-use super::{Ask, Attempt, ConnectionId, End, Machine, Purpose, RequestKey, Time};
+use super::{Extension, Ask, Attempt, ConnectionId, End, Machine, Purpose, RequestKey, Time};
 
 /// After this number of refusals by each node, the user is really unknown.
 const DENIALS_MAX: usize = 3;
 
-impl Machine {
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Handles a response. Ignores it if its attempt has already ended.
     pub fn received(
         &mut self,
         now: Time,
         connection: ConnectionId,
         request_id: u64,
-        response: Response,
+        response: Response<P>,
     ) {
         if request_id == NOT_ASKED {
             return self.on_announcement(now, connection, &response);
@@ -39,9 +40,9 @@ impl Machine {
             self.disconnect(now, attempt.endpoint, connection, state);
             return self.advance(now);
         }
-        if let Purpose::Watch(_) | Purpose::Unwatch = attempt.purpose {
-            // A watch has many responses to one request.
-            self.on_watch_response(now, request_id, attempt, response);
+        if let Purpose::Stream(_) | Purpose::CloseStream = attempt.purpose {
+            // A stream has many responses to one request.
+            self.on_stream_response(now, request_id, attempt, response);
             return self.advance(now);
         }
         self.drop_attempt(request_id);
@@ -57,7 +58,7 @@ impl Machine {
             (Purpose::Probe, Err(error)) => self.on_refusal(attempt.endpoint, error),
             (
                 Purpose::Register,
-                Ok(Reply::Command(CommandReply::Session(SessionReply::Registered { session }))),
+                Ok(Reply::Session(SessionReply::Registered { session })),
             ) => {
                 self.session = Session::Open(OpenSession::new(session, self.config.session_window));
                 self.note_progress();
@@ -75,7 +76,7 @@ impl Machine {
                 self.on_unexpected_response(now, attempt);
             }
             (Purpose::Probe, Ok(_)) => self.on_unexpected_response(now, attempt),
-            (Purpose::Watch(_) | Purpose::Unwatch, _) => {}
+            (Purpose::Stream(_) | Purpose::CloseStream, _) => {}
         }
         self.advance(now);
     }
@@ -91,40 +92,35 @@ impl Machine {
         attempt: Attempt,
         key: RequestKey,
         header: Header,
-        reply: Reply,
+        reply: Reply<P>,
     ) {
         let Some(open) = self.requests.get_mut(&key) else {
             return;
         };
         open.attempt = None;
         match (&open.ask, reply) {
-            (ask @ (Ask::Write(_) | Ask::EndSession), Reply::Command(reply)) => {
+            (ask @ (Ask::Write(_) | Ask::EndSession), reply @ (Reply::Command(_) | Reply::Session(_))) => {
                 let ends_session = matches!(ask, Ask::EndSession);
                 self.on_command_reply(now, key, header, reply, ends_session);
             }
-            (Ask::Read { stale, .. }, reply @ Reply::Query(_))
-            | (Ask::ReadTransaction { stale, .. }, reply @ Reply::Transaction(_)) => {
+            (Ask::Read { read, stale }, Reply::App(reply)) if read.accepts(&reply) => {
                 if *stale {
                     // Any node may have answered, so this says nothing about the leader.
                     self.stale_backoff.reset();
                 } else {
                     self.note_leader_answer();
                 }
-                self.answer(key, header, reply);
+                self.answer(key, header, Reply::App(reply));
             }
-            (Ask::Lease(_), reply @ Reply::Lease(_)) => {
-                // Only the leader answers requests about leases.
-                self.note_leader_answer();
-                self.answer(key, header, reply);
-            }
-            (Ask::Access, reply @ Reply::Access(_)) => {
+            (Ask::Confirm, reply @ Reply::Confirmed) => {
                 self.note_leader_answer();
                 self.answer(key, header, reply);
             }
             // These nodes were asked by their address, and need not lead.
-            (Ask::ReadNode { .. }, reply @ Reply::Query(_))
-            | (Ask::ReadNodeTransaction { .. }, reply @ Reply::Transaction(_))
-            | (Ask::Admin { .. }, reply @ Reply::Admin(_))
+            (Ask::ReadNode { read, .. }, Reply::App(reply)) if read.accepts(&reply) => {
+                self.answer(key, header, Reply::App(reply));
+            }
+            (Ask::Admin { .. }, reply @ Reply::Admin(_))
             | (Ask::Backup { .. }, reply @ Reply::Backup(_)) => self.answer(key, header, reply),
             (Ask::Status { .. }, Reply::Status(status)) => {
                 // The answer also shows who leads.
@@ -152,20 +148,20 @@ impl Machine {
         now: Time,
         key: RequestKey,
         header: Header,
-        reply: CommandReply,
+        reply: Reply<P>,
         ends_session: bool,
     ) {
         match reply {
-            CommandReply::Session(SessionReply::Expired) => {
+            Reply::Session(SessionReply::Expired) => {
                 self.on_session_expired(now, key, header, ends_session);
             }
-            CommandReply::Session(SessionReply::Forgotten) => {
+            Reply::Session(SessionReply::Forgotten) => {
                 // The write was applied, but its reply is gone.
                 self.note_leader_answer();
                 self.note_maybe_applied(key, true);
                 self.fail(key, Cause::Forgotten);
             }
-            CommandReply::Session(SessionReply::TooManyOutstanding) => {
+            Reply::Session(SessionReply::TooManyOutstanding) => {
                 // Wait until earlier writes are answered.
                 self.hold(now);
                 self.renumber(key);
@@ -175,7 +171,7 @@ impl Machine {
                 if ends_session {
                     self.session = Session::None;
                 }
-                self.answer(key, header, Reply::Command(reply));
+                self.answer(key, header, reply);
             }
         }
     }
@@ -203,8 +199,8 @@ impl Machine {
             self.hold(now);
         }
         if ends_session {
-            let ended = CommandReply::Session(SessionReply::Ended);
-            self.answer(key, header, Reply::Command(ended));
+            let ended = Reply::Session(SessionReply::Ended);
+            self.answer(key, header, ended);
         } else if maybe_applied {
             self.fail(key, Cause::SessionExpired);
         } else {
@@ -212,7 +208,7 @@ impl Machine {
         }
     }
 
-    /// Handles a sequence number that the store has refused permanently. No attempt with this
+    /// Handles a sequence number that the cluster has refused permanently. No attempt with this
     /// number was applied or will be, so the request can get a new number.
     fn renumber(&mut self, key: RequestKey) {
         let Some(open) = self.requests.get_mut(&key) else {
@@ -225,7 +221,7 @@ impl Machine {
         self.requeue(key, false);
     }
 
-    fn answer(&mut self, key: RequestKey, header: Header, reply: Reply) {
+    fn answer(&mut self, key: RequestKey, header: Header, reply: Reply<P>) {
         // Later stale reads must not return an older state.
         self.applied_max = self.applied_max.max(header.applied);
         self.complete(key, End::Replied { header, reply });
@@ -277,7 +273,7 @@ impl Machine {
         let waiting = [
             &self.fresh_writes,
             &self.retried_writes,
-            &self.keep_alives,
+            &self.urgent_reads,
             &self.reads,
         ];
         let waiting: Vec<RequestKey> = waiting.into_iter().flatten().copied().collect();
@@ -339,7 +335,7 @@ impl Machine {
             | RequestError::ShareUsed { .. }
             | RequestError::Revision(_)
             | RequestError::NoSuchLease
-            | RequestError::TooManyWatches
+            | RequestError::TooManyStreams
             | RequestError::Unauthenticated
             | RequestError::Forbidden(_)) => match key {
                 Some(key) => self.fail(key, Cause::Refused(error)),
@@ -359,7 +355,7 @@ impl Machine {
     /// Sends a stale read to the leader, after another node has refused it.
     fn ask_leader_instead(&mut self, key: RequestKey) {
         if let Some(open) = self.requests.get_mut(&key)
-            && let Ask::Read { stale, .. } | Ask::ReadTransaction { stale, .. } = &mut open.ask
+            && let Ask::Read { stale, .. } = &mut open.ask
         {
             *stale = false;
         }

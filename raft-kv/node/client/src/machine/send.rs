@@ -1,11 +1,12 @@
 //! Sends requests, and counts those in flight.
 
-use crate::api::{Command, Operation, Request};
+use crate::api::{Protocol, Command, Request};
 
+use super::extension::Read;
 use super::session::{Number, Session};
-use super::{Ask, Attempt, Leader, Machine, Output, Purpose, RequestKey, Time};
+use super::{Extension, Ask, Attempt, Leader, Machine, Output, Purpose, RequestKey, Time};
 
-impl Machine {
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Sends all requests that may be sent now.
     pub(super) fn flush(&mut self, now: Time) {
         self.flush_stale(now);
@@ -21,7 +22,7 @@ impl Machine {
                 return;
             };
             for queue in [
-                &mut self.keep_alives,
+                &mut self.urgent_reads,
                 &mut self.fresh_writes,
                 &mut self.retried_writes,
                 &mut self.reads,
@@ -38,11 +39,11 @@ impl Machine {
             && (self.in_flight_bytes < self.config.in_flight_bytes_max || self.in_flight == 0)
     }
 
-    /// The next request for the leader. Renewals of leases come first, because a client under load
-    /// must not lose its locks. Otherwise it is the oldest request. Writes that have a sequence
-    /// number are always allowed, because they limit the window of the session.
+    /// The next request for the leader. Urgent reads come first, so that load does not delay them.
+    /// Otherwise it is the oldest request. Writes that have a sequence number are always allowed,
+    /// because they limit the window of the session.
     fn next_sendable(&self) -> Option<RequestKey> {
-        if let Some(&key) = self.keep_alives.first() {
+        if let Some(&key) = self.urgent_reads.first() {
             return Some(key);
         }
         let fresh = match &self.session {
@@ -92,7 +93,7 @@ impl Machine {
                     _ => None,
                 };
                 let number = match (open.number, &mut self.session) {
-                    // A repeated write keeps its number. So the store recognizes it.
+                    // A repeated write keeps its number. So the cluster recognizes it.
                     (Some(number), _) => number,
                     (None, Session::Open(session)) => *open.number.insert(session.assign()),
                     // Cannot happen: `next_sendable` returns no new write without a session.
@@ -100,21 +101,10 @@ impl Machine {
                 };
                 Request::Write(self.command(number, operation))
             }
-            Ask::Read { query, .. } => Request::Read {
-                query: query.clone(),
-                stale: false,
-                min_applied: 0,
-            },
-            Ask::ReadTransaction { transaction, .. } => Request::ReadTransaction {
-                transaction: transaction.clone(),
-                stale: false,
-                min_applied: 0,
-            },
-            Ask::Lease(request) => Request::Lease(request.clone()),
-            Ask::Access => Request::Access,
+            Ask::Read { read, .. } => Request::App(read.request(false, 0)),
+            Ask::Confirm => Request::Confirm,
             // `ask_endpoint` sends these.
             Ask::ReadNode { .. }
-            | Ask::ReadNodeTransaction { .. }
             | Ask::Status { .. }
             | Ask::Admin { .. }
             | Ask::Backup { .. } => {
@@ -131,7 +121,7 @@ impl Machine {
         self.start(now, attempt, request);
     }
 
-    pub(super) fn command(&self, number: Number, operation: Option<Operation>) -> Command {
+    pub(super) fn command(&self, number: Number, operation: Option<P::Operation>) -> Command<P::Operation> {
         let principal = self.config.user.clone();
         let first_outstanding = match &self.session {
             // Only the end of a session has no operation.
@@ -192,32 +182,17 @@ impl Machine {
 
     /// The request for a read from the state of any node, whether it leads or not. None if it is no
     /// read.
-    pub(super) fn stale_request(&self, ask: &Ask) -> Option<Request> {
+    pub(super) fn stale_request(&self, ask: &Ask<P, X::Read>) -> Option<Request<P>> {
+        let (Ask::Read { read, .. } | Ask::ReadNode { read, .. }) = ask else {
+            return None;
+        };
+
         let min_applied = match ask {
-            Ask::ReadNode {
-                has_seen: false, ..
-            }
-            | Ask::ReadNodeTransaction {
-                has_seen: false, ..
-            } => 0,
+            Ask::ReadNode { has_seen: false, .. } => 0,
             // This keeps the answer from being older than an earlier one.
             _ => self.applied_max,
         };
-
-        match ask {
-            Ask::Read { query, .. } | Ask::ReadNode { query, .. } => Some(Request::Read {
-                query: query.clone(),
-                stale: true,
-                min_applied,
-            }),
-            Ask::ReadTransaction { transaction, .. }
-            | Ask::ReadNodeTransaction { transaction, .. } => Some(Request::ReadTransaction {
-                transaction: transaction.clone(),
-                stale: true,
-                min_applied,
-            }),
-            _ => None,
-        }
+        Some(Request::App(read.request(true, min_applied)))
     }
 
     /// Sends a stale read to another node, because the answer takes long. If no other node is
@@ -242,7 +217,7 @@ impl Machine {
     }
 
     /// Sends a request. Returns its id.
-    pub(super) fn start(&mut self, now: Time, attempt: Attempt, request: Request) -> u64 {
+    pub(super) fn start(&mut self, now: Time, attempt: Attempt, request: Request<P>) -> u64 {
         let request_id = self.fresh_id();
         if attempt.to_leader {
             // Keeps the time of the first request since the last answer.
@@ -284,8 +259,8 @@ impl Machine {
             } else if endpoint.probe == Some(id) {
                 endpoint.probe = None;
             }
-            if let Purpose::Watch(_) = attempt.purpose {
-                endpoint.watches -= 1;
+            if let Purpose::Stream(_) = attempt.purpose {
+                endpoint.streams -= 1;
             }
         }
         Some(attempt)

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use super::{Machine, RequestKey, Time};
+use super::{Extension, Machine, RequestKey, Time};
+use crate::api::Protocol;
 use crate::failure::{Cause, EndpointState};
 
 /// If only nodes of another cluster answer for this time, the client's cluster was replaced. During
 /// a shorter outage, another cluster may just use one of its former addresses.
 const REPLACED_AFTER: Duration = Duration::from_secs(5);
 
-impl Machine {
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Why it is no use to wait for the cluster. None if it may help.
     pub fn reason_to_stop(&self) -> Option<Cause> {
         self.reason_to_stop_at(self.now)
@@ -80,6 +81,6 @@ impl Machine {
         for key in waiting {
             self.fail(key, cause.clone());
         }
-        self.end_watches(&cause);
+        self.end_streams(&cause);
     }
 }

@@ -1,0 +1,121 @@
+//! The client itself. The other modules add its requests.
+
+use std::fmt;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::api::Kv;
+use crate::machine::{Ask, End, ReadsAndWatches};
+use crate::{Cause, ConnectError, Options};
+
+/// A client of a raft-kv cluster.
+///
+/// It finds the leader and follows it to other nodes. Any part of the cluster's addresses is enough
+/// to start with. Concurrent requests share one connection. Writes are applied once, even if they
+/// are sent several times. Clones share the connections and the session.
+///
+/// ```no_run
+/// use raft_kv_client::{Client, Options, WriteError};
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = Client::connect(["127.0.0.1:7101", "127.0.0.1:7102"], Options::default())?;
+/// let revision = client.put("colour", "red").await?.revision;
+/// match client.put("colour", "blue").if_revision(revision).await {
+///     Ok(written) => println!("changed at revision {}", written.revision),
+///     Err(WriteError::ConditionFailed { current, .. }) => println!("it is {current:?} now"),
+///     Err(WriteError::NotApplied(why)) => println!("not changed: {why}"),
+///     Err(WriteError::Unknown(why)) => println!("may have changed: {why}"),
+///     Err(other) => return Err(other.into()),
+/// }
+/// let found = client.get("colour").await?;
+/// assert!(found.kv.is_some());
+/// client.close().await;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Client {
+    pub(crate) inner: raft_node_client::Client<Kv, ReadsAndWatches>,
+}
+
+impl Client {
+    /// Creates a client for the cluster at these endpoints, each `host:port`. It connects when the
+    /// first request is sent.
+    ///
+    /// # Errors
+    /// See [`ConnectError`].
+    ///
+    /// # Panics
+    /// Outside a tokio runtime with timers and I/O.
+    pub fn connect<E>(endpoints: impl IntoIterator<Item = E>, options: Options) -> Result<Client, ConnectError>
+    where
+        E: Into<String>,
+    {
+        let inner = raft_node_client::Client::connect(endpoints, options)?;
+        Ok(Client { inner })
+    }
+
+    /// Returns a client with another time limit for each request. It shares the connections.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Client {
+        let inner = self.inner.timeout(timeout);
+Client { inner }
+    }
+
+    /// Returns a client whose requests all end at this time. It shares the connections.
+    #[must_use]
+    pub fn until(&self, deadline: Instant) -> Client {
+        let inner = self.inner.until(deadline);
+Client { inner }
+    }
+
+    /// The endpoints that were given to the client.
+    pub fn endpoints(&self) -> &[String] {
+        self.inner.endpoints()
+    }
+
+    /// Why it is no use to wait for the cluster: [`Cause::Refusing`] or [`Cause::OtherCluster`].
+    /// None if it may help.
+    pub fn reason_to_stop(&self) -> Option<Cause> {
+        self.inner.reason_to_stop()
+    }
+
+    /// Waits until there is a [`reason_to_stop`](Client::reason_to_stop).
+    pub async fn stopped(&self) {
+        self.inner.stopped().await;
+    }
+
+    /// All known addresses: first the connected ones, then the other members, then the other given
+    /// endpoints.
+    pub fn known_addresses(&self) -> Vec<String> {
+        self.inner.known_addresses()
+    }
+
+    /// Ends the session of this client, unless it has open requests. This is optional: the cluster
+    /// discards unused sessions after some time. Waits for at most the client's timeout.
+    pub async fn close(&self) {
+        self.inner.close().await;
+    }
+
+    pub(crate) async fn ask(&self, ask: Ask) -> End {
+        self.inner.ask(ask).await
+    }
+
+    /// The deadline of a request that starts now.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.inner.deadline()
+    }
+
+    /// Returns a client for tasks that continue after the deadline of this one.
+    pub(crate) fn lasting(&self) -> Client {
+        let inner = self.inner.lasting();
+        Client { inner }
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}

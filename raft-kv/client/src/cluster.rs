@@ -1,0 +1,109 @@
+//! Requests of operators: the status, the membership, checks and backups. They work with the nodes
+//! of any state machine.
+
+use bytes::Bytes;
+
+use crate::api::{Admin, AdminReply, FileCheck, Kv, LeaderHint, NodeStatus, Revision};
+use crate::machine::ReadsAndWatches;
+use crate::{AdminError, BackupFailure, Client, Comparison, ComparisonError, EndpointState, Overview};
+
+impl Client {
+    /// Asks the node at `address` for its status, once.
+    ///
+    /// # Errors
+    /// The state of the endpoint, if it did not answer.
+    pub async fn status(&self, address: &str) -> Result<NodeStatus, EndpointState> {
+        self.inner.status(address).await
+    }
+
+    /// Asks all endpoints and members for their status, and every member that an answer names. Ends
+    /// by the client's deadline, with the answers that there are by then.
+    pub async fn overview(&self) -> Overview {
+        self.inner.overview().await
+    }
+
+    /// Finds the leader and its address.
+    pub async fn leader(&self) -> Option<LeaderHint> {
+        self.inner.leader().await
+    }
+
+    /// Sends an operator's request to the leader. It is safe to repeat a request, because it
+    /// changes nothing if it is already fulfilled.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, AdminError> {
+        self.inner.admin(admin).await
+    }
+
+    /// Asks the node at `address` about the last check of its files, once. With `start`, the node
+    /// starts a check first, unless one is in progress. Returns none if no operator has started a
+    /// check since the start of the node.
+    ///
+    /// # Errors
+    /// The state of the endpoint, if it refused the request or did not answer.
+    pub async fn check_files(&self, address: &str, start: bool) -> Result<Option<FileCheck>, EndpointState> {
+        self.inner.check_files(address, start).await
+    }
+
+    /// Compares the states of all members that answer. They hash their states after the same log
+    /// entry, which the leader writes for this purpose. Without a leader, the newest earlier hashes
+    /// are compared.
+    ///
+    /// # Errors
+    /// See [`ComparisonError`].
+    pub async fn compare_states(&self) -> Result<Comparison, ComparisonError> {
+        self.inner.compare_states().await
+    }
+
+    /// Starts a backup. It contains every write that was acknowledged before this call. The client
+    /// fetches it from the node that is the leader now, even if another node becomes the leader
+    /// meanwhile. The client's timeout applies to the start, and again to each chunk.
+    ///
+    /// # Errors
+    /// [`BackupFailure::NotBegun`].
+    pub async fn backup(&self) -> Result<BackupStream, BackupFailure> {
+        self.inner.backup().await.map(BackupStream)
+    }
+
+    /// Like [`backup`](Self::backup), but leaves out the keys of an earlier backup of this cluster,
+    /// whose revision is `base`. The result can only be read together with that one. A state
+    /// machine other than the store is always sent whole.
+    ///
+    /// # Errors
+    /// [`BackupFailure::NotBegun`].
+    pub async fn incremental_backup(&self, base: Revision) -> Result<BackupStream, BackupFailure> {
+        self.inner.incremental_backup(base).await.map(BackupStream)
+    }
+}
+
+/// A backup that is being fetched from a node: the bytes of a backup file. They are not verified;
+/// `raft-cli snapshot verify` does that.
+///
+/// The node discards the backup if no chunk is requested for 30 seconds.
+#[derive(Debug)]
+pub struct BackupStream(raft_node_client::BackupStream<Kv, ReadsAndWatches>);
+
+impl BackupStream {
+    /// The address of the node that sends the backup.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        self.0.address()
+    }
+
+    /// The number of bytes received so far.
+    #[must_use]
+    pub fn received(&self) -> u64 {
+        self.0.received()
+    }
+
+    /// Returns the next bytes, or none at the end. If the connection is lost, it connects again,
+    /// within the client's timeout.
+    ///
+    /// # Errors
+    /// If the backup cannot continue. Start another one.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, BackupFailure> {
+        self.0.next().await
+    }
+
+}

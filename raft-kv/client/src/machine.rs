@@ -1,0 +1,63 @@
+//! The request machine of `raft-node-client`, with the reads and watches of the store.
+
+use raft_node_client::machine::{self, Extension};
+pub use raft_node_client::machine::{Config, ConnectionId, NotSent, RequestKey, StreamKey as WatchKey, Time};
+
+use crate::api::{Kv, KvReply, KvRequest, LeaseRequest, Query, Transaction};
+pub use crate::watch_cursor::{WatchCursor, WatchMessage};
+
+/// Makes all decisions of a client, without sockets or a clock.
+pub type Machine = machine::Machine<Kv, ReadsAndWatches>;
+/// A request to submit.
+pub type Ask = machine::Ask<Kv, Read>;
+/// The result of a request.
+pub type End = machine::End<Kv>;
+/// An action for the I/O layer.
+pub type Output = machine::Output<Kv, ReadsAndWatches>;
+
+/// What the store adds to the requests that every node understands.
+#[derive(Debug)]
+pub struct ReadsAndWatches;
+
+impl Extension<Kv> for ReadsAndWatches {
+    type Read = Read;
+    type Stream = WatchCursor;
+}
+
+/// A request to the store that needs no log entry.
+#[derive(Clone)]
+pub enum Read {
+    /// Read keys.
+    Query(Query),
+    /// Execute a transaction that only reads.
+    Transaction(Transaction),
+    /// Read or renew leases. Only the leader answers.
+    Lease(LeaseRequest),
+    /// Read the users and what they may do. Only the leader answers.
+    Access,
+}
+
+impl machine::Read<Kv> for Read {
+    fn request(&self, stale: bool, min_applied: u64) -> KvRequest {
+        match self.clone() {
+            Read::Query(query) => KvRequest::Read { query, stale, min_applied },
+            Read::Transaction(transaction) => KvRequest::ReadTransaction { transaction, stale, min_applied },
+            Read::Lease(request) => KvRequest::Lease(request),
+            Read::Access => KvRequest::Access,
+        }
+    }
+
+    fn accepts(&self, reply: &KvReply) -> bool {
+        match self {
+            Read::Query(_) => matches!(reply, KvReply::Query(_)),
+            Read::Transaction(_) => matches!(reply, KvReply::Transaction(_)),
+            Read::Lease(_) => matches!(reply, KvReply::Lease(_)),
+            Read::Access => matches!(reply, KvReply::Access(_)),
+        }
+    }
+
+    /// A client under load must not lose its locks.
+    fn is_urgent(&self) -> bool {
+        matches!(self, Read::Lease(LeaseRequest::KeepAlive { .. }))
+    }
+}

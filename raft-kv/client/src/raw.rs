@@ -1,0 +1,52 @@
+//! Requests in the types of [`api`](crate::api), for the etcd API and the simulator. This module
+//! has no stable API. Other programs use [`Client`].
+
+use std::sync::Arc;
+
+use raft_net_tcp::Transport;
+use raft_node_client::LocalNode;
+
+use crate::api::{Header, Kv, NodeStatus};
+pub use crate::lease::{all_leases, lease_request};
+pub use crate::lock::key_changed;
+pub use crate::read::{NO_KEYS, Readable, read, read_first};
+pub use crate::write::write;
+use crate::{Client, ConnectError, EndpointState, Options};
+
+/// The queue of a lock or an election.
+pub mod lock_queue {
+    pub use crate::lock_queue::*;
+}
+
+/// The request machine, with the reads and watches of the store.
+pub mod machine {
+    pub use crate::machine::*;
+}
+
+/// Creates a client in the process of a node, with the node's transport.
+///
+/// # Errors
+/// See [`ConnectError`].
+pub fn in_process<E: Into<String>>(
+    node: Arc<dyn LocalNode<Kv>>,
+    transport: Arc<dyn Transport>,
+    endpoints: impl IntoIterator<Item = E>,
+    options: Options,
+) -> Result<Client, ConnectError> {
+    let inner = raft_node_client::Client::in_process(node, transport, endpoints, options)?;
+    Ok(Client { inner })
+}
+
+/// Returns a client for tasks that continue after the deadline of this one. It has a time limit for
+/// each request.
+pub fn lasting(client: &Client) -> Client {
+    client.lasting()
+}
+
+/// Like [`Client::status`], with the header of the answer.
+///
+/// # Errors
+/// The state of the endpoint, if it did not answer.
+pub async fn status_with_header(client: &Client, address: &str) -> Result<(Header, NodeStatus), EndpointState> {
+    client.inner.status_with_header(address).await
+}

@@ -1,0 +1,212 @@
+//! The position of a watch, from which it continues on another node.
+//!
+//! A watch continues from the first revision that was not received completely. If a part of it was
+//! received, the cursor skips that many events, because all nodes send them in the same order. So
+//! the caller receives all changes from the requested revision on, once and in order.
+
+use raft_kv_api::{Change, Event, KeyValue, Kv, KvError, KvReply, KvRequest, RequestError, Revision, Watch, WatchReply};
+use raft_node_client::machine::{Stream, StreamReply};
+
+use crate::Failure;
+
+/// After this number of refusals, a watch is really not allowed. A follower may not know a new
+/// right yet.
+const DENIALS_MAX: u32 = 3;
+/// After this number of attempts, no node has room for a watch. They take more than 10 s. Within
+/// this time, a node notices that the connections of other watches are broken.
+const CAPACITY_ATTEMPTS_MAX: u32 = 40;
+
+/// A message of a watch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum WatchMessage {
+    /// Changes in the order of their revisions, each once.
+    Changes {
+        /// The changes.
+        changes: Vec<Change>,
+        /// Whether the next message continues the last revision.
+        unfinished: bool,
+    },
+    /// All changes up to a revision have been received. While the store is idle, the revision is
+    /// repeated.
+    Progress {
+        /// The revision.
+        revision: Revision,
+    },
+    /// The watch has ended: it was refused or [compacted](crate::api::RevisionError::Compacted),
+    /// there are too many watches, waiting is [no use](raft_node_client::machine::Machine::reason_to_stop), or the
+    /// machine is closed.
+    Ended(Failure),
+}
+
+impl WatchMessage {
+    /// The approximate size in memory, in bytes. It counts until the caller has
+    /// [taken](raft_node_client::machine::Machine::taken) the message.
+    pub fn bytes(&self) -> usize {
+        match self {
+            WatchMessage::Changes { changes, .. } => changes.iter().map(change_bytes).sum(),
+            WatchMessage::Progress { .. } => FIXED,
+            WatchMessage::Ended(_) => 0,
+        }
+    }
+}
+
+/// The approximate size of a message, a change or a key-value without its content, in bytes.
+const FIXED: usize = 64;
+
+fn change_bytes(change: &Change) -> usize {
+    let kv = |kv: &KeyValue| FIXED + kv.key.len() + kv.value.len();
+    let event = |event: &Event| match event {
+        Event::Put { kv: now, previous } => kv(now) + previous.as_ref().map_or(0, kv),
+        Event::Deleted { previous } => kv(previous),
+    };
+    FIXED + change.events.iter().map(event).sum::<usize>()
+}
+
+/// What a watch has received so far.
+#[derive(Debug)]
+pub struct WatchCursor {
+    /// The request. `from` is the first revision that was not received completely.
+    watch: Watch,
+    /// The number of events of that revision that were received.
+    received_events: usize,
+    /// How many of these events the current endpoint still has to repeat.
+    events_to_skip: usize,
+}
+
+/// `watch.from` must not be 0, because then the watch could not continue on another node without a
+/// gap.
+impl From<Watch> for WatchCursor {
+    fn from(watch: Watch) -> WatchCursor {
+        WatchCursor { watch, received_events: 0, events_to_skip: 0 }
+    }
+}
+
+impl Stream<Kv> for WatchCursor {
+    type Message = WatchMessage;
+
+    fn validate(&self) -> Result<(), RequestError> {
+        if self.watch.from == 0 {
+            let why = "the first revision of a watch must be at least 1";
+            return Err(RequestError::Invalid(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    fn start(&mut self) -> KvRequest {
+        // The endpoint sends the revision from its first event, so skip the events that have
+        // already arrived.
+        self.events_to_skip = self.received_events;
+        KvRequest::Watch(self.watch.clone())
+    }
+
+    fn stop(request_id: u64) -> KvRequest {
+        KvRequest::Unwatch { request: request_id }
+    }
+
+    fn kind(reply: &KvReply) -> Option<StreamReply> {
+        match reply {
+            KvReply::Watch(WatchReply::Changes { .. }) => Some(StreamReply::Changes),
+            KvReply::Watch(WatchReply::Progress { .. }) => Some(StreamReply::Progress),
+            KvReply::Watch(WatchReply::Ended) => Some(StreamReply::Ended),
+            _ => None,
+        }
+    }
+
+    fn receive(&mut self, reply: KvReply) -> Option<WatchMessage> {
+        match reply {
+            KvReply::Watch(WatchReply::Changes { changes, unfinished }) => self.on_changes(changes, unfinished),
+            KvReply::Watch(WatchReply::Progress { revision }) => self.on_progress(revision),
+            _ => None,
+        }
+    }
+
+    fn is_within_batch(&self) -> bool {
+        self.received_events > 0
+    }
+
+    fn refusals_max(error: &RequestError) -> Option<u32> {
+        match error {
+            // Other nodes would refuse the watch too, unless they keep more history.
+            RequestError::Revision(_) | RequestError::Invalid(_) | RequestError::TooLarge { .. } => Some(1),
+            RequestError::TooManyWatches => Some(CAPACITY_ATTEMPTS_MAX),
+            _ if error.is_denial() => Some(DENIALS_MAX),
+            // Another error is a problem of the node, and not of the watch.
+            _ => None,
+        }
+    }
+
+    fn bytes(message: &WatchMessage) -> usize {
+        message.bytes()
+    }
+
+    fn end(failure: Failure) -> WatchMessage {
+        WatchMessage::Ended(failure)
+    }
+
+    fn is_end(message: &WatchMessage) -> bool {
+        matches!(message, WatchMessage::Ended(_))
+    }
+}
+
+impl WatchCursor {
+    fn on_changes(&mut self, mut changes: Vec<Change>, unfinished: bool) -> Option<WatchMessage> {
+        let continued = changes.last().filter(|_| unfinished).map(|last| last.revision);
+        changes.retain_mut(|change| self.advance(change, continued));
+
+        // Everything was received before.
+        if changes.is_empty() {
+            return None;
+        }
+
+        // The last change may have been removed above.
+        let unfinished = changes.last().map(|last| last.revision) == continued;
+        Some(WatchMessage::Changes { changes, unfinished })
+    }
+
+    fn on_progress(&mut self, revision: Revision) -> Option<WatchMessage> {
+        // A part of a revision was received, and the rest is still missing.
+        if self.received_events > 0 {
+            return None;
+        }
+
+        // Progress never goes back, so the caller cannot resume before the start of the watch. But
+        // it is repeated while the store is idle, as a sign of life.
+        let next = revision.saturating_add(1);
+        if next < self.watch.from {
+            return None;
+        }
+
+        // Another endpoint can then continue here, even if the history before is compacted.
+        self.watch.from = next;
+        Some(WatchMessage::Progress { revision })
+    }
+
+    /// Removes the events that were received before, and updates the position of the watch. Returns
+    /// false if nothing new remains. `continued` is the revision that the next message continues.
+    fn advance(&mut self, change: &mut Change, continued: Option<Revision>) -> bool {
+        // Another endpoint has sent it before.
+        if change.revision < self.watch.from {
+            return false;
+        }
+        // Nothing of this revision was received yet, so nothing is skipped.
+        if change.revision > self.watch.from {
+            self.received_events = 0;
+            self.events_to_skip = 0;
+        }
+        let repeated = self.events_to_skip.min(change.events.len());
+        change.events.drain(..repeated);
+        self.events_to_skip -= repeated;
+        // More events of this revision will follow. Another endpoint would have to repeat these.
+        if continued == Some(change.revision) {
+            self.watch.from = change.revision;
+            self.received_events += change.events.len();
+        } else {
+            // The revision is complete, so the watch continues with the next one.
+            self.watch.from = change.revision.saturating_add(1);
+            self.received_events = 0;
+            self.events_to_skip = 0;
+        }
+        !change.events.is_empty()
+    }
+}
+

@@ -1,0 +1,484 @@
+//! The client: its options, its time limits, and the way of a request to the machine.
+
+use std::fmt;
+use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_net_tcp::{OnlyTls, Plain, Transport};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::api::{Protocol, Token, encode_hello};
+use crate::failure::{Cause, Failure};
+use crate::in_process::LocalNode;
+use crate::io::{ClientIo, Connector};
+use crate::machine::{self, Ask, End, Extension, Machine, Message, StreamKey};
+
+/// How often a caller that waits for a reason to stop asks the machine.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// The options of a client. Start with the default, and change it with the methods or the fields.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// The time limit for a request, including all retries. The methods `timeout` and `until` of
+    /// a client override it. Default 5 s.
+    pub timeout: Duration,
+    /// The time limit for opening a connection, including the handshake. It should be much shorter
+    /// than the timeout of requests, so that the client can try other nodes. Default 1 s. It grows
+    /// to up to four times as long if nodes are too far away for it.
+    pub connect_timeout: Duration,
+    /// The limits and waiting times of the request machine.
+    pub machine: machine::Config,
+    /// The seed for random waiting times, which keep clients from retrying at the same moment. None
+    /// for a random seed.
+    pub seed: Option<u64>,
+    /// Directory with the certificates of this client: `ca.crt`, `tls.crt` and `tls.key`. With it,
+    /// all connections use TLS. Files that are replaced are used for new connections. Needs the
+    /// feature `tls`.
+    pub tls_dir: Option<PathBuf>,
+    /// A token, which proves who this client is instead of a certificate. Then `tls_dir` needs only
+    /// `ca.crt`.
+    pub token: Option<Token>,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            timeout: Duration::from_secs(5),
+            connect_timeout: Duration::from_secs(1),
+            machine: machine::Config::default(),
+            seed: None,
+            tls_dir: None,
+            token: None,
+        }
+    }
+}
+
+impl Options {
+    /// Sets the time limit for a request.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Options {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Sets the seed for random waiting times.
+    #[must_use]
+    pub fn seed(mut self, seed: u64) -> Options {
+        self.seed = Some(seed);
+        self
+    }
+
+    /// Uses TLS, with the certificates in a directory.
+    #[must_use]
+    pub fn tls_dir(mut self, dir: impl Into<PathBuf>) -> Options {
+        self.tls_dir = Some(dir.into());
+        self
+    }
+
+    /// Proves who this client is with a token.
+    #[must_use]
+    pub fn token(mut self, token: Token) -> Options {
+        self.token = Some(token);
+        self
+    }
+}
+
+/// Why a client could not be created.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConnectError {
+    /// No endpoint was given.
+    #[error("no endpoint was given; use an address such as 127.0.0.1:7101")]
+    NoEndpoints,
+    /// An endpoint is not of the form `host:port`.
+    #[error("{endpoint:?} is not an endpoint; use HOST:PORT, such as 127.0.0.1:7101 or [::1]:7101")]
+    BadEndpoint {
+        /// The endpoint, as it was given.
+        endpoint: String,
+    },
+    /// The certificates cannot be used.
+    #[error("cannot use TLS: {0}")]
+    Tls(String),
+    /// Others could read the token on its way.
+    #[error("a token needs TLS: also give the directory with the ca.crt of the cluster")]
+    TokenWithoutTls,
+}
+
+/// The transport for the certificates in a directory, and the user that they are for. The user is
+/// empty if there is only a `ca.crt`.
+#[cfg(feature = "tls")]
+fn tls(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
+    let tls = raft_net_tcp::tls::Tls::for_client(dir);
+    let tls = tls.map_err(|error| ConnectError::Tls(error.to_string()))?;
+    let user = tls.own_certificate().and_then(|own| match own.user() {
+        Some(user) => Some(Bytes::copy_from_slice(user.as_bytes())),
+        // Nodes can write to the log anyway.
+        None => own.is_any_node().then(|| crate::api::ADMIN.into()),
+    });
+    Ok((Arc::new(tls), user.unwrap_or_default()))
+}
+
+#[cfg(not(feature = "tls"))]
+fn tls(_: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
+    Err(ConnectError::Tls(crate::api::release::NO_TLS.into()))
+}
+
+/// A client of a cluster whose nodes speak the protocol `P`. `X` adds reads and streams.
+///
+/// It finds the leader and follows it to other nodes. Any part of the cluster's addresses is enough
+/// to start with. Concurrent requests share one connection. Writes are applied once, even if they
+/// are sent several times. Clones share the connections and the session.
+pub struct Client<P: Protocol, X: Extension<P> = ()> {
+    inner: Arc<ClientInner<P, X>>,
+    limit: Limit,
+}
+
+struct ClientInner<P: Protocol, X: Extension<P>> {
+    io: Arc<ClientIo<P, X>>,
+    /// One permit for each request that the machine accepts, so that further requests wait instead
+    /// of failing.
+    permits: Semaphore,
+    endpoints: Vec<String>,
+    stream_bytes_max: usize,
+    /// The default time limit for requests.
+    timeout: Duration,
+}
+
+/// The messages of a stream.
+pub type Messages<P, X> = mpsc::UnboundedReceiver<Message<P, X>>;
+
+#[derive(Clone, Copy)]
+enum Limit {
+    After(Duration),
+    At(Instant),
+}
+
+impl<P: Protocol, X: Extension<P>> Client<P, X> {
+    /// Creates a client for the cluster at these endpoints, each `host:port`. It connects when the
+    /// first request is sent.
+    ///
+    /// # Errors
+    /// See [`ConnectError`].
+    ///
+    /// # Panics
+    /// Outside a tokio runtime with timers and I/O.
+    pub fn connect<E>(
+        endpoints: impl IntoIterator<Item = E>,
+        mut options: Options,
+    ) -> Result<Self, ConnectError>
+    where
+        E: Into<String>,
+    {
+        let (transport, user) = match &options.tls_dir {
+            Some(dir) => tls(dir)?,
+            None if options.token.is_some() => return Err(ConnectError::TokenWithoutTls),
+            None => (Arc::new(Plain) as Arc<dyn Transport>, Bytes::new()),
+        };
+        // If there is a token, it says who the user is, and not the certificate.
+        let by_token = options.token.as_ref().map(Token::user);
+        options.machine.user =
+            by_token.map_or(user, |user| Bytes::copy_from_slice(user.as_bytes()));
+        Self::over(transport, None, endpoints, options)
+    }
+
+    /// Creates a client in the process of a node, with the node's transport. The node's certificate
+    /// says who it is, so it needs no user.
+    pub fn in_process<E>(
+        node: Arc<dyn LocalNode<P>>,
+        transport: Arc<dyn Transport>,
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+    ) -> Result<Self, ConnectError>
+    where
+        E: Into<String>,
+    {
+        Self::over(transport, Some(node), endpoints, options)
+    }
+
+    fn over<E>(
+        transport: Arc<dyn Transport>,
+        node: Option<Arc<dyn LocalNode<P>>>,
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+    ) -> Result<Self, ConnectError>
+    where
+        E: Into<String>,
+    {
+        let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
+        if endpoints.is_empty() {
+            return Err(ConnectError::NoEndpoints);
+        }
+        if let Some(endpoint) = endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
+            return Err(ConnectError::BadEndpoint {
+                endpoint: endpoint.clone(),
+            });
+        }
+        let seed = options
+            .seed
+            .unwrap_or_else(|| RandomState::new().hash_one(0_u8));
+        // Reserve an eighth for urgent reads, which must not wait for other requests.
+        let requests_max = options.machine.requests_max;
+        let permits = (requests_max - requests_max / 8).clamp(1, Semaphore::MAX_PERMITS);
+        let stream_bytes_max = options.machine.stream_bytes_max;
+        let hello = match std::str::from_utf8(&options.machine.user) {
+            Ok("") | Err(_) => Bytes::new(),
+            Ok(user) => encode_hello(user, options.token.as_ref()),
+        };
+        // The transport of a node may connect without TLS, and then anyone could read the token.
+        let transport: Arc<dyn Transport> = match options.token {
+            Some(_) => Arc::new(OnlyTls::new(transport, tokio::sync::watch::channel(true).1)),
+            None => transport,
+        };
+        let machine = machine::Machine::new(options.machine, endpoints.iter().cloned(), seed);
+        let connector = Connector {
+            timeout: options.connect_timeout,
+            transport,
+            hello,
+            node,
+        };
+        let inner = ClientInner {
+            io: ClientIo::start(machine, connector),
+            permits: Semaphore::new(permits),
+            endpoints,
+            stream_bytes_max,
+            timeout: options.timeout,
+        };
+        Ok(Client {
+            inner: Arc::new(inner),
+            limit: Limit::After(options.timeout),
+        })
+    }
+
+    /// Returns a client with another time limit for each request. It shares the connections.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Client {
+            inner: self.inner.clone(),
+            limit: Limit::After(timeout),
+        }
+    }
+
+    /// Returns a client whose requests all end at this time. It shares the connections.
+    #[must_use]
+    pub fn until(&self, deadline: Instant) -> Self {
+        Client {
+            inner: self.inner.clone(),
+            limit: Limit::At(deadline),
+        }
+    }
+
+    /// Returns a client for tasks that continue after the deadline of this one. It has a time limit
+    /// for each request.
+    pub fn lasting(&self) -> Self {
+        match self.limit {
+            Limit::After(_) => self.clone(),
+            Limit::At(_) => self.timeout(self.inner.timeout),
+        }
+    }
+
+    /// The endpoints that were given to the client.
+    pub fn endpoints(&self) -> &[String] {
+        &self.inner.endpoints
+    }
+
+    /// Why it is no use to wait for the cluster: [`Cause::Refusing`] or [`Cause::OtherCluster`].
+    /// None if it may help.
+    pub fn reason_to_stop(&self) -> Option<Cause> {
+        self.inner.io.reason_to_stop()
+    }
+
+    /// Waits until there is a [`reason_to_stop`](Client::reason_to_stop).
+    pub async fn stopped(&self) {
+        while self.reason_to_stop().is_none() {
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// The given endpoints and the current addresses of the members, in the order of
+    /// [`Machine::addresses`].
+    pub fn known_addresses(&self) -> Vec<String> {
+        let known = self.inner.io.addresses();
+        known.unwrap_or_else(|_| self.inner.endpoints.clone())
+    }
+
+    /// Ends the session of this client, unless it has open requests. This is optional: the cluster
+    /// discards unused sessions after some time. Waits for at most the client's timeout.
+    pub async fn close(&self) {
+        // If this fails, the session expires.
+        let _ = self.ask(Ask::EndSession).await;
+    }
+
+    /// Makes a linearizable read without a result. It succeeds if a majority of the cluster serves
+    /// requests, whatever its state machine is.
+    ///
+    /// # Errors
+    /// If no leader confirmed in time, or the leader refused this user.
+    pub async fn confirm(&self) -> Result<(), Failure> {
+        match self.ask(Ask::Confirm).await {
+            End::Replied { .. } => Ok(()),
+            End::NotApplied(failure) | End::Unknown(failure) => Err(failure),
+        }
+    }
+
+    /// Sends a request and waits for the result.
+    pub async fn ask(&self, ask: Ask<P, X::Read>) -> End<P> {
+        let deadline = self.deadline();
+        let is_urgent = ask.is_urgent();
+        let not_sent = |cause: Cause| End::NotApplied(cause.into());
+        // Usually there is a permit, and no timer is necessary.
+        let permit = match self.inner.permits.try_acquire() {
+            Ok(permit) => Some(permit),
+            // Urgent reads use the part of the machine's limit that is reserved for them.
+            Err(_) if is_urgent => None,
+            Err(_) => match timeout_at(deadline, self.inner.permits.acquire()).await {
+                Ok(Ok(permit)) => Some(permit),
+                Ok(Err(_)) | Err(_) => return not_sent(Cause::Busy),
+            },
+        };
+        let submit = |machine: &mut Machine<P, X>, now, deadline| machine.submit(now, ask, deadline);
+        let Ok(end) = self.inner.io.request(submit, deadline) else {
+            return not_sent(Cause::Closed);
+        };
+        let end = end.await;
+        // Held until here, so that the machine never has more requests than permits.
+        drop(permit);
+        // The I/O layer sends a result for each request, unless it has panicked.
+        end.unwrap_or_else(|_| End::Unknown(Cause::Closed.into()))
+    }
+
+    /// Opens a stream. The machine limits how much waits in the channel, so the caller must report
+    /// what it has [taken](Self::taken).
+    ///
+    /// # Errors
+    /// If the client is closed.
+    pub fn open_stream(&self, cursor: X::Stream) -> Result<(StreamKey, Messages<P, X>), Failure> {
+        let opened = self.inner.io.open_stream(cursor);
+        opened.map_err(|_| Cause::Closed.into())
+    }
+
+    /// Reports that the caller has taken this many bytes of a stream.
+    pub fn taken(&self, key: StreamKey, bytes: usize) {
+        self.inner.io.taken(key, bytes);
+    }
+
+    /// See [`Machine::send_on_stream`].
+    pub fn send_on_stream(&self, key: StreamKey, request: impl FnOnce(u64) -> P::Request) {
+        self.inner.io.send_on_stream(key, request);
+    }
+
+    /// Ends a stream.
+    pub fn close_stream(&self, key: StreamKey) {
+        self.inner.io.close_stream(key);
+    }
+
+    /// See [`Config::stream_bytes_max`](machine::Config::stream_bytes_max).
+    pub fn stream_bytes_max(&self) -> usize {
+        self.inner.stream_bytes_max
+    }
+
+    /// The deadline of a request that starts now.
+    pub fn deadline(&self) -> Instant {
+        match self.limit {
+            // Limit the timeout to 30 years, because the clock cannot represent all times.
+            Limit::After(timeout) => Instant::now() + timeout.min(Duration::from_secs(30 * 365 * 86_400)),
+            Limit::At(deadline) => deadline,
+        }
+    }
+}
+
+impl<P: Protocol, X: Extension<P>> Clone for Client<P, X> {
+    fn clone(&self) -> Self {
+        Client { inner: self.inner.clone(), limit: self.limit }
+    }
+}
+
+impl<P: Protocol, X: Extension<P>> fmt::Debug for Client<P, X> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("endpoints", &self.inner.endpoints)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Whether the text has the form `host:port`. Does not resolve the host name.
+fn is_endpoint(text: &str) -> bool {
+    let Some((host, port)) = text.rsplit_once(':') else {
+        return false;
+    };
+    // An IPv6 address contains colons, so the port is only clear after brackets.
+    let bracketed = host.starts_with('[') && host.ends_with(']');
+    let host_fits = !host.is_empty()
+        && (bracketed || !host.contains([':', '/', '[', ']']))
+        && !host.contains(' ');
+    // Port 0 means any free port, so no node is there.
+    host_fits && port.parse::<u16>().is_ok_and(|port| port != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    type Client = super::Client<crate::api::Opaque>;
+
+    #[test]
+    fn endpoints_are_host_and_port() {
+        for good in ["127.0.0.1:7101", "[::1]:7101", "node-1.example:65535"] {
+            assert!(is_endpoint(good), "{good}");
+        }
+        for bad in [
+            "",
+            "127.0.0.1",
+            ":7101",
+            "a:0",
+            "a:65536",
+            "a:x",
+            "http://a:1",
+            "::1:7101",
+            "a b:1",
+        ] {
+            assert!(!is_endpoint(bad), "{bad}");
+        }
+    }
+
+    /// The transport of a node may connect without TLS, if the other side says that it has none.
+    #[tokio::test]
+    async fn a_token_is_not_sent_without_tls() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let mut options = Options {
+            timeout: Duration::from_millis(300),
+            token: Some(Token::generate("web").unwrap()),
+            ..Options::default()
+        };
+        options.machine.user = "web".into();
+        let client = Client::over(Arc::new(Plain), None, [address], options).unwrap();
+        let confirm = tokio::spawn(async move { client.confirm().await });
+        let (mut socket, _) = listener.accept().await.unwrap();
+        let mut sent = Vec::new();
+        let _ = socket.read_to_end(&mut sent).await;
+        assert!(sent.is_empty(), "{sent:?}");
+        let error = confirm.await.unwrap().unwrap_err().to_string();
+        assert!(error.contains("TLS"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_client_needs_a_valid_endpoint() {
+        let none = Client::connect(Vec::<String>::new(), Options::default()).unwrap_err();
+        assert_eq!(none, ConnectError::NoEndpoints);
+        let bad = Client::connect(["a:1", "b"], Options::default()).unwrap_err();
+        assert_eq!(
+            bad,
+            ConnectError::BadEndpoint {
+                endpoint: "b".to_owned()
+            }
+        );
+    }
+}
