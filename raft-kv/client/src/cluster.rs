@@ -3,9 +3,20 @@
 
 use bytes::Bytes;
 
-use crate::api::{Admin, AdminReply, FileCheck, Kv, LeaderHint, NodeStatus, Revision};
+use crate::api::{Admin, AdminReply, FileCheck, Kv, KvError, LeaderHint, NodeStatus, Revision};
 use crate::machine::ReadsAndWatches;
-use crate::{AdminError, BackupFailure, Client, Comparison, ComparisonError, EndpointState, Overview};
+use crate::{Client, Comparison, EndpointState};
+
+/// The status of all known nodes, at about the same time.
+pub type Overview = raft_node_client::Overview<KvError>;
+/// The status of a node.
+pub type Member = raft_node_client::Member<KvError>;
+/// Why an operator's request failed.
+pub type AdminError = raft_node_client::AdminError<KvError>;
+/// Why a backup failed. Nothing in the cluster has changed.
+pub type BackupFailure = raft_node_client::BackupFailure<KvError>;
+/// Why the states were not compared.
+pub type ComparisonError = raft_node_client::ComparisonError<KvError>;
 
 impl Client {
     /// Asks the node at `address` for its status, once.
@@ -42,7 +53,11 @@ impl Client {
     ///
     /// # Errors
     /// The state of the endpoint, if it refused the request or did not answer.
-    pub async fn check_files(&self, address: &str, start: bool) -> Result<Option<FileCheck>, EndpointState> {
+    pub async fn check_files(
+        &self,
+        address: &str,
+        start: bool,
+    ) -> Result<Option<FileCheck>, EndpointState> {
         self.inner.check_files(address, start).await
     }
 
@@ -105,5 +120,4 @@ impl BackupStream {
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupFailure> {
         self.0.next().await
     }
-
 }

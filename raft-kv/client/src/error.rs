@@ -1,11 +1,26 @@
-//! One error type for functions that use several methods of the client.
+//! Why a request has no reply, and one error type for functions that use several methods.
 
 use super::{
     AdminError, BackupFailure, ComparisonError, ConnectError, LeaseError, LockError, ReadError,
     WatchError, WriteError,
 };
+use crate::api::KvError;
 
-raft_node_protocol::debug_like_display!(Error, LeaseError, LockError, ReadError, WatchError, WriteError);
+raft_node_protocol::debug_like_display!(
+    Error, LeaseError, LockError, ReadError, WatchError, WriteError
+);
+
+/// Why a request has no reply, and the state of each endpoint.
+///
+/// For writes, the enclosing error says whether the request may have been applied:
+/// [`WriteError::NotApplied`] or [`WriteError::Unknown`].
+pub type Failure = raft_node_client::Failure<KvError>;
+/// Why a request has no reply.
+pub type Cause = raft_node_client::Cause<KvError>;
+/// The state of an endpoint, as this client knows it.
+pub type EndpointReport = raft_node_client::EndpointReport<KvError>;
+/// The last answer of an endpoint.
+pub type EndpointState = raft_node_client::EndpointState<KvError>;
 
 /// Any error of a [`Client`](super::Client). Every method returns its own type, which names all
 /// that can happen there. `?` converts it to this one.

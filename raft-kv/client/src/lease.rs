@@ -16,13 +16,13 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Client;
-use super::{Cause, Failure};
 use super::machine::{Ask, End, Read};
 use super::read::{ReadError, refused};
 use super::write::{WriteError, WriteRefusal, unexpected_reply, write};
+use super::{Cause, Failure};
 use crate::api::{
-    CommandReply, Grant, GrantReply, Header, KvReply, LeaseId, LeaseInfo, LeaseReply, LeaseRequest,
-    Operation, Refusal, Reply, RequestError, Revision, Revoke, RevokeReply,
+    CommandReply, Grant, GrantReply, Header, KvError, KvReply, LeaseId, LeaseInfo, LeaseReply,
+    LeaseRequest, Operation, Refusal, Reply, RequestError, Revision, Revoke, RevokeReply,
 };
 
 /// The clocks of the client and the leader may differ by one part in this number.
@@ -397,7 +397,9 @@ impl Client {
         match lease_request(self, LeaseRequest::KeepAlive { lease }).await {
             Ok((_, LeaseReply::KeptAlive { ttl_ms })) => Ok(Duration::from_millis(ttl_ms)),
             Ok(_) => Err(LeaseError::Unavailable(Cause::Protocol.into())),
-            Err(ReadError::Refused(RequestError::NoSuchLease)) => Err(LeaseError::Ended),
+            Err(ReadError::Refused(RequestError::App(KvError::NoSuchLease))) => {
+                Err(LeaseError::Ended)
+            }
             Err(ReadError::Refused(error)) => Err(LeaseError::Refused(error)),
             Err(ReadError::Revision(error)) => Err(LeaseError::Refused(error.into())),
             Err(ReadError::Unavailable(failure)) => Err(LeaseError::Unavailable(failure)),
@@ -489,7 +491,10 @@ pub async fn lease_request(
     client: &Client,
     request: LeaseRequest,
 ) -> Result<(Header, LeaseReply), ReadError> {
-    let ask = Ask::Read { read: Read::Lease(request), stale: false };
+    let ask = Ask::Read {
+        read: Read::Lease(request),
+        stale: false,
+    };
     match client.ask(ask).await {
         End::Replied {
             header,

@@ -39,10 +39,10 @@ mod watch_cursor;
 mod write;
 
 pub use client::Client;
-pub use cluster::BackupStream;
+pub use cluster::{AdminError, BackupFailure, BackupStream, ComparisonError, Member, Overview};
 pub use delete::{Delete, Deleted};
 pub use election::Observer;
-pub use error::Error;
+pub use error::{Cause, EndpointReport, EndpointState, Error, Failure};
 pub use get::{Found, Get};
 pub use lease::{Lease, LeaseError, Revoked};
 pub use lock::{Acquire, Lock, LockError};
@@ -50,7 +50,7 @@ pub use put::{Put, Written};
 #[doc(inline)]
 pub use raft_kv_api as api;
 pub use raft_node_client::machine::Config as MachineConfig;
-pub use raft_node_client::{AdminError, BackupFailure, Cause, Comparison, ComparisonError, ConnectError, EndpointReport, EndpointState, Failure, Health, Member, MemberProblem, MemberRow, Options, Overview};
+pub use raft_node_client::{Comparison, ConnectError, Health, MemberProblem, MemberRow, Options};
 pub use range::{Listed, Range};
 pub use read::ReadError;
 pub use transaction::{Transacted, Transaction};

@@ -10,12 +10,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Client;
-use super::{Cause, Failure};
 use super::lease::Lease;
 use super::lock_queue::{self, QueuePosition};
 use super::read::{ReadError, read};
 use super::watch::WatchError;
 use super::write::{WriteError, WriteRefusal, into_future, write};
+use super::{Cause, Failure};
 use crate::api::{
     Condition, KeyRange, KeyValue, LeaseId, Operation, Refusal, RequestError, Revision, Token,
     escape,
@@ -468,7 +468,7 @@ async fn key_may_have_changed(
         // The deletion may be among the changes that are no longer available.
         Ok(()) | Err(WatchError::Compacted { .. }) => Ok(()),
         // After a lost connection, the other nodes may be full.
-        Err(WatchError::Refused(RequestError::TooManyWatches)) => {
+        Err(WatchError::Refused(RequestError::App(KvError::TooManyWatches))) => {
             sleep(RETRY_WATCH).await;
             Ok(())
         }
@@ -507,7 +507,7 @@ async fn key_lost(client: Client, own: KeyValue) {
 fn may_watch_later(error: &WatchError) -> bool {
     match error {
         WatchError::Unavailable(failure) => failure.cause != Cause::Closed,
-        WatchError::Refused(error) => *error == RequestError::TooManyWatches,
+        WatchError::Refused(error) => *error == RequestError::App(KvError::TooManyWatches),
         WatchError::Compacted { .. } => false,
     }
 }
@@ -663,7 +663,7 @@ mod tests {
 
     #[test]
     fn a_lock_survives_a_watch_that_no_node_can_take_now() {
-        let full = WatchError::Refused(RequestError::TooManyWatches);
+        let full = WatchError::Refused(RequestError::App(KvError::TooManyWatches));
         assert!(may_watch_later(&full));
         assert!(may_watch_later(&WatchError::Unavailable(
             Cause::Deadline.into()

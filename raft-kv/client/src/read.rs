@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use super::Client;
-use super::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End, Read};
+use super::{Cause, EndpointState, Failure};
 use crate::api::{
-    Header, KeyRange, KvReply, Query, QueryReply, Refusal, Reply, RequestError, RevisionError, Transaction,
-    TransactionReply,
+    Header, KeyRange, KvReply, Query, QueryReply, Refusal, Reply, RequestError, RevisionError,
+    Transaction, TransactionReply,
 };
 
 /// Why a read failed.
@@ -105,7 +105,11 @@ pub async fn read_first<R: Readable>(
 ) -> Result<(Header, R::Reply), ReadError> {
     // A client within a node has that node as its first endpoint.
     let address = client.endpoints().first().cloned().unwrap_or_default();
-    let ask = Ask::ReadNode { address, read: what.into_read(), has_seen };
+    let ask = Ask::ReadNode {
+        address,
+        read: what.into_read(),
+        has_seen,
+    };
     answer::<R>(client.ask(ask).await)
 }
 
@@ -123,8 +127,8 @@ fn answer<R: Readable>(end: End) -> Result<(Header, R::Reply), ReadError> {
 /// Converts the failure of a read.
 pub(super) fn refused(failure: Failure) -> ReadError {
     match failure.cause {
-        Cause::Refused(RequestError::Revision(error))
-        | Cause::Endpoint(EndpointState::Error(RequestError::Revision(error))) => {
+        Cause::Refused(RequestError::App(KvError::Revision(error)))
+        | Cause::Endpoint(EndpointState::Error(RequestError::App(KvError::Revision(error)))) => {
             ReadError::Revision(error)
         }
         Cause::Refused(error)

@@ -5,11 +5,13 @@ use std::collections::VecDeque;
 use tokio::sync::mpsc;
 
 use super::Client;
-use super::{Cause, Failure};
 use super::machine::{WatchKey, WatchMessage};
 use super::read::{NO_KEYS, ReadError, read};
 use super::write::into_future;
-use crate::api::{self, Change, Event, KeyRange, KvRequest, Query, RequestError, Revision, RevisionError};
+use super::{Cause, Failure};
+use crate::api::{
+    self, Change, Event, KeyRange, KvRequest, Query, RequestError, Revision, RevisionError,
+};
 
 /// Why a watch cannot begin, or has ended.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -197,9 +199,9 @@ impl Watch {
                     changes,
                     unfinished,
                 }) => {
-self.changes = changes.into();
-self.unfinished = unfinished;
-}
+                    self.changes = changes.into();
+                    self.unfinished = unfinished;
+                }
                 Some(WatchMessage::Progress { revision }) => {
                     self.seen = self.seen.max(revision);
                     return Ok(Update {
@@ -274,9 +276,9 @@ async fn newest_revision(client: &Client) -> Result<Revision, WatchError> {
 
 fn end(failure: Failure) -> WatchError {
     match failure.cause {
-        Cause::Refused(RequestError::Revision(RevisionError::Compacted { oldest })) => {
-            WatchError::Compacted { oldest }
-        }
+        Cause::Refused(RequestError::App(KvError::Revision(RevisionError::Compacted {
+            oldest,
+        }))) => WatchError::Compacted { oldest },
         Cause::Refused(error) => WatchError::Refused(error),
         _ => WatchError::Unavailable(failure),
     }

@@ -4,7 +4,10 @@
 //! received, the cursor skips that many events, because all nodes send them in the same order. So
 //! the caller receives all changes from the requested revision on, once and in order.
 
-use raft_kv_api::{Change, Event, KeyValue, Kv, KvError, KvReply, KvRequest, RequestError, Revision, Watch, WatchReply};
+use raft_kv_api::{
+    Change, Event, KeyValue, Kv, KvError, KvReply, KvRequest, RequestError, Revision, Watch,
+    WatchReply,
+};
 use raft_node_client::machine::{Stream, StreamReply};
 
 use crate::Failure;
@@ -77,7 +80,11 @@ pub struct WatchCursor {
 /// gap.
 impl From<Watch> for WatchCursor {
     fn from(watch: Watch) -> WatchCursor {
-        WatchCursor { watch, received_events: 0, events_to_skip: 0 }
+        WatchCursor {
+            watch,
+            received_events: 0,
+            events_to_skip: 0,
+        }
     }
 }
 
@@ -100,7 +107,9 @@ impl Stream<Kv> for WatchCursor {
     }
 
     fn stop(request_id: u64) -> KvRequest {
-        KvRequest::Unwatch { request: request_id }
+        KvRequest::Unwatch {
+            request: request_id,
+        }
     }
 
     fn kind(reply: &KvReply) -> Option<StreamReply> {
@@ -114,7 +123,10 @@ impl Stream<Kv> for WatchCursor {
 
     fn receive(&mut self, reply: KvReply) -> Option<WatchMessage> {
         match reply {
-            KvReply::Watch(WatchReply::Changes { changes, unfinished }) => self.on_changes(changes, unfinished),
+            KvReply::Watch(WatchReply::Changes {
+                changes,
+                unfinished,
+            }) => self.on_changes(changes, unfinished),
             KvReply::Watch(WatchReply::Progress { revision }) => self.on_progress(revision),
             _ => None,
         }
@@ -127,8 +139,10 @@ impl Stream<Kv> for WatchCursor {
     fn refusals_max(error: &RequestError) -> Option<u32> {
         match error {
             // Other nodes would refuse the watch too, unless they keep more history.
-            RequestError::Revision(_) | RequestError::Invalid(_) | RequestError::TooLarge { .. } => Some(1),
-            RequestError::TooManyWatches => Some(CAPACITY_ATTEMPTS_MAX),
+            RequestError::App(KvError::Revision(_))
+            | RequestError::Invalid(_)
+            | RequestError::TooLarge { .. } => Some(1),
+            RequestError::App(KvError::TooManyWatches) => Some(CAPACITY_ATTEMPTS_MAX),
             _ if error.is_denial() => Some(DENIALS_MAX),
             // Another error is a problem of the node, and not of the watch.
             _ => None,
@@ -150,7 +164,10 @@ impl Stream<Kv> for WatchCursor {
 
 impl WatchCursor {
     fn on_changes(&mut self, mut changes: Vec<Change>, unfinished: bool) -> Option<WatchMessage> {
-        let continued = changes.last().filter(|_| unfinished).map(|last| last.revision);
+        let continued = changes
+            .last()
+            .filter(|_| unfinished)
+            .map(|last| last.revision);
         changes.retain_mut(|change| self.advance(change, continued));
 
         // Everything was received before.
@@ -160,7 +177,10 @@ impl WatchCursor {
 
         // The last change may have been removed above.
         let unfinished = changes.last().map(|last| last.revision) == continued;
-        Some(WatchMessage::Changes { changes, unfinished })
+        Some(WatchMessage::Changes {
+            changes,
+            unfinished,
+        })
     }
 
     fn on_progress(&mut self, revision: Revision) -> Option<WatchMessage> {
@@ -209,4 +229,3 @@ impl WatchCursor {
         !change.events.is_empty()
     }
 }
-

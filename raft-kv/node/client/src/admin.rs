@@ -1,14 +1,17 @@
 //! Requests of operators: changes of the membership, leadership transfers, and checks of files.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::time::Duration;
 
+use raft_node_protocol::{
+    Admin, AdminReply, AppError, FileCheck, Never, Protocol, Reply, RequestError,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Client;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 use super::machine::{Ask, End, Extension};
-use crate::api::{Protocol, Admin, AdminReply, FileCheck, Reply, RequestError};
 
 /// The longest wait for the status of one node, while the client looks for the leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -17,16 +20,23 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Why an operator's request failed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AdminError {
+pub enum AdminError<E: AppError = Never> {
     /// The leader refused the request. Nothing has changed.
     #[error("{0}")]
-    Refused(RequestError),
+    Refused(RequestError<E>),
     /// The request was not applied and never will be.
     #[error("{0}")]
-    NotApplied(Failure),
+    NotApplied(Failure<E>),
     /// The request may have been applied, or may still be. It is safe to repeat it.
     #[error("{0}")]
-    Unknown(Failure),
+    Unknown(Failure<E>),
+}
+
+/// An error that leaves `main` is printed with `{:?}`, and people need its message.
+impl<E: AppError> fmt::Debug for AdminError<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
@@ -35,7 +45,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// See [`AdminError`].
-    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, AdminError> {
+    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, AdminError<P::Error>> {
         let ask = |address| Ask::Admin {
             address,
             admin: admin.clone(),
@@ -56,7 +66,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         &self,
         address: &str,
         start: bool,
-    ) -> Result<Option<FileCheck>, EndpointState> {
+    ) -> Result<Option<FileCheck>, EndpointState<P::Error>> {
         let ask = Ask::Admin {
             address: address.to_owned(),
             admin: Admin::CheckFiles { start },
@@ -80,9 +90,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub(super) async fn find_and_ask_leader(
         &self,
         ask: &(dyn Fn(String) -> Ask<P, X::Read> + Sync),
-    ) -> Result<(String, Reply<P>), AdminError> {
+    ) -> Result<(String, Reply<P>), AdminError<P::Error>> {
         let deadline = self.deadline();
-        let mut reports: Vec<EndpointReport> = Vec::new();
+        let mut reports: Vec<EndpointReport<P::Error>> = Vec::new();
         let mut hint = None;
         while Instant::now() < deadline {
             // The node that another one has named as the leader comes first.
@@ -155,7 +165,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         &self,
         deadline: Instant,
         ask: Ask<P, X::Read>,
-    ) -> Result<Result<Reply<P>, EndpointState>, AdminError> {
+    ) -> Result<Result<Reply<P>, EndpointState<P::Error>>, AdminError<P::Error>> {
         match self.until(deadline).ask(ask).await {
             End::Replied { reply, .. } => Ok(Ok(reply)),
             End::Unknown(failure) => Err(AdminError::Unknown(failure)),
@@ -165,12 +175,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                     Ok(Err(EndpointState::Follows(leader)))
                 }
                 // Every other node would refuse the request for the same reason.
-                Cause::Endpoint(EndpointState::Error(
-                    error @ (RequestError::Invalid(_)
-                    | RequestError::TooLarge { .. }
-                    | RequestError::Unauthenticated
-                    | RequestError::Forbidden(_)),
-                )) => Err(AdminError::Refused(error)),
+                Cause::Endpoint(EndpointState::Error(error)) if is_final(&error) => {
+                    Err(AdminError::Refused(error))
+                }
                 Cause::Endpoint(state) => Ok(Err(state)),
                 _ => Err(AdminError::NotApplied(failure)),
             },
@@ -178,8 +185,17 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 }
 
+/// Whether the request or its user is at fault, and not the node.
+fn is_final<E: AppError>(error: &RequestError<E>) -> bool {
+    error.is_denial()
+        || matches!(
+            error,
+            RequestError::Invalid(_) | RequestError::TooLarge { .. }
+        )
+}
+
 /// The error, if no node that has answered wants to answer this user.
-fn denied_by_all(reports: &[EndpointReport]) -> Option<RequestError> {
+fn denied_by_all<E: AppError>(reports: &[EndpointReport<E>]) -> Option<RequestError<E>> {
     let mut denial = None;
     for report in reports {
         match &report.state {

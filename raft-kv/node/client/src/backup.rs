@@ -4,13 +4,13 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_node_protocol::{AppError, BackupChunk, Never, Protocol, Reply, RequestError};
 use tokio::time::{Instant, sleep};
 
 use super::Client;
 use super::admin::AdminError;
 use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End, Extension};
-use crate::api::{Protocol, BackupChunk, Reply, RequestError};
 
 /// The pause before a chunk is requested again after an error.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -18,10 +18,10 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Why a backup failed. Nothing in the cluster has changed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum BackupFailure {
+pub enum BackupFailure<E: AppError = Never> {
     /// No leader was found, or the leader refused the request.
     #[error("{0}")]
-    NotBegun(AdminError),
+    NotBegun(AdminError<E>),
     /// The node cannot continue the backup.
     #[error("the backup was interrupted after {received} bytes: {address}: {why}")]
     Refused {
@@ -30,7 +30,7 @@ pub enum BackupFailure {
         /// The number of bytes received before.
         received: u64,
         /// The error of the node.
-        why: RequestError,
+        why: RequestError<E>,
     },
     /// The node no longer answers.
     #[error("the backup was interrupted after {received} bytes: {address}: {why}")]
@@ -40,8 +40,15 @@ pub enum BackupFailure {
         /// The number of bytes received before.
         received: u64,
         /// The outcome of the last request.
-        why: Failure,
+        why: Failure<E>,
     },
+}
+
+/// An error that leaves `main` is printed with `{:?}`, and people need its message.
+impl<E: AppError> fmt::Debug for BackupFailure<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 /// A backup that is being fetched from a node: the bytes of a snapshot file
@@ -68,7 +75,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// [`BackupFailure::NotBegun`].
-    pub async fn backup(&self) -> Result<BackupStream<P, X>, BackupFailure> {
+    pub async fn backup(&self) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
         self.incremental_backup(0).await
     }
 
@@ -77,7 +84,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// [`BackupFailure::NotBegun`].
-    pub async fn incremental_backup(&self, base: u64) -> Result<BackupStream<P, X>, BackupFailure> {
+    pub async fn incremental_backup(
+        &self,
+        base: u64,
+    ) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
         let ask = |address| Ask::Backup {
             address,
             id: 0,
@@ -145,7 +155,7 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
     ///
     /// # Errors
     /// If the backup cannot continue. Start another one.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, BackupFailure> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, BackupFailure<P::Error>> {
         if self.ended {
             return Ok(None);
         }
@@ -158,7 +168,7 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         Ok(Some(chunk.bytes))
     }
 
-    async fn fetch(&self) -> Result<BackupChunk, BackupFailure> {
+    async fn fetch(&self) -> Result<BackupChunk, BackupFailure<P::Error>> {
         let deadline = Instant::now() + self.silence;
         let address = self.address.clone();
         let received = self.received;

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_net_tcp::{OnlyTls, Plain, Transport};
+use raft_node_protocol::Protocol;
+use raft_node_protocol::access::{Token, encode_hello};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::api::{Protocol, Token, encode_hello};
 use crate::failure::{Cause, Failure};
 use crate::in_process::LocalNode;
 use crate::io::{ClientIo, Connector};
@@ -118,14 +119,18 @@ fn tls(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
     let user = tls.own_certificate().and_then(|own| match own.user() {
         Some(user) => Some(Bytes::copy_from_slice(user.as_bytes())),
         // Nodes can write to the log anyway.
-        None => own.is_any_node().then(|| crate::api::ADMIN.into()),
+        None => own
+            .is_any_node()
+            .then(|| raft_node_protocol::access::ADMIN.into()),
     });
     Ok((Arc::new(tls), user.unwrap_or_default()))
 }
 
 #[cfg(not(feature = "tls"))]
 fn tls(_: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
-    Err(ConnectError::Tls(crate::api::release::NO_TLS.into()))
+    Err(ConnectError::Tls(
+        raft_node_protocol::release::NO_TLS.into(),
+    ))
 }
 
 /// A client of a cluster whose nodes speak the protocol `P`. `X` adds reads and streams.
@@ -288,7 +293,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
     /// Why it is no use to wait for the cluster: [`Cause::Refusing`] or [`Cause::OtherCluster`].
     /// None if it may help.
-    pub fn reason_to_stop(&self) -> Option<Cause> {
+    pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         self.inner.io.reason_to_stop()
     }
 
@@ -318,7 +323,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// If no leader confirmed in time, or the leader refused this user.
-    pub async fn confirm(&self) -> Result<(), Failure> {
+    pub async fn confirm(&self) -> Result<(), Failure<P::Error>> {
         match self.ask(Ask::Confirm).await {
             End::Replied { .. } => Ok(()),
             End::NotApplied(failure) | End::Unknown(failure) => Err(failure),
@@ -329,7 +334,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub async fn ask(&self, ask: Ask<P, X::Read>) -> End<P> {
         let deadline = self.deadline();
         let is_urgent = ask.is_urgent();
-        let not_sent = |cause: Cause| End::NotApplied(cause.into());
+        let not_sent = |cause: Cause<P::Error>| End::NotApplied(cause.into());
         // Usually there is a permit, and no timer is necessary.
         let permit = match self.inner.permits.try_acquire() {
             Ok(permit) => Some(permit),
@@ -340,7 +345,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 Ok(Err(_)) | Err(_) => return not_sent(Cause::Busy),
             },
         };
-        let submit = |machine: &mut Machine<P, X>, now, deadline| machine.submit(now, ask, deadline);
+        let submit =
+            |machine: &mut Machine<P, X>, now, deadline| machine.submit(now, ask, deadline);
         let Ok(end) = self.inner.io.request(submit, deadline) else {
             return not_sent(Cause::Closed);
         };
@@ -356,7 +362,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// If the client is closed.
-    pub fn open_stream(&self, cursor: X::Stream) -> Result<(StreamKey, Messages<P, X>), Failure> {
+    pub fn open_stream(
+        &self,
+        cursor: X::Stream,
+    ) -> Result<(StreamKey, Messages<P, X>), Failure<P::Error>> {
         let opened = self.inner.io.open_stream(cursor);
         opened.map_err(|_| Cause::Closed.into())
     }
@@ -385,7 +394,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub fn deadline(&self) -> Instant {
         match self.limit {
             // Limit the timeout to 30 years, because the clock cannot represent all times.
-            Limit::After(timeout) => Instant::now() + timeout.min(Duration::from_secs(30 * 365 * 86_400)),
+            Limit::After(timeout) => {
+                Instant::now() + timeout.min(Duration::from_secs(30 * 365 * 86_400))
+            }
             Limit::At(deadline) => deadline,
         }
     }
@@ -393,7 +404,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
 impl<P: Protocol, X: Extension<P>> Clone for Client<P, X> {
     fn clone(&self) -> Self {
-        Client { inner: self.inner.clone(), limit: self.limit }
+        Client {
+            inner: self.inner.clone(),
+            limit: self.limit,
+        }
     }
 }
 
@@ -426,7 +440,7 @@ mod tests {
 
     use super::*;
 
-    type Client = super::Client<crate::api::Opaque>;
+    type Client = super::Client<raft_node_protocol::Opaque>;
 
     #[test]
     fn endpoints_are_host_and_port() {

@@ -1,12 +1,13 @@
 //! Compares the states of all members.
 
+use std::fmt;
 use std::time::Duration;
 
+use raft_node_protocol::{Admin, AdminReply, AppError, Never, NodeStatus, Protocol};
 use tokio::time::{Instant, sleep};
 
 use super::machine::Extension;
 use super::{Client, Overview};
-use crate::api::{Protocol, Admin, AdminReply, NodeStatus};
 
 /// How long the members may take to answer one request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,16 +31,23 @@ pub struct Comparison {
 /// Why the states were not compared.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ComparisonError {
+pub enum ComparisonError<E: AppError = Never> {
     /// No member has answered.
     #[error("{}", .0.no_answer())]
-    NoAnswer(Overview),
+    NoAnswer(Overview<E>),
     /// Only one of several members has answered.
     #[error("only node {0} answered: a comparison needs at least two")]
     OnlyOne(u64),
     /// A member is behind, or runs another version of the program.
     #[error("the members' data could not be compared at the same log entry")]
     NoCommonEntry,
+}
+
+/// An error that leaves `main` is printed with `{:?}`, and people need its message.
+impl<E: AppError> fmt::Debug for ComparisonError<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 impl Comparison {
@@ -59,7 +67,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// See [`ComparisonError`].
-    pub async fn compare_states(&self) -> Result<Comparison, ComparisonError> {
+    pub async fn compare_states(&self) -> Result<Comparison, ComparisonError<P::Error>> {
         let deadline = self.deadline();
         let within = |limit| self.until(deadline.min(Instant::now() + limit));
         loop {
@@ -89,7 +97,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 }
 
-impl Overview {
+impl<E: AppError> Overview<E> {
     /// Names the members whose data differ from those of the best informed one. Only an admin gets
     /// the hashes for this while access is closed.
     pub fn different_data(&self) -> impl Iterator<Item = String> {
@@ -111,7 +119,7 @@ impl Overview {
 
 /// Compares the members' states after the newest entry for which all of them have a hash. None if
 /// there is no such entry yet.
-fn compare(overview: &Overview) -> Result<Option<Comparison>, ComparisonError> {
+fn compare<E: AppError>(overview: &Overview<E>) -> Result<Option<Comparison>, ComparisonError<E>> {
     let statuses = statuses_to_compare(overview);
     match statuses.as_slice() {
         [] => return Err(ComparisonError::NoAnswer(overview.clone())),
@@ -130,7 +138,7 @@ fn compare(overview: &Overview) -> Result<Option<Comparison>, ComparisonError> {
 
 /// The answers of all members. Without a leader, the membership is unknown. Then a node that has
 /// applied no entry is not compared, because it may be waiting to join.
-fn statuses_to_compare(overview: &Overview) -> Vec<&NodeStatus> {
+fn statuses_to_compare<E: AppError>(overview: &Overview<E>) -> Vec<&NodeStatus> {
     let answered = overview.members.iter().filter_map(|member| {
         let status = member.status.as_ref().ok()?;
         let is_member = overview.is_member(member).unwrap_or(status.applied > 0);
@@ -166,7 +174,9 @@ fn newest_common(statuses: &[&NodeStatus]) -> Option<(u64, Vec<(u64, u64)>)> {
 mod tests {
     use super::*;
     use crate::Member;
-    use crate::api::MemberStatus;
+    use raft_node_protocol::MemberStatus;
+
+    type Overview = super::Overview;
 
     /// Known fault F-O12.
     #[test]

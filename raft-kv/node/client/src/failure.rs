@@ -2,21 +2,21 @@
 
 use std::fmt;
 
-use crate::api::{LeaderHint, NodeStatus, RequestError};
+use raft_node_protocol::{AppError, LeaderHint, Never, NodeStatus, RequestError};
 
 /// Why a request has no reply, and the state of each endpoint.
 ///
 /// For writes, the enclosing error says whether the request may have been applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Failure {
+pub struct Failure<E: AppError = Never> {
     /// The reason.
-    pub cause: Cause,
+    pub cause: Cause<E>,
     /// All known endpoints: those that were given to the client, then those that it discovered.
-    pub endpoints: Vec<EndpointReport>,
+    pub endpoints: Vec<EndpointReport<E>>,
 }
 
-impl From<Cause> for Failure {
-    fn from(cause: Cause) -> Failure {
+impl<E: AppError> From<Cause<E>> for Failure<E> {
+    fn from(cause: Cause<E>) -> Failure<E> {
         let endpoints = Vec::new();
         Failure { cause, endpoints }
     }
@@ -25,7 +25,7 @@ impl From<Cause> for Failure {
 /// Why a request has no reply.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Cause {
+pub enum Cause<E: AppError = Never> {
     /// The deadline has passed.
     #[error("no answer in time")]
     Deadline,
@@ -42,7 +42,7 @@ pub enum Cause {
     Busy,
     /// A node refused the request. A retry does not help.
     #[error("{0}")]
-    Refused(RequestError),
+    Refused(RequestError<E>),
     /// The session ended while the outcome of the request was unknown.
     #[error("the session ended before the answer came")]
     SessionExpired,
@@ -51,7 +51,7 @@ pub enum Cause {
     Forgotten,
     /// The request was for one endpoint, which could not be reached or did not answer.
     #[error("{0}")]
-    Endpoint(EndpointState),
+    Endpoint(EndpointState<E>),
     /// The reply does not match the request.
     #[error("unexpected answer from a node; check that client and server have compatible versions")]
     Protocol,
@@ -62,17 +62,17 @@ pub enum Cause {
 
 /// The state of an endpoint, as this client knows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EndpointReport {
+pub struct EndpointReport<E: AppError = Never> {
     /// The address of the endpoint.
     pub address: String,
     /// Its last answer.
-    pub state: EndpointState,
+    pub state: EndpointState<E>,
 }
 
 /// The last answer of an endpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub enum EndpointState {
+pub enum EndpointState<E: AppError = Never> {
     /// The client has not contacted it.
     NotAsked,
     /// The client is connecting to it.
@@ -94,12 +94,12 @@ pub enum EndpointState {
     /// It is the leader.
     Leads,
     /// It returned an error.
-    Error(RequestError),
+    Error(RequestError<E>),
     /// It belongs to another cluster than the first endpoint that answered.
     OtherCluster,
 }
 
-impl From<&NodeStatus> for EndpointState {
+impl<E: AppError> From<&NodeStatus> for EndpointState<E> {
     fn from(status: &NodeStatus) -> Self {
         if status.is_leader() {
             Self::Leads
@@ -111,7 +111,7 @@ impl From<&NodeStatus> for EndpointState {
     }
 }
 
-impl fmt::Display for EndpointState {
+impl<E: AppError> fmt::Display for EndpointState<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             EndpointState::NotAsked => f.write_str("not asked"),
@@ -136,7 +136,7 @@ impl fmt::Display for EndpointState {
     }
 }
 
-impl fmt::Display for Failure {
+impl<E: AppError> fmt::Display for Failure<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.cause)?;
         // For these causes, the state of the endpoints does not matter.
@@ -158,4 +158,4 @@ impl fmt::Display for Failure {
     }
 }
 
-impl std::error::Error for Failure {}
+impl<E: AppError> std::error::Error for Failure<E> {}

@@ -3,11 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use raft_node_protocol::{
+    AppError, CERTIFICATES_UNUSED, MemberStatus, NodeStatus, RequestError, counted, ends_in,
+    host_of,
+};
+
 use super::failure::EndpointState;
 use super::status::{Member, Overview, is_same};
-use crate::api::{
-    CERTIFICATES_UNUSED, MemberStatus, NodeStatus, RequestError, counted, ends_in, host_of,
-};
 
 /// Whether a cluster works, as its members have answered.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -63,7 +65,7 @@ impl Health {
     }
 }
 
-impl Overview {
+impl<E: AppError> Overview<E> {
     /// Whether the cluster works. Only a linearizable read can show that it really does: a caller
     /// that needs to know tries one as well.
     pub fn health(&self) -> Health {
@@ -110,7 +112,7 @@ impl Overview {
         let full = || {
             leader
                 .has_full_store()
-                .then(|| RequestError::StateFull.to_string())
+                .then(|| RequestError::<E>::StateFull.to_string())
         };
         raised.map(|kind| kind.to_string()).or_else(full)
     }
@@ -299,7 +301,7 @@ impl Overview {
 
     /// What is wrong with a member: what the leader and this client see of it, then what it says
     /// itself.
-    pub fn problems(&self, member: &Member) -> Vec<String> {
+    pub fn problems(&self, member: &Member<E>) -> Vec<String> {
         if let Some(seen) = member.seen.as_ref().filter(|seen| seen.is_unstarted()) {
             return vec![self.how_to_start(seen)];
         }
@@ -344,7 +346,7 @@ impl Overview {
     /// Everything that is wrong, a line each: each problem once, with the nodes that have it.
     pub fn notes(&self) -> Vec<String> {
         // A list and not a map, to keep the order of the members.
-        let mut problems: Vec<(Vec<&Member>, String)> = Vec::new();
+        let mut problems: Vec<(Vec<&Member<E>>, String)> = Vec::new();
         for member in &self.members {
             for problem in self.problems(member) {
                 match problems.iter_mut().find(|(_, known)| *known == problem) {
@@ -398,10 +400,10 @@ impl Overview {
                 .filter(|m| self.is_member(m) == Some(true))
         };
         // A member that does not answer may have any release.
-        let supported = |member: &Member| Some(member.status.as_ref().ok()?.cluster_version_max);
+        let supported = |member: &Member<E>| Some(member.status.as_ref().ok()?.cluster_version_max);
         let newest = members().filter_map(supported).max()?;
-        let is_older = |member: &&Member| supported(member).is_some_and(|max| max < newest);
-        let older: Vec<&Member> = members().filter(is_older).collect();
+        let is_older = |member: &&Member<E>| supported(member).is_some_and(|max| max < newest);
+        let older: Vec<&Member<E>> = members().filter(is_older).collect();
         let is_old = leader.cluster_version_max < newest;
         is_old.then(|| (newest, format!("upgrade {}", names(&older))))
     }
@@ -411,8 +413,8 @@ impl Overview {
 const NOT_A_MEMBER: &str =
     "not a member of the cluster; stop this node, or add it with `raft-cli member add`";
 
-fn names(members: &[&Member]) -> String {
-    let name = |member: &&Member| match member.id {
+fn names<E: AppError>(members: &[&Member<E>]) -> String {
+    let name = |member: &&Member<E>| match member.id {
         Some(id) => id.to_string(),
         None => member.address.clone(),
     };
@@ -445,7 +447,9 @@ pub fn shell_word(address: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{DISK_HANGS, DISK_IS_FULL, TASK_FAILED};
+    use raft_node_protocol::{DISK_HANGS, DISK_IS_FULL, TASK_FAILED};
+
+    type Overview = super::Overview;
 
     /// Node 1 of three leads, and all of them answer.
     fn healthy() -> Overview {
@@ -464,14 +468,14 @@ mod tests {
                 id: seen.id,
                 incarnation: seen.id,
                 role: if seen.id == 1 { "leader" } else { "follower" }.into(),
-                leader: Some(crate::api::LeaderHint {
+                leader: Some(raft_node_protocol::LeaderHint {
                     node: 1,
                     address: "n1:1".into(),
                 }),
                 term: 4,
                 commit: 90,
                 applied: 90,
-                keys: Some(1),
+                figures: vec![("keys".to_owned(), 1)],
                 election_timeout_ms: 1_000,
                 members: members.clone(),
                 ..NodeStatus::default()

@@ -2,9 +2,8 @@
 //! responses are not encoded.
 
 use async_trait::async_trait;
+use raft_node_protocol::{Protocol, Request, Response};
 use tokio::sync::mpsc;
-
-use crate::api::{Protocol, Request, Response};
 
 /// Takes responses, each with the id of its request.
 pub type Respond<P> = dyn Fn(Vec<(u64, Response<P>)>) + Send + Sync;
@@ -18,5 +17,9 @@ pub trait LocalNode<P: Protocol>: Send + Sync {
 
     /// Serves a connection until either side ends it. Each request has an id. The client limits how
     /// many are open.
-    async fn serve(&self, requests: mpsc::UnboundedReceiver<(u64, Request<P>)>, respond: Box<Respond<P>>);
+    async fn serve(
+        &self,
+        requests: mpsc::UnboundedReceiver<(u64, Request<P>)>,
+        respond: Box<Respond<P>>,
+    );
 }

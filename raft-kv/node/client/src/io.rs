@@ -15,6 +15,8 @@ use raft_net_tcp::{
     CloseReason, ClusterId, Config, ConnectError, Dial, Frame, Identity, Link, Local, Refusal,
     Role, SendError, Sender, Transport,
 };
+use raft_node_protocol::wire;
+use raft_node_protocol::{AppError, Protocol, Request, Response};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -25,10 +27,9 @@ use super::client::Messages;
 use super::failure::{Cause, EndpointState};
 use super::in_process::LocalNode;
 use super::machine::{
-    ConnectionId, End, Machine, NotSent, Output, RequestKey, Time, StreamKey, Extension, Message, Stream,
+    ConnectionId, End, Extension, Machine, Message, NotSent, Output, RequestKey, Stream, StreamKey,
+    Time,
 };
-use crate::api::{Protocol, Request, Response};
-use crate::wire;
 
 /// The most responses that are passed to the machine at once. Their callers can then send the next
 /// requests before the rest is processed, so the node stays busy and the lock is free often.
@@ -183,7 +184,10 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     }
 
     /// See [`Machine::open_stream`].
-    pub(super) fn open_stream(&self, cursor: X::Stream) -> Result<(StreamKey, Messages<P, X>), Closed> {
+    pub(super) fn open_stream(
+        &self,
+        cursor: X::Stream,
+    ) -> Result<(StreamKey, Messages<P, X>), Closed> {
         let (messages, receiver) = mpsc::unbounded_channel();
         self.update(|state, now| {
             let key = state.machine.open_stream(now, cursor);
@@ -198,7 +202,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     }
 
     /// See [`Machine::reason_to_stop`].
-    pub(super) fn reason_to_stop(&self) -> Option<Cause> {
+    pub(super) fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         self.state().machine.reason_to_stop()
     }
 
@@ -455,7 +459,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
 }
 
 /// Why a connection could not be opened.
-fn endpoint_state(error: &ConnectError, address: &str) -> EndpointState {
+fn endpoint_state<E: AppError>(error: &ConnectError, address: &str) -> EndpointState<E> {
     let text = error.to_string();
     // Error messages name the endpoint before its answer.
     let why = text.strip_prefix(address);
@@ -479,7 +483,11 @@ fn endpoint_state(error: &ConnectError, address: &str) -> EndpointState {
 }
 
 /// Passes on the responses of a connection until it ends. Returns the reason, for error messages.
-async fn receive<P: Protocol, X: Extension<P>>(connection: ConnectionId, mut link: Link, io: &Weak<ClientIo<P, X>>) -> String {
+async fn receive<P: Protocol, X: Extension<P>>(
+    connection: ConnectionId,
+    mut link: Link,
+    io: &Weak<ClientIo<P, X>>,
+) -> String {
     if let Some(io) = io.upgrade() {
         let requests = Requests::Socket(link.sender.clone());
         let cluster = link.hello.identity.cluster.0;
@@ -584,4 +592,3 @@ async fn wake(deadline: Option<Instant>) {
         None => std::future::pending().await,
     }
 }
-

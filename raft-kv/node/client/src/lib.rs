@@ -36,7 +36,7 @@ pub use health::{Health, MemberProblem, shell_word};
 pub use in_process::{LocalNode, Respond};
 pub use status::{COLUMNS, Member, MemberRow, NUMBER_COLUMNS, Overview};
 
-raft_node_protocol::debug_like_display!(AdminError, BackupFailure, ComparisonError, ConnectError);
+raft_node_protocol::debug_like_display!(ConnectError);
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

@@ -2,6 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use raft_node_protocol::{
+    AppError, Header, LeaderHint, MemberStatus, Never, NodeStatus, Protocol, Reply, bytes_text,
+    counted,
+};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -9,14 +13,16 @@ use tokio::time::Instant;
 use super::Client;
 use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End, Extension};
-use crate::api::{Protocol, Header, LeaderHint, MemberStatus, NodeStatus, Reply, bytes_text, counted};
 
 /// The most addresses to ask.
 const MEMBERS_MAX: usize = 64;
+/// The figure in the status that only the nodes of raft-kv report. The advice for operators names
+/// that program.
+const STORE_FIGURE: &str = "keys";
 
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
+pub struct Member<E: AppError = Never> {
     /// The address that was asked.
     pub address: String,
     /// The id of the node. If it did not answer, the id that others know for the address. None for
@@ -26,14 +32,22 @@ pub struct Member {
     /// knows it as a member.
     pub seen: Option<MemberStatus>,
     /// The node's own answer.
-    pub status: Result<NodeStatus, EndpointState>,
+    pub status: Result<NodeStatus, EndpointState<E>>,
 }
 
 /// The status of all known nodes, at about the same time.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Overview {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Overview<E: AppError = Never> {
     /// In the order of their ids, then those without a known id.
-    pub members: Vec<Member>,
+    pub members: Vec<Member<E>>,
+}
+
+impl<E: AppError> Default for Overview<E> {
+    fn default() -> Self {
+        Overview {
+            members: Vec::new(),
+        }
+    }
 }
 
 /// A member as `raft-cli -o json status` and a node's `/status.json` show it.
@@ -70,7 +84,7 @@ pub struct MemberRow<'a> {
     error: Option<String>,
 }
 
-impl Member {
+impl<E: AppError> Member<E> {
     /// The member's role as it says itself, `standby`, `unstarted`, or `unreachable`.
     pub fn role(&self) -> &str {
         let is_standby = self.seen.as_ref().is_some_and(|seen| seen.standby);
@@ -88,13 +102,13 @@ impl Member {
     }
 }
 
-impl Overview {
+impl<E: AppError> Overview<E> {
     /// The member's row. `error` says what is wrong with the member.
-    pub fn row<'a>(&'a self, member: &'a Member, error: Option<String>) -> MemberRow<'a> {
+    pub fn row<'a>(&'a self, member: &'a Member<E>, error: Option<String>) -> MemberRow<'a> {
         let status = member.status.as_ref().ok();
         let seen = member.seen.as_ref();
         let number = |of: fn(&NodeStatus) -> u64| status.map(of);
-        let keys = status.and_then(|status| status.keys);
+        let keys = status.and_then(|status| status.figure(STORE_FIGURE));
         // If the node does not answer, another one may still know it.
         let incarnation = status
             .map(|s| s.incarnation)
@@ -137,7 +151,7 @@ impl Overview {
 
     /// How many of the leader's committed entries a member has not yet applied or written to disk.
     /// None without a leader, and for a member that does not answer.
-    pub fn lag(&self, member: &Member) -> Option<u64> {
+    pub fn lag(&self, member: &Member<E>) -> Option<u64> {
         let applied = member.status.as_ref().ok()?.applied;
         let leader = self.leader()?;
         // A member with a slow disk applies entries before it has synced them.
@@ -152,7 +166,8 @@ impl Overview {
 
     /// The leader. If several nodes claim to lead, the one with the highest term.
     pub fn leader(&self) -> Option<&NodeStatus> {
-        let leads = |member: &'_ Member| matches!(&member.status, Ok(status) if status.is_leader());
+        let leads =
+            |member: &'_ Member<E>| matches!(&member.status, Ok(status) if status.is_leader());
         let statuses = self
             .members
             .iter()
@@ -163,7 +178,7 @@ impl Overview {
 
     /// Whether the node belongs to the leader's membership. None without a leader, and for a node
     /// that did not answer. A removed node may not know about its removal, and continue to run.
-    pub fn is_member(&self, member: &Member) -> Option<bool> {
+    pub fn is_member(&self, member: &Member<E>) -> Option<bool> {
         let status = member.status.as_ref().ok()?;
         let leader = self.leader()?;
         // A leader that was removed leads until its removal is committed.
@@ -178,7 +193,8 @@ impl Overview {
 
     /// Whether the cluster runs the key-value store, and not the state machine of another program.
     pub fn is_store(&self) -> bool {
-        self.answered().any(|status| status.keys.is_some())
+        self.answered()
+            .any(|status| status.figure(STORE_FIGURE).is_some())
     }
 
     /// The nodes that answered and do not belong to a cluster yet.
@@ -223,7 +239,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// The state of the endpoint, if it did not answer.
-    pub async fn status(&self, address: &str) -> Result<NodeStatus, EndpointState> {
+    pub async fn status(&self, address: &str) -> Result<NodeStatus, EndpointState<P::Error>> {
         let (_, status) = self.status_with_header(address).await?;
         Ok(status)
     }
@@ -232,7 +248,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub async fn status_with_header(
         &self,
         address: &str,
-    ) -> Result<(Header, NodeStatus), EndpointState> {
+    ) -> Result<(Header, NodeStatus), EndpointState<P::Error>> {
         match self
             .ask(Ask::Status {
                 address: address.to_owned(),
@@ -257,18 +273,18 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
     /// Asks all endpoints and members for their status, and every member that an answer names. Ends
     /// by the client's deadline, with the answers that there are by then.
-    pub async fn overview(&self) -> Overview {
+    pub async fn overview(&self) -> Overview<P::Error> {
         self.overview_with(None).await
     }
 
     /// Like [`overview`](Self::overview), for a node that need not ask itself. It gives its address
     /// and status.
-    pub async fn overview_with(&self, own: Option<(String, NodeStatus)>) -> Overview {
+    pub async fn overview_with(&self, own: Option<(String, NodeStatus)>) -> Overview<P::Error> {
         // One deadline for all requests together.
         let client = self.until(self.deadline());
         let mut visited = BTreeSet::new();
         let mut requests = JoinSet::new();
-        let mut answers: Vec<(String, Result<NodeStatus, EndpointState>)> = Vec::new();
+        let mut answers: Vec<(String, Result<NodeStatus, EndpointState<P::Error>>)> = Vec::new();
         let mut to_ask: Vec<String> = client.known_addresses();
         if let Some((address, status)) = own {
             visited.insert(address.clone());
@@ -344,7 +360,9 @@ pub(super) fn is_same(member: &MemberStatus, node: &NodeStatus) -> bool {
 }
 
 /// Creates one member for each node, also if it answered at two addresses or did not answer.
-fn merge(answers: Vec<(String, Result<NodeStatus, EndpointState>)>) -> Vec<Member> {
+fn merge<E: AppError>(
+    answers: Vec<(String, Result<NodeStatus, EndpointState<E>>)>,
+) -> Vec<Member<E>> {
     let mut known: Vec<MemberStatus> = Vec::new();
     let mut statuses: Vec<&NodeStatus> = answers
         .iter()
@@ -374,8 +392,8 @@ fn merge(answers: Vec<(String, Result<NodeStatus, EndpointState>)>) -> Vec<Membe
             .find(|k| id.map_or(k.address == address, |id| k.id == id))
             .cloned()
     };
-    let mut members = Vec::<Member>::new();
-    let mut silent = Vec::<Member>::new();
+    let mut members = Vec::<Member<E>>::new();
+    let mut silent = Vec::<Member<E>>::new();
     for (address, status) in &answers {
         if let Ok(impostor) = status
             && is_impostor(impostor)
@@ -416,7 +434,7 @@ fn merge(answers: Vec<(String, Result<NodeStatus, EndpointState>)>) -> Vec<Membe
     members
 }
 
-fn not_asked(member: &MemberStatus) -> Member {
+fn not_asked<E: AppError>(member: &MemberStatus) -> Member<E> {
     Member {
         address: member.address.clone(),
         id: Some(member.id),
@@ -443,9 +461,9 @@ pub const COLUMNS: [&str; 12] = [
 /// The columns that contain numbers.
 pub const NUMBER_COLUMNS: [&str; 6] = ["ID", "TERM", "COMMIT", "APPLIED", "LAG", "DISK"];
 
-impl Overview {
+impl<E: AppError> Overview<E> {
     /// The text of one of the [`COLUMNS`] for a member. `-` if the member did not answer.
-    pub fn cell(&self, member: &Member, column: &str) -> String {
+    pub fn cell(&self, member: &Member<E>, column: &str) -> String {
         let status = member.status.as_ref().ok();
         let of = |text: fn(&NodeStatus) -> String| status.map_or_else(|| "-".to_owned(), text);
         match column {
@@ -479,6 +497,8 @@ impl Overview {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    type Overview = super::Overview;
 
     fn node(id: u64, role: &str, term: u64) -> NodeStatus {
         let members = (1..=3)

@@ -4,12 +4,13 @@
 //! addresses are temporary: a request is for them, or a node named them as the leader's. They are
 //! removed when their connection ends.
 
-use crate::api::MemberAddresses;
-use crate::failure::{EndpointReport, EndpointState};
-
-use crate::wire::ADDRESS_BYTES_MAX;
+use raft_node_protocol::{AppError, MemberAddresses};
 
 use super::{ConnectionId, RequestKey, Time};
+use crate::failure::{EndpointReport, EndpointState};
+
+/// No member has a longer address, in bytes.
+const ADDRESS_BYTES_MAX: usize = 1024;
 
 /// The position of an endpoint in the list. A new endpoint may reuse the position of a removed one.
 pub(super) type EndpointIndex = usize;
@@ -22,14 +23,14 @@ pub(super) enum Link {
 }
 
 #[derive(Debug)]
-pub(super) struct Endpoint {
+pub(super) struct Endpoint<E: AppError> {
     pub(super) address: String,
     /// Whether the caller gave the address when it created the machine.
     given: bool,
     /// Whether it is the address of a current member.
     member: bool,
     pub(super) link: Link,
-    pub(super) state: EndpointState,
+    pub(super) state: EndpointState<E>,
     /// The request id of the open status request, if there is one.
     pub(super) probe: Option<u64>,
     /// The number of requests in flight, without status requests.
@@ -52,8 +53,8 @@ pub(super) struct Endpoint {
     pub(super) waiting: Vec<RequestKey>,
 }
 
-impl Endpoint {
-    fn new(address: String) -> Endpoint {
+impl<E: AppError> Endpoint<E> {
+    fn new(address: String) -> Endpoint<E> {
         Endpoint {
             address,
             given: false,
@@ -84,18 +85,22 @@ impl Endpoint {
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Endpoints {
+#[derive(Debug)]
+pub(super) struct Endpoints<E: AppError> {
     /// Positions without an endpoint are free.
-    list: Vec<Option<Endpoint>>,
+    list: Vec<Option<Endpoint<E>>>,
     /// The log index of the newest membership that a node has sent; 0 before the first.
     members_at: u64,
     rotation: usize,
 }
 
-impl Endpoints {
-    pub(super) fn new(addresses: impl IntoIterator<Item = String>) -> Endpoints {
-        let mut endpoints = Endpoints::default();
+impl<E: AppError> Endpoints<E> {
+    pub(super) fn new(addresses: impl IntoIterator<Item = String>) -> Endpoints<E> {
+        let mut endpoints = Endpoints {
+            list: Vec::new(),
+            members_at: 0,
+            rotation: 0,
+        };
         for address in addresses {
             let index = endpoints.index_of(&address);
             if let Some(endpoint) = endpoints.get_mut(index) {
@@ -167,15 +172,15 @@ impl Endpoints {
         })
     }
 
-    pub(super) fn get(&self, index: EndpointIndex) -> Option<&Endpoint> {
+    pub(super) fn get(&self, index: EndpointIndex) -> Option<&Endpoint<E>> {
         self.list.get(index)?.as_ref()
     }
 
-    pub(super) fn get_mut(&mut self, index: EndpointIndex) -> Option<&mut Endpoint> {
+    pub(super) fn get_mut(&mut self, index: EndpointIndex) -> Option<&mut Endpoint<E>> {
         self.list.get_mut(index)?.as_mut()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Endpoint> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Endpoint<E>> {
         self.list.iter().flatten()
     }
 
@@ -215,7 +220,7 @@ impl Endpoints {
 
     fn rotate_to(
         &mut self,
-        fits: impl Fn(EndpointIndex, &Endpoint) -> bool,
+        fits: impl Fn(EndpointIndex, &Endpoint<E>) -> bool,
     ) -> Option<EndpointIndex> {
         let count = self.list.len();
         // Starts after the last choice, and returns to it only if no other fits.
@@ -229,8 +234,8 @@ impl Endpoints {
         Some(index)
     }
 
-    pub(super) fn report(&self) -> Vec<EndpointReport> {
-        let report = |endpoint: &Endpoint| EndpointReport {
+    pub(super) fn report(&self) -> Vec<EndpointReport<E>> {
+        let report = |endpoint: &Endpoint<E>| EndpointReport {
             address: endpoint.address.clone(),
             state: endpoint.state.clone(),
         };
@@ -239,7 +244,7 @@ impl Endpoints {
 
     /// All addresses: first the connected ones, then the other members, then the other given ones.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let mut all: Vec<&Endpoint> = self.iter().collect();
+        let mut all: Vec<&Endpoint<E>> = self.iter().collect();
         all.sort_by_key(|endpoint| (endpoint.connection().is_none(), !endpoint.member));
         all.iter()
             .map(|endpoint| endpoint.address.clone())
@@ -254,6 +259,8 @@ fn fits(address: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    type Endpoints = super::Endpoints<raft_node_protocol::Never>;
 
     fn known(endpoints: &Endpoints) -> Vec<&str> {
         endpoints.iter().map(|e| e.address.as_str()).collect()

@@ -2,10 +2,10 @@
 //!
 //! The machine decides where and when to send them. These traits say what to send.
 
-use std::convert::Infallible;
 use std::fmt::Debug;
 
-use crate::api::{Protocol, RequestError};
+use raft_node_protocol::{Never, Protocol, RequestError};
+
 use crate::failure::Failure;
 
 /// The reads and streams of a protocol. `()` has none.
@@ -41,7 +41,7 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
     ///
     /// # Errors
     /// Why every node would refuse it.
-    fn validate(&self) -> Result<(), RequestError>;
+    fn validate(&self) -> Result<(), RequestError<P::Error>>;
 
     /// The request that starts the stream on a node, at the present position.
     fn start(&mut self) -> P::Request;
@@ -60,13 +60,13 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
 
     /// After this number of refusals in a row, the stream ends with the error. None if the error
     /// is a problem of the node, and not of the stream.
-    fn refusals_max(error: &RequestError) -> Option<u32>;
+    fn refusals_max(error: &RequestError<P::Error>) -> Option<u32>;
 
     /// The approximate size of a message in memory, in bytes.
     fn bytes(message: &Self::Message) -> usize;
 
     /// The last message of a stream.
-    fn end(failure: Failure) -> Self::Message;
+    fn end(failure: Failure<P::Error>) -> Self::Message;
 
     /// Whether [`end`](Stream::end) has made this message.
     fn is_end(message: &Self::Message) -> bool;
@@ -84,11 +84,11 @@ pub enum StreamReply {
 }
 
 impl<P: Protocol> Extension<P> for () {
-    type Read = Infallible;
-    type Stream = Infallible;
+    type Read = Never;
+    type Stream = Never;
 }
 
-impl<P: Protocol> Read<P> for Infallible {
+impl<P: Protocol> Read<P> for Never {
     fn request(&self, _: bool, _: u64) -> P::Request {
         match *self {}
     }
@@ -102,10 +102,10 @@ impl<P: Protocol> Read<P> for Infallible {
     }
 }
 
-impl<P: Protocol> Stream<P> for Infallible {
+impl<P: Protocol> Stream<P> for Never {
     type Message = ();
 
-    fn validate(&self) -> Result<(), RequestError> {
+    fn validate(&self) -> Result<(), RequestError<P::Error>> {
         match *self {}
     }
 
@@ -129,7 +129,7 @@ impl<P: Protocol> Stream<P> for Infallible {
         match *self {}
     }
 
-    fn refusals_max(_: &RequestError) -> Option<u32> {
+    fn refusals_max(_: &RequestError<P::Error>) -> Option<u32> {
         None
     }
 
@@ -137,7 +137,7 @@ impl<P: Protocol> Stream<P> for Infallible {
         0
     }
 
-    fn end(_: Failure) {}
+    fn end(_: Failure<P::Error>) {}
 
     fn is_end((): &()) -> bool {
         true

@@ -1,12 +1,10 @@
 //! The inputs and outputs of the request machine.
 
-use std::convert::Infallible;
-
-use crate::api::{Admin, Header, Protocol, Reply, Request};
-use crate::failure::Failure;
+use raft_node_protocol::{Admin, Header, LogOperation, Never, Protocol, Reply, Request};
 
 use super::extension::{Extension, Message, Read};
 use super::streams::StreamKey;
+use crate::failure::Failure;
 
 /// Identifies a request of a machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -18,7 +16,7 @@ pub struct ConnectionId(pub(super) u64);
 
 /// A request to submit. `R` is the [`Read`] of an extension.
 #[derive(Clone)]
-pub enum Ask<P: Protocol, R = Infallible> {
+pub enum Ask<P: Protocol, R = Never> {
     /// Apply a write once. The machine numbers it and repeats it as needed.
     Write(P::Operation),
     /// End the session of the machine, unless it has open requests.
@@ -76,10 +74,7 @@ impl<P: Protocol, R: Read<P>> Ask<P, R> {
             | Ask::Status { address }
             | Ask::Admin { address, .. }
             | Ask::Backup { address, .. } => Some(address),
-            Ask::Write(_)
-            | Ask::EndSession
-            | Ask::Read { .. }
-            | Ask::Confirm => None,
+            Ask::Write(_) | Ask::EndSession | Ask::Read { .. } | Ask::Confirm => None,
         }
     }
 
@@ -92,7 +87,7 @@ impl<P: Protocol, R: Read<P>> Ask<P, R> {
     pub(super) fn bytes(&self) -> usize {
         const FIXED: usize = 64;
         match self {
-            Ask::Write(operation) => FIXED + P::operation_bytes(operation),
+            Ask::Write(operation) => FIXED + operation.bytes(),
             _ => FIXED,
         }
     }
@@ -109,9 +104,9 @@ pub enum End<P: Protocol> {
         reply: Reply<P>,
     },
     /// The request was not applied and never will be.
-    NotApplied(Failure),
+    NotApplied(Failure<P::Error>),
     /// The request may have been applied, or may still be.
-    Unknown(Failure),
+    Unknown(Failure<P::Error>),
 }
 
 /// An action for the I/O layer.

@@ -6,12 +6,12 @@
 //!
 //! Guards: the client uses the newest membership only, and stays with the first cluster it reached.
 
-use crate::api::{Protocol, Reply, Response};
-use crate::failure::EndpointState;
+use raft_node_protocol::{Protocol, Reply, Response};
 
 use super::backoff::Backoff;
 use super::endpoint::Endpoint;
-use super::{Extension, Config, ConnectionId, Machine, Time};
+use super::{Config, ConnectionId, Extension, Machine, Time};
+use crate::failure::EndpointState;
 
 /// When to connect next if no request needs a connection.
 #[derive(Debug)]

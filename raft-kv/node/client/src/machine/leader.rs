@@ -1,11 +1,13 @@
 //! Finds the leader and follows changes of it.
 
-use crate::api::{Protocol, LeaderHint, NodeStatus, Request};
-use crate::failure::{Cause, EndpointState};
+use raft_node_protocol::{LeaderHint, NodeStatus, Protocol, Request};
 
 use super::endpoint::{Endpoint, EndpointIndex, Link};
 use super::session::Session;
-use super::{Extension, Ask, Attempt, ConnectionId, Leader, Machine, Output, Purpose, RequestKey, Time};
+use super::{
+    Ask, Attempt, ConnectionId, Extension, Leader, Machine, Output, Purpose, RequestKey, Time,
+};
+use crate::failure::{Cause, EndpointState};
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Whether to ask the endpoints who leads. This is the case if a request waits, and the leader
@@ -213,7 +215,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         now: Time,
         index: EndpointIndex,
         connection: ConnectionId,
-        state: EndpointState,
+        state: EndpointState<P::Error>,
     ) {
         self.outputs.push_back(Output::Disconnect { connection });
         self.drop_connection(now, index, connection, state);
@@ -225,7 +227,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         now: Time,
         index: EndpointIndex,
         connection: ConnectionId,
-        state: EndpointState,
+        state: EndpointState<P::Error>,
     ) {
         let mut waiting = Vec::new();
         let mut was_up = false;
@@ -293,7 +295,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    pub(super) fn may_close_when_idle(&self, now: Time, endpoint: &Endpoint) -> bool {
+    pub(super) fn may_close_when_idle(&self, now: Time, endpoint: &Endpoint<P::Error>) -> bool {
         let Some(connection) = endpoint.connection() else {
             return false;
         };

@@ -39,18 +39,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use fastrand::Rng;
-
-use crate::api::{Header, Protocol, Reply, RequestError, SessionReply};
+use raft_node_protocol::{Header, Protocol, Reply, RequestError, SessionReply};
 
 use self::backoff::Backoff;
 pub use self::config::Config;
 use self::endpoint::{Endpoint, EndpointIndex, Endpoints, Link};
+pub use self::extension::{Extension, Message, Read, Stream, StreamReply};
 pub use self::interface::{Ask, ConnectionId, End, NotSent, Output, RequestKey};
 use self::keep_connected::Contact;
 use self::session::{Number, Session};
-use self::streams::Streams;
 pub use self::streams::StreamKey;
-pub use self::extension::{Extension, Message, Read, Stream, StreamReply};
+use self::streams::Streams;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 
 /// The time since an arbitrary moment, which is the same for all inputs. It must not decrease.
@@ -62,7 +61,7 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     /// The time of the last input. Deadlines after it are still pending.
     now: Time,
     rng: Rng,
-    endpoints: Endpoints,
+    endpoints: Endpoints<P::Error>,
     cluster: [u8; 16],
     /// Whether any node has ever accepted a connection.
     was_connected: bool,
@@ -261,10 +260,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.requests.insert(key, open);
                 self.ask_endpoint(now, index, key);
             }
-            Ask::Write(_)
-            | Ask::EndSession
-            | Ask::Read { .. }
-            | Ask::Confirm => {
+            Ask::Write(_) | Ask::EndSession | Ask::Read { .. } | Ask::Confirm => {
                 self.requests.insert(key, open);
                 self.enqueue(key);
             }
@@ -317,7 +313,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Reports a connection that could not be opened. `state` says why.
-    pub fn not_connected(&mut self, now: Time, connection: ConnectionId, state: EndpointState) {
+    pub fn not_connected(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        state: EndpointState<P::Error>,
+    ) {
         let Some(index) = self.endpoints.by_connection(connection) else {
             return;
         };
@@ -413,7 +414,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// All known endpoints with their last answers.
-    pub fn endpoints(&self) -> Vec<EndpointReport> {
+    pub fn endpoints(&self) -> Vec<EndpointReport<P::Error>> {
         self.endpoints.report()
     }
 
@@ -479,7 +480,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    fn deadline_cause(&self, key: RequestKey) -> Cause {
+    fn deadline_cause(&self, key: RequestKey) -> Cause<P::Error> {
         let open = self.requests.get(&key);
         match open.and_then(|open| open.ask.address()) {
             // The state of this endpoint says more than that the time has passed.
@@ -534,15 +535,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Ask::Read { read, .. } if read.is_urgent() => self.urgent_reads.insert(key),
             Ask::Read { .. } | Ask::Confirm => self.reads.insert(key),
             // `ask_endpoint` sends these.
-            Ask::ReadNode { .. }
-            | Ask::Status { .. }
-            | Ask::Admin { .. }
-            | Ask::Backup { .. } => false,
+            Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {
+                false
+            }
         };
     }
 
     /// Ends a request without a reply.
-    fn fail(&mut self, key: RequestKey, cause: Cause) {
+    fn fail(&mut self, key: RequestKey, cause: Cause<P::Error>) {
         let Some(open) = self.requests.get(&key) else {
             return;
         };

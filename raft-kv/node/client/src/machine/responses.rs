@@ -1,13 +1,13 @@
 //! Handles responses: their effect on requests, the session and the known leader.
 
-use crate::api::{Protocol, Header, Reply, RequestError, Response, SessionReply};
-use crate::failure::{Cause, EndpointState};
-use crate::wire::NOT_ASKED;
+use raft_node_protocol::wire::NOT_ASKED;
+use raft_node_protocol::{Header, Protocol, Reply, RequestError, Response, SessionReply};
 
 use super::endpoint::{Endpoint, EndpointIndex};
 use super::extension::Read;
 use super::session::{OpenSession, Session};
-use super::{Extension, Ask, Attempt, ConnectionId, End, Machine, Purpose, RequestKey, Time};
+use super::{Ask, Attempt, ConnectionId, End, Extension, Machine, Purpose, RequestKey, Time};
+use crate::failure::{Cause, EndpointState};
 
 /// After this number of refusals by each node, the user is really unknown.
 const DENIALS_MAX: usize = 3;
@@ -56,10 +56,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.on_status(now, attempt.endpoint, connection, &status);
             }
             (Purpose::Probe, Err(error)) => self.on_refusal(attempt.endpoint, error),
-            (
-                Purpose::Register,
-                Ok(Reply::Session(SessionReply::Registered { session })),
-            ) => {
+            (Purpose::Register, Ok(Reply::Session(SessionReply::Registered { session }))) => {
                 self.session = Session::Open(OpenSession::new(session, self.config.session_window));
                 self.note_progress();
             }
@@ -99,7 +96,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
         open.attempt = None;
         match (&open.ask, reply) {
-            (ask @ (Ask::Write(_) | Ask::EndSession), reply @ (Reply::Command(_) | Reply::Session(_))) => {
+            (
+                ask @ (Ask::Write(_) | Ask::EndSession),
+                reply @ (Reply::Command(_) | Reply::Session(_)),
+            ) => {
                 let ends_session = matches!(ask, Ask::EndSession);
                 self.on_command_reply(now, key, header, reply, ends_session);
             }
@@ -246,7 +246,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Handles an error in response to a probe.
-    fn on_refusal(&mut self, index: EndpointIndex, error: RequestError) {
+    fn on_refusal(&mut self, index: EndpointIndex, error: RequestError<P::Error>) {
         self.unset_leader(index);
         let is_denial = error.is_denial();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
@@ -259,10 +259,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Ends all requests for the leader if no connected node wants to say who leads. Asks each of
     /// them several times, because a follower may not know a new token or user yet.
-    fn on_denial(&mut self, error: &RequestError) {
+    fn on_denial(&mut self, error: &RequestError<P::Error>) {
         self.denials += 1;
         let connected = self.endpoints.iter().filter(|e| e.connection().is_some());
-        let denies = |endpoint: &Endpoint| matches!(&endpoint.state, EndpointState::Error(error) if error.is_denial());
+        let denies = |endpoint: &Endpoint<P::Error>| matches!(&endpoint.state, EndpointState::Error(error) if error.is_denial());
         let (all, denying) = connected.fold((0, 0), |(all, denying), endpoint| {
             (all + 1, denying + usize::from(denies(endpoint)))
         });
@@ -289,7 +289,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         now: Time,
         attempt: Attempt,
         key: Option<RequestKey>,
-        error: RequestError,
+        error: RequestError<P::Error>,
     ) {
         if let Some(key) = key.filter(|key| self.is_for_one_endpoint(*key)) {
             // With every other error, the node says that it has not applied the request.
@@ -332,12 +332,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             error @ (RequestError::Invalid(_)
             | RequestError::TooLarge { .. }
             | RequestError::StateFull
-            | RequestError::ShareUsed { .. }
-            | RequestError::Revision(_)
-            | RequestError::NoSuchLease
-            | RequestError::TooManyStreams
             | RequestError::Unauthenticated
-            | RequestError::Forbidden(_)) => match key {
+            | RequestError::App(_)) => match key {
                 Some(key) => self.fail(key, Cause::Refused(error)),
                 // The user may not open a session, so it may not write.
                 None if error.is_denial() => {
@@ -368,7 +364,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    fn note_error(&mut self, index: EndpointIndex, error: &RequestError) {
+    fn note_error(&mut self, index: EndpointIndex, error: &RequestError<P::Error>) {
         let state = match error {
             RequestError::NotLeader { leader } => {
                 self.follow_hint(leader.as_ref());

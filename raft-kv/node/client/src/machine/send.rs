@@ -1,10 +1,10 @@
 //! Sends requests, and counts those in flight.
 
-use crate::api::{Protocol, Command, Request};
+use raft_node_protocol::{Command, Protocol, Request};
 
 use super::extension::Read;
 use super::session::{Number, Session};
-use super::{Extension, Ask, Attempt, Leader, Machine, Output, Purpose, RequestKey, Time};
+use super::{Ask, Attempt, Extension, Leader, Machine, Output, Purpose, RequestKey, Time};
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Sends all requests that may be sent now.
@@ -102,12 +102,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 Request::Write(self.command(number, operation))
             }
             Ask::Read { read, .. } => Request::App(read.request(false, 0)),
-            Ask::Confirm => Request::Confirm,
+            Ask::Confirm => Request::Confirm {
+                stale: false,
+                min_applied: 0,
+            },
             // `ask_endpoint` sends these.
-            Ask::ReadNode { .. }
-            | Ask::Status { .. }
-            | Ask::Admin { .. }
-            | Ask::Backup { .. } => {
+            Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {
                 return;
             }
         };
@@ -121,7 +121,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.start(now, attempt, request);
     }
 
-    pub(super) fn command(&self, number: Number, operation: Option<P::Operation>) -> Command<P::Operation> {
+    pub(super) fn command(
+        &self,
+        number: Number,
+        operation: Option<P::Operation>,
+    ) -> Command<P::Operation> {
         let principal = self.config.user.clone();
         let first_outstanding = match &self.session {
             // Only the end of a session has no operation.
@@ -188,7 +192,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
 
         let min_applied = match ask {
-            Ask::ReadNode { has_seen: false, .. } => 0,
+            Ask::ReadNode {
+                has_seen: false, ..
+            } => 0,
             // This keeps the answer from being older than an earlier one.
             _ => self.applied_max,
         };

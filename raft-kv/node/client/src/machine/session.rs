@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::SessionId;
+use raft_node_protocol::SessionId;
 
 /// The number of a write in a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use raft_node_protocol::Protocol;
+
 use super::{Extension, Machine, RequestKey, Time};
-use crate::api::Protocol;
 use crate::failure::{Cause, EndpointState};
 
 /// If only nodes of another cluster answer for this time, the client's cluster was replaced. During
@@ -12,11 +13,11 @@ const REPLACED_AFTER: Duration = Duration::from_secs(5);
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Why it is no use to wait for the cluster. None if it may help.
-    pub fn reason_to_stop(&self) -> Option<Cause> {
+    pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         self.reason_to_stop_at(self.now)
     }
 
-    fn reason_to_stop_at(&self, now: Time) -> Option<Cause> {
+    fn reason_to_stop_at(&self, now: Time) -> Option<Cause<P::Error>> {
         if self.is_refused() {
             Some(Cause::Refusing)
         } else if self.is_replaced(now) {
@@ -67,7 +68,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// An attempt to connect has failed, or a connection was closed. Ends everything that waits if
     /// that is no use any more. A request for one endpoint ends with the answer of that endpoint.
-    pub(super) fn note_unreachable(&mut self, now: Time, state: &EndpointState) {
+    pub(super) fn note_unreachable(&mut self, now: Time, state: &EndpointState<P::Error>) {
         // Other clusters do not matter while a node of this one is connected.
         if *state == EndpointState::OtherCluster && !self.endpoints.any_up() {
             self.only_others_since.get_or_insert(now);

@@ -12,11 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raft_node_protocol::{Protocol, Reply, Request, RequestError, Response};
+
 use super::backoff::Backoff;
 use super::endpoint::{Endpoint, EndpointIndex};
-use super::{Attempt, Config, ConnectionId, Machine, Output, Purpose, Time};
 use super::extension::{Extension, Message, Stream, StreamReply};
-use crate::api::{Protocol, Reply, Request, RequestError, Response};
+use super::{Attempt, Config, ConnectionId, Machine, Output, Purpose, Time};
 use crate::failure::{Cause, Failure};
 
 /// Identifies a stream of a machine.
@@ -131,7 +132,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Sends a request to the node that serves a stream, if one does. `request` gets the id under
     /// which the node knows the stream. Only the stream receives an answer.
-    pub fn send_on_stream(&mut self, now: Time, key: StreamKey, request: impl FnOnce(u64) -> P::Request) {
+    pub fn send_on_stream(
+        &mut self,
+        now: Time,
+        key: StreamKey,
+        request: impl FnOnce(u64) -> P::Request,
+    ) {
         let open = self.streams.all.get(&key);
         let id = open.and_then(|open| open.attempt);
         if let Some((id, attempt)) = id.and_then(|id| Some((id, self.attempts.get(&id)?))) {
@@ -315,7 +321,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
         open.pending_bytes += X::Stream::bytes(&message);
-        let times = if open.cursor.is_within_batch() { WITHIN_BATCH_TIMES } else { 1 };
+        let times = if open.cursor.is_within_batch() {
+            WITHIN_BATCH_TIMES
+        } else {
+            1
+        };
         if open.pending_bytes > self.config.stream_bytes_max.saturating_mul(times) {
             open.is_paused = true;
             if let Some(id) = open.attempt.take() {
@@ -363,7 +373,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         now: Time,
         request_id: u64,
         purpose: Purpose,
-        refused: Option<RequestError>,
+        refused: Option<RequestError<P::Error>>,
     ) {
         let Purpose::Stream(key) = purpose else {
             self.hold_streams(now);
@@ -429,8 +439,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// The time of the next [`check_streams`](Self::check_streams).
     pub(super) fn next_stream_check(&self) -> Option<Time> {
-        let carries =
-            |endpoint: &&Endpoint| endpoint.streams > 0 && endpoint.connection().is_some();
+        let carries = |endpoint: &&Endpoint<P::Error>| {
+            endpoint.streams > 0 && endpoint.connection().is_some()
+        };
         self.endpoints
             .iter()
             .filter(carries)
@@ -464,7 +475,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    fn end_stream(&mut self, key: StreamKey, cause: Cause) {
+    fn end_stream(&mut self, key: StreamKey, cause: Cause<P::Error>) {
         if self.streams.all.remove(&key).is_some() {
             self.streams.waiting.remove(&key);
             let endpoints = self.endpoints.report();
@@ -474,7 +485,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Ends all streams.
-    pub(super) fn end_streams(&mut self, cause: &Cause) {
+    pub(super) fn end_streams(&mut self, cause: &Cause<P::Error>) {
         let keys: Vec<StreamKey> = self.streams.all.keys().copied().collect();
         for key in keys {
             self.end_stream(key, cause.clone());
