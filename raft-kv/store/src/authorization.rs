@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_kv_api::access::Denied;
+use raft_kv_api::{AccessReply, CommandReply, LeaseId, LeaseInfo, Operation, Refusal, Revoke};
 
 use super::Store;
 use crate::access::Rules;
 use crate::access::need::{self, Check, Need};
 use crate::command::{self, Origin};
-use raft_kv_api::access::Denied;
-use raft_kv_api::{AccessReply, CommandReply, LeaseId, LeaseInfo, Operation, Refusal, Revoke};
 
 impl Store {
     /// The rules in force.

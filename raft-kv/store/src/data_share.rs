@@ -6,11 +6,12 @@
 //! The store is *full* if its data has reached the limit, or if a write would have crossed it
 //! ([`SetFull`]). [`Store::used_bytes`] decides that, for the leader and for all reports.
 
+use raft_kv_api::{KvError, Operation, Put, RequestError, SetFull, Step, Transaction};
+
 use super::Store;
 use crate::access::{ADMIN, Counts};
 use crate::item::{Item, counted_bytes};
 use crate::large_value::without_evicted;
-use raft_kv_api::{KvError, Operation, Put, RequestError, SetFull, Step, Transaction};
 
 /// The keys of leases, and the data of `admin`, may exceed the limit by this part of it. This keeps
 /// locks working and lets an admin make room when the store is full.

@@ -19,13 +19,14 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use raft_kv_api::{Change, Event, KeyRange, Revision, RevisionError};
+use raft_node_machine::hash::{HashSum, ItemHash};
+
 use super::Settings;
 use super::cow_queue::CowQueue;
 use crate::hash;
 use crate::item::Item;
 use crate::large_value::{Fetch, without_evicted};
-use raft_kv_api::{Change, Event, KeyRange, Revision, RevisionError};
-use raft_node_machine::hash::{HashSum, ItemHash};
 
 /// The approximate memory of a change without its items, in bytes.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_kv_api::{
+    DELETED_MAX, KeyValue, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_MIN,
+    VALUE_BYTES_MAX, at_most, count_at_most, invalid, validate_key,
+};
 
 use crate::history::History;
 use crate::item::{Item, Metadata};
 use crate::leases::Lease;
 use crate::snapshot::NUMBERS_END;
 use crate::{FIRST_REVISION, SessionSettings, Sessions, Settings, Store};
-use raft_kv_api::{DELETED_MAX, VALUE_BYTES_MAX, at_most, count_at_most, invalid, validate_key};
-use raft_kv_api::{KeyValue, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_MIN};
 
 /// A store without history that is being filled: first with leases, then with keys.
 #[derive(Debug)]

@@ -10,14 +10,14 @@ use std::sync::atomic::Ordering;
 use std::{fmt, io, iter};
 
 use bytes::{Buf, Bytes};
+use raft_kv_api::{KeyValue, LeaseId, Revision};
+use raft_node_machine::hash::ItemHash;
 
 use crate::hash;
 use crate::large_value::{
     Copies, Fetch, LARGE_VALUE_BYTES, LargeValue, LostValue, ValueAddress, ValueDigest,
     ValueLocation, ValueRef,
 };
-use raft_kv_api::{KeyValue, LeaseId, Revision};
-use raft_node_machine::hash::ItemHash;
 
 /// The memory that each item counts in addition to its key and value, in bytes. It affects how long
 /// the history is, so all nodes must use the same number, whatever the real overhead is.

@@ -4,9 +4,8 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_node_machine::wire::{self, SnapshotHead};
-use raft_node_protocol::DecodeError;
-use raft_node_protocol::wire::buffer::Reader;
 use raft_node_protocol::wire::packed::append;
+use raft_node_protocol::wire::{DecodeError, Reader};
 
 use crate::ItemId;
 

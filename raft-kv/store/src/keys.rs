@@ -1,10 +1,11 @@
 //! The current keys with their values, in byte order.
 
+use raft_kv_api::KeyRange;
+use raft_node_machine::hash::HashSum;
+
 use super::cow_map::{CHUNK_KEYS_MAX, CowMap};
 use super::item::Item;
 use crate::data_share::DataBytes;
-use raft_kv_api::KeyRange;
-use raft_node_machine::hash::HashSum;
 
 /// The approximate size of a key-value in a reply without its key and value, in bytes.
 pub(super) const KEY_VALUE_OVERHEAD_BYTES: usize = 48;

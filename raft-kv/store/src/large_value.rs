@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use raft_node_machine::hash::ItemHash;
 
 use crate::item::Item;
-use raft_node_machine::hash::ItemHash;
 
 /// Values of at least this length, in bytes, are large. Evicting shorter ones would save little.
 pub const LARGE_VALUE_BYTES: usize = 512;

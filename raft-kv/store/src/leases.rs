@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_kv_api::LeaseId;
+use raft_node_machine::hash::{HashSum, ItemHash};
 
 use crate::access::Counts;
 use crate::cow_map::{CowMap, Keyed};
 use crate::hash;
-use raft_kv_api::LeaseId;
-use raft_node_machine::hash::{HashSum, ItemHash};
 
 /// A lease.
 #[derive(Clone)]

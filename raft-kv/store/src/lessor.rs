@@ -14,11 +14,11 @@
 use std::collections::BTreeMap;
 
 use raft_core::Term;
+use raft_kv_api::{KvError, LeaseCheckpoint, LeaseId, RequestError};
 
 use super::cow_map::{CowMap, Keyed};
 use super::leases::{Lease, Leases};
 use crate::access::Rules;
-use raft_kv_api::{KvError, LeaseCheckpoint, LeaseId, RequestError};
 
 /// The most leases that one `Expire` command ends.
 const EXPIRED_MAX: usize = 256;

@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_kv_api::{
+    Condition, Delete, Field, KeyRange, LeaseId, Operation, Put, RangeSet, Revision, Step,
+    Transaction,
+};
 
 use crate::access::need::{self, Need};
 use crate::item::{Item, Metadata};
 use crate::{DELETED_MAX, Store, operation_of, wire};
-use raft_kv_api::range_set::RangeSet;
-use raft_kv_api::{
-    Condition, Delete, Field, KeyRange, LeaseId, Operation, Put, Revision, Step, Transaction,
-};
 
 /// What a store lacks. The default lacks nothing.
 #[derive(Clone, Debug)]

@@ -12,7 +12,7 @@ use raft_node_machine::{
 };
 use raft_node_protocol::release::{RELEASE, Release};
 use raft_node_protocol::wire::packed;
-use raft_node_protocol::{DecodeError, Encoded};
+use raft_node_protocol::wire::{DecodeError, Encoded};
 
 use crate::access::need::Need;
 use crate::history::History;

@@ -3,14 +3,15 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 
+use raft_kv_api::range_ends::range_ends;
+use raft_kv_api::wire::KEY_VALUES_MAX;
+use raft_kv_api::{KeyRange, KeyValue, Query, QueryReply, Revision, SortBy};
+
 use super::item::Item;
 use super::keys::{KEY_VALUE_OVERHEAD_BYTES, Keys};
 use super::large_value::Fetch;
 use super::value_order::sort_by_value;
 use crate::Store;
-use raft_kv_api::range_ends::range_ends;
-use raft_kv_api::wire::KEY_VALUES_MAX;
-use raft_kv_api::{KeyRange, KeyValue, Query, QueryReply, Revision, SortBy};
 
 /// Sorting values can take as long as visiting this number of keys, even if there are few. It takes
 /// longer only on the thread for long reads, because transactions have a limit.

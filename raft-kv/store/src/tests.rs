@@ -1,15 +1,15 @@
 //! Compares values that are updated with every command with the same values computed from scratch.
 
 use proptest::prelude::*;
+use raft_kv_api::{
+    Command, Compact, Condition, Delete, DeleteReply, Field, Grant, KeyValue, Put, PutReply,
+    Refusal, Relation, Revoke, SortBy, Step, StepReply, Transaction, TransactionReply,
+};
 
 use super::data_share::DataBytes;
 use super::item::Item;
 use super::snapshot::current_values;
 use super::*;
-use raft_kv_api::{
-    Command, Compact, Condition, Delete, DeleteReply, Field, Grant, KeyValue, Put, PutReply,
-    Refusal, Relation, Revoke, SortBy, Step, StepReply, Transaction, TransactionReply,
-};
 
 fn put(key: u8, value_bytes: usize) -> Put {
     Put::new(vec![key], vec![key; value_bytes])

@@ -1,10 +1,10 @@
 //! Admission: invalid commands are refused before they are proposed.
 
-use crate::machine::{bytes, command, delete, prefix, put, put_if, query, raise, range};
 use bytes::Bytes;
-use raft_kv_api::CONDITIONS_MAX;
 use raft_kv_api::*;
-use raft_kv_api::{validate_command, validate_query};
+use raft_kv_api::{CONDITIONS_MAX, validate_command, validate_query};
+
+use crate::machine::{bytes, command, delete, prefix, put, put_if, query, raise, range};
 
 #[test]
 fn admission_accepts_only_valid_commands() {

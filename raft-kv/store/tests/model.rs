@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use proptest::prelude::*;
+use raft_kv_api::*;
+use raft_node_machine::SessionSettings;
+
 use crate::machine::clients::{
     Clients, OUTSTANDING_MAX, SESSIONS_MAX, Step, operation, settings, step,
 };
 use crate::machine::{Machine, bytes};
-use proptest::prelude::*;
-use raft_kv_api::*;
-use raft_node_machine::SessionSettings;
 
 #[derive(Default)]
 struct ModelSession {

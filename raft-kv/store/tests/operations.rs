@@ -1,14 +1,15 @@
 //! Commands and queries on keys, and entries that the store cannot apply.
 
-use crate::machine::{
-    Client, Machine, bytes, command, delete, prefix, put, put_if, query, raise, range,
-};
 use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_kv_api::wire;
 use raft_kv_api::*;
 use raft_kv_store::Settings;
 use raft_node_machine::StateMachine;
+
+use crate::machine::{
+    Client, Machine, bytes, command, delete, prefix, put, put_if, query, raise, range,
+};
 
 impl Client {
     fn with(keys: &[(&str, &str)]) -> Self {

@@ -1,9 +1,10 @@
 //! Sessions: a command is applied once, however often it is sent.
 
-use crate::machine::{Machine, command, put, put_if, raise};
 use raft_kv_api::*;
 use raft_kv_store::Settings;
 use raft_node_machine::SessionSettings;
+
+use crate::machine::{Machine, command, put, put_if, raise};
 
 const TOO_MANY: CommandReply = CommandReply::Session(SessionReply::TooManyOutstanding);
 

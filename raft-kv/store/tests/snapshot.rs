@@ -2,14 +2,15 @@
 
 use std::io::{self, Read, Write};
 
-use crate::machine::clients::{Clients, Step, operation, settings, step};
-use crate::machine::{self, Machine, command, put};
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::{Index, LogId};
 use raft_kv_api::*;
 use raft_kv_store::{STORE_SNAPSHOT_ITEM_BYTES_MAX, Settings, Store, StoreSnapshotError};
 use raft_node_machine::{SessionSettings, Sessions, StateMachine};
+
+use crate::machine::clients::{Clients, Step, operation, settings, step};
+use crate::machine::{self, Machine, command, put};
 
 fn write(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();

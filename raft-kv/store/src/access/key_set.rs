@@ -3,10 +3,10 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-
-use crate::leases::LeaseKeys;
 use raft_kv_api::KeyRange;
 use raft_kv_api::range_ends::{End, RangeEnds, range_ends};
+
+use crate::leases::LeaseKeys;
 
 /// The keys from the first (inclusive) to the second (exclusive). Without a second, to the last
 /// key.

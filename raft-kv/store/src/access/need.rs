@@ -5,13 +5,13 @@
 //! result would tell which branch ran.
 
 use bytes::Bytes;
-
-pub use crate::leases::LeaseKeys;
 use raft_kv_api::access::Denied;
 use raft_kv_api::{
     Command, Condition, Delete, KeyRange, KvRequest, LeaseId, LeaseRequest, Operation, Put, Query,
     Request, Revoke, Step, Transaction, Watch,
 };
+
+pub use crate::leases::LeaseKeys;
 
 /// Something that a user needs for a request.
 #[derive(Clone, Copy, Debug)]

@@ -10,15 +10,15 @@ use raft_kv_api::access::{
     ADMIN, Access, AccessToken, Caller, Denied, DeniedAction, KeyGrant, MONITOR, NODE, ROOT,
     Rights, Role, User, WouldRefuse,
 };
+use raft_kv_api::range_ends::{RangeEnds, key_ends, range_ends};
+use raft_kv_api::{KeyRange, LeaseId, RequestError};
+use raft_node_machine::hash::ItemHash;
 
 use super::has_limited_share;
 use super::key_set::{KeySet, have_all, have_each};
 use super::need::{Check, Keys, Need};
 use crate::hash;
 use crate::leases::LeaseKeys;
-use raft_kv_api::range_ends::{RangeEnds, key_ends, range_ends};
-use raft_kv_api::{KeyRange, LeaseId, RequestError};
-use raft_node_machine::hash::ItemHash;
 
 /// The most users whose refused requests are counted while access is open.
 const REFUSED_USERS_MAX: usize = 1000;

@@ -8,14 +8,13 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use raft_kv_api::{KeyRange, Query, QueryReply, RangeSet};
 
 use crate::history::KeyChange;
 use crate::item::Item;
 use crate::keys::Keys;
 use crate::large_value::Fetch;
 use crate::{Store, query};
-use raft_kv_api::RangeSet;
-use raft_kv_api::{KeyRange, Query, QueryReply};
 
 /// The changes so far.
 #[derive(Default)]

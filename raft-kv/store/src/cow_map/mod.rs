@@ -19,8 +19,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::item::Item;
-pub(super) use sorted_vec::Keyed;
 use sorted_vec::SortedVec;
+
+pub(super) use sorted_vec::Keyed;
 
 /// The most keys in a chunk. A larger chunk is split. With a higher limit, clones would be cheaper,
 /// but the first write to a shared chunk and all searches would be slower. Cloning a map with a

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use fastrand::Rng;
-
 use super::*;
 use crate::item::Metadata;
+use fastrand::Rng;
 
 fn key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&(number as u16).to_be_bytes())

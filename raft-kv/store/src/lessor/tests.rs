@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::Index;
+use raft_kv_api::{Access, Grant, Operation, SetAccess, TTL_MS_MAX, User};
 
 use super::*;
 use crate::{Settings, Store};
-use raft_kv_api::{Access, Grant, Operation, SetAccess, TTL_MS_MAX, User};
 
 fn leases(all: &[(LeaseId, u64)]) -> Leases {
     let mut leases = Leases::default();

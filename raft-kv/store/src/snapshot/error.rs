@@ -2,8 +2,9 @@
 
 use std::{fmt, io};
 
-use super::STORE_SNAPSHOT_VERSION;
 use raft_node_protocol::release::RELEASE;
+
+use super::STORE_SNAPSHOT_VERSION;
 
 /// Why a snapshot cannot be restored. The current state is unchanged.
 #[derive(Debug, thiserror::Error)]

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use raft_kv_api::Revision;
 
 use super::fields::{FieldReader, FieldWriter};
 use super::key_source::ItemReader;
@@ -14,7 +15,6 @@ use super::{Form, StoreSnapshotError, check_revisions};
 use crate::Store;
 use crate::history::{History, KeyChange};
 use crate::item::Item;
-use raft_kv_api::Revision;
 
 /// There is no item.
 const NONE: u8 = 0;

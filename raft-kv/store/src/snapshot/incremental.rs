@@ -6,12 +6,12 @@
 
 use std::io;
 
+use raft_kv_api::Revision;
+
 use super::StoreSnapshotError;
 use super::fields::{FieldReader, FieldWriter};
-use crate::ItemIds;
-use crate::Store;
 use crate::item::Item;
-use raft_kv_api::Revision;
+use crate::{ItemIds, Store};
 
 /// The items of a checkpoint, in the order of their ids.
 pub(super) fn sorted_items(store: &Store) -> Vec<Item> {

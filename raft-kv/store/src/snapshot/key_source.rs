@@ -5,13 +5,13 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use raft_kv_api::Revision;
+
 use super::fields::FieldReader;
 use super::{StoreSnapshotError, incremental};
-use crate::ItemIds;
-use crate::Store;
 use crate::item::{Item, ItemId};
 use crate::large_value::{ValueAddress, ValueFile};
-use raft_kv_api::Revision;
+use crate::{ItemIds, Store};
 
 /// The number of items that are prefetched together.
 const PREFETCHED: usize = 64;

@@ -15,6 +15,8 @@ use std::io;
 use std::sync::Arc;
 
 use raft_core::Index;
+use raft_kv_api::{Alarm, AlarmKind, Revision, SetFull};
+use raft_node_protocol::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
 
 use super::{FIRST_REVISION, Settings, Store};
 use crate::ItemIds;
@@ -25,10 +27,9 @@ use crate::item::{Item, Metadata};
 use crate::leases::Lease;
 use fields::{FieldReader, FieldWriter};
 use key_source::ItemReader;
-use raft_kv_api::{Alarm, AlarmKind, Revision, SetFull};
-use raft_node_protocol::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
 
 pub use error::{StoreSnapshotError, StoreSnapshotPosition};
+
 #[cfg(test)]
 pub(super) use history::current_values;
 pub(crate) use key_source::KeySource;

@@ -4,17 +4,16 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_kv_api::KeyRange;
 
 use super::fields::FieldReader;
 use super::{StoreSnapshotError, history, read_before_keys};
-use crate::ItemIds;
 use crate::access::Rules;
 use crate::history::History;
 use crate::item::{Item, ItemId};
 use crate::leases::Lease;
 use crate::losses::Losses;
-use crate::{Settings, Store};
-use raft_kv_api::KeyRange;
+use crate::{ItemIds, Settings, Store};
 
 /// The time to live of a lease that replaces a lost one, in milliseconds. Without a lease, the key
 /// of a lock would stay forever.
