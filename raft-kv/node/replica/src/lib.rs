@@ -4,27 +4,36 @@
 
 #![allow(missing_docs)]
 
+mod action;
 pub mod bootstrap;
 pub mod convert;
 pub mod fetch;
 pub mod objects;
+mod parts;
 mod replica;
+pub mod route;
 mod storage;
 pub mod ticks;
 pub mod unstarted;
 pub mod wire;
 
-pub use replica::action::{
+/// Lets damaged nodes complete each other's logs, without a leader.
+pub mod repair {
+    pub use crate::parts::log_repair::NotFound;
+}
+
+pub use action::{
     Action, Exit, Fatal, Garbage, NotDone, Notice, Received, View, WorkerJob, WriteFailure,
 };
+pub use parts::addresses::addresses;
+pub use parts::defragment::Defragmentation;
+pub use parts::fetch_server::{LogEnd, ObjectToRead};
+pub use parts::reads::{Freshness, ReadRequest};
+pub use parts::standby::{pause_replacements, standbys};
 pub use replica::events::{DiskEvent, FoundDamage, PeerEvent, WorkerResult, Written};
-pub use replica::fetch::{LogEnd, ObjectToRead};
 pub use replica::persist::encode_fallback;
-pub use replica::repair::{self, route};
-pub use replica::{
-    Defragmentation, FormedDisk, Freshness, Origin, REPLACE_AFTER, ReadRequest, Replica,
-    ReplicaConfig, ReplicaError, Start, addresses, panic_message, pause_replacements, standbys,
-};
+pub use replica::start::{FormedDisk, Origin, REPLACE_AFTER, ReplicaConfig, ReplicaError, Start};
+pub use replica::{Replica, panic_message};
 pub use storage::{Context, InMemory, Storage};
 pub use wire::PeerMessage;
 

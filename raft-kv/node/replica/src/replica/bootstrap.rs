@@ -5,13 +5,16 @@
 //! it begins with, are durable here.
 
 use raft_core::{Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
+use raft_node_machine::StateMachine;
+use raft_node_machine::wire::{RestoredState, SnapshotHead, cluster_id};
 
-use super::{Action, Fatal, Member, Notice, Phase, Replica, WorkerJob};
-use crate::Storage;
-use crate::bootstrap::{BootstrapMessage, Hello, Verdict};
-use crate::data::Garbage;
-use crate::unstarted::UNSTARTED;
-use crate::wire::{RestoredState, SnapshotHead};
+use super::Replica;
+use crate::bootstrap::{BootstrapMessage, Formed, Hello, Verdict};
+use crate::parts::Outbox;
+use crate::parts::announcer::{announce_to, answer_outdated};
+use crate::parts::local_node::{Member, Phase};
+use crate::parts::wiped::wiped_member;
+use crate::{Fatal, Garbage, PeerMessage, Storage, WorkerJob};
 
 /// Members connect again after at most five heartbeats, or after this time if that is longer.
 const REDIAL_TICKS_MIN: u32 = 30;
@@ -20,10 +23,10 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// Passes a message about the bootstrap of a cluster. `from` is the node that the handshake of
     /// the connection named.
     pub fn receive_bootstrap(&mut self, from: MemberId, message: BootstrapMessage) {
-        if self.stopped {
+        if self.local.stopped {
             return;
         }
-        match (&mut self.phase, message) {
+        match (&mut self.local.phase, message) {
             (Phase::Forming(bootstrap), BootstrapMessage::Hello(hello)) if hello.from == from => {
                 bootstrap.on_hello(hello);
             }
@@ -38,9 +41,9 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                         if bootstrap.restored().is_some() {
                             // The restored state was meant for another cluster.
                             self.machine = self.machine.empty();
-                            self.applied = Index::ZERO;
+                            self.local.applied = Index::ZERO;
                         }
-                        self.phase = Phase::Joining;
+                        self.local.phase = Phase::Joining;
                         self.on_membership_announced(from, &formed);
                     }
                     Err(error) => self.fail(Fatal::CannotBootstrap(error)),
@@ -55,11 +58,44 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         }
     }
 
+    /// Another node has announced the membership to this node.
+    fn on_membership_announced(&mut self, from: MemberId, formed: &Formed) {
+        if !self.listens_to(from.node) {
+            return;
+        }
+        answer_outdated(from, formed, &self.local, &mut self.actions);
+        let MemberId { node, incarnation } = self.local.me();
+        let known = formed.current.member(node);
+        // The membership may have an earlier incarnation of this node, which had another disk.
+        let is_meant = known.is_some_and(|member| member.incarnation == incarnation);
+        if !is_meant || cluster_id(&formed.initial_membership) != formed.cluster {
+            return;
+        }
+        // A node that waits to be added learns its cluster in this way.
+        if matches!(self.local.phase, Phase::Joining) {
+            self.local.identity.cluster = formed.cluster;
+            match Raft::join(self.local.config.core.clone(), self.local.identity) {
+                Ok(core) => {
+                    self.local.phase = Phase::Formed(Box::new(Member {
+                        core,
+                        initial_membership: Some(formed.initial_membership.clone()),
+                        durable: false,
+                    }));
+                }
+                Err(error) => return self.fail(Fatal::Bootstrap(error)),
+            }
+        }
+        // A node that has a cluster never changes to another one.
+        if self.local.identity.cluster == formed.cluster {
+            self.addresses.learn(from, formed, &self.local, &mut self.actions);
+        }
+    }
+
     /// Delays the bootstrap until members of an existing cluster have had time to connect. Call
     /// this at the start if other machines may have such members.
     pub fn hold_bootstrap(&mut self) {
-        let redial = 5 * self.config.core.heartbeat_ticks;
-        if let Phase::Forming(bootstrap) = &mut self.phase {
+        let redial = 5 * self.local.config.core.heartbeat_ticks;
+        if let Phase::Forming(bootstrap) = &mut self.local.phase {
             bootstrap.hold(redial.max(REDIAL_TICKS_MIN));
         }
     }
@@ -68,16 +104,16 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// This node gives up its bootstrap, and waits to be added.
     pub fn on_refused_by_cluster(&mut self) {
         // A restored state is meant for a new cluster, so the operator may still stop the old one.
-        if matches!(&self.phase, Phase::Forming(bootstrap) if bootstrap.restored().is_none()) {
-            self.phase = Phase::Joining;
+        if matches!(&self.local.phase, Phase::Forming(bootstrap) if bootstrap.restored().is_none()) {
+            self.local.phase = Phase::Joining;
         }
     }
 
     /// What a node that waits to be added says about itself.
     pub(super) fn how_to_be_added(&self) -> String {
-        let me = self.identity.member.node;
+        let me = self.local.me().node;
         // Only a node that has given up a bootstrap knows addresses.
-        match self.addresses.get(&me) {
+        match self.addresses.peers().get(&me) {
             Some(address) => format!(
                 "the cluster already exists without this node; waiting to be added with `raft-cli member add {me} {address} --voter`"
             ),
@@ -88,8 +124,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// A node has connected. If it is not an initial member, it belongs to another cluster. Perhaps
     /// this node is a member there. Then the other node reports it soon.
     pub(super) fn on_node_connected(&mut self, from: MemberId) {
-        let soon = 3 * self.config.core.election_timeout_ticks;
-        if let Phase::Forming(bootstrap) = &mut self.phase
+        let soon = 3 * self.local.config.core.election_timeout_ticks;
+        if let Phase::Forming(bootstrap) = &mut self.local.phase
             && !bootstrap.initial_members().contains_key(&from.node)
         {
             bootstrap.hold(soon);
@@ -98,7 +134,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
     /// Tells a node that tries to bootstrap that the cluster already exists.
     fn answer_hello(&mut self, from: MemberId, hello: &Hello) {
-        let Phase::Formed(member) = &self.phase else {
+        let Phase::Formed(member) = &self.local.phase else {
             return;
         };
         // After a power loss, this node might not belong to the cluster any more.
@@ -106,8 +142,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             return;
         }
         let status = member.core.status();
-        self.announce_to(&status, std::iter::once(from.node));
-        self.check_incarnation(from);
+        announce_to(&status, std::iter::once(from.node), &self.local, &mut self.actions);
+        self.wiped.check(from, &self.local, &mut self.actions);
     }
 
     /// This node has connected to one that belongs to no cluster. If that is a member that has lost
@@ -116,54 +152,31 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// Its `cluster` may not list the other members. And if only learners are left, there is no
     /// leader or candidate that would tell it.
     pub fn on_node_without_cluster(&mut self, node: MemberId) {
-        if self.wiped_member(node).is_some()
-            && let Some(status) = self.status()
+        if wiped_member(node, &self.local).is_some()
+            && let Some(status) = self.local.status()
         {
-            self.announce_to(&status, std::iter::once(node.node));
+            announce_to(&status, std::iter::once(node.node), &self.local, &mut self.actions);
             // Report each new data directory only once, also if the node connects again.
-            if self.new_data_directories.get(&node.node) != Some(&node.incarnation) {
-                self.check_incarnation(node);
+            if !self.wiped.knows(node) {
+                self.wiped.check(node, &self.local, &mut self.actions);
             }
         }
     }
 
-    /// Reports a member that came back with a new data directory, so it has lost its data.
-    fn check_incarnation(&mut self, now: MemberId) {
-        if let Some(member) = self.wiped_member(now)
-            && self.on_wiped(now)
-        {
-            let notice = Notice::Wiped { member, now };
-            self.actions.push_back(Action::Notice(notice));
-        }
-    }
-
-    /// The member that had the id of `now` before, with another data directory. None if there is no
-    /// such member, or if this node's own membership is not durable yet.
-    fn wiped_member(&self, now: MemberId) -> Option<MemberId> {
-        let Phase::Formed(member) = &self.phase else {
-            return None;
-        };
-        let MemberId { node, .. } = now;
-        let incarnation = member.core.membership().member(node)?.incarnation;
-        let is_wiped = ![now.incarnation, UNSTARTED].contains(&incarnation);
-        (member.durable && is_wiped).then_some(MemberId { node, incarnation })
-    }
-
     /// Sends this node's hello when it is due, and starts the cluster once all nodes agree.
     pub(super) fn continue_bootstrap(&mut self) {
-        let Phase::Forming(bootstrap) = &mut self.phase else {
+        let Phase::Forming(bootstrap) = &mut self.local.phase else {
             return;
         };
         if let Some(hello) = bootstrap.next_hello() {
-            let me = self.identity.member.node;
+            let me = self.local.identity.member.node;
             for &to in bootstrap
                 .initial_members()
                 .keys()
                 .filter(|node| **node != me)
             {
                 let message = BootstrapMessage::Hello(hello.clone());
-                self.actions
-                    .push_back(Action::SendBootstrap { to, message });
+                self.actions.send(to, PeerMessage::Bootstrap(message));
             }
         }
         // Only after the hello, which holds the promise that the others need from this node.
@@ -174,18 +187,18 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
     /// Starts the cluster with its first membership. The core sends nothing before that is durable.
     fn bootstrap(&mut self, initial_membership: Membership) {
-        let restored = match &self.phase {
+        let restored = match &self.local.phase {
             Phase::Forming(bootstrap) => bootstrap.restored(),
             _ => None,
         };
         // All nodes get the same id, because it is a hash of the first membership.
-        self.identity.cluster = crate::wire::cluster_id(&initial_membership);
+        self.local.identity.cluster = cluster_id(&initial_membership);
         if let Some(restored) = restored {
             return self.write_restored_state(&restored, initial_membership);
         }
         let core = Raft::bootstrap(
-            self.config.core.clone(),
-            self.identity,
+            self.local.config.core.clone(),
+            self.local.identity,
             initial_membership.clone(),
         );
         self.start_core(core, initial_membership);
@@ -196,13 +209,13 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             Ok(mut core) => {
                 // The first election should come soon, but after the others have started their
                 // cores.
-                core.leader_presumed_dead(self.config.core.heartbeat_ticks);
-                self.phase = Phase::Formed(Box::new(Member {
+                core.leader_presumed_dead(self.local.config.core.heartbeat_ticks);
+                self.local.phase = Phase::Formed(Box::new(Member {
                     core,
                     initial_membership: Some(initial_membership),
                     durable: false,
                 }));
-                self.refresh_addresses();
+                self.addresses.refresh(&self.local, &mut self.actions);
             }
             Err(error) => self.fail(Fatal::Bootstrap(error)),
         }
@@ -213,7 +226,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     fn write_restored_state(&mut self, restored: &RestoredState, initial_membership: Membership) {
         let last = restored.file.last;
         let head = SnapshotHead {
-            cluster: self.identity.cluster,
+            cluster: self.local.identity.cluster,
             initial_membership: initial_membership.clone(),
             snapshot: Snapshot {
                 last,
@@ -222,9 +235,9 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             },
         };
         // The core starts only when this snapshot is durable, because its log continues from it.
-        self.phase = Phase::Restoring(Box::new(head.clone()));
-        let image = self.machine.snapshot();
-        self.start_job(WorkerJob::Take {
+        self.local.phase = Phase::Restoring(Box::new(head.clone()));
+        let image = S::image(&self.machine);
+        self.actions.start_job(WorkerJob::Take {
             head: Box::new(head),
             image,
             garbage: Garbage::Limit,
@@ -233,12 +246,12 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
     /// Whether the next durable snapshot is the first one of a restored cluster.
     pub(super) fn is_restoring(&self) -> bool {
-        matches!(self.phase, Phase::Restoring(_))
+        matches!(self.local.phase, Phase::Restoring(_))
     }
 
     /// The snapshot at `last` is durable, or could not be written.
     pub(super) fn on_restored_state_written(&mut self, last: LogId, written: bool) {
-        let Phase::Restoring(head) = &self.phase else {
+        let Phase::Restoring(head) = &self.local.phase else {
             return;
         };
         let SnapshotHead {
@@ -249,7 +262,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if !written || snapshot.last != last {
             return self.fail(Fatal::NoInitialSnapshot(snapshot.last));
         }
-        let core = Raft::bootstrap_from(self.config.core.clone(), self.identity, snapshot);
+        let core = Raft::bootstrap_from(self.local.config.core.clone(), self.local.identity, snapshot);
         self.start_core(core, initial_membership);
     }
 
@@ -257,13 +270,13 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// cluster.
     #[must_use]
     pub fn backup_head(&self) -> Option<SnapshotHead> {
-        let Phase::Formed(member) = &self.phase else {
+        let Phase::Formed(member) = &self.local.phase else {
             return None;
         };
         Some(SnapshotHead {
-            cluster: self.identity.cluster,
+            cluster: self.local.identity.cluster,
             initial_membership: member.initial_membership.clone()?,
-            snapshot: member.core.snapshot_at(self.applied)?,
+            snapshot: member.core.snapshot_at(self.local.applied)?,
         })
     }
 }

@@ -8,14 +8,15 @@ use raft_core::{
 };
 use raft_log::FinishedSnapshot;
 use raft_log::writer::SnapshotMark;
-use raft_node_machine::{SnapshotFile, SnapshotHead};
+use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
 
-use super::action::Exit;
-use super::{Action, Notice, Replica};
-use crate::wire::{BlockId, FetchRequestId, PeerMessage};
-use crate::{Storage, convert};
+use super::Replica;
+use crate::bootstrap::NodeAddresses;
+use crate::parts::{Outbox, strangers};
+use crate::wire::{BlockId, FetchRequestId, PeerMessage, PingMessage};
+use crate::{Exit, Notice, Storage, convert};
 
 /// An event from a connection of another node. `from` is the node that its handshake named.
 pub enum PeerEvent {
@@ -55,7 +56,8 @@ pub enum DiskEvent<S: Storage> {
         index: Index,
         found: FoundDamage,
     },
-    /// The answer to [`Action::RetireSegments`]: the last entry in the old segments.
+    /// The answer to [`Action::RetireSegments`](crate::Action::RetireSegments): the last entry in
+    /// the old segments.
     SegmentsRetired(Index),
     /// The data directory was deleted or replaced.
     DirectoryLost(PathBuf),
@@ -101,7 +103,7 @@ impl FoundDamage {
     }
 }
 
-/// The result of a [`WorkerJob`](crate::WorkerJob), or of [`Action::Restore`].
+/// The result of a [`WorkerJob`](crate::WorkerJob), or of restoring a snapshot.
 pub enum WorkerResult<S: Storage> {
     Taken {
         last: LogId,
@@ -168,17 +170,17 @@ impl<S: Storage> DiskEvent<S> {
     pub fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S::Machine>, Exit> {
         match self {
             Self::Durable { job, took } => {
-                replica.note_sync(took);
+                replica.delays.note_sync(took, &replica.local);
                 replica.persisted(job);
             }
             Self::Full(full) => replica.storage_full(full),
             Self::Failed(why) => return Err(Exit::Log(why)),
             Self::Panicked(why) => return Err(Exit::Panicked(why)),
-            Self::Damage(found) => replica.on_damage(found),
+            Self::Damage(found) => { replica.damage.on_damage(found, &mut replica.local, &mut replica.actions); }
             Self::DamagedEntry { id, index, found } => {
-                replica.on_damaged_entry(id, index, found)?;
+                replica.damage.on_damaged_entry(id, index, found, &mut replica.local, &mut replica.actions)?;
             }
-            Self::SegmentsRetired(last) => replica.on_segments_retired(last),
+            Self::SegmentsRetired(last) => replica.damage.on_segments_retired(last, &mut replica.local),
             Self::DirectoryLost(dir) => return Err(Exit::DirectoryLost(dir)),
             Self::Fetched { id, entries } => replica.fetched(id, entries),
             Self::Worker(result) => return result.pass_to(replica),
@@ -203,7 +205,7 @@ impl<S: Storage> WorkerResult<S> {
                     } else {
                         SnapshotMark::Taken(finished)
                     };
-                    replica.snapshots.unrecorded.insert(last, mark);
+                    replica.snapshots.add_mark(last, mark);
                 }
                 replica.snapshot_taken(last, file);
             }
@@ -220,7 +222,7 @@ impl<S: Storage> WorkerResult<S> {
             }
             Self::Storage(result) => replica.on_storage_result(result),
             Self::MembersNotRecorded { at, membership, .. } => {
-                replica.on_members_not_recorded(at, membership);
+                replica.damage.on_members_not_recorded(at, membership, &replica.local);
             }
             Self::NotRestored(why) => return Err(Exit::Snapshot(why)),
         }
@@ -241,7 +243,7 @@ impl PeerEvent {
             } => {
                 replica.on_node_connected(from);
                 replica.hear_release(from, boot, release);
-                replica.connect_for_a_while(from.node);
+                replica.addresses.connect_for_a_while(from.node, &replica.local, &mut replica.actions);
             }
             Self::Disconnected { from } => replica.peer_left(from),
         }
@@ -253,7 +255,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// leadership if another voter has space. A follower refuses the entries.
     pub fn storage_full(&mut self, full: bool) {
         self.storage.set_log_full(full);
-        if let Some(core) = self.raft_mut() {
+        if let Some(core) = self.local.raft_mut() {
             core.storage_full(full);
         }
     }
@@ -261,14 +263,39 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// Whether clients cannot connect to this node. Then a leader transfers leadership to a voter
     /// that they can use.
     pub fn set_unusable(&mut self, unusable: bool) {
-        if let Some(core) = self.raft_mut() {
+        if let Some(core) = self.local.raft_mut() {
             core.set_unusable(unusable);
         }
     }
 
+    /// Sets for how many ticks a disk operation has held up requests without any progress. See
+    /// [`raft_core::Raft::set_disk_wait`].
+    pub fn set_disk_wait(&mut self, ticks: u32) {
+        if let Some(core) = self.local.raft_mut() {
+            core.set_disk_wait(ticks);
+        }
+    }
+
+    /// Sets the nodes that answer at another address than the one in the membership. Clients are
+    /// sent to that address.
+    pub fn set_moved(&mut self, moved: NodeAddresses) {
+        self.addresses.set_moved(moved);
+    }
+
+    /// The node has learned of its removal, now or before its start. Its log may never show that.
+    pub fn note_removal(&mut self) {
+        self.progress.note_removal();
+    }
+
+    /// Records the release of another node. Call it before passing anything else that the node has
+    /// said since this boot.
+    pub fn hear_release(&mut self, from: MemberId, boot: Boot, release: Release) {
+        self.upgrade.hear_release(from, boot, release, &self.local);
+    }
+
     /// The entries that the log holds for a fetch; none if they were truncated meanwhile.
     pub fn fetched(&mut self, id: FetchId, entries: Vec<Entry>) {
-        if let Some(core) = self.raft_mut() {
+        if let Some(core) = self.local.raft_mut() {
             core.fetched(id, entries);
         }
     }
@@ -284,14 +311,19 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         }
     }
 
+    /// Passes a ping or its answer.
+    pub fn receive_ping(&mut self, from: MemberId, message: PingMessage) {
+        self.pings.receive(from, message, &self.addresses, &self.local, &mut self.actions);
+    }
+
     /// A message of another node's core. It is ignored until the cluster is formed.
     pub fn receive(&mut self, mut envelope: Envelope) {
-        if !self.screen(&mut envelope) {
+        if !strangers::screen(&mut envelope, &self.addresses, &self.local) {
             return;
         }
         // The leader repeats this message after the snapshot's file has arrived.
         if let Message::SnapshotRequest { snapshot, .. } = &envelope.message
-            && !self.accepts_snapshot(snapshot)
+            && !self.snapshots.accepts(snapshot, &mut self.local)
         {
             return;
         }
@@ -302,22 +334,21 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             }
             _ => None,
         };
-        self.on_heard(from);
-        let Some(core) = self.raft_mut() else { return };
+        self.wiped.on_heard(from, &self.local);
+        let Some(core) = self.local.raft_mut() else { return };
         if let Err(why) = core.receive(envelope) {
-            self.actions
-                .push_back(Action::Notice(Notice::Rejected { from, why }));
+            self.actions.notify(Notice::Rejected { from, why });
         }
         if let Some(commit) = leaders_commit {
-            self.note_leaders_commit(from.node, commit);
+            self.progress.note_leaders_commit(from.node, commit, &self.local);
         }
     }
 
     /// The connection from another node has ended, which usually means that its process has ended.
     pub fn peer_left(&mut self, from: MemberId) {
         // A leader that is still there connects and is heard again within a heartbeat.
-        let soon = self.config.core.heartbeat_ticks;
-        if let Some(core) = self.raft_mut()
+        let soon = self.local.config.core.heartbeat_ticks;
+        if let Some(core) = self.local.raft_mut()
             && core.leader() == Some(from.node)
             && core.membership().contains(from)
         {

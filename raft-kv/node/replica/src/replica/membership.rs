@@ -1,13 +1,15 @@
-//! Requests of operators: membership changes and leadership transfers. Also keeps track of members
-//! that came back with a new data directory.
+//! Changes the membership and transfers leadership: for an operator, or to replace a dead voter.
 
 use raft_core::{
-    ChangeError, LogId, MemberId, MembershipChange, NodeId, ProposalId, TransferError,
+    ChangeError, LogId, MemberId, MembershipChange, NodeId, ProposalId, RoleName, Status, TransferError,
 };
+use raft_node_machine::StateMachine;
 
-use super::{Action, NotDone, Notice, Replica};
-use crate::Storage;
-use crate::unstarted::{UNSTARTED, binding};
+use super::Replica;
+use crate::parts::Outbox;
+use crate::parts::standby::{Change, Situation, to_ping};
+use crate::unstarted::binding;
+use crate::{Action, NotDone, Notice, Storage};
 
 impl<S: Storage, W, R> Replica<S, W, R> {
     /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
@@ -25,10 +27,10 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if let Some(why) = self.refusal() {
             return Err(why);
         }
-        if let Some(why) = self.reason_not_to_add(&change) {
+        if let Some(why) = self.upgrade.reason_not_to_add(&change, self.machine.version(), &self.local) {
             return Err(why);
         }
-        let Some(core) = self.raft_mut() else {
+        let Some(core) = self.local.raft_mut() else {
             return Err(NotDone::Stopping);
         };
         match core.change_membership(change, expect) {
@@ -55,7 +57,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// # Errors
     /// Those of [`change_membership`](Self::change_membership).
     pub fn bind_member(&mut self, found: MemberId) -> Result<(), NotDone> {
-        let Some(status) = self.status() else {
+        let Some(status) = self.local.status() else {
             return Ok(());
         };
         let Some(change) = binding(&status.membership, found) else {
@@ -64,7 +66,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
         self.change_membership(change, status.membership_at)?;
         let notice = Notice::MemberStarted { member: found };
-        self.actions.push_back(Action::Notice(notice));
+        self.actions.notify(notice);
         Ok(())
     }
 
@@ -75,7 +77,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// Why the transfer did not begin.
     pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> Result<NodeId, NotDone> {
         let not_leader = self.not_leader();
-        let Some(core) = self.raft_mut() else {
+        let Some(core) = self.local.raft_mut() else {
             return Err(not_leader);
         };
         core.transfer_leadership(to).map_err(|error| match error {
@@ -87,38 +89,60 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         })
     }
 
-    /// Members that came back with another data directory than the membership has, as they are now.
-    pub fn wiped(&self) -> impl Iterator<Item = MemberId> {
-        let known = |node| {
-            let member = self.raft()?.membership().member(node)?;
-            Some(member.incarnation).filter(|known| *known != UNSTARTED)
-        };
-        self.new_data_directories
-            .iter()
-            .filter(move |(node, now)| known(**node).is_some_and(|known| known != **now))
-            // A second node with the id of a running member is another problem.
-            .filter(|(node, _)| !self.duplicate_ids.contains(node))
-            .map(|(node, now)| MemberId {
-                node: *node,
-                incarnation: *now,
-            })
-    }
-
-    /// `now` has the id of a member, but another data directory. Returns whether that is new.
-    pub(super) fn on_wiped(&mut self, now: MemberId) -> bool {
-        self.duplicate_ids.remove(&now.node);
-        self.new_data_directories.insert(now.node, now.incarnation) != Some(now.incarnation)
-    }
-
-    /// A member that was heard has not lost its data. If a node with its id and another data
-    /// directory was seen, that is a second node.
-    pub(super) fn on_heard(&mut self, from: MemberId) {
-        let wiped = self.new_data_directories.get(&from.node);
-        if wiped.is_some_and(|now| *now != from.incarnation)
-            && let Some(raft) = self.raft()
-            && raft.membership().contains(from)
-        {
-            self.duplicate_ids.insert(from.node);
+    /// Sends the pings that are due. A leader then makes the change that is due, if there is one.
+    pub(super) fn tick_standbys(&mut self, elapsed_ticks: u32) {
+        if !self.pings.tick(elapsed_ticks, &self.local) {
+            return;
         }
+        let Some(status) = self.status() else { return };
+
+        let pinged = to_ping(self.local.me(), &status.membership);
+        self.pings.send(&pinged, status.last.index, &self.local, &mut self.actions);
+        if status.role != RoleName::Leader {
+            return;
+        }
+
+        let situation = Situation {
+            local: &self.local,
+            status: &status,
+            pings: &self.pings,
+            upgrade: &self.upgrade,
+            is_raising: self.is_raising(),
+        };
+        let wiped = self.wiped.list(&self.local);
+        let due = self.standbys.due_changes(&pinged, wiped, &situation, &mut self.actions);
+
+        // Only one change runs at a time. One that the core refuses is due again after the next
+        // pings.
+        for Change { steps, notice } in due {
+            let change = MembershipChange { steps };
+            if self.change_membership(change, status.membership_at).is_ok() {
+                self.actions.extend(notice.map(Action::Notice));
+                return;
+            }
+        }
+    }
+
+    fn situation<'a>(&'a self, status: &'a Status) -> Situation<'a> {
+        Situation {
+            local: &self.local,
+            status,
+            pings: &self.pings,
+            upgrade: &self.upgrade,
+            is_raising: self.is_raising(),
+        }
+    }
+
+    /// On the leader: a line for a pause of replacements, and one for each silent member that
+    /// concerns them.
+    #[must_use]
+    pub fn replacement_notes(&self, status: &Status) -> Vec<String> {
+        self.standbys.replacement_notes(&self.situation(status))
+    }
+
+    /// On the leader: the number of standbys that could replace a voter now.
+    #[must_use]
+    pub fn ready_standbys(&self) -> Option<usize> {
+        self.standbys.ready_standbys(&self.situation(&self.status()?))
     }
 }

@@ -3,10 +3,11 @@
 use raft_core::{ClusterId, HardState, Identity, Index, JobId, Membership, Payload, PersistJob};
 use raft_log::writer::OwnedBatch;
 
-use super::{Action, Fatal, Notice, Phase, Replica};
-use crate::Storage;
-use crate::convert;
+use super::Replica;
+use crate::parts::Outbox;
+use crate::parts::local_node::Phase;
 use crate::wire::{self, Fallback, Metadata};
+use crate::{Action, Fatal, Notice, Storage, convert};
 
 impl<S: Storage, W, R> Replica<S, W, R> {
     pub(super) fn on_persist(&mut self, job: PersistJob) {
@@ -18,7 +19,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                 .iter()
                 .any(|entry| matches!(entry.payload, Payload::Membership(_)));
         // A node that was added receives the first membership with the log.
-        if let Phase::Formed(member) = &mut self.phase
+        if let Phase::Formed(member) = &mut self.local.phase
             && member.initial_membership.is_none()
         {
             member.initial_membership = initial_membership(&job);
@@ -26,24 +27,20 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         self.backlog.add(&job);
         self.actions.push_back(Action::Persist(job));
         if membership_changed {
-            self.on_membership_appended();
+            self.addresses.on_membership_appended(&self.local, &mut self.actions);
         }
     }
 
     /// Encodes a job for the log.
     pub fn log_batch(&mut self, job: PersistJob) -> OwnedBatch {
-        let mark = job.snapshot.as_ref().and_then(|snapshot| {
-            let unrecorded = &mut self.snapshots.unrecorded;
-            let mark = unrecorded.remove(&snapshot.last);
-            // Older ones are no longer needed.
-            unrecorded.retain(|last, _| last.index > snapshot.last.index);
-            mark
-        });
+let last = job.snapshot.as_ref().map(|snapshot| snapshot.last);
+let mark = last.and_then(|last| self.snapshots.take_mark(last));
+
         let Identity {
             cluster, member, ..
-        } = self.identity;
+        } = self.local.identity;
         let is_only_voter =
-            (self.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
+            (self.local.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
         let state = job.hard_state;
 
         // Damaged files may have the only copy of an entry, even after the claim has ended with
@@ -51,7 +48,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if let Some(state) = state {
             self.has_stored_no_claim = state.claim.is_none();
         }
-        let has_leader = self.raft().is_some_and(|raft| raft.leader().is_some());
+        let has_leader = self.local.raft().is_some_and(|raft| raft.leader().is_some());
 
         OwnedBatch {
             fallback: state.map(|state| encode_fallback(cluster, state, is_only_voter)),
@@ -63,18 +60,17 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// All jobs up to this one are durable.
     pub fn persisted(&mut self, job: JobId) {
         self.backlog.durable(job);
-        let Some(core) = self.raft_mut() else { return };
+        let Some(core) = self.local.raft_mut() else { return };
         if let Err(error) = core.persisted(job) {
             return self.fail(Fatal::Completion(error));
         }
         // The first job records that the node belongs to the cluster.
-        if let Phase::Formed(member) = &mut self.phase
+        if let Phase::Formed(member) = &mut self.local.phase
             && !member.durable
         {
             member.durable = true;
-            let cluster = self.identity.cluster;
-            self.actions
-                .push_back(Action::Notice(Notice::Formed { cluster }));
+            let cluster = self.local.identity.cluster;
+            self.actions.notify(Notice::Formed { cluster });
         }
     }
 }

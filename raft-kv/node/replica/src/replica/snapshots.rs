@@ -1,113 +1,27 @@
-//! The snapshots of a node: when one is taken, and when one replaces the state.
+//! When a snapshot is taken, when one is received, and when one replaces the state.
 
-use std::collections::BTreeMap;
+use raft_core::{LogId, MemberId, Snapshot};
+use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 
-use raft_core::{Index, LogId, Membership, NodeId, Snapshot};
-use raft_log::writer::SnapshotMark;
-
-use super::snapshot_transfer::{Announcement, Receiving};
-use super::{Action, Fatal, Phase, Replica, SnapshotAction, WorkerJob};
-use crate::Storage;
-use crate::api::Revision;
-use crate::wire::{SnapshotFile, SnapshotHead};
-
-/// The number of snapshots to remember: the newest one in the log, the next one, and one that is
-/// taken while another is received.
-const FILES_MAX: usize = 3;
-
-/// Limit on how many times less often than configured snapshots are taken.
-const INTERVAL_FACTOR_MAX: u64 = 1 << 12;
-
-/// The interval between snapshots grows by the configured one for each this many keys.
-const KEYS_PER_INTERVAL: usize = 1 << 19;
-
-/// After a failed transfer, the file is checked. If transfers of the same file go on failing, it is
-/// checked again each time this number of them has failed.
-const VERIFY_EVERY: u32 = 16;
-
-/// The snapshots of this node, and the transfers in progress.
-#[derive(Debug, Default)]
-pub(super) struct Snapshots {
-    /// The files that the log refers to, or may soon refer to, by their last entries.
-    files: BTreeMap<Index, SnapshotFile>,
-    /// Snapshots that are durable, but that the log does not refer to yet, by their last entries.
-    pub(super) unrecorded: BTreeMap<LogId, SnapshotMark>,
-    /// The job that takes a snapshot, while the history before this revision is not yet in files.
-    pub(super) waiting: Option<(Revision, WorkerJob)>,
-    /// The last file that was received completely.
-    pub(super) received: Option<(SnapshotFile, SnapshotHead)>,
-    /// The snapshots that this leader announces to its followers.
-    pub(super) announced: BTreeMap<NodeId, Announcement>,
-    /// The pause before the next transfer to a follower that could not store the last one, in
-    /// ticks.
-    pub(super) pauses: BTreeMap<NodeId, u64>,
-    pub(super) receiving: Option<Receiving>,
-    /// The last file that was checked because its transfer had failed, and how often it has failed
-    /// since.
-    verified: Option<(SnapshotFile, u32)>,
-    /// The number of transfers to this node since it started.
-    pub(super) transfers_received: u64,
-}
-
-impl Snapshots {
-    /// `found` is the snapshot that the log refers to.
-    pub(super) fn new(found: Option<SnapshotFile>) -> Self {
-        let files = found.into_iter().map(|file| (file.last.index, file));
-        Self {
-            files: files.collect(),
-            ..Self::default()
-        }
-    }
-
-    pub(super) fn file(&self, last: LogId) -> Option<SnapshotFile> {
-        let file = self.files.get(&last.index).copied();
-        file.filter(|file| file.last == last)
-    }
-
-    /// Adds a file that the log may refer to.
-    fn remember(&mut self, file: SnapshotFile) {
-        self.files.insert(file.last.index, file);
-        // The last snapshot is sent until the log refers to the new one.
-        while self.files.len() > FILES_MAX {
-            self.files.pop_first();
-        }
-    }
-
-    /// A transfer of this file has failed. Returns whether to check the file.
-    pub(super) fn is_suspect(&mut self, file: SnapshotFile) -> bool {
-        match &mut self.verified {
-            Some((verified, since)) if *verified == file && *since + 1 < VERIFY_EVERY => {
-                *since += 1;
-                false
-            }
-            verified => {
-                *verified = Some((file, 0));
-                true
-            }
-        }
-    }
-
-    pub(super) fn is_announced(&self, file: SnapshotFile) -> bool {
-        self.announced.values().any(|it| it.file == file)
-    }
-
-    /// Whether this node has exactly this file.
-    pub(super) fn has(&self, file: SnapshotFile) -> bool {
-        let received = self.received.as_ref().map(|(received, _)| *received);
-        self.files.get(&file.last.index) == Some(&file) || received == Some(file)
-    }
-}
+use super::Replica;
+use crate::parts::announcer::announce_members;
+use crate::parts::damage::replace_snapshot;
+use crate::parts::local_node::Phase;
+use crate::parts::snapshot_transfer::NotReceived;
+use crate::parts::snapshots::set_interval_factor;
+use crate::wire::SnapshotMessage;
+use crate::{Action, Fatal, Storage, WorkerJob, Written};
 
 impl<S: Storage, W, R> Replica<S, W, R> {
     /// The core wants a snapshot of the present state.
     pub(super) fn on_take_snapshot(&mut self, snapshot: Snapshot) {
         assert!(
-            snapshot.last.index == self.applied,
+            snapshot.last.index == self.local.applied,
             "a snapshot of {} was asked for when {} was applied",
             snapshot.last,
-            self.applied
+            self.local.applied
         );
-        let Phase::Formed(member) = &mut self.phase else {
+        let Phase::Formed(member) = &mut self.local.phase else {
             return;
         };
         // The head of a snapshot contains the first membership.
@@ -116,45 +30,28 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             return self.check_completion(answer);
         };
         let head = SnapshotHead {
-            cluster: self.identity.cluster,
+            cluster: self.local.identity.cluster,
             initial_membership,
             snapshot,
         };
         // Only a cheap copy. Another thread encodes it.
-        let image = self.machine.snapshot();
+        let image = S::image(&self.machine);
         let job = WorkerJob::Take {
             head: Box::new(head),
             image,
-            garbage: self.defragmentation.on_snapshot_begun(self.applied),
+            garbage: self.defragmentation.on_snapshot_begun(self.local.applied),
         };
-        self.data.unsaved_bytes = Some(0);
-        self.note_tried_data_files();
-        // The snapshot lacks the older changes, and the log that has them is compacted after it.
-        let ready = match self.machine.store_mut() {
-            Some(store) => {
-                let before = store.history().replicated();
-                let earlier = self.snapshots.waiting.replace((before, job));
-                earlier.map(|(_, job)| job)
-            }
-            None => Some(job),
-        };
-        if let Some(job) = ready {
-            self.start_job(job);
-        }
+
+        let (storage, machine, mut context) = self.storage_in_context();
+        storage.begin_snapshot(job, machine, &mut context);
     }
 
     /// The snapshot at `last` is durable in this file, or could not be written.
     pub fn snapshot_taken(&mut self, last: LogId, file: Option<SnapshotFile>) {
-        self.data.on_snapshot_ended();
+        self.storage.end_snapshot();
         if let Some(file) = file {
             self.set_snapshot_interval_factor(file);
-            if self.snapshots.has(file) {
-                self.snapshots.verified = None;
-            }
-            // It replaces a damaged file, which is still open.
-            if self.snapshots.is_announced(file) {
-                self.start_job(WorkerJob::Hold { file });
-            }
+self.announcements.on_snapshot_taken(file, &self.snapshots, &mut self.actions);
             self.snapshots.remember(file);
         } else {
             self.defragmentation.on_snapshot_failed(last.index);
@@ -162,63 +59,13 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if self.is_restoring() {
             return self.on_restored_state_written(last, file.is_some());
         }
-        if let Some(core) = self.raft_mut() {
+        if let Some(core) = self.local.raft_mut() {
             let answer = match file {
                 Some(_) => core.snapshot_taken(last),
                 None => core.snapshot_failed(last),
             };
             self.check_completion(answer);
         }
-    }
-
-    /// Takes snapshots of a large state less often, so that at most about two bytes of snapshots
-    /// are written for each byte of entries. `file` shows the size of the state.
-    pub(super) fn set_snapshot_interval_factor(&mut self, file: SnapshotFile) {
-        let Some(policy) = &self.config.core.snapshots else {
-            return;
-        };
-        let factor = file.bytes / 2 / (policy.bytes_max as u64).max(1);
-        // A checkpoint is small, but visits all keys.
-        let keys = self
-            .machine
-            .store_mut()
-            .map_or(0, |store| store.key_count());
-        let factor = factor.max(keys.div_ceil(KEYS_PER_INTERVAL) as u64);
-        let factor = u32::try_from(factor.clamp(1, INTERVAL_FACTOR_MAX)).unwrap_or(1);
-        if let Some(core) = self.raft_mut() {
-            core.set_snapshot_interval_factor(factor);
-        }
-    }
-
-    /// The file of a snapshot was checked. If it is damaged, the core requests a new one.
-    pub fn snapshot_verified(&mut self, file: SnapshotFile, sound: bool) {
-        if !sound && let Some(core) = self.raft_mut() {
-            core.snapshot_damaged(file.last);
-        }
-    }
-
-    /// Whether the core may receive a leader's request to install this snapshot: its file has
-    /// arrived, or the node has all its entries already.
-    pub(super) fn accepts_snapshot(&mut self, snapshot: &Snapshot) -> bool {
-        let commit = self.raft().map(raft_core::Raft::commit);
-        if commit.is_some_and(|commit| snapshot.last.index <= commit) {
-            return true;
-        }
-        let received = self.snapshots.received.as_ref();
-        let Some((file, head)) = received.filter(|(_, head)| head.snapshot == *snapshot) else {
-            return false;
-        };
-        self.adopt_snapshot(*file, head.initial_membership.clone());
-        true
-    }
-
-    /// Prepares for a received snapshot that the log is about to refer to.
-    pub(super) fn adopt_snapshot(&mut self, file: SnapshotFile, initial_membership: Membership) {
-        // A node that was added or damaged may not have the first membership.
-        if let Phase::Formed(member) = &mut self.phase {
-            member.initial_membership.get_or_insert(initial_membership);
-        }
-        self.snapshots.remember(file);
     }
 
     /// Begins to replace the state by that of a snapshot. The core lets nothing be applied before
@@ -229,46 +76,37 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             self.snapshot_taken(last, None);
         }
         match self.snapshots.file(snapshot.last) {
-            Some(file) => self.order(SnapshotAction::Restore { file }),
+            Some(file) => self.actions.push_back(Action::Restore { file }),
             None => self.fail(Fatal::NoFile(snapshot.last)),
         }
         // The snapshot may cover the entry of the membership, which is then never applied here.
-        self.announce_members(snapshot.membership_at.index, &snapshot.membership);
+        announce_members(snapshot.membership_at.index, &snapshot.membership, &mut self.actions);
     }
 
     /// Replaces the state machine by `machine`, which holds the state of this snapshot. Returns the
     /// old one. Dropping it may take long, so the node loop should not do it.
     #[must_use = "a large state takes long to be dropped"]
-    pub fn snapshot_restored(&mut self, last: LogId, machine: S) -> S {
+    pub fn snapshot_restored(&mut self, last: LogId, machine: S::Machine) -> S::Machine {
         // The replica has stopped meanwhile.
-        if self.raft_mut().is_none() {
+        if self.local.raft_mut().is_none() {
             return machine;
         }
         if let Some(file) = self.snapshots.file(last) {
             self.set_snapshot_interval_factor(file);
         }
         let before = std::mem::replace(&mut self.machine, machine);
-        self.keep_history();
-        self.data.forget_values();
-        self.applied = last.index;
-        self.applied_term = last.term;
+        self.storage.adopt(&mut self.machine);
+        self.local.applied = last.index;
+        self.local.applied_term = last.term;
         // The results of these commands are not known here.
-        self.give_up_writes(last.index);
-        let ready = self.reads.applied(self.applied);
-        self.admit_reads(ready);
-        if let Some(core) = self.raft_mut() {
+        self.writes.give_up(last.index, &mut self.actions);
+self.reads.on_applied(&self.local, &mut self.actions);
+
+        if let Some(core) = self.local.raft_mut() {
             let answer = core.snapshot_installed(last);
             self.check_completion(answer);
         }
         before
-    }
-
-    pub(super) fn start_job(&mut self, job: WorkerJob) {
-        self.order(SnapshotAction::Do(job));
-    }
-
-    pub(super) fn order(&mut self, action: SnapshotAction) {
-        self.actions.push_back(Action::Snapshot(action));
     }
 
     /// An answer that the core does not accept is a mistake of the node loop.
@@ -277,28 +115,55 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             self.fail(Fatal::Completion(error));
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use raft_core::Term;
+    pub(super) fn set_snapshot_interval_factor(&mut self, file: SnapshotFile) {
+        let factor_min = S::snapshot_interval_factor(&self.machine);
+        set_interval_factor(file, factor_min, &mut self.local);
+    }
 
-    use super::*;
+    /// The file of a snapshot was checked. If it is damaged, the core requests a new one.
+    pub fn snapshot_verified(&mut self, file: SnapshotFile, sound: bool) {
+        if !sound {
+            replace_snapshot(file, &mut self.local);
+        }
+    }
 
-    #[test]
-    fn a_file_is_checked_after_the_first_of_many_failed_transfers_and_then_now_and_then() {
-        let file = |checksum| SnapshotFile {
-            last: LogId {
-                index: Index(9),
-                term: Term(1),
-            },
-            bytes: 100,
-            checksum,
-        };
-        let mut snapshots = Snapshots::default();
-        let suspected: Vec<u32> = (0..40).filter(|_| snapshots.is_suspect(file(1))).collect();
-        assert_eq!(suspected, [0, 16, 32]);
-        assert!(snapshots.is_suspect(file(2)), "another one");
-        assert!(!snapshots.is_suspect(file(2)));
+    /// Passes a message about a snapshot. `from` is the node that the handshake of the connection
+    /// named.
+    pub fn receive_snapshot_message(&mut self, from: MemberId, message: SnapshotMessage) {
+        if self.local.stopped || !self.listens_to(from.node) {
+            return;
+        }
+
+        let Self { local, actions, .. } = self;
+        match message {
+            SnapshotMessage::Announce { file, term, sources } => {
+                self.receiver.on_announced(from, file, term, sources, &self.snapshots, local, actions);
+            }
+            SnapshotMessage::Progress { file, progress } => {
+                self.announcements.on_progress(from.node, file, progress, local, actions);
+            }
+        }
+    }
+
+    /// Passes the result of a [`WorkerJob::Write`].
+    pub(super) fn snapshot_written(&mut self, run: u64, written: Written) {
+        if let Written::Failed { is_full, .. } = written {
+            self.storage.on_receive_failed(is_full);
+        }
+        if self.local.stopped || !self.receiver.is_current(run) {
+            return;
+        }
+
+        self.pings.note_progress();
+        let Self { local, actions, .. } = self;
+        if let Some(ended) = self.receiver.on_written(written, &mut self.snapshots, local, actions) {
+            self.on_repair_snapshot(ended);
+        }
+    }
+
+    /// The snapshot that a repair needs has arrived, or was given up.
+    pub(super) fn on_repair_snapshot(&mut self, received: Result<(), NotReceived>) {
+        self.log_repair.on_snapshot(received, &mut self.snapshots, &mut self.local, &mut self.receiver, &mut self.actions);
     }
 }

@@ -1,26 +1,27 @@
 //! Starts a replica, with an empty data directory or with the content of one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use raft_core::{
     Boot, ClusterId, Config, ConfigError, HardState, Identity, Index, LogId, MemberId, Membership,
     Raft, RecoverError, Recovered, Snapshot, StateMachineKind, Term,
 };
+use raft_node_machine::StateMachine;
+use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
-use super::damage::Damage;
 use super::{
-    Action, Backlog, Data, Defragmentation, Fetching, LearnedAddresses, Member, Observations,
-    Phase, Pings, Progress, Reads, RecentTimes, Repair, Replica, Snapshots, Unapplied, Upgrade,
-    Writes, address_discovery,
+    Addresses, Announcements, Announcer, Backlog, CommitBroadcast, Damage, FetchServer, LogRepair, MachineClock, OwnDelays, Pings, Progress, Reads, Receiver, Replica, Snapshots, Standbys, Unapplied, Upgrade, WipedMembers, Writes,
 };
-use crate::Storage;
 use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
-use crate::config::REPLACE_AFTER;
-use crate::data::{DataConfig, VALUE_MEMORY_BYTES};
-use crate::fetch::FetchConfig;
-use crate::history::{HISTORY_BYTES_MAX, HistoryConfig, Keeper};
+use crate::fetch::{FetchConfig, Requester};
+use crate::parts::announcer::announce_members;
+use crate::parts::local_node::{LocalNode, Member, Phase};
 use crate::ticks::ticks_in;
-use crate::wire::{RestoredState, SnapshotFile};
+use crate::{Defragmentation, Storage};
+
+/// How long a voter has to be silent by default, before a standby replaces it.
+pub const REPLACE_AFTER: Duration = Duration::from_secs(15 * 60);
 
 /// The settings of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,10 +42,6 @@ pub struct ReplicaConfig {
     pub replace_after_ticks: u64,
     /// The limits of fetching data from other members.
     pub fetch: FetchConfig,
-    /// The limits of the history that the key-value store keeps in files.
-    pub history: HistoryConfig,
-    /// The limits of the data files of the key-value store.
-    pub data: DataConfig,
 }
 
 impl ReplicaConfig {
@@ -66,8 +63,6 @@ impl ReplicaConfig {
             read_wait_ticks,
             replace_after_ticks: ticks_in(REPLACE_AFTER),
             fetch: FetchConfig::new(heartbeat_ticks),
-            history: HistoryConfig::new(HISTORY_BYTES_MAX),
-            data: DataConfig::new(VALUE_MEMORY_BYTES),
         }
     }
 }
@@ -172,7 +167,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     ///
     /// # Errors
     /// As [`ReplicaError`] lists them.
-    pub fn start(config: ReplicaConfig, start: Start, machine: S) -> Result<Self, ReplicaError> {
+    pub fn start(config: ReplicaConfig, start: Start, machine: S::Machine, storage: S) -> Result<Self, ReplicaError> {
         config.core.validate()?;
         let Start {
             member,
@@ -217,78 +212,51 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             (None, Origin::Join) => Phase::Joining,
         };
         let file = found.as_ref().map(|(file, _)| *file);
-        let mut replica = Self::new(config, identity, phase, machine, file);
-        replica.repair.recorded_members = recorded;
-        replica.progress = Progress::after_start(replica.raft().and_then(Raft::claim).is_some());
-        replica.keep_history();
+        let last = file.map_or(LogId::ZERO, |file| file.last);
+        let mut local = LocalNode::new(config, identity, phase, last);
+        local.recorded_members = recorded;
         // The state machine already holds the restored state.
-        replica.applied = replica.applied.max(restored_up_to);
-        if !addresses.is_empty() {
-            replica.addresses = addresses.clone();
-            replica.actions.push_back(Action::Peers(addresses));
-        }
-        replica.refresh_addresses();
+        local.applied = local.applied.max(restored_up_to);
+
+        let mut replica = Self::new(local, machine, storage, file);
+        replica.storage.adopt(&mut replica.machine);
+        replica.addresses.start(addresses, &replica.local, &mut replica.actions);
+
         if let Some((file, snapshot)) = found {
             replica.set_snapshot_interval_factor(file);
             // The log no longer has the entry of this membership, so applying it will not announce
             // the members.
-            replica.announce_members(snapshot.membership_at.index, &snapshot.membership);
+            announce_members(snapshot.membership_at.index, &snapshot.membership, &mut replica.actions);
         }
         Ok(replica)
     }
 
     /// `machine` has the state of `snapshot`.
-    fn new(
-        config: ReplicaConfig,
-        identity: Identity,
-        phase: Phase,
-        machine: S,
-        snapshot: Option<SnapshotFile>,
-    ) -> Self {
-        let last = snapshot.map_or(LogId::ZERO, |file| file.last);
+    fn new(local: LocalNode, machine: S::Machine, storage: S, snapshot: Option<SnapshotFile>) -> Self {
+        let was_damaged = local.raft().and_then(Raft::claim).is_some();
         Self {
-            history: Keeper::new(config.history),
-            data: Data::default(),
-            defragmentation: Defragmentation::default(),
-            repair: Repair::default(),
-            has_stored_no_claim: false,
-            fetching: Fetching::new(config.fetch, identity.boot),
-            config,
-            identity,
-            phase,
-            upgrade: Upgrade::new(machine.release()),
-            pings: Pings::default(),
-            observations: Observations::default(),
-            machine,
-            // The state machine already has the state of the snapshot.
-            applied: last.index,
-            applied_term: last.term,
-            writes: Writes::new(),
-            learned_addresses: LearnedAddresses::default(),
-            former_members: BTreeMap::new(),
-            leaderless_ticks: 0,
-            progress: Progress::default(),
-            announce_in_ticks: 0,
-            changes: BTreeSet::new(),
-            reads: Reads::new(),
-            backlog: Backlog::default(),
-            sync_times: RecentTimes::default(),
-            synced_at: 0,
-            processor_wait: raft_core::ProcessorWait::default(),
-            unapplied: Unapplied::default(),
-            snapshots: Snapshots::new(snapshot),
-            actions: VecDeque::new(),
-            addresses: BTreeMap::new(),
-            moved: BTreeMap::new(),
-            new_data_directories: BTreeMap::new(),
-            duplicate_ids: BTreeSet::new(),
-            commit_broadcast_at: None,
-            ticks: 0,
-            machine_ticks: 0,
-            took_requests: false,
-            damage: Damage::default(),
-            shutdown: None,
-            stopped: false,
+storage, actions: VecDeque::new(), writes: Writes::new(), reads: Reads::new(), changes: BTreeSet::new(), progress: Progress::after_start(was_damaged), shutdown: None,
+backlog: Backlog::default(),
+has_stored_no_claim: false,
+delays: OwnDelays::default(),
+commit_broadcast: CommitBroadcast::default(),
+unapplied: Unapplied::default(),
+machine_clock: MachineClock::default(),
+addresses: Addresses::default(),
+announcer: Announcer::default(),
+wiped: WipedMembers::default(),
+upgrade: Upgrade::new(machine.release()),
+pings: Pings::default(),
+standbys: Standbys::default(),
+snapshots: Snapshots::new(snapshot),
+announcements: Announcements::default(),
+receiver: Receiver::default(),
+requester: Requester::new(local.config.fetch, local.identity.boot),
+fetch_server: FetchServer::default(),
+log_repair: LogRepair::default(),
+damage: Damage::default(),
+defragmentation: Defragmentation::default(),
+tidy_at: 0, local, machine,
         }
     }
 }
@@ -299,7 +267,7 @@ fn known_addresses(disk: &FormedDisk) -> NodeAddresses {
     let in_log = disk.memberships.iter().map(|(_, membership)| membership);
     snapshot
         .chain(in_log)
-        .flat_map(address_discovery::addresses)
+        .flat_map(crate::addresses)
         .collect()
 }
 
@@ -307,7 +275,7 @@ fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Membe
     let found = disk
         .initial_membership
         .as_ref()
-        .map(crate::wire::cluster_id);
+        .map(cluster_id);
     // The cluster id is a hash of the first membership, so both must match.
     if let Some(found) = found
         && found != disk.cluster

@@ -5,13 +5,12 @@ use std::collections::VecDeque;
 use raft_core::{ClusterId, Index, LogId, MemberId, Raft};
 
 use super::Storage;
-use crate::replica::node::{Node, sources};
-use crate::replica::repair::PATIENCE_TIMEOUTS;
+use crate::parts::local_node::{LocalNode, sources};
 use crate::{Action, Notice, WorkerJob};
 
 /// The replica, as its [`Storage`] sees it.
 pub struct Context<'a, S: Storage> {
-    pub(crate) node: &'a mut Node,
+    pub(crate) local: &'a mut LocalNode,
     pub(crate) outputs: &'a mut dyn Outputs<S>,
     pub(crate) is_receiving_snapshot: bool,
 }
@@ -35,32 +34,32 @@ impl<S: Storage, W, R> Outputs<S> for VecDeque<Action<S, W, R>> {
 impl<S: Storage> Context<'_, S> {
     /// The cluster; unknown until it is formed.
     pub fn cluster(&self) -> ClusterId {
-        self.node.identity.cluster
+        self.local.identity.cluster
     }
 
     /// The last entry that the state machine has applied.
     pub fn applied(&self) -> Index {
-        self.node.applied
+        self.local.applied
     }
 
     /// The time since the start, in ticks.
     pub fn ticks(&self) -> u64 {
-        self.node.ticks
+        self.local.ticks
     }
 
     /// The ticks in this number of election timeouts.
     pub fn timeouts(&self, count: u64) -> u64 {
-        self.node.timeouts(count)
+        self.local.timeouts(count)
     }
 
     /// How long a repair waits for a member, in ticks.
     pub fn patience_ticks(&self) -> u64 {
-        self.node.timeouts(PATIENCE_TIMEOUTS)
+        self.local.patience_ticks()
     }
 
     /// The core; none until the cluster is formed.
     pub fn raft(&self) -> Option<&Raft> {
-        self.node.raft()
+        self.local.raft()
     }
 
     /// Whether the node is fetching a snapshot.
@@ -70,14 +69,14 @@ impl<S: Storage> Context<'_, S> {
 
     /// The members to ask for something that this node lacks, the preferred one first.
     pub fn sources(&self) -> Vec<MemberId> {
-        self.node.sources()
+        self.local.sources()
     }
 
     /// The same by the membership in the log, and only while this node knows a leader.
     pub fn sources_with_leader(&self) -> Option<Vec<MemberId>> {
-        let raft = self.node.raft()?;
+        let raft = self.local.raft()?;
         let leader = raft.leader()?;
-        Some(sources(self.node.me(), raft.membership(), Some(leader)))
+        Some(sources(self.local.me(), raft.membership(), Some(leader)))
     }
 
     /// Lets another thread do a job.
@@ -92,21 +91,21 @@ impl<S: Storage> Context<'_, S> {
 
     /// See [`Raft::request_snapshot`].
     pub fn request_snapshot(&mut self) {
-        if let Some(core) = self.node.raft_mut() {
+        if let Some(core) = self.local.raft_mut() {
             core.request_snapshot();
         }
     }
 
     /// See [`Raft::snapshot_damaged`].
     pub fn snapshot_damaged(&mut self, last: LogId) {
-        if let Some(core) = self.node.raft_mut() {
+        if let Some(core) = self.local.raft_mut() {
             core.snapshot_damaged(last);
         }
     }
 
     /// See [`Raft::retry_snapshot`].
     pub fn retry_snapshot(&mut self) {
-        if let Some(core) = self.node.raft_mut() {
+        if let Some(core) = self.local.raft_mut() {
             core.retry_snapshot();
         }
     }

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::marker::PhantomData;
 
-use raft_node_machine::{StateMachine, StateSnapshot};
+use raft_node_machine::Hosted;
 
 use super::Storage;
 
@@ -23,16 +23,16 @@ impl<M> fmt::Debug for InMemory<M> {
     }
 }
 
-impl<M: StateMachine> Storage for InMemory<M> {
+impl<M: Hosted> Storage for InMemory<M> {
     type Machine = M;
     type Output = M::Output;
-    type Image = StateSnapshot;
+    type Image = M::Image;
     type Job = Infallible;
     type JobResult = Infallible;
     type Object = Infallible;
     type Base = Infallible;
 
     fn image(machine: &M) -> Self::Image {
-        machine.snapshot()
+        machine.image()
     }
 }

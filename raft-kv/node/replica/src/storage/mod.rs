@@ -12,7 +12,7 @@ use std::iter;
 
 use bytes::Bytes;
 use raft_core::{Entry, Index};
-use raft_node_machine::StateMachine;
+use raft_node_machine::Hosted;
 
 use crate::fetch::Download;
 use crate::wire::BlockId;
@@ -26,19 +26,19 @@ pub use in_memory::InMemory;
 #[expect(unused_variables, reason = "the defaults document their arguments")]
 pub trait Storage: Debug + Sized + 'static {
     /// The state.
-    type Machine: StateMachine<Output = Self::Output>;
+    type Machine: Hosted<Output = Self::Output>;
     /// The result of a command.
     type Output: Send + 'static;
     /// The state at one moment, which another thread writes to a snapshot.
-    type Image: Debug + Send;
+    type Image: Send;
     /// Work on the files, for another thread.
     type Job: Debug + Send;
     /// The result of a job.
     type JobResult: Send;
     /// An object that a member asks for, with what another thread needs to read it.
-    type Object: Debug + Send;
+    type Object: Send;
     /// A copy of the state, whose parts need not be fetched for a snapshot.
-    type Base: Debug + Send;
+    type Base: Send;
 
     /// Whether this state has files beside its snapshot.
     fn has_files(machine: &Self::Machine) -> bool {
@@ -188,7 +188,7 @@ pub trait Storage: Debug + Sized + 'static {
     /// ones.
     fn replace_files(&mut self, context: &mut Context<'_, Self>) {}
 
-    /// Called in each round, once the node belongs to a cluster.
+    /// Called in each round, once the node belongs to a cluster, if the state has files.
     fn poll(&mut self, machine: &mut Self::Machine, context: &mut Context<'_, Self>) {}
 
     /// Called in each round in which the node has a download, to use the blocks that have arrived.

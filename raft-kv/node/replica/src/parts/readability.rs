@@ -9,10 +9,9 @@
 //! A removed node receives no more changes. It shows nothing until it is added again.
 
 use raft_core::{Index, NodeId, Raft, RoleName};
+use raft_node_protocol::Readability;
 
-use super::{NotDone, Replica};
-use crate::Storage;
-use crate::api::Readability;
+use super::LocalNode;
 
 /// For how many election timeouts a node waits for a leader, before it shows what it has. That is
 /// enough for an election, and for a removed node to learn of its removal.
@@ -20,7 +19,7 @@ const LEADER_TIMEOUTS: u32 = 2;
 
 /// What has happened since the start, as far as it matters for [`Readability`].
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// The commit index of the first leader that this node has heard.
     target: Option<Index>,
     has_caught_up: bool,
@@ -31,91 +30,76 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn after_start(was_damaged: bool) -> Self {
+    pub(crate) fn after_start(was_damaged: bool) -> Self {
         Self {
             was_damaged,
             ..Self::default()
         }
     }
-}
 
-impl<S: Storage, W, R> Replica<S, W, R> {
     /// Whether the node shows its own state to clients.
-    #[must_use]
-    pub fn readability(&self) -> Readability {
-        if self.progress.is_removed {
+    pub(crate) fn readability(&self, local: &LocalNode) -> Readability {
+        if self.is_removed {
             return Readability::Removed;
         }
 
         // A new node is not in its own log until it has all entries from before its addition.
-        let me = self.identity.member;
-        let Some(raft) = self.raft().filter(|raft| raft.membership().contains(me)) else {
+        let me = local.me();
+        let Some(raft) = local.raft().filter(|raft| raft.membership().contains(me)) else {
             return Readability::CatchingUp;
         };
-        if self.progress.has_caught_up {
+        if self.has_caught_up {
             return Readability::Readable;
         }
 
-        let has_replayed = !self.progress.was_damaged && self.applied >= raft.commit();
-        if has_replayed && self.is_leaderless_for(LEADER_TIMEOUTS) {
+        let has_replayed = !self.was_damaged && local.applied >= raft.commit();
+        if has_replayed && local.is_leaderless_for(LEADER_TIMEOUTS) {
             Readability::Readable
         } else {
             Readability::CatchingUp
         }
     }
 
-    /// Why the node does not show its own state to clients now, if so. They ask another node then.
-    pub fn reason_not_to_show(&self) -> Option<NotDone> {
-        let why = match self.readability() {
-            Readability::Readable => return None,
-            Readability::CatchingUp => "this node has not caught up yet; try again soon",
-            Readability::Removed => "this node was removed from the cluster; ask a member",
-        };
-        let not_formed = self.waits_for().map(NotDone::NotFormed);
-        Some(not_formed.unwrap_or_else(|| NotDone::NotNow(why.into())))
-    }
-
     /// Whether the node has applied all that was committed when it first heard a leader.
-    #[must_use]
-    pub fn has_caught_up(&self) -> bool {
-        self.progress.has_caught_up
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.has_caught_up
     }
 
     /// The node has learned of its removal, now or before its start. Its log may never show that.
-    pub fn note_removal(&mut self) {
-        self.progress = Progress {
+    pub(crate) fn note_removal(&mut self) {
+        *self = Self {
             is_removed: true,
-            ..Progress::after_start(self.progress.was_damaged)
+            ..Self::after_start(self.was_damaged)
         };
     }
 
     /// The core has received a message with this commit index, or rejected it.
-    pub(super) fn note_leaders_commit(&mut self, from: NodeId, commit: Index) {
-        if self.progress.target.is_none() && self.raft().and_then(Raft::leader) == Some(from) {
-            self.progress.target = Some(commit);
+    pub(crate) fn note_leaders_commit(&mut self, from: NodeId, commit: Index, local: &LocalNode) {
+        if self.target.is_none() && local.raft().and_then(Raft::leader) == Some(from) {
+            self.target = Some(commit);
         }
     }
 
     /// Notices that the node has caught up, or was added again.
-    pub(super) fn update_progress(&mut self) {
-        if self.progress.has_caught_up {
+    pub(crate) fn update(&mut self, local: &LocalNode) {
+        if self.has_caught_up {
             return;
         }
-        let Some(raft) = self.raft().filter(|raft| raft.leader().is_some()) else {
+        let Some(raft) = local.raft().filter(|raft| raft.leader().is_some()) else {
             return;
         };
 
         // Leaders send nothing to removed nodes. But a leader may have removed itself.
-        if self.progress.is_removed && !raft.membership().contains(self.identity.member) {
+        if self.is_removed && !raft.membership().contains(local.me()) {
             return;
         }
 
         // A new leader knows what was committed before its term only when it has committed an
         // entry of its own (thesis §6.4).
-        let has_target = self.progress.target.is_some_and(|at| self.applied >= at);
+        let has_target = self.target.is_some_and(|at| local.applied >= at);
         let has_caught_up =
-            self.applied_term == raft.term() && (has_target || raft.role() == RoleName::Leader);
-        self.progress.has_caught_up = has_caught_up;
-        self.progress.is_removed = false;
+            local.applied_term == raft.term() && (has_target || raft.role() == RoleName::Leader);
+        self.has_caught_up = has_caught_up;
+        self.is_removed = false;
     }
 }

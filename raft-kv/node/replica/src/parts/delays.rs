@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use raft_core::{Delays, ProcessorWait};
 
-use super::Replica;
-use crate::Storage;
+use super::LocalNode;
 
 /// The number of measurements behind a median. A few slow ones change nothing.
 const SAMPLES: usize = 15;
@@ -17,7 +16,7 @@ const IDLE_TICKS_MAX: u64 = 6_000;
 
 /// The last measurements of a time, in microseconds.
 #[derive(Debug, Default)]
-pub(super) struct RecentTimes(VecDeque<u32>);
+struct RecentTimes(VecDeque<u32>);
 
 impl RecentTimes {
     fn add(&mut self, time: Duration) {
@@ -37,28 +36,36 @@ impl RecentTimes {
     }
 }
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+#[derive(Debug, Default)]
+pub(crate) struct OwnDelays {
+    sync_times: RecentTimes,
+    /// When the last of these syncs ended, in ticks since the start.
+    synced_at: u64,
+    processor_wait: ProcessorWait,
+}
+
+impl OwnDelays {
     /// Sets how much this process has recently been kept from running.
-    pub fn set_processor_wait(&mut self, wait: ProcessorWait) {
+    pub(crate) fn set_processor_wait(&mut self, wait: ProcessorWait) {
         self.processor_wait = wait;
     }
 
     /// A write to the log has ended, and took this long.
-    pub(super) fn note_sync(&mut self, took: Duration) {
+    pub(crate) fn note_sync(&mut self, took: Duration, local: &LocalNode) {
         self.sync_times.add(took);
-        self.synced_at = self.ticks;
+        self.synced_at = local.ticks;
     }
 
-    pub(super) fn report_delays(&mut self) {
+    pub(crate) fn report(&mut self, local: &mut LocalNode) {
         // Otherwise a disk that was slow for a moment would count as slow until the next writes.
-        if self.ticks - self.synced_at > IDLE_TICKS_MAX {
+        if local.ticks - self.synced_at > IDLE_TICKS_MAX {
             self.sync_times.0.clear();
         }
         let delays = Delays {
             sync_micros: self.sync_times.median_micros(),
             processor: self.processor_wait,
         };
-        if let Some(core) = self.raft_mut() {
+        if let Some(core) = local.raft_mut() {
             core.set_delays(delays);
         }
     }

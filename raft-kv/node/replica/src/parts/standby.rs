@@ -2,7 +2,7 @@
 //!
 //! The leader swaps their roles in one joint change. So the number of voters never falls, and the
 //! old voter is a standby when it returns. A minority replaces nobody, because it cannot commit.
-//! With *T* for [`ReplicaConfig::replace_after_ticks`](super::ReplicaConfig), all of this must
+//! With *T* for [`ReplicaConfig::replace_after_ticks`](crate::ReplicaConfig), all of this must
 //! hold:
 //!
 //! | condition | reason |
@@ -21,24 +21,23 @@ use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
 
 use raft_core::{
-    ChangeStep, Index, MemberId, MemberRole, Membership, MembershipChange, NodeId, RoleName,
-    Status, Term,
+    ChangeStep, Index, MemberId, MemberRole, Membership, NodeId, RoleName, Status, Term,
 };
 
-use super::upgrade::is_settled;
-use super::{Action, Notice, Replica};
-use crate::Storage;
-use crate::convert;
+use super::pings::{Pings, silent_after_ms};
+use super::upgrade::{Upgrade, is_settled};
+use super::{LocalNode, Outbox};
 use crate::ticks::millis;
 use crate::unstarted::is_unstarted;
 use crate::wire::{Countdown, MemberContext};
+use crate::{Notice, convert};
 
 /// The wait after a replacement, as a multiple of the time that a voter has to be silent.
 const WAIT_FACTOR: u64 = 4;
 
-/// What a leader has observed in its term. All times are those of [`Pings`](super::Pings).
+/// What a leader has observed in its term. All times are those of [`Pings`].
 #[derive(Debug, Default)]
-pub(super) struct Observations {
+pub(crate) struct Standbys {
     term: Term,
     members: BTreeMap<MemberId, Fitness>,
     /// The committed countdown, and since when this leader counts it.
@@ -77,54 +76,78 @@ enum Obstacle {
     Upgrade,
 }
 
-impl<S: Storage, W, R> Replica<S, W, R> {
-    /// Sends the pings that are due. A leader then makes the change that is due, if there is one.
-    pub(super) fn tick_standbys(&mut self, elapsed_ticks: u32) {
-        if !self.tick_pings(elapsed_ticks) {
-            return;
-        }
-        let Some(status) = self.status() else { return };
-        let me = self.identity.member;
-        let membership = &status.membership;
-        let mut pinged: Vec<MemberId> = standbys(membership).collect();
-        if !pinged.is_empty() && membership.is_voter(me) {
-            pinged.extend(voters(membership).filter(|voter| *voter != me));
-        } else {
-            pinged.clear();
-        }
-        self.send_pings(&pinged, status.last.index);
-        if status.role != RoleName::Leader {
-            return;
-        }
-        self.observe(&status, &pinged);
-        // Only one change runs at a time.
-        if !self.replace_dead_voter(&status) && !self.add_wiped_standby(&status) {
-            self.record_countdown(&status);
-        }
-    }
+/// A change of the membership, and what to log if the core takes it.
+#[derive(Debug)]
+pub(crate) struct Change {
+    pub(crate) steps: Vec<ChangeStep>,
+    pub(crate) notice: Option<Notice>,
+}
 
+/// Everything else that the decisions depend on.
+pub(crate) struct Situation<'a> {
+    pub(crate) local: &'a LocalNode,
+    pub(crate) status: &'a Status,
+    pub(crate) pings: &'a Pings,
+    pub(crate) upgrade: &'a Upgrade,
+    /// See [`Upgrade::is_raising`].
+    pub(crate) is_raising: bool,
+}
+
+impl Situation<'_> {
     /// How long a voter has to be silent. A third of it must be enough to notice silence.
     fn replace_after_ms(&self) -> u64 {
-        millis(self.config.replace_after_ticks).max(3 * self.silent_after_ms())
+        millis(self.local.config.replace_after_ticks).max(3 * silent_after_ms(self.local))
     }
 
-    fn observe(&mut self, status: &Status, pinged: &[MemberId]) {
-        let now_ms = self.pings.awake_ms;
+    fn is_silent(&self, member: MemberId) -> bool {
+        self.pings.silent_ms(member) >= Some(silent_after_ms(self.local))
+    }
+
+    fn is_dead(&self, member: MemberId) -> bool {
+        self.pings.silent_ms(member) >= Some(self.replace_after_ms())
+    }
+
+    fn answers(&self, member: MemberId) -> bool {
+        self.pings.answers(member, self.local)
+    }
+
+    fn silences_of(&self, member: MemberId) -> impl Iterator<Item = u64> {
+        self.pings.silences_of(member, &self.status.membership, self.local)
+    }
+}
+
+impl Standbys {
+    /// On the leader, after the pings to `pinged`: the changes that are due, the most urgent first.
+    /// `wiped` are the members that came back with a new data directory.
+    pub(crate) fn due_changes(&mut self, pinged: &[MemberId], wiped: impl Iterator<Item = MemberId>, situation: &Situation<'_>, out: &mut impl Outbox) -> Vec<Change> {
+        self.observe(pinged, situation);
+
+        let changes = [
+            self.replace_dead_voter(situation, out),
+            self.add_wiped_standby(wiped, situation),
+            self.record_countdown(situation),
+        ];
+        changes.into_iter().flatten().collect()
+    }
+
+
+    fn observe(&mut self, pinged: &[MemberId], situation: &Situation<'_>) {
+        let status = situation.status;
+        let now_ms = situation.pings.awake_ms;
         let membership = &status.membership;
-        let mut seen = std::mem::take(&mut self.observations);
-        if seen.term != status.term {
-            seen = Observations::default();
-            seen.term = status.term;
+        if self.term != status.term {
+            *self = Self::default();
+            self.term = status.term;
         }
         // The wait begins when the replacement is complete.
-        if is_settled(status) && seen.countdown.0 != countdown(membership) {
-            seen.countdown = (countdown(membership), now_ms);
+        if is_settled(status) && self.countdown.0 != countdown(membership) {
+            self.countdown = (countdown(membership), now_ms);
         }
-        seen.members.retain(|member, _| pinged.contains(member));
-        seen.logged.retain(|voter, _| self.is_dead(*voter));
-        let limit_ms = self.silent_after_ms();
+        self.members.retain(|member, _| pinged.contains(member));
+        self.logged.retain(|voter, _| situation.is_dead(*voter));
+        let limit_ms = silent_after_ms(situation.local);
         for peer in (status.peers.iter()).filter(|peer| pinged.contains(&peer.member)) {
-            let fitness = seen.members.entry(peer.member).or_insert(Fitness {
+            let fitness = self.members.entry(peer.member).or_insert(Fitness {
                 goal: status.commit,
                 ..Fitness::default()
             });
@@ -133,39 +156,29 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                 fitness.goal = status.commit;
                 fitness.reached_goal_at_ms = now_ms;
             }
-            let silences = self.silences_of(peer.member, membership);
+            let silences = situation.silences_of(peer.member);
             let reached_by = silences.filter(|silent_ms| *silent_ms < limit_ms).count();
-            let is_fit = self.answers_pings(peer.member)
+            let is_fit = situation.answers(peer.member)
                 && now_ms - fitness.reached_goal_at_ms < limit_ms
                 && !peer.full
                 && (membership.is_voter(peer.member) || reached_by >= majority(membership));
             fitness.fit_since_ms = is_fit.then(|| fitness.fit_since_ms.unwrap_or(now_ms));
         }
-        self.observations = seen;
     }
 
     /// Whether a member has answered and kept up for long enough.
-    fn is_fit(&self, member: MemberId) -> bool {
-        let seen = &self.observations;
-        let since_ms = seen.members.get(&member).and_then(|it| it.fit_since_ms);
-        let is_long = |since_ms| self.pings.awake_ms - since_ms >= self.replace_after_ms() / 3;
-        seen.term == self.term() && since_ms.is_some_and(is_long)
-    }
-
-    fn is_silent(&self, member: MemberId) -> bool {
-        self.pings.silent_ms(member) >= Some(self.silent_after_ms())
-    }
-
-    fn is_dead(&self, member: MemberId) -> bool {
-        self.pings.silent_ms(member) >= Some(self.replace_after_ms())
+    fn is_fit(&self, member: MemberId, situation: &Situation<'_>) -> bool {
+        let since_ms = self.members.get(&member).and_then(|it| it.fit_since_ms);
+        let is_long = |since_ms| situation.pings.awake_ms - since_ms >= situation.replace_after_ms() / 3;
+        self.term == situation.local.term() && since_ms.is_some_and(is_long)
     }
 
     /// What is left of the countdown, and for how long this leader has counted it.
-    fn time_left(&self, status: &Status) -> (Countdown, u64) {
+    fn time_left(&self, situation: &Situation<'_>) -> (Countdown, u64) {
+        let status = situation.status;
         let recorded = countdown(&status.membership);
-        let seen = &self.observations;
-        let counted_ms = if (seen.term, seen.countdown.0) == (status.term, recorded) {
-            self.pings.awake_ms - seen.countdown.1
+        let counted_ms = if (self.term, self.countdown.0) == (status.term, recorded) {
+            situation.pings.awake_ms - self.countdown.1
         } else {
             0
         };
@@ -178,14 +191,15 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     }
 
     /// The standby that may replace a silent voter now.
-    fn successor(&self, status: &Status, silent: MemberId) -> Result<MemberId, Obstacle> {
+    fn successor(&self, silent: MemberId, situation: &Situation<'_>) -> Result<MemberId, Obstacle> {
+        let status = situation.status;
         let membership = &status.membership;
-        let after_ms = self.replace_after_ms();
-        let (left, _) = self.time_left(status);
+        let after_ms = situation.replace_after_ms();
+        let (left, _) = self.time_left(situation);
         if left.pause_ms > 0 {
             return Err(Obstacle::Paused);
         }
-        let silent_ms = self.pings.silent_ms(silent).unwrap_or(0);
+        let silent_ms = situation.pings.silent_ms(silent).unwrap_or(0);
         let early_ms = after_ms.saturating_sub(silent_ms);
         if left.wait_ms > early_ms {
             return Err(Obstacle::RecentReplacement(left.wait_ms));
@@ -193,18 +207,18 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if early_ms > 0 {
             return Err(Obstacle::TooEarly(early_ms));
         }
-        let others = voters(membership).filter(|it| ![silent, self.identity.member].contains(it));
+        let others = voters(membership).filter(|it| ![silent, situation.local.me()].contains(it));
         let tolerated = usize::from(membership.voters().len() >= 5);
-        if let Some(unfit) = others.filter(|it| !self.is_fit(*it)).nth(tolerated) {
+        if let Some(unfit) = others.filter(|it| !self.is_fit(*it, situation)).nth(tolerated) {
             return Err(Obstacle::UnfitVoter(unfit.node, after_ms / 3));
         }
-        let silences = self.silences_of(silent, membership);
+        let silences = situation.silences_of(silent);
         let confirmations = silences.filter(|silent_ms| *silent_ms >= after_ms).count();
         if confirmations < majority(membership) {
             // The reports of the other voters lag a little, so they get more time before the leader
             // warns.
             return Err(
-                match (after_ms + self.silent_after_ms()).checked_sub(silent_ms) {
+                match (after_ms + silent_after_ms(situation.local)).checked_sub(silent_ms) {
                     Some(left_ms @ 1..) => Obstacle::TooEarly(left_ms),
                     _ => Obstacle::NotConfirmed,
                 },
@@ -218,61 +232,50 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             return Err(Obstacle::Change);
         }
         // The cluster version cannot tell: it stays low for as long as a dead member is missing.
-        let mut answering = (membership.members()).filter(|(it, _)| self.answers_pings(*it));
-        if self.is_raising() || answering.any(|(member, _)| self.runs_other_release(member)) {
+        let mut answering = (membership.members()).filter(|(it, _)| situation.answers(*it));
+        if situation.is_raising || answering.any(|(member, _)| situation.upgrade.runs_other_release(member)) {
             return Err(Obstacle::Upgrade);
         }
-        let standby = standbys(membership).find(|standby| self.is_fit(*standby));
+        let standby = standbys(membership).find(|standby| self.is_fit(*standby, situation));
         standby.ok_or(Obstacle::NoFitStandby(after_ms / 3))
     }
 
-    fn replace_dead_voter(&mut self, status: &Status) -> bool {
-        let dead = voters(&status.membership).filter(|voter| self.is_dead(*voter));
+    fn replace_dead_voter(&mut self, situation: &Situation<'_>, out: &mut impl Outbox) -> Option<Change> {
+        let status = situation.status;
+        let dead = voters(&status.membership).filter(|voter| situation.is_dead(*voter));
         for voter in dead.collect::<Vec<_>>() {
-            match self.successor(status, voter) {
-                Ok(standby) => return self.swap(status, voter, standby),
+            match self.successor(voter, situation) {
+                Ok(standby) => return Some(swap(voter, standby, situation)),
                 // The voter may still return, and waiting for it is no reason for a warning.
                 Err(Obstacle::TooEarly(_)) => {}
                 Err(obstacle) => {
                     // Compare only the kind: the text may contain a time that changes with every
                     // check.
                     let kind = discriminant(&obstacle);
-                    if self.observations.logged.insert(voter, kind) != Some(kind) {
+                    if self.logged.insert(voter, kind) != Some(kind) {
                         let why = obstacle.to_string();
                         let notice = Notice::NotReplaced { voter, why };
-                        self.actions.push_back(Action::Notice(notice));
+                        out.notify(notice);
                     }
                 }
             }
         }
-        false
-    }
-
-    fn swap(&mut self, status: &Status, voter: MemberId, standby: MemberId) -> bool {
-        let wait_ms = WAIT_FACTOR * self.replace_after_ms();
-        let mut steps = vec![
-            ChangeStep::Role(voter, MemberRole::Learner),
-            ChangeStep::Role(standby, MemberRole::Voter),
-        ];
-        for (member, mut context) in with_countdown(status, 0, wait_ms) {
-            context.standby = member == voter || (context.standby && member != standby);
-            steps.push(ChangeStep::Context(member, context.encode()));
-        }
-        self.try_change(status, steps, Some(Notice::Replacing { voter, standby }))
+        None
     }
 
     /// Lets a standby that has lost its disk join again. Unlike a voter, it has promised nothing
     /// that it could forget. The old member must be dead, or two nodes with one id would take
     /// turns.
-    fn add_wiped_standby(&mut self, status: &Status) -> bool {
+    fn add_wiped_standby(&self, mut wiped: impl Iterator<Item = MemberId>, situation: &Situation<'_>) -> Option<Change> {
+        let status = situation.status;
         let membership = &status.membership;
-        let found = self.wiped().find_map(|now| {
+        let found = wiped.find_map(|now| {
             let old =
-                standbys(membership).find(|old| old.node == now.node && self.is_dead(*old))?;
+                standbys(membership).find(|old| old.node == now.node && situation.is_dead(*old))?;
             Some((old, now, membership.member(now.node)?))
         });
-        let (Some((old, now, member)), 0) = (found, self.time_left(status).0.pause_ms) else {
-            return false;
+        let (Some((old, now, member)), 0) = (found, self.time_left(situation).0.pause_ms) else {
+            return None;
         };
         let add = ChangeStep::Add {
             member: now,
@@ -280,53 +283,44 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             role: MemberRole::Learner,
             priority: member.priority,
         };
-        let notice = Notice::StandbyRejoins { standby: now };
-        self.try_change(status, vec![ChangeStep::Remove(old), add], Some(notice))
+        Some(Change { steps: vec![ChangeStep::Remove(old), add], notice: Some(Notice::StandbyRejoins { standby: now }) })
     }
 
     /// Records what is left of the countdown, regularly and when one of its times ends.
-    fn record_countdown(&mut self, status: &Status) {
+    fn record_countdown(&self, situation: &Situation<'_>) -> Option<Change> {
+        let status = situation.status;
         let recorded = countdown(&status.membership);
-        let (left, counted_ms) = self.time_left(status);
+        let (left, counted_ms) = self.time_left(situation);
         let times_ms = [recorded.pause_ms, recorded.wait_ms].into_iter();
         let shortest_ms = times_ms.filter(|time_ms| *time_ms > 0).min();
-        if shortest_ms.is_none_or(|time_ms| counted_ms < time_ms.min(self.replace_after_ms())) {
-            return;
+        if shortest_ms.is_none_or(|time_ms| counted_ms < time_ms.min(situation.replace_after_ms())) {
+            return None;
         }
         let steps = set_countdown(status, left.pause_ms, left.wait_ms);
         let has_ended = recorded.pause_ms > 0 && left.pause_ms == 0;
-        self.try_change(status, steps, has_ended.then_some(Notice::PauseEnded));
-    }
-
-    /// Begins a change, and returns whether the core took it. If not, the leader tries again after
-    /// the next pings.
-    fn try_change(&mut self, status: &Status, steps: Vec<ChangeStep>, log: Option<Notice>) -> bool {
-        let change = MembershipChange { steps };
-        let is_taken = self.change_membership(change, status.membership_at).is_ok();
-        self.actions
-            .extend(log.filter(|_| is_taken).map(Action::Notice));
-        is_taken
+        let notice = has_ended.then_some(Notice::PauseEnded);
+Some(Change { steps, notice })
     }
 
     /// On the leader: a line for a pause, one for each silent voter that says why it is not
     /// replaced yet, and one for each silent standby. Without standbys, silent voters are not
     /// named.
-    #[must_use]
-    pub fn replacement_notes(&self, status: &Status) -> Vec<String> {
+    pub(crate) fn replacement_notes(&self, situation: &Situation<'_>) -> Vec<String> {
+        let status = situation.status;
         if status.role != RoleName::Leader {
             return Vec::new();
         }
-        let (left, _) = self.time_left(status);
+        let (left, _) = self.time_left(situation);
         let pause = (left.pause_ms > 0).then(|| {
             let time = time_text(left.pause_ms);
             format!("replacements are paused for another {time}; to end this pause, run `raft-cli member resume`")
         });
-        let silent = voters(&status.membership).filter(|voter| self.is_silent(*voter));
-        let notes = silent.map(|voter| match (voter.node, self.successor(status, voter)) {
+        let silent = voters(&status.membership).filter(|voter| situation.is_silent(*voter));
+        let notes = silent.map(|voter| match (voter.node, self.successor(voter, situation)) {
             (node, Ok(standby)) => format!("standby {} is replacing node {node} now", standby.node),
             (node, Err(obstacle)) => format!("node {node} is not replaced yet: {obstacle}"),
         });
-        let silent = standbys(&status.membership).filter(|standby| self.is_silent(*standby));
+        let silent = standbys(&status.membership).filter(|standby| situation.is_silent(*standby));
         let useless = silent.map(|it| {
             format!(
                 "node {} is a standby, and can replace no voter until it answers",
@@ -337,12 +331,41 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     }
 
     /// On the leader: the number of standbys that could replace a voter now.
-    #[must_use]
-    pub fn ready_standbys(&self) -> Option<usize> {
-        let raft = self.raft().filter(|it| it.role() == RoleName::Leader)?;
-        let ready = standbys(raft.membership()).filter(|standby| self.is_fit(*standby));
+    pub(crate) fn ready_standbys(&self, situation: &Situation<'_>) -> Option<usize> {
+        let status = situation.status;
+if status.role != RoleName::Leader {
+return None;
+}
+
+        let ready = standbys(&status.membership).filter(|standby| self.is_fit(*standby, situation));
         Some(ready.count())
     }
+}
+
+fn swap(voter: MemberId, standby: MemberId, situation: &Situation<'_>) -> Change {
+    let status = situation.status;
+    let wait_ms = WAIT_FACTOR * situation.replace_after_ms();
+    let mut steps = vec![
+        ChangeStep::Role(voter, MemberRole::Learner),
+        ChangeStep::Role(standby, MemberRole::Voter),
+    ];
+    for (member, mut context) in with_countdown(status, 0, wait_ms) {
+        context.standby = member == voter || (context.standby && member != standby);
+        steps.push(ChangeStep::Context(member, context.encode()));
+    }
+    let notice = Some(Notice::Replacing { voter, standby });
+Change { steps, notice }
+}
+
+/// The members that `me` pings: none, unless it is a voter and the cluster has a standby.
+pub(crate) fn to_ping(me: MemberId, membership: &Membership) -> Vec<MemberId> {
+    let mut pinged: Vec<MemberId> = standbys(membership).collect();
+    if pinged.is_empty() || !membership.is_voter(me) {
+        return Vec::new();
+    }
+
+    pinged.extend(voters(membership).filter(|voter| *voter != me));
+    pinged
 }
 
 /// The standbys of a membership.

@@ -9,17 +9,18 @@ use std::collections::BTreeMap;
 
 use raft_core::{Index, MemberId, Membership};
 
-use super::{Action, Replica};
-use crate::Storage;
+use super::addresses::Addresses;
+use super::strangers::listens_to;
+use super::{LocalNode, Outbox};
 use crate::ticks::millis;
-use crate::wire::PingMessage;
+use crate::wire::{PeerMessage, PingMessage};
 
 /// What this node knows from pings.
 #[derive(Debug, Default)]
-pub(super) struct Pings {
+pub(crate) struct Pings {
     /// The time since the start, without the time in which the process was suspended. A node that
     /// could not listen must not take the others for silent.
-    pub(super) awake_ms: u64,
+    pub(crate) awake_ms: u64,
     next_at_ms: u64,
     contacts: BTreeMap<MemberId, Contact>,
     /// The last index of the log at the previous ping.
@@ -41,88 +42,79 @@ struct Contact {
 
 impl Pings {
     /// Records that this node has received data.
-    pub(super) fn note_progress(&mut self) {
+    pub(crate) fn note_progress(&mut self) {
         self.progress_at_ms = Some(self.awake_ms);
     }
 
     /// How long a member has not answered. None if this node does not ping it.
-    pub(super) fn silent_ms(&self, member: MemberId) -> Option<u64> {
+    pub(crate) fn silent_ms(&self, member: MemberId) -> Option<u64> {
         Some(self.awake_ms - self.contacts.get(&member)?.answered_at_ms)
-    }
-}
-
-impl<S: Storage, W, R> Replica<S, W, R> {
-    /// A member counts as silent after this time, in which it was sent four pings.
-    pub(super) fn silent_after_ms(&self) -> u64 {
-        2 * millis(self.election_timeout_ticks().into())
     }
 
     /// Passes the time, and returns whether the next pings are due.
-    pub(super) fn tick_pings(&mut self, elapsed_ticks: u32) -> bool {
+    pub(crate) fn tick(&mut self, elapsed_ticks: u32, local: &LocalNode) -> bool {
         // A node that sleeps always wakes up slightly late, so a suspension is longer than that.
-        self.pings.awake_ms += millis(elapsed_ticks.min(2 * self.sleep_ticks_max()).into());
-        let is_due = self.pings.awake_ms >= self.pings.next_at_ms;
+        self.awake_ms += millis(elapsed_ticks.min(2 * local.sleep_ticks_max()).into());
+        let is_due = self.awake_ms >= self.next_at_ms;
         if is_due {
-            self.pings.next_at_ms = self.pings.awake_ms + self.silent_after_ms() / 4;
+            self.next_at_ms = self.awake_ms + silent_after_ms(local) / 4;
         }
         is_due
     }
 
     /// Pings these members, and forgets all others. `last` is the last index of the log.
-    pub(super) fn send_pings(&mut self, members: &[MemberId], last: Index) {
-        let pings = &mut self.pings;
-        if (pings.last_index.replace(last)).is_some_and(|before| before < last) {
-            pings.note_progress();
+    pub(crate) fn send(&mut self, members: &[MemberId], last: Index, local: &LocalNode, out: &mut impl Outbox) {
+        if (self.last_index.replace(last)).is_some_and(|before| before < last) {
+            self.note_progress();
         }
-        pings.contacts.retain(|member, _| members.contains(member));
+        self.contacts.retain(|member, _| members.contains(member));
         for &member in members {
-            pings.contacts.entry(member).or_insert(Contact {
-                answered_at_ms: pings.awake_ms,
+            self.contacts.entry(member).or_insert(Contact {
+                answered_at_ms: self.awake_ms,
                 ..Contact::default()
             });
-            let boot = self.identity.boot.0;
-            let sent_ms = millis(self.ticks);
-            let to = member.node;
+            let boot = local.identity.boot.0;
+            let sent_ms = millis(local.ticks);
             let message = PingMessage::Ping { boot, sent_ms };
-            self.actions.push_back(Action::SendPing { to, message });
+            out.send(member.node, PeerMessage::Ping(message));
         }
     }
 
     /// Passes a ping or its answer. `from` is the node that the handshake of the connection named.
-    pub fn receive_ping(&mut self, from: MemberId, message: PingMessage) {
+    pub(crate) fn receive(&mut self, from: MemberId, message: PingMessage, addresses: &Addresses, local: &LocalNode, out: &mut impl Outbox) {
         match message {
-            PingMessage::Ping { boot, sent_ms } => self.answer_ping(from, boot, sent_ms),
+            PingMessage::Ping { boot, sent_ms } => self.answer_ping(from, boot, sent_ms, addresses, local, out),
             PingMessage::Pong {
                 boot,
                 sent_ms,
                 silences,
             } => {
                 // A node with a new data directory does not answer for the member with its id.
-                let Some(contact) = self.pings.contacts.get_mut(&from) else {
+                let Some(contact) = self.contacts.get_mut(&from) else {
                     return;
                 };
-                contact.answered_at_ms = self.pings.awake_ms;
+                contact.answered_at_ms = self.awake_ms;
                 // A delayed answer shows that the member lives, but its content is outdated.
-                if boot == self.identity.boot.0 && Some(sent_ms) > contact.asked_at_ms {
-                    contact.asked_at_ms = Some(sent_ms.min(millis(self.ticks)));
+                if boot == local.identity.boot.0 && Some(sent_ms) > contact.asked_at_ms {
+                    contact.asked_at_ms = Some(sent_ms.min(millis(local.ticks)));
                     contact.silences = silences;
                 }
             }
         }
     }
 
-    fn answer_ping(&mut self, from: MemberId, boot: u64, sent_ms: u64) {
-        let (Some(raft), pings) = (self.raft(), &self.pings) else {
+    fn answer_ping(&self, from: MemberId, boot: u64, sent_ms: u64, addresses: &Addresses, local: &LocalNode, out: &mut impl Outbox) {
+        let Some(raft) = local.raft() else {
             return;
         };
         // A damaged node whose repair makes no progress is of no more use than a dead one.
-        let is_recent = |at_ms| pings.awake_ms - at_ms < self.silent_after_ms();
-        let is_stuck = raft.claim().is_some() && !pings.progress_at_ms.is_some_and(is_recent);
-        if is_stuck || self.stopped || !self.listens_to(from.node) {
+        let is_recent = |at_ms| self.awake_ms - at_ms < silent_after_ms(local);
+        let is_stuck = raft.claim().is_some() && !self.progress_at_ms.is_some_and(is_recent);
+        if is_stuck || local.stopped || !listens_to(from.node, addresses, local) {
             return;
         }
-        let silences = pings.contacts.iter().map(|(member, contact)| {
-            let silent_ms = pings.awake_ms - contact.answered_at_ms;
+        let silences = self.contacts.iter().map(|(member, contact)| {
+            let silent_ms = self.awake_ms - contact.answered_at_ms;
             (member.node.0, member.incarnation.0, silent_ms)
         });
         let message = PingMessage::Pong {
@@ -130,32 +122,35 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             sent_ms,
             silences: silences.collect(),
         };
-        let to = from.node;
-        self.actions.push_back(Action::SendPing { to, message });
+        out.send(from.node, PeerMessage::Ping(message));
     }
 
     /// Whether a member has answered a recent ping.
-    pub(super) fn answers_pings(&self, member: MemberId) -> bool {
-        let contact = self.pings.contacts.get(&member);
+    pub(crate) fn answers(&self, member: MemberId, local: &LocalNode) -> bool {
+        let contact = self.contacts.get(&member);
         let asked_at_ms = contact.and_then(|contact| contact.asked_at_ms);
-        asked_at_ms.is_some_and(|at_ms| millis(self.ticks) - at_ms < self.silent_after_ms())
+        asked_at_ms.is_some_and(|at_ms| millis(local.ticks) - at_ms < silent_after_ms(local))
     }
 
     /// How long a member has been silent for this node, and for each other voter that answers.
-    pub(super) fn silences_of(
+    pub(crate) fn silences_of(
         &self,
         member: MemberId,
-        membership: &Membership,
-    ) -> impl Iterator<Item = u64> {
-        let contacts = self.pings.contacts.iter();
+        membership: &Membership, local: &LocalNode) -> impl Iterator<Item = u64> {
+        let contacts = self.contacts.iter();
         let voters = contacts
-            .filter(|(voter, _)| membership.is_voter(**voter) && self.answers_pings(**voter));
+            .filter(|(voter, _)| membership.is_voter(**voter) && self.answers(**voter, local));
         let id = (member.node.0, member.incarnation.0);
         let reported = voters.filter_map(move |(_, contact)| {
             let mut silences = contact.silences.iter();
             let found = silences.find(|(node, incarnation, _)| (*node, *incarnation) == id);
             found.map(|(.., silent_ms)| *silent_ms)
         });
-        reported.chain(self.pings.silent_ms(member))
+        reported.chain(self.silent_ms(member))
     }
+}
+
+/// A member counts as silent after this time, in which it was sent four pings.
+pub(crate) fn silent_after_ms(local: &LocalNode) -> u64 {
+    2 * millis(local.timeouts(1))
 }

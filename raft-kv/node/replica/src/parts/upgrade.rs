@@ -17,18 +17,20 @@ use std::collections::BTreeMap;
 use raft_core::{
     Boot, ChangeStep, MemberId, Membership, MembershipChange, Outcome, ProposalId, RoleName, Status,
 };
+use raft_node_machine::StateMachine;
+use raft_node_protocol::release::Release;
 
-use super::{Action, NotDone, Notice, Phase, Replica};
-use crate::Storage;
-use crate::release::Release;
+use super::local_node::Phase;
+use super::{LocalNode, Outbox};
 use crate::unstarted::{UNSTARTED, started_members};
+use crate::{NotDone, Notice};
 
 /// The number of nodes whose release is remembered: all possible members, and some others.
 const HEARD_MAX: usize = 2 * Membership::MEMBERS_MAX;
 
-/// The releases of the nodes, and the next version.
+/// The releases of the nodes, and the next version. `in_force` is the version of the state machine.
 #[derive(Clone, Debug)]
-pub(super) struct Upgrade {
+pub(crate) struct Upgrade {
     /// The release of this node.
     own: Release,
     /// The releases of the others, as of the newest boot that was heard of.
@@ -40,7 +42,7 @@ pub(super) struct Upgrade {
 }
 
 impl Upgrade {
-    pub(super) fn new(own: Release) -> Self {
+    pub(crate) fn new(own: Release) -> Self {
         Self {
             own,
             heard: BTreeMap::new(),
@@ -49,34 +51,31 @@ impl Upgrade {
         }
     }
 
-    pub(super) fn tick(&mut self, elapsed_ticks: u32) {
+    pub(crate) fn tick(&mut self, elapsed_ticks: u32) {
         self.look_in_ticks = self.look_in_ticks.saturating_sub(elapsed_ticks);
     }
 
     /// Whether this is the proposal that raises the version.
-    pub(super) fn is_raise(&self, id: ProposalId) -> bool {
+    pub(crate) fn is_raise(&self, id: ProposalId) -> bool {
         self.raising.is_some_and(|(raising, _)| raising == id)
     }
 
     /// The proposal is decided. If it is committed, the version rises when it is applied.
-    pub(super) fn decided(&mut self, outcome: Outcome) {
+    pub(crate) fn decided(&mut self, outcome: Outcome) {
         if outcome == Outcome::Unknown {
             self.raising = None;
         }
     }
-}
 
-impl<S: Storage, W, R> Replica<S, W, R> {
     /// The release of this node.
-    #[must_use]
-    pub fn release(&self) -> &Release {
-        &self.upgrade.own
+    pub(crate) fn release(&self) -> &Release {
+        &self.own
     }
 
     /// Records the release of another node. Call it before passing anything else that the node has
     /// said since this boot.
-    pub fn hear_release(&mut self, from: MemberId, boot: Boot, release: Release) {
-        let heard = &mut self.upgrade.heard;
+    pub(crate) fn hear_release(&mut self, from: MemberId, boot: Boot, release: Release, local: &LocalNode) {
+        let heard = &mut self.heard;
         // A forged boot number would hide what the node says after its real boots.
         if boot > Boot::MAX || heard.get(&from).is_some_and(|(newest, _)| *newest > boot) {
             return;
@@ -84,7 +83,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         // A node can connect again and again with new incarnations. When the map is full, keep only
         // the members.
         if heard.len() >= HEARD_MAX
-            && let Phase::Formed(member) = &self.phase
+            && let Phase::Formed(member) = &local.phase
         {
             let membership = member.core.membership();
             heard.retain(|member, _| membership.contains(*member));
@@ -95,30 +94,28 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     }
 
     /// Whether a member is known to run another release than this node.
-    pub(super) fn runs_other_release(&self, member: MemberId) -> bool {
-        let heard = self.upgrade.heard.get(&member);
-        heard.is_some_and(|(_, release)| *release != self.upgrade.own)
+    pub(crate) fn runs_other_release(&self, member: MemberId) -> bool {
+        let heard = self.heard.get(&member);
+        heard.is_some_and(|(_, release)| *release != self.own)
     }
 
     /// Whether the log may contain an entry that raises the version and is not applied yet. Only
     /// for a leader.
-    #[must_use]
-    pub fn is_raising(&self) -> bool {
-        self.upgrade.own.version_max > self.machine.version()
-            && (self.upgrade.raising.is_some() || self.applied_term != self.term())
+    pub(crate) fn is_raising(&self, in_force: u16, local: &LocalNode) -> bool {
+        self.own.version_max > in_force
+            && (self.raising.is_some() || local.applied_term != local.term())
     }
 
     /// Why the cluster version is lower than this node supports, in words. None if it is not, or if
     /// this node does not lead.
-    #[must_use]
-    pub fn holds_version_back(&self) -> Option<String> {
-        let wanted = self.upgrade.own.version_max;
-        let status = self.status()?;
-        if wanted <= self.machine.version() || status.role != RoleName::Leader {
+    pub(crate) fn holds_version_back(&self, in_force: u16, local: &LocalNode) -> Option<String> {
+        let wanted = self.own.version_max;
+        let status = local.status()?;
+        if wanted <= in_force || status.role != RoleName::Leader {
             return None;
         }
         // First, because all members support the version then.
-        if let Some((_, version)) = self.upgrade.raising {
+        if let Some((_, version)) = self.raising {
             return Some(format!("the upgrade to version {version} is in progress"));
         }
         if !is_settled(&status) {
@@ -127,8 +124,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let holds = started_members(&status.membership).filter_map(|member| {
             let node = member.node;
             match (
-                self.supported_version(&status, member),
-                self.upgrade.heard.get(&member),
+                self.supported_version(&status, member, local),
+                self.heard.get(&member),
             ) {
                 (Some(supported), _) if supported >= wanted => None,
                 (Some(supported), Some((_, release))) => {
@@ -149,69 +146,69 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     }
 
     /// Ticks until a leader checks again whether the version can rise.
-    pub(super) fn ticks_until_upgrade(&self) -> u32 {
-        let waits = self.role() == RoleName::Leader
-            && self.upgrade.raising.is_none()
-            && self.upgrade.own.version_max > self.machine.version();
+    pub(crate) fn ticks_until_upgrade(&self, in_force: u16, local: &LocalNode) -> u32 {
+        let waits = local.role() == RoleName::Leader
+            && self.raising.is_none()
+            && self.own.version_max > in_force;
         if waits {
-            self.upgrade.look_in_ticks
+            self.look_in_ticks
         } else {
             u32::MAX
         }
     }
 
     /// Proposes the next version if every member supports it.
-    pub(super) fn raise_version(&mut self) {
-        if self.ticks_until_upgrade() > 0 {
+    pub(crate) fn raise_version(&mut self, machine: &impl StateMachine, local: &mut LocalNode) {
+        let in_force = machine.version();
+        if self.ticks_until_upgrade(in_force, local) > 0 {
             return;
         }
-        self.upgrade.look_in_ticks = self.config.core.heartbeat_ticks;
-        let Some(status) = self.status() else { return };
-        let Some(version) = self.version_of_all(&status) else {
+        self.look_in_ticks = local.config.core.heartbeat_ticks;
+        let Some(status) = local.status() else { return };
+        let Some(version) = self.version_of_all(&status, local) else {
             return;
         };
-        if version <= self.machine.version() {
+        if version <= in_force {
             return;
         }
-        let command = self.machine.upgrade_command(version);
-        let core = self.raft_mut();
+        let command = machine.upgrade_command(version);
+        let core = local.raft_mut();
         if let (Some(command), Some(core)) = (command, core)
             && let Ok(ids) = core.propose(vec![command])
         {
             // One upgrade at a time. `note_version` ends it.
-            self.upgrade.raising = ids.iter().next().map(|id| (id, version));
+            self.raising = ids.iter().next().map(|id| (id, version));
         }
     }
 
     /// The newest version that every member supports, if that is known of all of them.
-    fn version_of_all(&self, status: &Status) -> Option<u16> {
+    fn version_of_all(&self, status: &Status, local: &LocalNode) -> Option<u16> {
         // A member that is being added may not support the next version.
         if !is_settled(status) {
             return None;
         }
         let members = started_members(&status.membership);
         members
-            .map(|member| self.supported_version(status, member))
+            .map(|member| self.supported_version(status, member, local))
             .min()?
     }
 
     /// The newest version that a member supports. None unless the member answers, and has said so
     /// since its last boot.
-    fn supported_version(&self, status: &Status, member: MemberId) -> Option<u16> {
-        if member == self.identity.member {
-            return Some(self.upgrade.own.version_max);
+    fn supported_version(&self, status: &Status, member: MemberId, local: &LocalNode) -> Option<u16> {
+        if member == local.me() {
+            return Some(self.own.version_max);
         }
         // A silent member may be starting again with an older release.
-        let lately = u64::from(self.election_timeout_ticks());
+        let lately = u64::from(local.election_timeout_ticks());
         let peer = status.peers.iter().find(|peer| peer.member == member)?;
         peer.silent_ticks.filter(|ticks| *ticks <= lately)?;
-        let (_, release) = self.upgrade.heard.get(&member)?;
+        let (_, release) = self.heard.get(&member)?;
         Some(release.version_max)
     }
 
     /// Why a change must not be made, if it adds a node that cannot apply an entry of the log.
-    pub(super) fn reason_not_to_add(&self, change: &MembershipChange) -> Option<NotDone> {
-        let in_force = self.machine.version();
+    pub(crate) fn reason_not_to_add(&self, change: &MembershipChange, in_force: u16, local: &LocalNode) -> Option<NotDone> {
         let mut added = change.steps.iter().filter_map(|step| match step {
             // The release of an unstarted member is checked when it is bound.
             ChangeStep::Add { member, .. } if member.incarnation != UNSTARTED => Some(*member),
@@ -219,13 +216,13 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         });
         // Without a new member, no node can lack the version.
         let first = added.next()?;
-        if self.is_raising() {
+        if self.is_raising(in_force, local) {
             return Some(NotDone::NotNow(
                 "a version upgrade is in progress; try again".into(),
             ));
         }
         [first].into_iter().chain(added).find_map(|member| {
-            let heard = self.upgrade.heard.get(&member);
+            let heard = self.heard.get(&member);
             let release = heard.map_or_else(Release::unknown, |(_, release)| release.clone());
             (release.version_max < in_force).then(|| {
                 NotDone::Refused(format!(
@@ -234,29 +231,28 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                     member.node,
                     named(&release),
                     release.version_max,
-                    self.upgrade.own.name
+                    self.own.name
                 ))
             })
         })
     }
 
     /// Reports if the entries that were just applied have raised the version from `before`.
-    pub(super) fn note_version(&mut self, before: u16) {
-        let version = self.machine.version();
+    pub(crate) fn note_version(&mut self, before: u16, version: u16, out: &mut impl Outbox) {
         if version > before {
             let raised = Notice::VersionRaised { version };
-            self.actions.push_back(Action::Notice(raised));
+            out.notify(raised);
         }
         // An earlier leader may have raised the version as well.
         let arrived = |(_, raising): &(ProposalId, u16)| *raising <= version;
-        if self.upgrade.raising.as_ref().is_some_and(arrived) {
-            self.upgrade.raising = None;
+        if self.raising.as_ref().is_some_and(arrived) {
+            self.raising = None;
         }
     }
 }
 
 /// Whether the membership is committed and not joint.
-pub(super) fn is_settled(status: &Status) -> bool {
+pub(crate) fn is_settled(status: &Status) -> bool {
     status.membership_committed && !status.membership.is_joint()
 }
 

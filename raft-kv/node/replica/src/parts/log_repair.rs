@@ -1,21 +1,24 @@
 //! Fetches the snapshot and the entries that a node with a claim has lost, while it has no leader.
 //!
 //! An attempt fetches the inventories of all nodes, and then follows the best
-//! [route](super::route). If that does not reach the claim, the node still takes what there is.
+//! [route](crate::route). If that does not reach the claim, the node still takes what there is.
+//!
+//! Entries and blocks of snapshots are [objects](crate::objects). So a node can take each block
+//! from whichever node can still read it, also from that node's damaged files.
 
 use std::collections::BTreeMap;
 
 use bytes::Buf;
 use raft_core::{Entry, LogId, MemberId, NodeId, Raft};
+use raft_node_machine::wire::decode_payload;
 
-use super::route::{Inventories, OwnLog, Route};
-use super::{NotFound, PATIENCE_TIMEOUTS};
-use crate::Storage;
+use super::snapshot_transfer::{NotReceived, Receiver};
+use super::snapshots::Snapshots;
+use super::{LocalNode, Outbox};
 use crate::fetch::{Block, Download};
 use crate::objects::Object;
-use crate::replica::Replica;
-use crate::replica::snapshot_transfer::NotReceived;
-use crate::wire::{self, BlockId, Inventory};
+use crate::route::{Inventories, OwnLog, Route};
+use crate::wire::{BlockId, Inventory, decode_inventory};
 
 /// How long a node waits for a leader before its first attempt, and between two attempts, in
 /// election timeouts.
@@ -24,8 +27,17 @@ const PAUSE_TIMEOUTS: u64 = 2;
 /// data.
 const REPEAT_TIMEOUTS: u64 = 15;
 
+/// What a node still lacks after it has asked all others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NotFound {
+    /// A sentence that names it.
+    pub what: String,
+    /// The nodes that have not answered, and may have a copy.
+    pub silent: Vec<NodeId>,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct LogRepair {
+pub(crate) struct LogRepair {
     stage: Stage,
     /// The earliest time for the next attempt, in ticks since the start.
     not_before: u64,
@@ -56,7 +68,7 @@ struct Attempt {
 }
 
 impl LogRepair {
-    pub(super) fn downloads(&mut self) -> impl Iterator<Item = &mut Download> {
+    pub(crate) fn downloads(&mut self) -> impl Iterator<Item = &mut Download> {
         let (inventories, entries) = match &mut self.stage {
             Stage::Listing(inventories) => (&mut inventories[..], None),
             Stage::Entries(_, _, download) => (&mut [][..], Some(download)),
@@ -74,40 +86,32 @@ impl LogRepair {
             self.last_attempt = None;
         }
     }
-}
 
-impl<S: Storage, W, R> Replica<S, W, R> {
     /// What the last attempt to repair the log could not find. None while there is a leader.
-    #[must_use]
-    pub fn not_found(&self) -> Option<&NotFound> {
-        self.repair.log.not_found.as_ref()
+    pub(crate) fn not_found(&self) -> Option<&NotFound> {
+        self.not_found.as_ref()
     }
 
-    fn needs_repair(&self) -> bool {
-        let has_claim = self.raft().and_then(Raft::claim).is_some();
-        has_claim && self.is_leaderless_for(PAUSE_TIMEOUTS as u32)
-    }
-
-    pub(super) fn tick_log_repair(&mut self) {
-        if !self.needs_repair() {
-            self.repair.log = LogRepair::default();
-            if self.is_receiving_for_repair() {
-                self.end_receiving();
+    pub(crate) fn tick(&mut self, local: &LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
+        if !needs_repair(local) {
+            *self = Self::default();
+            if receiver.is_receiving_for_repair() {
+                receiver.end_receiving(out);
             }
             return;
         }
 
-        match self.repair.log.stage {
-            Stage::Idle if self.repair.log.not_before <= self.ticks => self.fetch_inventories(),
+        match self.stage {
+            Stage::Idle if self.not_before <= local.ticks => self.fetch_inventories(local),
             // The announcement of a leader has replaced the transfer.
-            Stage::Snapshot(..) if !self.is_receiving_for_repair() => {
-                self.repair.log = LogRepair::default();
+            Stage::Snapshot(..) if !receiver.is_receiving_for_repair() => {
+                *self = Self::default();
             }
             _ => {}
         }
     }
 
-    fn fetch_inventories(&mut self) {
+    fn fetch_inventories(&mut self, local: &LocalNode) {
         let fetch = |member: MemberId| {
             let object = Object::Inventory {
                 node: member.node.0,
@@ -115,44 +119,44 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             let blocks = std::iter::once(BlockId { major: 0, minor: 0 });
             (member, Download::new(object.name(), blocks, &[member]))
         };
-        self.repair.log.stage = Stage::Listing(self.sources().into_iter().map(fetch).collect());
+        self.stage = Stage::Listing(local.sources().into_iter().map(fetch).collect());
     }
 
-    pub(super) fn poll_log_repair(&mut self) {
-        let patience = self.timeouts(PATIENCE_TIMEOUTS);
+    pub(crate) fn poll(&mut self, is_log_busy: bool, local: &mut LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
+        let patience = local.patience_ticks();
         let has_ended = |download: &Download| {
             download.arrived().next().is_some() || download.not_found(patience).is_some()
         };
 
-        match std::mem::take(&mut self.repair.log.stage) {
+        match std::mem::take(&mut self.stage) {
             Stage::Listing(downloads) if downloads.iter().all(|(_, it)| has_ended(it)) => {
-                self.begin_attempt(&downloads);
+                self.begin_attempt(&downloads, local, receiver, out);
             }
             // Entries could arrive faster than the disk writes them, and would pile up in memory.
-            Stage::Entries(attempt, route, download) if !self.is_log_busy() => {
-                self.append_arrived(attempt, route, download);
+            Stage::Entries(attempt, route, download) if !is_log_busy => {
+                self.append_arrived(attempt, route, download, local);
             }
-            stage => self.repair.log.stage = stage,
+            stage => self.stage = stage,
         }
     }
 
-    fn begin_attempt(&mut self, downloads: &[(MemberId, Download)]) {
+    fn begin_attempt(&mut self, downloads: &[(MemberId, Download)], local: &LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
         let mut inventories = BTreeMap::new();
         let mut sources = Vec::new();
         for (member, download) in downloads {
             let block = download.arrived().next();
-            if let Some(Ok(inventory)) = block.map(|it| wire::decode_inventory(&it.content)) {
+            if let Some(Ok(inventory)) = block.map(|it| decode_inventory(&it.content)) {
                 inventories.insert(member.node, inventory);
                 sources.push(*member);
             }
         }
 
         // The same inventories would probably fail again, possibly after reading all data.
-        if let Some((last, until)) = &self.repair.log.last_attempt
+        if let Some((last, until)) = &self.last_attempt
             && *last == inventories
-            && self.ticks < *until
+            && local.ticks < *until
         {
-            self.repair.log.not_before = self.ticks + self.timeouts(PAUSE_TIMEOUTS);
+            self.not_before = local.ticks + local.timeouts(PAUSE_TIMEOUTS);
             return;
         }
 
@@ -161,29 +165,29 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             sources,
             obstacle: None,
         };
-        let repeat_at = self.ticks + self.timeouts(REPEAT_TIMEOUTS);
-        self.repair.log.last_attempt = Some((inventories, repeat_at));
-        self.follow_best_route(attempt);
+        let repeat_at = local.ticks + local.timeouts(REPEAT_TIMEOUTS);
+        self.last_attempt = Some((inventories, repeat_at));
+        self.follow_best_route(attempt, local, receiver, out);
     }
 
-    fn follow_best_route(&mut self, attempt: Attempt) {
+    fn follow_best_route(&mut self, attempt: Attempt, local: &LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
         let best_route = |raft| attempt.inventories.best_route(&OwnLog::of(raft));
-        let Some(route) = self.raft().and_then(best_route) else {
-            return self.end_attempt(attempt);
+        let Some(route) = local.raft().and_then(best_route) else {
+            return self.end_attempt(attempt, local);
         };
 
         match route.snapshot {
             Some(file) => {
-                self.receive_for_repair(file, &attempt.sources);
-                self.repair.log.stage = Stage::Snapshot(attempt, route);
+                receiver.receive_for_repair(file, &attempt.sources, local, out);
+                self.stage = Stage::Snapshot(attempt, route);
             }
-            None => self.fetch_entries(attempt, route),
+            None => self.fetch_entries(attempt, route, local),
         }
     }
 
     /// The snapshot of the route has arrived, or was given up.
-    pub(in super::super) fn on_repair_snapshot(&mut self, received: Result<(), NotReceived>) {
-        let Stage::Snapshot(mut attempt, mut route) = std::mem::take(&mut self.repair.log.stage)
+    pub(crate) fn on_snapshot(&mut self, received: Result<(), NotReceived>, snapshots: &mut Snapshots, local: &mut LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
+        let Stage::Snapshot(mut attempt, mut route) = std::mem::take(&mut self.stage)
         else {
             return;
         };
@@ -192,50 +196,36 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         };
 
         match received {
-            Ok(()) if self.install_repaired() => self.fetch_entries(attempt, route),
-            Ok(()) => self.end_attempt(attempt),
+            Ok(()) if snapshots.install_repaired(local) => self.fetch_entries(attempt, route, local),
+            Ok(()) => self.end_attempt(attempt, local),
             // An older snapshot, or a shorter log, may do.
             Err(NotReceived { why, silent, .. }) => {
-                self.repair.log.drop_sources(&mut attempt, &silent);
+                self.drop_sources(&mut attempt, &silent);
                 attempt.inventories.exclude(file);
 
                 // The first obstacle concerns the best route, so it is the one to report.
                 let lacks = format!("the snapshot at {} cannot be completed: {why}", file.last);
                 attempt.obstacle.get_or_insert(lacks);
-                self.follow_best_route(attempt);
+                self.follow_best_route(attempt, local, receiver, out);
             }
         }
     }
 
-    /// Passes the received snapshot to the core. Returns whether it has replaced the log.
-    fn install_repaired(&mut self) -> bool {
-        let Some((file, head)) = self.snapshots.received.clone() else {
-            return false;
-        };
-
-        let is_installed =
-            (self.raft_mut()).is_some_and(|core| core.repair_snapshot(head.snapshot));
-        if is_installed {
-            self.adopt_snapshot(file, head.initial_membership);
-        }
-        is_installed
-    }
-
     /// Begins to fetch the entries of the route's next term.
-    fn fetch_entries(&mut self, attempt: Attempt, mut route: Route) {
+    fn fetch_entries(&mut self, attempt: Attempt, mut route: Route, local: &LocalNode) {
         route.ends.pop_if(|end| *end == route.prev);
-        let Some(end) = route.ends.last().filter(|_| self.needs_repair()) else {
-            return self.end_attempt(attempt);
+        let Some(end) = route.ends.last().filter(|_| needs_repair(local)) else {
+            return self.end_attempt(attempt, local);
         };
 
         let object = Object::Entries { term: end.term.0 };
         let indexes = route.prev.index.next().0..=end.index.0;
         let blocks = indexes.map(|major| BlockId { major, minor: 0 });
         let download = Download::new(object.name(), blocks, &attempt.sources);
-        self.repair.log.stage = Stage::Entries(attempt, route, download);
+        self.stage = Stage::Entries(attempt, route, download);
     }
 
-    fn append_arrived(&mut self, mut attempt: Attempt, mut route: Route, mut download: Download) {
+    fn append_arrived(&mut self, mut attempt: Attempt, mut route: Route, mut download: Download, local: &mut LocalNode) {
         let term = route.ends.last().map_or(0, |end| end.term.0);
         let arrived = download.arrived().count();
         let entries = download.arrived().map_while(|block| entry(term, block));
@@ -249,46 +239,48 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if let Some(last) = entries.last().map(|entry| entry.id) {
             let prev = std::mem::replace(&mut route.prev, last);
             // The core also refuses the entries if a leader has appeared. Then no reason is shown.
-            if !(self.raft_mut()).is_some_and(|core| core.repair_entries(prev, entries.into())) {
+            if !(local.raft_mut()).is_some_and(|core| core.repair_entries(prev, entries.into())) {
                 let why = "it cannot append the copies of the other nodes; its disk may be full";
                 attempt.obstacle = Some(why.into());
-                return self.end_attempt(attempt);
+                return self.end_attempt(attempt, local);
             }
         }
 
         if download.is_complete() {
-            self.fetch_entries(attempt, route);
-        } else if let Some(not_found) = download.not_found(self.timeouts(PATIENCE_TIMEOUTS)) {
-            self.repair
-                .log
-                .drop_sources(&mut attempt, &not_found.silent);
-            self.end_attempt(attempt);
+            self.fetch_entries(attempt, route, local);
+        } else if let Some(not_found) = download.not_found(local.patience_ticks()) {
+            self.drop_sources(&mut attempt, &not_found.silent);
+            self.end_attempt(attempt, local);
         } else {
-            self.repair.log.stage = Stage::Entries(attempt, route, download);
+            self.stage = Stage::Entries(attempt, route, download);
         }
     }
 
     /// Records what is missing, unless the claim has ended.
-    fn end_attempt(&mut self, attempt: Attempt) {
-        self.repair.log.not_before = self.ticks + self.timeouts(PAUSE_TIMEOUTS);
-        let Some(raft) = self.raft().filter(|raft| raft.claim().is_some()) else {
-            self.repair.log.not_found = None;
+    fn end_attempt(&mut self, attempt: Attempt, local: &LocalNode) {
+        self.not_before = local.ticks + local.timeouts(PAUSE_TIMEOUTS);
+        let Some(raft) = local.raft().filter(|raft| raft.claim().is_some()) else {
+            self.not_found = None;
             return;
         };
 
         let what = attempt.obstacle.unwrap_or_else(|| {
-            if self.other_members().next().is_none() {
+            if local.other_members().next().is_none() {
                 return "it knows no other member that it could ask".into();
             }
             let next = raft.last().index.next();
             format!("no node has sent a readable copy of entry {next}")
         });
-        let silent = self
-            .other_members()
+        let silent = local.other_members()
             .filter(|it| !attempt.sources.contains(it));
         let silent = silent.map(|member| member.node).collect();
-        self.repair.log.not_found = Some(NotFound { what, silent });
+        self.not_found = Some(NotFound { what, silent });
     }
+}
+
+fn needs_repair(local: &LocalNode) -> bool {
+    let has_claim = local.raft().and_then(Raft::claim).is_some();
+    has_claim && local.is_leaderless_for(PAUSE_TIMEOUTS as u32)
 }
 
 /// Decodes a block of [`Object::Entries`].
@@ -296,6 +288,6 @@ fn entry(term: u64, Block { id, mut content }: Block) -> Option<Entry> {
     let kind = content.try_get_u8().ok()?;
     Some(Entry {
         id: LogId::new(id.major, term),
-        payload: wire::decode_payload(kind, content).ok()?,
+        payload: decode_payload(kind, content).ok()?,
     })
 }

@@ -1,16 +1,17 @@
 //! What a replica asks the node loop to do.
 
+use std::fmt;
 use std::path::PathBuf;
 
 use raft_core::{
     ClusterId, CompletionError, Event, FetchJob, Index, LogId, MemberId, Membership, NodeId,
     Outcome, PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
 };
-use raft_node_machine::{ApplyError, SnapshotFile, SnapshotHead};
+use raft_node_machine::ApplyError;
+use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 use raft_node_protocol::MemberAddresses;
 
-use super::fetch::ObjectToRead;
-use crate::Storage;
+use crate::{ObjectToRead, Storage};
 use crate::bootstrap::{BootstrapError, NodeAddresses};
 use crate::fetch::Block;
 use crate::wire::{FetchRequest, PeerMessage};
@@ -32,15 +33,15 @@ pub enum Action<S: Storage, W, R> {
         to: NodeId,
     },
     /// Write this to the log, atomically. Then call
-    /// [`Replica::persisted`](super::Replica::persisted).
+    /// [`Replica::persisted`](crate::Replica::persisted).
     Persist(PersistJob),
-    /// Read entries from the log. Then call [`Replica::fetched`](super::Replica::fetched).
+    /// Read entries from the log. Then call [`Replica::fetched`](crate::Replica::fetched).
     Fetch(FetchJob),
     /// Do this on another thread.
     Work(WorkerJob<S>),
     /// Read this snapshot, to which the log refers, into an
     /// [empty](raft_node_machine::StateMachine::empty) state machine, on another thread. Then call
-    /// [`Replica::snapshot_restored`](super::Replica::snapshot_restored). If that fails, the node
+    /// [`Replica::snapshot_restored`](crate::Replica::snapshot_restored). If that fails, the node
     /// must stop.
     Restore {
         /// The file to read.
@@ -69,7 +70,7 @@ pub enum Action<S: Storage, W, R> {
     },
     /// A membership change has ended.
     Changed {
-        /// The number that [`Replica::change_membership`](super::Replica::change_membership)
+        /// The number that [`Replica::change_membership`](crate::Replica::change_membership)
         /// returned.
         id: ProposalId,
         /// The entry of the final membership, or unknown.
@@ -98,11 +99,10 @@ pub enum Action<S: Storage, W, R> {
 }
 
 /// Work on files, which may wait for the disk.
-#[derive(Debug)]
 #[must_use = "every job must be done"]
 pub enum WorkerJob<S: Storage> {
     /// Write a snapshot: its head, then the image. Call
-    /// [`Replica::snapshot_taken`](super::Replica::snapshot_taken) when it is durable, or has
+    /// [`Replica::snapshot_taken`](crate::Replica::snapshot_taken) when it is durable, or has
     /// failed.
     Take {
         /// The start of the file.
@@ -133,7 +133,7 @@ pub enum WorkerJob<S: Storage> {
         file: SnapshotFile,
     },
     /// Read a whole file and check it. Then call
-    /// [`Replica::snapshot_verified`](super::Replica::snapshot_verified).
+    /// [`Replica::snapshot_verified`](crate::Replica::snapshot_verified).
     Verify {
         /// The file.
         file: SnapshotFile,
@@ -158,6 +158,23 @@ pub enum WorkerJob<S: Storage> {
     },
     /// Work on the files that the state keeps beside its snapshot.
     Storage(S::Job),
+}
+
+impl<S: Storage> fmt::Debug for WorkerJob<S> {
+    /// Leaves out the state and the blocks.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Take { head, garbage, .. } => write!(f, "Take({}, {garbage:?})", head.snapshot.last),
+            Self::Read { to, request, .. } => write!(f, "Read({to}, {request:?})"),
+            Self::Hold { file } => write!(f, "Hold({})", file.last),
+            Self::Release { file } => write!(f, "Release({})", file.last),
+            Self::Verify { file } => write!(f, "Verify({})", file.last),
+            Self::Write { file, run, .. } => write!(f, "Write({}, {run})", file.last),
+            Self::Discard => f.write_str("Discard"),
+            Self::RecordMembers { at, .. } => write!(f, "RecordMembers({at})"),
+            Self::Storage(job) => job.fmt(f),
+        }
+    }
 }
 
 /// What a snapshot does with the garbage in the files of the storage.

@@ -1,0 +1,242 @@
+//! The addresses that a node connects to: those in its log, those that others have
+//! [announced](super::announcer), and for a while those of former members.
+
+use std::collections::BTreeMap;
+
+use raft_core::{LogId, MemberId, Membership, NodeId};
+
+use super::local_node::Phase;
+use super::{LocalNode, Outbox};
+use crate::bootstrap::{Formed, NodeAddresses};
+use crate::{Action, NotDone, convert};
+
+/// The number of former members that this node still connects to.
+const FORMER_MAX: usize = 8;
+/// For how many election timeouts it does so after their removal, or after they have connected to
+/// this node. A removed node asks for votes once in a timeout, and gets the answer that it was
+/// removed.
+const FORMER_TIMEOUTS: u32 = 10;
+
+/// Addresses that other nodes have announced.
+#[derive(Debug, Default)]
+pub(crate) struct LearnedAddresses {
+    pub(crate) addresses: NodeAddresses,
+    /// The log position of the membership that they come from.
+    pub(crate) at: LogId,
+    /// How long they are used.
+    for_ticks: u32,
+}
+
+/// A node that is no member any more.
+#[derive(Debug)]
+struct FormerMember {
+    /// Its last address as a member.
+    address: String,
+    /// Until when this node connects to it, in ticks since the start.
+    until: u64,
+}
+
+/// Where the other nodes are.
+#[derive(Debug, Default)]
+pub(crate) struct Addresses {
+    /// The addresses of the other nodes, and of some former members.
+    peers: NodeAddresses,
+    learned: LearnedAddresses,
+    former_members: BTreeMap<NodeId, FormerMember>,
+    /// Nodes that answer at another address than the one in the membership.
+    moved: NodeAddresses,
+}
+
+impl Addresses {
+    /// Begins with the addresses that the settings or the disk name.
+    pub(crate) fn start(&mut self, known: NodeAddresses, local: &LocalNode, out: &mut impl Outbox) {
+        if !known.is_empty() {
+            self.peers = known.clone();
+            out.push(Action::Peers(known));
+        }
+        self.refresh(local, out);
+    }
+
+    pub(crate) fn peers(&self) -> &NodeAddresses {
+        &self.peers
+    }
+
+    pub(crate) fn learned(&self) -> &LearnedAddresses {
+        &self.learned
+    }
+
+    pub(crate) fn set_moved(&mut self, moved: NodeAddresses) {
+        self.moved = moved;
+    }
+
+    /// The leader and its address, as far as this node knows.
+    pub(crate) fn leader(&self, local: &LocalNode) -> Option<(NodeId, &str)> {
+        let leader = local.raft()?.leader()?;
+        let address = self.moved.get(&leader);
+        let address = address.or_else(|| self.peers.get(&leader));
+        Some((leader, address.map_or("", String::as_str)))
+    }
+
+    /// Names the leader, for a request that only the leader can carry out.
+    pub(crate) fn not_leader(&self, local: &LocalNode) -> NotDone {
+        let leader = self.leader(local);
+        NotDone::NotLeader {
+            leader: leader.map(|(node, address)| (node, address.to_owned())),
+        }
+    }
+
+    pub(crate) fn tick(&mut self, elapsed_ticks: u32, local: &LocalNode, out: &mut impl Outbox) {
+        self.expire_learned(elapsed_ticks, local, out);
+        self.forget_former_members(local, out);
+    }
+
+
+    /// Takes the addresses of an announced membership.
+    pub(crate) fn learn(&mut self, from: MemberId, formed: &Formed, local: &LocalNode, out: &mut impl Outbox) {
+        let announced = addresses(&formed.current);
+        let learned = &mut self.learned;
+        match &local.phase {
+            Phase::Formed(member) if member.core.leader() != Some(from.node) => {
+                // This is a candidate, or the leader of an older term. The present leader knows
+                // better.
+                if member.core.leader().is_some() {
+                    return;
+                }
+                // Of several memberships, the latest one has the addresses of the nodes that moved.
+                let status = member.core.status();
+                let is_later =
+                    formed.current_at > status.membership_at && formed.current_at >= learned.at;
+                if is_later {
+                    learned.at = formed.current_at;
+                }
+
+                // An older membership may have members that were removed since. The sender needs
+                // an answer in any case.
+                let is_known = |node| {
+                    status.membership.member(node).is_some()
+                        || (node != from.node && status.membership.removed().contains(&node))
+                        || learned.addresses.contains_key(&node)
+                };
+                let news = announced
+                    .into_iter()
+                    .filter(|(node, _)| is_later || !is_known(*node));
+                let news: NodeAddresses = news.collect();
+                learned.addresses.extend(news);
+            }
+            _ => {
+                learned.at = formed.current_at;
+                learned.addresses = announced;
+            }
+        }
+        learned.for_ticks = 2 * local.config.core.election_timeout_ticks;
+        self.refresh(local, out);
+    }
+
+    /// Forgets announced addresses after a while. Their leader may have been deposed, and the
+    /// membership truncated from its log. A node that still needs them receives another
+    /// announcement.
+    fn expire_learned(&mut self, elapsed_ticks: u32, local: &LocalNode, out: &mut impl Outbox) {
+        let learned = &mut self.learned;
+        learned.for_ticks = learned.for_ticks.saturating_sub(elapsed_ticks);
+        if learned.for_ticks == 0 && !std::mem::take(learned).addresses.is_empty() {
+            self.refresh(local, out);
+        }
+    }
+
+    /// The membership in this node's log has changed. It has better addresses than announcements of
+    /// the same or an earlier one.
+    pub(crate) fn on_membership_appended(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        if let Phase::Formed(member) = &local.phase {
+            let learned = &mut self.learned;
+            let status = member.core.status();
+            if learned.at <= status.membership_at {
+                let is_new = |node| status.membership.member(node).is_none();
+                learned.addresses.retain(|node, _| is_new(*node));
+            }
+        }
+        self.refresh(local, out);
+    }
+
+    /// Updates the addresses of the other nodes.
+    pub(crate) fn refresh(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        let Phase::Formed(member) = &local.phase else {
+            return;
+        };
+        let mut all = addresses(member.core.membership());
+        all.extend(local.lost_membership().into_iter().flat_map(addresses));
+        // A node that has joined, but has no membership yet, keeps the last announced addresses.
+        if all.is_empty() && self.learned.addresses.is_empty() {
+            return;
+        }
+        all.extend(self.learned.addresses.clone());
+        let until = former_until(local);
+        let before: Vec<NodeId> = self.former_members.keys().copied().collect();
+        let left = self.peers.iter();
+        for (&node, address) in left.filter(|(node, _)| !all.contains_key(node)) {
+            let address = address.clone();
+            let former = FormerMember { address, until };
+            self.former_members.entry(node).or_insert(former);
+        }
+        self.former_members
+            .retain(|node, _| !all.contains_key(node));
+        // The nodes with the highest ids usually left last.
+        while self.former_members.len() > Membership::REMOVED_MAX {
+            self.former_members.pop_first();
+        }
+        // A removed node gets an answer when it asks for votes.
+        let former = self.former_members.iter().rev();
+        let former = former.filter(|(_, former)| former.until > local.ticks);
+        let former = former.map(|(node, former)| (*node, former.address.clone()));
+        all.extend(former.take(FORMER_MAX));
+        // A node that was added again may have the same address as before.
+        if all != self.peers || !self.former_members.keys().eq(&before) {
+            self.peers = all.clone();
+            out.push(Action::Peers(all));
+        }
+    }
+
+    /// The addresses of the other nodes, without those that were removed.
+    pub(crate) fn member_addresses(&self) -> NodeAddresses {
+        let mut members = self.peers.clone();
+        members.retain(|node, _| !self.is_former_member(*node));
+        members
+    }
+
+    /// Whether a node was a member, as far as this node knows, and is none now.
+    pub(crate) fn is_former_member(&self, node: NodeId) -> bool {
+        self.former_members.contains_key(&node)
+    }
+
+    /// Stops connecting to former members after a while.
+    fn forget_former_members(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        let former = self.former_members.iter();
+        let mut ended = former.filter(|(_, former)| former.until <= local.ticks);
+        if ended.any(|(node, _)| self.peers.contains_key(node)) {
+            self.refresh(local, out);
+        }
+    }
+
+    /// A node has connected. If it is no member any more, it may not know that it was removed. This
+    /// node can tell it only over a connection of its own. It uses the address that the node had as
+    /// a member, because a removed node must not choose what others connect to.
+    pub(crate) fn connect_for_a_while(&mut self, node: NodeId, local: &LocalNode, out: &mut impl Outbox) {
+        let until = former_until(local);
+        if let Some(former) = self.former_members.get_mut(&node) {
+            former.until = until;
+            self.refresh(local, out);
+        }
+    }
+}
+
+/// Until when to connect to a node that is no member, from now on.
+fn former_until(local: &LocalNode) -> u64 {
+    local.ticks + u64::from(FORMER_TIMEOUTS * local.election_timeout_ticks())
+}
+
+/// The addresses of all members.
+pub fn addresses(membership: &Membership) -> NodeAddresses {
+    membership
+        .members()
+        .filter_map(|(member, context)| Some((member.node, convert::address(context)?)))
+        .collect()
+}

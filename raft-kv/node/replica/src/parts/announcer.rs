@@ -1,0 +1,148 @@
+//! How a node learns the addresses of the others when its own log does not have them. A node that
+//! joins knows no address at all, and one that was away for long may know only outdated ones.
+//!
+//! A node answers on connections that it makes itself. So the leader announces the membership, with
+//! all addresses, to every member that it does not hear, again and again. A member without a leader
+//! announces it to all others: it may be the only node that can win, and need the vote of one that
+//! does not know it. If it was away and its membership is old, the others answer with theirs. Every
+//! node announces it to a member that has lost its data.
+//!
+//! A node that joins belongs to the first cluster whose leader announces a membership with this
+//! node in its present incarnation, and to no other from then on. The first job of its core makes
+//! that durable, and before that its core sends nothing. Announcements say where the members are,
+//! and to whom this node listens (`strangers.rs`). Only the log says who votes.
+
+use raft_core::{Index, MemberId, Membership, NodeId, PeerStatus, RoleName, Status};
+use raft_node_protocol::MemberAddresses;
+
+use super::addresses::{self, Addresses};
+use super::local_node::Phase;
+use super::{LocalNode, Outbox};
+use crate::bootstrap::{BootstrapMessage, Formed};
+use crate::unstarted::is_unstarted;
+use crate::{Action, PeerMessage, WorkerJob};
+
+/// Announces the membership regularly.
+#[derive(Debug, Default)]
+pub(crate) struct Announcer {
+    /// The time until the next announcement.
+    in_ticks: u32,
+}
+
+impl Announcer {
+    pub(crate) fn tick(&mut self, elapsed_ticks: u32) {
+        self.in_ticks = self.in_ticks.saturating_sub(elapsed_ticks);
+    }
+
+    /// Ticks until this node announces the membership again.
+    pub(crate) fn ticks_until_announcement(&self, local: &LocalNode) -> u32 {
+        match announcement_interval(local) {
+            Some(_) => self.in_ticks,
+            None => u32::MAX,
+        }
+    }
+
+    /// Announces the membership if it is time: a leader to silent members, and a member without a
+    /// leader to all others.
+    pub(crate) fn announce_membership(&mut self, addresses: &Addresses, local: &LocalNode, out: &mut impl Outbox) {
+        let Some(every) = announcement_interval(local) else {
+            return;
+        };
+        // A new role may have a shorter interval.
+        self.in_ticks = self.in_ticks.min(every);
+        if self.in_ticks > 0 {
+            return;
+        }
+        self.in_ticks = every;
+        if local.role() == RoleName::Leader {
+            announce_to_silent(every, local, out);
+        } else {
+            announce_to_all(addresses, local, out);
+        }
+    }
+}
+
+fn announcement_interval(local: &LocalNode) -> Option<u32> {
+    let core = &local.config.core;
+    match local.raft()? {
+        raft if raft.role() == RoleName::Leader => Some(core.heartbeat_ticks),
+        raft if raft.leader().is_none() => Some(core.election_timeout_ticks),
+        _ => None,
+    }
+}
+
+fn announce_to_all(addresses: &Addresses, local: &LocalNode, out: &mut impl Outbox) {
+    let Some(status) = local.status() else { return };
+    // A removed node must not disturb the others.
+    if status.member_role.is_none() {
+        return;
+    }
+    let me = local.me().node;
+    let others = addresses.peers().keys().copied().filter(|node| *node != me);
+    let others: Vec<NodeId> = others.collect();
+    announce_to(&status, others.into_iter(), local, out);
+}
+
+fn announce_to_silent(heartbeat_ticks: u32, local: &LocalNode, out: &mut impl Outbox) {
+    let Some(status) = local.status() else { return };
+    let membership = &status.membership;
+    let is_silent = |peer: &&PeerStatus| {
+        // A node that was away may not know all members.
+        peer.match_index < status.membership_at.index
+            || peer
+                .silent_ticks
+                .is_none_or(|ticks| ticks > 2 * u64::from(heartbeat_ticks))
+    };
+    let silent = status.peers.iter().filter(is_silent);
+    let silent = silent.filter(|peer| membership.contains(peer.member));
+    announce_to(&status, silent.map(|peer| peer.member.node), local, out);
+}
+
+pub(crate) fn announce_to(status: &Status, nodes: impl Iterator<Item = NodeId>, local: &LocalNode, out: &mut impl Outbox) {
+    let Phase::Formed(member) = &local.phase else {
+        return;
+    };
+    // The receiver checks the cluster id against it. A node that was added may not have it yet.
+    let Some(initial_membership) = &member.initial_membership else {
+        return;
+    };
+    // A node that has just joined has no membership until the leader sends it the log.
+    if status.membership.voters().is_empty() {
+        return;
+    }
+
+    for to in nodes {
+        let message = BootstrapMessage::Formed(Formed {
+            cluster: local.identity.cluster,
+            initial_membership: initial_membership.clone(),
+            current: status.membership.clone(),
+            current_at: status.membership_at,
+        });
+        out.send(to, PeerMessage::Bootstrap(message));
+    }
+}
+
+/// Announces the membership to a member that has announced an older one.
+pub(crate) fn answer_outdated(from: MemberId, formed: &Formed, local: &LocalNode, out: &mut impl Outbox) {
+    if let Some(status) = local.status()
+        && formed.cluster == local.identity.cluster
+        && formed.current_at < status.membership_at
+        && status.membership.contains(from)
+    {
+        announce_to(&status, std::iter::once(from.node), local, out);
+    }
+}
+
+/// Sends the addresses of a committed membership to the clients, and records it for
+/// repairs. `at` is its log index.
+pub(crate) fn announce_members(at: Index, membership: &Membership, out: &mut impl Outbox) {
+    let mut started = addresses::addresses(membership);
+    started.retain(|node, _| !is_unstarted(membership, *node));
+    let members = MemberAddresses {
+        at: at.0,
+        addresses: started.into_values().collect(),
+    };
+    out.push(Action::Members(members));
+    let membership = membership.clone();
+    out.start_job(WorkerJob::RecordMembers { at, membership });
+}

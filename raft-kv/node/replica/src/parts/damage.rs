@@ -1,0 +1,120 @@
+//! Replaces files that are found damaged while the node runs.
+//!
+//! The state machine has everything that the applied entries say. So the node needs no other one:
+//! the log continues in a new segment, and a snapshot replaces all earlier segments.
+//!
+//! The node acts on new damage at once. The same damage is reported again and again until it is
+//! gone, and must not cost a segment or a snapshot each time.
+
+use raft_core::{FetchId, Index, Membership};
+use raft_node_machine::wire::SnapshotFile;
+use raft_node_protocol::FileKind;
+
+use super::announcer::announce_members;
+use super::{LocalNode, Outbox};
+use crate::{Action, Exit, FoundDamage, WorkerJob};
+
+/// The pause before the node tries again to begin a new segment, in election timeouts.
+const RETIRE_AGAIN_TIMEOUTS: u64 = 5;
+
+/// What the node has done about damage.
+#[derive(Debug, Default)]
+pub(crate) struct Damage {
+    /// The name of the newest damaged segment. Names ascend, so it is retired with all lower ones.
+    newest_segment: String,
+    /// While the node waits for a new segment: when to ask again, in ticks since the start.
+    retire_again_at: Option<u64>,
+    /// The content of the file `members` after a failure to write it, and when to try again.
+    record_again: Option<(Index, Membership, u64)>,
+}
+
+impl Damage {
+    pub(crate) fn on_damage(&mut self, found: FoundDamage, local: &mut LocalNode, out: &mut impl Outbox) {
+        if local.stopped {
+            return;
+        }
+
+        match (found.kind, found.snapshot) {
+            (_, Some(file)) => replace_snapshot(file, local),
+            (FileKind::Segment, _) if found.name > self.newest_segment => {
+                self.newest_segment = found.name;
+                self.retire_segments(local, out);
+            }
+            // This also writes both copies of the superblock.
+            (FileKind::Superblock, _) => self.retire_segments(local, out),
+            (FileKind::Members, _) => record_members_again(local, out),
+            // The storage knows the damage of its files.
+            _ => {}
+        }
+    }
+
+    /// The entry at `index` could not be read for a fetch.
+    pub(crate) fn on_damaged_entry(
+        &mut self,
+        id: FetchId,
+        index: Index,
+        found: FoundDamage, local: &mut LocalNode, out: &mut impl Outbox) -> Result<(), Exit> {
+        // No snapshot can cover an entry that this node cannot apply.
+        if index > local.applied {
+            return Err(Exit::Damaged(found.what));
+        }
+
+        self.on_damage(found, local, out);
+        // The follower that needs it receives the next snapshot instead.
+        if let Some(core) = local.raft_mut() {
+core.fetched(id, Vec::new());
+}
+        Ok(())
+    }
+
+    fn retire_segments(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        // A request in progress covers all segments that exist.
+        if self.retire_again_at.is_none() {
+            self.retire_again_at = Some(local.ticks + local.timeouts(RETIRE_AGAIN_TIMEOUTS));
+            out.push(Action::RetireSegments);
+        }
+    }
+
+    /// Repeats a request for a new segment. On a full disk, the log does not answer it.
+    pub(crate) fn poll_retirement(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        let again_at = &mut self.retire_again_at;
+        if again_at.take_if(|at| *at <= local.ticks).is_some() {
+            self.retire_segments(local, out);
+        }
+    }
+
+    /// The log has written all entries after `last` to new segments.
+    pub(crate) fn on_segments_retired(&mut self, last: Index, local: &mut LocalNode) {
+        self.retire_again_at = None;
+        if let Some(core) = local.raft_mut() {
+            core.log_damaged(last);
+        }
+    }
+
+    /// The file `members` could not be written.
+    pub(crate) fn on_members_not_recorded(&mut self, at: Index, membership: Membership, local: &LocalNode) {
+        self.record_again = Some((at, membership, local.ticks + local.patience_ticks()));
+    }
+
+    /// Writes the file `members` again, if that is due.
+    pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        let due = self.record_again.take_if(|(.., again_at)| *again_at <= local.ticks);
+        if let Some((at, membership, _)) = due {
+            out.start_job(WorkerJob::RecordMembers { at, membership });
+        }
+    }
+}
+
+/// The file of a snapshot is damaged, so the core requests a new one.
+pub(crate) fn replace_snapshot(file: SnapshotFile, local: &mut LocalNode) {
+    if let Some(core) = local.raft_mut() {
+        core.snapshot_damaged(file.last);
+    }
+}
+
+fn record_members_again(local: &LocalNode, out: &mut impl Outbox) {
+    // Without an applied membership, the node writes the file when it applies one.
+    if let Some(state) = local.raft().and_then(|raft| raft.snapshot_at(local.applied)) {
+        announce_members(state.membership_at.index, &state.membership, out);
+    }
+}

@@ -1,0 +1,132 @@
+//! Responds to the members that [fetch](crate::fetch) blocks from this node.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use raft_core::{Index, LogId, MemberId, NodeId};
+use raft_node_machine::wire::SnapshotFile;
+
+use super::{LocalNode, Outbox};
+use crate::objects::Object;
+use crate::wire::{BlockId, FetchRequest, FetchRequestId, FetchResponse};
+use crate::{Action, Storage, WorkerJob};
+
+/// The most requests of one member that wait for the disk. It repeats those beyond.
+const QUEUED_MAX: usize = 32;
+
+/// The connection for the responses to a member is closed after this number of election timeouts
+/// without one.
+const IDLE_TIMEOUTS: u64 = 10;
+
+/// An object to read for a request, with what a thread needs for that.
+#[derive(Debug)]
+pub enum ObjectToRead<O> {
+    /// With `log_end`, damaged files count too.
+    Snapshot {
+        file: SnapshotFile,
+        log_end: Option<LogEnd>,
+    },
+    Entries {
+        term: u64,
+        log_end: LogEnd,
+    },
+    Inventory {
+        log_end: LogEnd,
+    },
+    /// An object of the storage.
+    Storage(O),
+    /// This node has no such object.
+    Unknown,
+}
+
+/// Where the log ends. While that stays the same, its files need not be scanned again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogEnd {
+    last: LogId,
+    durable: Index,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct FetchServer {
+    /// The members that have asked for blocks lately.
+    served: BTreeMap<NodeId, Served>,
+}
+
+#[derive(Debug, Default)]
+struct Served {
+    /// Its requests that wait for the disk, the oldest first: the object and the first block of
+    /// each.
+    queued: VecDeque<(Bytes, Option<BlockId>)>,
+    /// When it got its last response, in ticks since the start.
+    responded_at: u64,
+}
+
+impl FetchServer {
+    /// Lets a thread read the blocks that a member asks for. That may be this node.
+    pub(crate) fn respond<S: Storage>(&mut self, to: MemberId, request: FetchRequest, storage: &S, machine: &S::Machine, local: &LocalNode, out: &mut impl Outbox<Storage = S>) {
+        // A member repeats a request that takes long. The response to the first one still counts.
+        let subject = (request.object.clone(), request.blocks.first().copied());
+        let is_busy =
+            |served: &Served| served.queued.len() >= QUEUED_MAX || served.queued.contains(&subject);
+        if self.served.get(&to.node).is_some_and(is_busy) {
+            return;
+        }
+        let Some(object) = object_to_read(&request.object, storage, machine, local) else {
+            return;
+        };
+
+        let served = self.served.entry(to.node).or_default();
+        served.queued.push_back(subject);
+        out.start_job(WorkerJob::Read { to, request, object });
+    }
+
+    /// Turns the result of a [`WorkerJob::Read`] into the response.
+    pub(crate) fn on_blocks_read(&mut self, to: MemberId, id: FetchRequestId, blocks: Bytes, local: &LocalNode) -> Option<FetchResponse> {
+        let served = self.served.get_mut(&to.node).filter(|_| !local.stopped)?;
+        served.queued.pop_front();
+        served.responded_at = local.ticks;
+
+        Some(FetchResponse { id, applied: local.applied.0, blocks })
+    }
+
+    /// Closes the connections to the members that ask for nothing.
+    pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        let idle_max = local.timeouts(IDLE_TIMEOUTS);
+        let is_idle = |_: &NodeId, served: &mut Served| {
+            served.queued.is_empty() && local.ticks >= served.responded_at + idle_max
+        };
+
+        for (to, _) in self.served.extract_if(.., is_idle) {
+            out.push(Action::CloseBulk { to });
+        }
+    }
+}
+
+/// None if the node cannot tell now whether it has blocks of the object.
+fn object_to_read<S: Storage>(name: &[u8], storage: &S, machine: &S::Machine, local: &LocalNode) -> Option<ObjectToRead<S::Object>> {
+    let raft = local.raft()?;
+    let Some(object) = Object::with_name(name) else {
+        return storage.object_to_read(name, machine);
+    };
+
+    // A scan of the log is only for repairs without a leader. A leader disturbs clients less.
+    let log_end = raft.leader().is_none().then(|| LogEnd {
+        last: raft.last(),
+        durable: raft.status().durable,
+    });
+
+    Some(match object {
+        Object::Snapshot { .. } => ObjectToRead::Snapshot {
+            file: object.snapshot_file()?,
+            log_end,
+        },
+        Object::Entries { term } => ObjectToRead::Entries {
+            term,
+            log_end: log_end?,
+        },
+        Object::Inventory { node } if node == local.me().node.0 => {
+            ObjectToRead::Inventory { log_end: log_end? }
+        }
+        Object::Inventory { .. } => ObjectToRead::Unknown,
+    })
+}

@@ -1,0 +1,32 @@
+//! The parts of a [`Replica`](crate::Replica). Each owns its state, and none knows the replica.
+//!
+//! A part gets what it needs as arguments: usually the [`LocalNode`], which has the core and the
+//! time, and the [`Outbox`] for its actions.
+
+pub(crate) mod addresses;
+pub(crate) mod announcer;
+pub(crate) mod backlog;
+pub(crate) mod commit_broadcast;
+pub(crate) mod damage;
+pub(crate) mod defragment;
+pub(crate) mod delays;
+pub(crate) mod fetch_server;
+pub(crate) mod local_node;
+pub(crate) mod log_repair;
+pub(crate) mod machine_clock;
+mod outbox;
+pub(crate) mod pings;
+pub(crate) mod readability;
+pub(crate) mod reads;
+pub(crate) mod shutdown;
+pub(crate) mod snapshot_transfer;
+pub(crate) mod snapshots;
+pub(crate) mod standby;
+pub(crate) mod strangers;
+pub(crate) mod unapplied;
+pub(crate) mod upgrade;
+pub(crate) mod wiped;
+pub(crate) mod writes;
+
+pub(crate) use local_node::LocalNode;
+pub(crate) use outbox::Outbox;

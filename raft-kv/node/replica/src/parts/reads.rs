@@ -1,0 +1,209 @@
+//! Takes the reads of clients. A read waits until the core confirms it, then until the index that
+//! it needs is applied.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft_core::{Index, ReadError, ReadId, RoleName};
+
+use super::addresses::Addresses;
+use super::{LocalNode, Outbox};
+use crate::{Action, NotDone};
+
+/// How recent an answer must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// It includes every write that was acknowledged before the request arrived.
+    Linearizable,
+    /// As `Linearizable`, but a follower does not redirect to the leader. It asks the leader for
+    /// the commit index, applies the log up to there, and answers (thesis §6.4).
+    LinearizableHere,
+    /// It may come from an older state of this node, if that is
+    /// [readable](crate::Replica::readability).
+    Stale,
+}
+
+/// A question to the state machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadRequest<R> {
+    /// How recent the answer must be.
+    pub freshness: Freshness,
+    /// Answer only after this index is applied here; 0 for no minimum.
+    pub min_applied: Index,
+    /// Comes back with the result.
+    pub waiter: R,
+}
+
+/// Open reads. Each waiter is returned once.
+#[derive(Clone, Debug)]
+pub(crate) struct Reads<R> {
+    now_ticks: u64,
+    /// Batches that the core has not confirmed yet.
+    confirming: BTreeMap<ReadId, Vec<ReadRequest<R>>>,
+    confirming_len: usize,
+    /// Requests that wait for an index, with their deadline in ticks. The number distinguishes
+    /// those for the same index, and keeps their order.
+    waiting: BTreeMap<(Index, u64), (u64, ReadRequest<R>)>,
+    /// The deadline of each, and its key in `waiting`.
+    deadlines: BTreeSet<(u64, Index, u64)>,
+    next_number: u64,
+}
+
+impl<R> Reads<R> {
+    pub(crate) fn new() -> Self {
+        Self {
+            now_ticks: 0,
+            confirming: BTreeMap::new(),
+            confirming_len: 0,
+            waiting: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            next_number: 0,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.confirming_len + self.waiting.len()
+    }
+
+    /// Lets the core confirm linearizable reads.
+    pub(crate) fn confirm(&mut self, mut linearizable: Vec<ReadRequest<R>>, addresses: &Addresses, local: &mut LocalNode, out: &mut impl Outbox<Read = R>) {
+        // A follower could answer too, but it would have to ask the leader first. It redirects the
+        // client instead.
+        if local.role() != RoleName::Leader {
+            let elsewhere = linearizable.extract_if(.., |request| {
+                request.freshness != Freshness::LinearizableHere
+            });
+            let elsewhere = elsewhere.collect();
+            let why = addresses.not_leader(local);
+            fail_reads(elsewhere, &why, out);
+        }
+        let capacity = local.config.reads_max.saturating_sub(self.len());
+        let excess = linearizable.split_off(capacity.min(linearizable.len()));
+        fail_reads(excess, &NotDone::Busy, out);
+        if linearizable.is_empty() {
+            return;
+        }
+        let Some(core) = local.raft_mut() else { return };
+        // One read of the core covers the whole batch, because all requests arrived before it.
+        match core.read() {
+            Ok(id) => self.add_batch(id, linearizable),
+            Err(error) => {
+                let why = match error {
+                    ReadError::NotLeader { .. } => addresses.not_leader(local),
+                    _ => NotDone::Busy,
+                };
+                fail_reads(linearizable, &why, out);
+            }
+        }
+    }
+
+    /// Answers the reads whose index is applied. The others wait for it.
+    pub(crate) fn admit(&mut self, requests: Vec<ReadRequest<R>>, local: &LocalNode, out: &mut impl Outbox<Read = R>) {
+        for request in requests {
+            if request.min_applied <= local.applied {
+                out.push(Action::ReadReady(request.waiter));
+            } else if self.len() >= local.config.reads_max {
+                let waiter = request.waiter;
+                let why = NotDone::Busy;
+                out.push(Action::ReadFailed { waiter, why });
+            } else {
+                self.wait(local.config.read_wait_ticks, request);
+            }
+        }
+    }
+
+    /// The core has confirmed a batch.
+    pub(crate) fn on_confirmed(&mut self, id: ReadId, local: &LocalNode, out: &mut impl Outbox<Read = R>) {
+        let requests = self.take_batch(id);
+        self.admit(requests, local, out);
+    }
+
+    /// The core could not confirm a batch.
+    pub(crate) fn on_failed(&mut self, id: ReadId, out: &mut impl Outbox<Read = R>) {
+        fail_reads(self.take_batch(id), &NotDone::Failed, out);
+    }
+
+    /// Answers the reads that have waited for the entries that are applied now.
+    pub(crate) fn on_applied(&mut self, local: &LocalNode, out: &mut impl Outbox<Read = R>) {
+        let ready = self.take_ready(local.applied);
+        self.admit(ready, local, out);
+    }
+
+    /// Adds a batch that the core has begun to confirm.
+    fn add_batch(&mut self, id: ReadId, requests: Vec<ReadRequest<R>>) {
+        self.confirming_len += requests.len();
+        let before = self.confirming.insert(id, requests);
+        assert!(before.is_none(), "the core used a read id twice");
+    }
+
+    /// Removes a batch that the core has decided on.
+    fn take_batch(&mut self, id: ReadId) -> Vec<ReadRequest<R>> {
+        let requests = self.confirming.remove(&id).unwrap_or_default();
+        self.confirming_len -= requests.len();
+        requests
+    }
+
+    /// Keeps a request until the index that it wants is applied, for at most `ticks`.
+    fn wait(&mut self, ticks: u32, request: ReadRequest<R>) {
+        let index = request.min_applied;
+        let deadline = self.now_ticks + u64::from(ticks);
+        let number = self.next_number;
+        self.next_number += 1;
+        self.waiting.insert((index, number), (deadline, request));
+        self.deadlines.insert((deadline, index, number));
+    }
+
+    /// Removes the requests that can be answered now that `applied` is applied.
+    fn take_ready(&mut self, applied: Index) -> Vec<ReadRequest<R>> {
+        // The keys are sorted by index, so everything before this one is ready.
+        let later = self.waiting.split_off(&(applied.plus(1), 0));
+        let ready = std::mem::replace(&mut self.waiting, later);
+        ready
+            .into_iter()
+            .map(|((index, number), (deadline, request))| {
+                self.deadlines.remove(&(deadline, index, number));
+                request
+            })
+            .collect()
+    }
+
+    /// Fails the requests that have waited too long for an index that this node has not applied.
+    pub(crate) fn tick(&mut self, elapsed_ticks: u32, out: &mut impl Outbox<Read = R>) {
+        self.now_ticks += u64::from(elapsed_ticks);
+
+        while let Some(&(deadline, index, number)) = self.deadlines.first()
+            && deadline <= self.now_ticks
+        {
+            self.deadlines.pop_first();
+            if let Some((_, ReadRequest { waiter, .. })) = self.waiting.remove(&(index, number)) {
+                let why = NotDone::Failed;
+                out.push(Action::ReadFailed { waiter, why });
+            }
+        }
+    }
+
+    pub(crate) fn ticks_until_deadline(&self) -> u32 {
+        let Some(&(deadline, ..)) = self.deadlines.first() else {
+            return u32::MAX;
+        };
+        u32::try_from(deadline.saturating_sub(self.now_ticks)).unwrap_or(u32::MAX)
+    }
+
+    /// Fails all requests, because the node stops.
+    pub(crate) fn stop(&mut self, out: &mut impl Outbox<Read = R>) {
+        self.deadlines.clear();
+        self.confirming_len = 0;
+        let confirming = std::mem::take(&mut self.confirming).into_values();
+        let waiting = std::mem::take(&mut self.waiting).into_values();
+        let requests = confirming
+            .flatten()
+            .chain(waiting.map(|(_, request)| request));
+        fail_reads(requests.collect(), &NotDone::Stopping, out);
+    }
+}
+
+pub(crate) fn fail_reads<R>(requests: Vec<ReadRequest<R>>, why: &NotDone, out: &mut impl Outbox<Read = R>) {
+    for ReadRequest { waiter, .. } in requests {
+        let why = why.clone();
+        out.push(Action::ReadFailed { waiter, why });
+    }
+}

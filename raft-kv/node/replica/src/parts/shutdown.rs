@@ -1,0 +1,45 @@
+//! The shutdown of a node that was told to stop. Open requests are answered, and a leader transfers
+//! leadership, so that clients do not have to wait for an election timeout.
+
+use std::time::Duration;
+
+use raft_core::RoleName;
+
+use super::LocalNode;
+use crate::ticks::tick_times;
+
+/// How long open requests may still be answered.
+const GRACE: Duration = Duration::from_millis(300);
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Shutdown {
+    /// When the node stops, even if requests are open.
+    pub(crate) deadline: Duration,
+    /// Whether the node led when it was told to stop, and has begun to transfer leadership.
+    transfers: bool,
+}
+
+impl Shutdown {
+    pub(crate) fn begin(now: Duration, local: &mut LocalNode) -> Self {
+        // Otherwise, the others would first have to notice that their leader is gone.
+        let leads = local.role() == RoleName::Leader;
+        let transfers = leads && (local.raft_mut()).is_some_and(|core| core.transfer_leadership(None).is_ok());
+
+        // The core gives up a transfer after an election timeout.
+        let patience = if transfers {
+            GRACE.max(tick_times(local.timeouts(1)))
+        } else {
+            GRACE
+        };
+        Self {
+            deadline: now + patience,
+            transfers,
+        }
+    }
+
+    /// Whether every request is answered and another node leads, or the time for that is over.
+    pub(crate) fn can_stop(&self, now: Duration, open_requests: usize, local: &LocalNode) -> bool {
+        let leads = self.transfers && local.role() == RoleName::Leader;
+        (open_requests == 0 && !leads) || now >= self.deadline
+    }
+}

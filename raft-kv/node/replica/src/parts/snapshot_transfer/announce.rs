@@ -1,0 +1,285 @@
+//! The leader's side of a transfer.
+
+use std::collections::BTreeMap;
+
+use raft_core::{Envelope, MemberId, Message, NodeId, PeerStatus, RoleName};
+use raft_node_machine::wire::SnapshotFile;
+
+use super::PATIENCE_TIMEOUTS;
+use crate::parts::snapshots::Snapshots;
+use crate::parts::{LocalNode, Outbox};
+use crate::wire::{PeerMessage, SnapshotMessage, SnapshotProgress};
+use crate::{Notice, WorkerJob};
+
+/// A follower may answer without progress for this number of election timeouts. It may be busy with
+/// a large file.
+const STUCK_TIMEOUTS: u64 = 60;
+
+/// Limit on the pause after a follower has given up, in election timeouts.
+const PAUSE_MAX: u64 = 8;
+
+/// After a failed transfer, the file is checked. If transfers of the same file go on failing, it is
+/// checked again each time this number of them has failed.
+const VERIFY_EVERY: u32 = 16;
+
+/// A snapshot that is announced to a follower. All times are ticks since the start.
+#[derive(Clone, Debug)]
+struct Announcement {
+    /// The message of the core to send at the end.
+    envelope: Envelope,
+    file: SnapshotFile,
+    /// When to send the next announcement.
+    repeat_at: u64,
+    heard_at: u64,
+    /// The number of blocks that the follower has stored, and when that has changed.
+    blocks: u64,
+    progress_at: u64,
+}
+
+/// How a transfer has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ended {
+    Complete,
+    /// It would fail again if it were repeated at once.
+    Failed(&'static str),
+    /// The follower does not answer, or hangs.
+    Silent(&'static str),
+    /// It is not needed any more.
+    Replaced,
+}
+
+/// The transfers of this leader to its followers.
+#[derive(Debug, Default)]
+pub(crate) struct Announcements {
+    announced: BTreeMap<NodeId, Announcement>,
+    /// The pause before the next transfer to a follower that could not store the last one, in
+    /// ticks.
+    pauses: BTreeMap<NodeId, u64>,
+    /// The last file that was checked because its transfer had failed, and how often it has failed
+    /// since.
+    verified: Option<(SnapshotFile, u32)>,
+}
+
+impl Announcements {
+    /// The core wants a follower to install the newest snapshot. The follower must have the file
+    /// before this message.
+    pub(crate) fn on_send_snapshot(&mut self, envelope: Envelope, snapshots: &Snapshots, local: &mut LocalNode, out: &mut impl Outbox) {
+        let to = envelope.to.node;
+        let Message::SnapshotRequest { id, snapshot } = &envelope.message else {
+            return;
+        };
+        let id = *id;
+        let Some(file) = snapshots.file(snapshot.last) else {
+            // A newer snapshot has replaced this one. The core tries again with that.
+            if let Some(core) = local.raft_mut() {
+                core.snapshot_transfer_ended(id, false);
+            }
+            return;
+        };
+
+        self.end_announcement(to, Ended::Replaced, local, out);
+        // A newer snapshot may replace the file before the follower has all of it.
+        out.start_job(WorkerJob::Hold { file });
+
+        let begins_at = local.ticks + self.pauses.get(&to).copied().unwrap_or(0);
+        let announcement = Announcement {
+            envelope,
+            file,
+            repeat_at: begins_at,
+            heard_at: begins_at,
+            blocks: 0,
+            progress_at: begins_at,
+        };
+        self.announced.insert(to, announcement);
+        self.announce_snapshot(to, local, out);
+    }
+
+    /// Repeats announcements, and ends those that make no progress.
+    pub(crate) fn tick(&mut self, local: &mut LocalNode, out: &mut impl Outbox) {
+        let followers: Vec<NodeId> = self.announced.keys().copied().collect();
+        for to in followers {
+            match self.end_of_announcement(to, local) {
+                Some(how) => self.end_announcement(to, how, local, out),
+                None => self.announce_snapshot(to, local, out),
+            }
+        }
+    }
+
+    fn end_of_announcement(&self, to: NodeId, local: &LocalNode) -> Option<Ended> {
+        let announcement = self.announced.get(&to)?;
+
+        if local.role() != RoleName::Leader || announcement.envelope.term < local.term() {
+            // The next leader continues the transfer.
+            Some(Ended::Replaced)
+        } else if local.ticks >= announcement.heard_at + local.timeouts(PATIENCE_TIMEOUTS) {
+            Some(Ended::Silent("the follower does not answer"))
+        } else if local.ticks >= announcement.progress_at + local.timeouts(STUCK_TIMEOUTS) {
+            Some(Ended::Silent("the follower answers but makes no progress"))
+        } else {
+            None
+        }
+    }
+
+    /// Sends the announcement if it is due.
+    fn announce_snapshot(&mut self, to: NodeId, local: &LocalNode, out: &mut impl Outbox) {
+        let announcement = self.announced.get_mut(&to);
+        let Some(announcement) = announcement.filter(|it| it.repeat_at <= local.ticks) else {
+            return;
+        };
+        announcement.repeat_at = local.ticks + 2 * u64::from(local.config.core.heartbeat_ticks);
+
+        let file = announcement.file;
+        let message = SnapshotMessage::Announce {
+            file,
+            term: announcement.envelope.term,
+            sources: sources_of(file, to, local),
+        };
+        out.send(to, PeerMessage::Snapshot(message));
+    }
+
+    pub(crate) fn on_progress(
+        &mut self,
+        from: NodeId,
+        file: SnapshotFile,
+        progress: SnapshotProgress, local: &mut LocalNode, out: &mut impl Outbox) {
+        let announcement = self.announced.get_mut(&from);
+        let Some(announcement) = announcement.filter(|it| it.file == file) else {
+            return;
+        };
+
+        let how = match progress {
+            SnapshotProgress::Fetching { blocks } => {
+                announcement.heard_at = local.ticks;
+                if std::mem::replace(&mut announcement.blocks, blocks) != blocks {
+                    announcement.progress_at = local.ticks;
+                }
+                return;
+            }
+            SnapshotProgress::Complete => Ended::Complete,
+            SnapshotProgress::DiskFull => Ended::Failed("the disk of the follower is full"),
+            SnapshotProgress::NotStored => Ended::Failed("the follower could not store it"),
+            SnapshotProgress::NotFound => {
+                // So this node's copy is damaged too. The storage finds its damage by reading.
+                if self.is_suspect(file) {
+                    out.start_job(WorkerJob::Verify { file });
+                }
+                Ended::Failed("no node has a readable copy of a part of it")
+            }
+        };
+        self.end_announcement(from, how, local, out);
+    }
+
+    /// Ends a transfer. After a complete one, the follower gets the message of the core.
+    fn end_announcement(&mut self, to: NodeId, how: Ended, local: &mut LocalNode, out: &mut impl Outbox) {
+        let Some(Announcement { envelope, file, .. }) = self.announced.remove(&to) else {
+            return;
+        };
+        let Message::SnapshotRequest { id, .. } = envelope.message else {
+            return;
+        };
+
+        if !self.is_announced(file) {
+            out.start_job(WorkerJob::Release { file });
+        }
+
+        if let Ended::Failed(why) | Ended::Silent(why) = how {
+            let notice = Notice::SnapshotNotSent {
+                to: envelope.to,
+                why,
+            };
+            out.notify(notice);
+        }
+        match how {
+            Ended::Complete => {
+                self.pauses.remove(&to);
+                out.send_envelope(envelope);
+            }
+            // Each attempt may fetch the whole file again, so the pause doubles after each failure.
+            Ended::Failed(_) => {
+                let timeout = local.timeouts(1);
+                let pause = self.pauses.entry(to).or_insert(timeout / 4);
+                *pause = (2 * *pause).min(PAUSE_MAX * timeout);
+            }
+            Ended::Silent(_) | Ended::Replaced => {}
+        }
+
+        if let Some(core) = local.raft_mut() {
+            core.snapshot_transfer_ended(id, how == Ended::Complete);
+        }
+    }
+
+    /// This node has written a snapshot, which `snapshots` does not know yet.
+    pub(crate) fn on_snapshot_taken(&mut self, file: SnapshotFile, snapshots: &Snapshots, out: &mut impl Outbox) {
+        if snapshots.has(file) {
+            self.verified = None;
+        }
+        // It replaces a damaged file, which is still open.
+        if self.is_announced(file) {
+            out.start_job(WorkerJob::Hold { file });
+        }
+    }
+
+    fn is_announced(&self, file: SnapshotFile) -> bool {
+        self.announced.values().any(|it| it.file == file)
+    }
+
+    /// A transfer of this file has failed. Returns whether to check the file.
+    fn is_suspect(&mut self, file: SnapshotFile) -> bool {
+        match &mut self.verified {
+            Some((verified, since)) if *verified == file && *since + 1 < VERIFY_EVERY => {
+                *since += 1;
+                false
+            }
+            verified => {
+                *verified = Some((file, 0));
+                true
+            }
+        }
+    }
+}
+
+/// The followers that respond, and have all entries of a snapshot.
+fn sources_of(file: SnapshotFile, to: NodeId, local: &LocalNode) -> Vec<MemberId> {
+    let Some(status) = local.status() else {
+        return Vec::new();
+    };
+    let is_source = |peer: &&PeerStatus| {
+        peer.member.node != to
+            && status.membership.contains(peer.member)
+            && peer.match_index >= file.last.index
+            && peer
+                .silent_ticks
+                .is_some_and(|ticks| ticks < local.timeouts(1))
+    };
+    let sources = status.peers.iter().filter(is_source);
+    let mut sources: Vec<MemberId> = sources.map(|peer| peer.member).collect();
+
+    // Followers that catch up at the same time begin with different ones.
+    let first = to.0.checked_rem(sources.len() as u64).unwrap_or(0);
+    sources.rotate_left(first as usize);
+    sources
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Index, LogId, Term};
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_checked_after_the_first_of_many_failed_transfers_and_then_now_and_then() {
+        let file = |checksum| SnapshotFile {
+            last: LogId {
+                index: Index(9),
+                term: Term(1),
+            },
+            bytes: 100,
+            checksum,
+        };
+        let mut announcements = Announcements::default();
+        let suspected: Vec<u32> = (0..40).filter(|_| announcements.is_suspect(file(1))).collect();
+        assert_eq!(suspected, [0, 16, 32]);
+        assert!(announcements.is_suspect(file(2)), "another one");
+        assert!(!announcements.is_suspect(file(2)));
+    }
+}

@@ -1,0 +1,130 @@
+//! The snapshot files of a node, and which of them the log refers to.
+
+use std::collections::BTreeMap;
+
+use raft_core::{Index, LogId, Membership, Snapshot};
+use raft_log::FinishedSnapshot;
+use raft_log::writer::SnapshotMark;
+use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
+
+use super::LocalNode;
+use super::local_node::Phase;
+
+/// The number of snapshots to remember: the newest one in the log, the next one, and one that is
+/// taken while another is received.
+const FILES_MAX: usize = 3;
+
+/// Limit on how many times less often than configured snapshots are taken.
+const INTERVAL_FACTOR_MAX: u64 = 1 << 12;
+
+/// The snapshots of this node.
+#[derive(Debug, Default)]
+pub(crate) struct Snapshots {
+    /// The files that the log refers to, or may soon refer to, by their last entries.
+    files: BTreeMap<Index, SnapshotFile>,
+    /// Snapshots that are durable, but that the log does not refer to yet, by their last entries.
+    unrecorded: BTreeMap<LogId, SnapshotMark>,
+    /// The last file that was received completely.
+    received: Option<(SnapshotFile, SnapshotHead)>,
+}
+
+impl Snapshots {
+    /// `found` is the snapshot that the log refers to.
+    pub(crate) fn new(found: Option<SnapshotFile>) -> Self {
+        let files = found.into_iter().map(|file| (file.last.index, file));
+        Self {
+            files: files.collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn file(&self, last: LogId) -> Option<SnapshotFile> {
+        let file = self.files.get(&last.index).copied();
+        file.filter(|file| file.last == last)
+    }
+
+    /// Adds a file that the log may refer to.
+    pub(crate) fn remember(&mut self, file: SnapshotFile) {
+        self.files.insert(file.last.index, file);
+        // The last snapshot is sent until the log refers to the new one.
+        while self.files.len() > FILES_MAX {
+            self.files.pop_first();
+        }
+    }
+
+    /// Whether this node has exactly this file.
+    pub(crate) fn has(&self, file: SnapshotFile) -> bool {
+        let received = self.received.as_ref().map(|(received, _)| *received);
+        self.files.get(&file.last.index) == Some(&file) || received == Some(file)
+    }
+
+    /// A snapshot is durable, but the log does not refer to it yet.
+    pub(crate) fn add_mark(&mut self, last: LogId, mark: SnapshotMark) {
+        self.unrecorded.insert(last, mark);
+    }
+
+    /// The log is about to refer to the snapshot at `last`.
+    pub(crate) fn take_mark(&mut self, last: LogId) -> Option<SnapshotMark> {
+        let mark = self.unrecorded.remove(&last);
+        // Older ones are no longer needed.
+        self.unrecorded.retain(|other, _| other.index > last.index);
+        mark
+    }
+
+    /// A received snapshot is durable, and belongs to this cluster.
+    pub(crate) fn on_received(&mut self, file: SnapshotFile, head: SnapshotHead, finished: FinishedSnapshot) {
+        self.add_mark(file.last, SnapshotMark::Installed(finished));
+        self.received = Some((file, head));
+    }
+
+    /// Whether the core may receive a leader's request to install this snapshot: its file has
+    /// arrived, or the node has all its entries already.
+    pub(crate) fn accepts(&mut self, snapshot: &Snapshot, local: &mut LocalNode) -> bool {
+        let commit = local.raft().map(raft_core::Raft::commit);
+        if commit.is_some_and(|commit| snapshot.last.index <= commit) {
+            return true;
+        }
+        let received = self.received.as_ref();
+        let Some((file, head)) = received.filter(|(_, head)| head.snapshot == *snapshot) else {
+            return false;
+        };
+        self.adopt(*file, head.initial_membership.clone(), local);
+        true
+    }
+
+    /// Prepares for a received snapshot that the log is about to refer to.
+    fn adopt(&mut self, file: SnapshotFile, initial_membership: Membership, local: &mut LocalNode) {
+        // A node that was added or damaged may not have the first membership.
+        if let Phase::Formed(member) = &mut local.phase {
+            member.initial_membership.get_or_insert(initial_membership);
+        }
+        self.remember(file);
+    }
+
+    /// Passes the received snapshot to the core. Returns whether it has replaced the log.
+    pub(crate) fn install_repaired(&mut self, local: &mut LocalNode) -> bool {
+        let Some((file, head)) = self.received.clone() else {
+            return false;
+        };
+
+        let is_installed = (local.raft_mut()).is_some_and(|core| core.repair_snapshot(head.snapshot));
+        if is_installed {
+            self.adopt(file, head.initial_membership, local);
+        }
+        is_installed
+    }
+}
+
+/// Takes snapshots of a large state less often, so that at most about two bytes of snapshots are
+/// written for each byte of entries. `file` shows the size of the state.
+pub(crate) fn set_interval_factor(file: SnapshotFile, factor_min: u64, local: &mut LocalNode) {
+    let Some(policy) = &local.config.core.snapshots else {
+        return;
+    };
+
+    let factor = file.bytes / 2 / (policy.bytes_max as u64).max(1);
+    let factor = factor.max(factor_min).clamp(1, INTERVAL_FACTOR_MAX);
+    if let Some(core) = local.raft_mut() {
+        core.set_snapshot_interval_factor(u32::try_from(factor).unwrap_or(1));
+    }
+}

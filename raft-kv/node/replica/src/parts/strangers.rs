@@ -1,0 +1,85 @@
+//! Which nodes this one listens to.
+//!
+//! A certificate proves which node sends a message, but not that it is a member. A removed node
+//! still has its certificate, and its messages must change nothing. But a node that was away may
+//! not know the present members, and the leader may be one of them (thesis §4.2.3). So a node
+//! listens to:
+//!
+//! - its leader, the members in its log, and those that one of them has announced
+//!   (`announcer.rs`)
+//! - every node, after it was removed itself: it waits to be added again, like a node that joins
+//! - every node, after some time without a leader. All members that it knows may be gone, and a
+//!   node that it knows as removed may have been added again. So no node is ignored for good, and
+//!   a cluster is live wherever Raft is.
+//!
+//! A leader that was removed leads until it has transferred its leadership. Until then, the others
+//! do not learn that its removal is committed, so they still listen to it.
+//!
+//! This is all that an ignored node can cause:
+//!
+//! | it sends | effect |
+//! |---|---|
+//! | `PreVoteRequest`, `VoteRequest` | an answer that promises nothing, and says if it was removed |
+//! | all other messages of the core | none |
+//! | messages about snapshot files | none |
+//! | `BootstrapMessage::Hello` | an answer with the addresses of the members |
+//! | `BootstrapMessage::Formed` | none |
+//! | a handshake as a node | members connect to its former address for a while, for the answers |
+//! | a handshake as a client, or HTTP | the same as without a certificate (`security.rs`) |
+
+use raft_core::{Envelope, Message, NodeId};
+
+use super::LocalNode;
+use super::addresses::Addresses;
+
+/// After this number of election timeouts without a leader, a node listens to all nodes. Members
+/// that know the leader would have announced it by then.
+const LEADERLESS_TIMEOUTS: u32 = 5;
+
+/// Whether the messages of a node count.
+pub(crate) fn listens_to(node: NodeId, addresses: &Addresses, local: &LocalNode) -> bool {
+    let Some(raft) = local.raft() else {
+        return true;
+    };
+
+    // A leader's log may show that it was removed, before it shows that it was added again.
+    if raft.leader() == Some(node) || local.is_leaderless_for(LEADERLESS_TIMEOUTS) {
+        return true;
+    }
+
+    // After damage, the log may be empty, or may end before the removal.
+    let learned = addresses.learned();
+    let is_announced = learned.addresses.contains_key(&node);
+    if let Some(removal) = local.lost_removal(node) {
+        return is_announced && learned.at.index > removal;
+    }
+    if raft.may_know_as_member(node) {
+        return true;
+    }
+
+    let status = raft.status();
+    if status.member_role.is_none() && status.leader.is_none() {
+        return true;
+    }
+
+    // Only a later membership can have added a removed node again.
+    let was_removed = status.membership.removed().contains(&node);
+    is_announced && (!was_removed || learned.at > status.membership_at)
+}
+
+/// Whether to pass a message to the core. Only the question for a vote of a node that may not
+/// know that it was removed is changed and passed on.
+pub(crate) fn screen(envelope: &mut Envelope, addresses: &Addresses, local: &LocalNode) -> bool {
+    if listens_to(envelope.from.member.node, addresses, local) {
+        return true;
+    }
+    match envelope.message {
+        Message::PreVoteRequest { .. } => true,
+        // A pre-vote changes nothing here, and the answer is the same.
+        Message::VoteRequest { id, last, .. } => {
+            envelope.message = Message::PreVoteRequest { id, last };
+            true
+        }
+        _ => false,
+    }
+}

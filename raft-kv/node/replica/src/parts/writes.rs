@@ -1,0 +1,164 @@
+//! Proposes the commands of clients. The waiter of a write is found by the number of its proposal
+//! first, and by its log index once it is committed.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raft_core::{Index, LogId, Outcome, ProposalId, ProposalIds, ProposeError};
+
+use super::addresses::Addresses;
+use super::local_node::Phase;
+use super::{LocalNode, Outbox};
+use crate::{Action, NotDone, WriteFailure};
+
+/// A queue of values with rising numbers. Most values are removed in the order of their numbers.
+#[derive(Clone, Debug)]
+struct Waiting<K, T>(VecDeque<(K, T)>);
+
+impl<K: Ord + Copy, T> Waiting<K, T> {
+    /// # Panics
+    /// If the number is not higher than the last one.
+    fn push(&mut self, number: K, value: T) {
+        let last = self.0.back().map(|(last, _)| *last);
+        assert!(last < Some(number), "the numbers do not rise");
+        self.0.push_back((number, value));
+    }
+
+    fn remove(&mut self, number: K) -> Option<T> {
+        if self.0.front()?.0 == number {
+            return self.0.pop_front().map(|(_, value)| value);
+        }
+        let at = self.0.binary_search_by_key(&number, |(number, _)| *number);
+        self.0.remove(at.ok()?).map(|(_, value)| value)
+    }
+}
+
+/// Open writes. Each waiter is returned once.
+#[derive(Clone, Debug)]
+pub(crate) struct Writes<W> {
+    proposed: Waiting<ProposalId, W>,
+    /// Committed, but not applied yet. A new leader cannot change that.
+    committed: Waiting<Index, (LogId, W)>,
+}
+
+impl<W> Writes<W> {
+    pub(crate) fn new() -> Self {
+        Self {
+            proposed: Waiting(VecDeque::new()),
+            committed: Waiting(VecDeque::new()),
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.proposed.0.len() + self.committed.0.len()
+    }
+
+    /// Proposes as many commands as may be open, and refuses the others.
+    pub(crate) fn admit(&mut self, mut batch: Vec<(Bytes, W)>, addresses: &Addresses, local: &mut LocalNode, out: &mut impl Outbox<Write = W>) {
+        let capacity = local.config.writes_max.saturating_sub(self.len());
+        let excess = batch.split_off(capacity.min(batch.len()));
+        refuse_writes(excess, &NotDone::Busy, out);
+        if !batch.is_empty() {
+            self.propose(batch, addresses, local, out);
+        }
+    }
+
+    fn propose(&mut self, mut batch: Vec<(Bytes, W)>, addresses: &Addresses, local: &mut LocalNode, out: &mut impl Outbox<Write = W>) {
+        // The replica refuses writes in the other phases.
+        let Phase::Formed(member) = &mut local.phase else {
+            return;
+        };
+        let commands = batch.iter().map(|(command, _)| command.clone()).collect();
+        match member.core.propose(commands) {
+            Ok(ids) => self.add(ids, batch.into_iter().map(|(_, waiter)| waiter)),
+            // A command that does not fit must not take the others with it.
+            Err(ProposeError::Busy | ProposeError::BadBatch) if batch.len() > 1 => {
+                let rest = batch.split_off(batch.len() / 2);
+                self.propose(batch, addresses, local, out);
+                self.propose(rest, addresses, local, out);
+            }
+            Err(error) => {
+                let why = match error {
+                    ProposeError::NotLeader { .. } => addresses.not_leader(local),
+                    ProposeError::BadBatch => NotDone::TooLarge,
+                    ProposeError::Full => NotDone::Full,
+                    _ => NotDone::Busy,
+                };
+                refuse_writes(batch, &why, out);
+            }
+        }
+    }
+
+    /// Answers the committed writes up to this entry as unknown, without applying them.
+    pub(crate) fn give_up(&mut self, up_to: Index, out: &mut impl Outbox<Write = W>) {
+        for waiter in self.covered(up_to) {
+            let why = WriteFailure::Unknown;
+            out.push(Action::WriteFailed { waiter, why });
+        }
+    }
+
+    /// Adds commands that the core has accepted.
+    fn add(&mut self, ids: ProposalIds, waiters: impl ExactSizeIterator<Item = W>) {
+        assert!(
+            ids.count == waiters.len() as u64,
+            "the core accepted another number of commands than it was given"
+        );
+        for (id, waiter) in ids.iter().zip(waiters) {
+            self.proposed.push(id, waiter);
+        }
+    }
+
+    /// The core has decided on a command. A committed one is answered when it is applied.
+    pub(crate) fn decide(&mut self, id: ProposalId, outcome: Outcome, out: &mut impl Outbox<Write = W>) {
+        let Some(waiter) = self.proposed.remove(id) else {
+            return;
+        };
+
+        match outcome {
+            Outcome::Committed(at) => self.committed.push(at.index, (at, waiter)),
+            Outcome::Unknown => {
+                let why = WriteFailure::Unknown;
+                out.push(Action::WriteFailed { waiter, why });
+            }
+        }
+    }
+
+    /// The state machine has applied the entry at `at`. Returns its waiter, if it came from here.
+    pub(crate) fn applied(&mut self, at: LogId) -> Option<W> {
+        let (committed, waiter) = self.committed.remove(at.index)?;
+        assert!(
+            committed == at,
+            "{at} was applied, but {committed} was committed there"
+        );
+        Some(waiter)
+    }
+
+    /// Removes the committed writes up to this entry, and returns their waiters.
+    fn covered(&mut self, up_to: Index) -> Vec<W> {
+        let committed = &mut self.committed.0;
+        let count = committed.partition_point(|(index, _)| *index <= up_to);
+        committed
+            .drain(..count)
+            .map(|(_, (_, waiter))| waiter)
+            .collect()
+    }
+
+    /// Answers all writes, oldest first, because the node stops.
+    pub(crate) fn stop(&mut self, out: &mut impl Outbox<Write = W>) {
+        let committed = self.committed.0.drain(..).map(|(_, (_, waiter))| waiter);
+        let proposed = self.proposed.0.drain(..).map(|(_, waiter)| waiter);
+
+        for waiter in committed.chain(proposed) {
+            // The command may be in the log, and another leader may commit it.
+            let why = WriteFailure::Unknown;
+            out.push(Action::WriteFailed { waiter, why });
+        }
+    }
+}
+
+pub(crate) fn refuse_writes<W>(batch: Vec<(Bytes, W)>, why: &NotDone, out: &mut impl Outbox<Write = W>) {
+    for (_, waiter) in batch {
+        let why = WriteFailure::NotApplied(why.clone());
+        out.push(Action::WriteFailed { waiter, why });
+    }
+}

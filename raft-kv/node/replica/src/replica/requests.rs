@@ -1,0 +1,116 @@
+//! Takes the writes and reads of clients, or refuses them if the node as a whole cannot serve them.
+
+use bytes::Bytes;
+use raft_core::RoleName;
+use raft_node_protocol::{DISK_HANGS, Readability};
+
+use super::Replica;
+use crate::parts::reads::fail_reads;
+use crate::parts::writes::refuse_writes;
+use crate::{Freshness, NotDone, ReadRequest, Storage};
+
+impl<S: Storage, W, R> Replica<S, W, R> {
+    /// Whether to pass the clients' requests in the next round. If not, leave them in their queue.
+    ///
+    /// Messages of other nodes must be passed in any case. The core limits how much they can send
+    /// without an answer, and a node that ignores its leader would start an election.
+    #[must_use]
+    pub fn takes_requests(&self) -> bool {
+        !self.has_backlog()
+            // They are refused, which needs no disk either.
+            || self.is_shutting_down()
+            // This may last, and operators need the status to learn why.
+            || self.storage.is_blocked()
+            || self.backlog.is_stalled()
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        // Any other node writes nothing for a client. It names the leader, and should do so at
+        // once.
+        self.local.role() == RoleName::Leader
+            && (self.backlog.is_log_busy(&self.local) || !self.unapplied.is_empty() || self.storage.is_behind())
+    }
+
+    /// Passes commands to replicate, in order, each with its waiter.
+    pub fn write(&mut self, mut batch: Vec<(Bytes, W)>) {
+        if let Some(why) = self.refusal() {
+            return refuse_writes(batch, &why, &mut self.actions);
+        }
+        if self.storage.is_blocked() {
+            let why = NotDone::NotNow(self.lost_value_problem().unwrap_or_default());
+            return refuse_writes(batch, &why, &mut self.actions);
+        }
+        if self.backlog.is_stalled() {
+            let why = NotDone::NotNow(format!("{DISK_HANGS}; see `raft-cli status`"));
+            return refuse_writes(batch, &why, &mut self.actions);
+        }
+        if self.storage.has_losses() {
+            batch = self.refuse_readers_of_losses(batch);
+        }
+
+        self.writes.admit(batch, &self.addresses, &mut self.local, &mut self.actions);
+    }
+
+    /// Returns the other commands. One that reads what the storage has lost would stop the cluster.
+    fn refuse_readers_of_losses(&mut self, batch: Vec<(Bytes, W)>) -> Vec<(Bytes, W)> {
+        let mut others = Vec::new();
+        for write in batch {
+            match self.storage.refusal_of(&write.0, &self.machine) {
+                Some(why) => refuse_writes(vec![write], &NotDone::Refused(why), &mut self.actions),
+                None => others.push(write),
+            }
+        }
+        others
+    }
+
+    /// Passes questions to the state machine, each with its waiter.
+    pub fn read(&mut self, batch: Vec<ReadRequest<R>>) {
+        if batch.is_empty() {
+            return;
+        }
+        if let Some(why) = self.refusal() {
+            return fail_reads(batch, &why, &mut self.actions);
+        }
+
+        // The node may have caught up earlier in this round.
+        self.progress.update(&self.local);
+        if self.readability() == Readability::Removed
+            && let Some(why) = self.reason_not_to_show()
+        {
+            return fail_reads(batch, &why, &mut self.actions);
+        }
+        // A repair takes too long to wait for it.
+        if self.local.raft().is_some_and(|raft| raft.claim().is_some()) {
+            return fail_reads(batch, &self.not_leader(), &mut self.actions);
+        }
+
+        let (stale, linearizable): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .partition(|request| request.freshness == Freshness::Stale);
+        match self.reason_not_to_show() {
+            Some(why) => fail_reads(stale, &why, &mut self.actions),
+            None => self.reads.admit(stale, &self.local, &mut self.actions),
+        }
+
+        self.reads.confirm(linearizable, &self.addresses, &mut self.local, &mut self.actions);
+    }
+
+    /// Why the node does not show its own state to clients now, if so. They ask another node then.
+    pub fn reason_not_to_show(&self) -> Option<NotDone> {
+        let why = match self.readability() {
+            Readability::Readable => return None,
+            Readability::CatchingUp => "this node has not caught up yet; try again soon",
+            Readability::Removed => "this node was removed from the cluster; ask a member",
+        };
+        let not_formed = self.waits_for().map(NotDone::NotFormed);
+        Some(not_formed.unwrap_or_else(|| NotDone::NotNow(why.into())))
+    }
+
+    /// Why the node can take no request at all now, if so.
+    pub(super) fn refusal(&self) -> Option<NotDone> {
+        if self.local.stopped || self.is_shutting_down() {
+            return Some(NotDone::Stopping);
+        }
+        self.waits_for().map(NotDone::NotFormed)
+    }
+}

@@ -1,0 +1,182 @@
+//! What a replica tells about itself.
+
+use raft_core::{Identity, MemberId, NodeId, Raft, Status};
+use raft_node_machine::StateMachine;
+use raft_node_protocol::Readability;
+use raft_node_protocol::release::Release;
+
+use super::Replica;
+use crate::bootstrap::NodeAddresses;
+use crate::parts::local_node::Phase;
+use crate::parts::log_repair::NotFound;
+use crate::parts::strangers;
+use crate::{NotDone, Storage, View};
+
+impl<S: Storage, W, R> Replica<S, W, R> {
+    /// The identity of the node. The cluster is unknown until it is formed.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        self.local.identity
+    }
+
+    /// The state machine, which has applied everything up to [`View::applied`].
+    #[must_use]
+    pub fn machine(&self) -> &S::Machine {
+        &self.machine
+    }
+
+    /// The state machine, for changes to what is not replicated.
+    pub fn machine_mut(&mut self) -> &mut S::Machine {
+        &mut self.machine
+    }
+
+    /// What every reply contains.
+    #[must_use]
+    pub fn view(&self) -> View {
+        View {
+            cluster: self.local.identity.cluster,
+            node: self.local.me().node,
+            term: self.local.term(),
+            role: self.local.role(),
+            applied: self.local.applied,
+            hears_leader: self.local.raft().is_some_and(|raft| raft.leader().is_some()),
+        }
+    }
+
+    /// What the node waits for, in words; none once the cluster is formed.
+    #[must_use]
+    pub fn waits_for(&self) -> Option<String> {
+        match &self.local.phase {
+            Phase::Forming(bootstrap) => Some(bootstrap.waits_for()),
+            Phase::Restoring(_) => Some("writing the restored state".into()),
+            Phase::Joining => Some(self.how_to_be_added()),
+            Phase::Formed(_) => None,
+        }
+    }
+
+    /// Whether the node waits for others to bootstrap a cluster with it.
+    #[must_use]
+    pub fn is_forming(&self) -> bool {
+        matches!(self.local.phase, Phase::Forming(_))
+    }
+
+    /// The number of requests without an answer.
+    #[must_use]
+    pub fn open_requests(&self) -> usize {
+        self.writes.len() + self.reads.len()
+    }
+
+    /// The core; none until the cluster is formed.
+    #[must_use]
+    pub fn raft(&self) -> Option<&Raft> {
+        self.local.raft()
+    }
+
+    /// The status of the core; none until the cluster is formed.
+    #[must_use]
+    pub fn status(&self) -> Option<Status> {
+        self.local.status()
+    }
+
+    /// The leader and its address, as far as this node knows.
+    #[must_use]
+    pub fn leader(&self) -> Option<(NodeId, &str)> {
+        self.addresses.leader(&self.local)
+    }
+
+    /// Names the leader, for a request that only the leader can carry out.
+    #[must_use]
+    pub fn not_leader(&self) -> NotDone {
+        self.addresses.not_leader(&self.local)
+    }
+
+    /// The addresses of the other nodes, without those that were removed.
+    #[must_use]
+    pub fn member_addresses(&self) -> NodeAddresses {
+        self.addresses.member_addresses()
+    }
+
+    /// Whether a node was a member, as far as this node knows, and is none now.
+    #[must_use]
+    pub fn is_former_member(&self, node: NodeId) -> bool {
+        self.addresses.is_former_member(node)
+    }
+
+    /// Whether the messages of a node count.
+    #[must_use]
+    pub fn listens_to(&self, node: NodeId) -> bool {
+        strangers::listens_to(node, &self.addresses, &self.local)
+    }
+
+    /// Members that came back with another data directory than the membership has, as they are now.
+    pub fn wiped(&self) -> impl Iterator<Item = MemberId> {
+        self.wiped.list(&self.local)
+    }
+
+    /// Whether the node shows its own state to clients.
+    #[must_use]
+    pub fn readability(&self) -> Readability {
+        self.progress.readability(&self.local)
+    }
+
+    /// Whether the node has applied all that was committed when it first heard a leader.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        self.progress.has_caught_up()
+    }
+
+    /// What the last attempt to repair the log could not find. None while there is a leader.
+    #[must_use]
+    pub fn not_found(&self) -> Option<&NotFound> {
+        self.log_repair.not_found()
+    }
+
+    /// The release of this node.
+    #[must_use]
+    pub fn release(&self) -> &Release {
+        self.upgrade.release()
+    }
+
+    /// Whether the log may contain an entry that raises the version and is not applied yet. Only
+    /// for a leader.
+    #[must_use]
+    pub fn is_raising(&self) -> bool {
+        self.upgrade.is_raising(self.machine.version(), &self.local)
+    }
+
+    /// Why the cluster version is lower than this node supports, in words. None if it is not, or if
+    /// this node does not lead.
+    #[must_use]
+    pub fn holds_version_back(&self) -> Option<String> {
+        self.upgrade.holds_version_back(self.machine.version(), &self.local)
+    }
+
+    /// The time of the last [`Replica::advance`], in ticks.
+    #[must_use]
+    pub fn ticks(&self) -> u64 {
+        self.local.ticks
+    }
+
+    /// The shortest time that this node waits for a leader before it starts an election, in ticks.
+    #[must_use]
+    pub fn election_timeout_ticks(&self) -> u32 {
+        self.local.election_timeout_ticks()
+    }
+
+    /// How long the node sleeps at most between two rounds, in ticks.
+    #[must_use]
+    pub fn sleep_ticks_max(&self) -> u32 {
+        self.local.sleep_ticks_max()
+    }
+
+    /// After how many ticks without progress a disk counts as hanging.
+    pub fn disk_stall_ticks(&self) -> u32 {
+        self.local.config.core.disk_stall_ticks
+    }
+
+    /// Whether this node is a voter by a membership that damage has removed from its log.
+    pub fn is_voter_by_lost_membership(&self) -> bool {
+        let lost = self.local.lost_membership();
+        lost.is_some_and(|membership| membership.is_voter(self.local.me()))
+    }
+}
