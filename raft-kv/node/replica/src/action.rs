@@ -11,10 +11,10 @@ use raft_node_machine::ApplyError;
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 use raft_node_protocol::MemberAddresses;
 
-use crate::{ObjectToRead, Storage};
 use crate::bootstrap::{BootstrapError, NodeAddresses};
 use crate::fetch::Block;
 use crate::wire::{FetchRequest, PeerMessage};
+use crate::{ObjectToRead, Storage};
 
 /// An action for the node loop. `W` and `R` are the waiters of writes and reads.
 #[derive(Debug)]
@@ -164,7 +164,9 @@ impl<S: Storage> fmt::Debug for WorkerJob<S> {
     /// Leaves out the state and the blocks.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Take { head, garbage, .. } => write!(f, "Take({}, {garbage:?})", head.snapshot.last),
+            Self::Take { head, garbage, .. } => {
+                write!(f, "Take({}, {garbage:?})", head.snapshot.last)
+            }
             Self::Read { to, request, .. } => write!(f, "Read({to}, {request:?})"),
             Self::Hold { file } => write!(f, "Hold({})", file.last),
             Self::Release { file } => write!(f, "Release({})", file.last),
@@ -432,3 +434,5 @@ pub enum Exit {
     #[error("the runtime of the node was shut down")]
     RuntimeEnded,
 }
+
+raft_node_protocol::debug_like_display!(Exit);

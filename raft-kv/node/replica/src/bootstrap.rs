@@ -37,9 +37,9 @@ use std::fmt;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Incarnation, MemberId, Membership, NodeId};
+use raft_node_machine::wire::{RestoredState, cluster_id};
 
-use super::unstarted::UNSTARTED;
-use crate::wire::{self, RestoredState};
+use crate::unstarted::UNSTARTED;
 
 pub use crate::wire::{BootstrapMessage, Formed, Hello};
 
@@ -315,7 +315,7 @@ impl Bootstrap {
     /// The node cannot start, see [`BootstrapError`].
     pub fn on_formed(&self, formed: &Formed) -> Result<Verdict, BootstrapError> {
         // Ignore a contradictory message.
-        if wire::cluster_id(&formed.initial_membership) != formed.cluster {
+        if cluster_id(&formed.initial_membership) != formed.cluster {
             return Ok(Verdict::Wait);
         }
         let MemberId {

@@ -7,9 +7,11 @@ use raft_core::{
 };
 use raft_log::writer::{OwnedBatch, SnapshotMark};
 use raft_log::{OwnedRecord, SnapshotId};
+use raft_node_machine::wire::{SnapshotFile, decode_payload, encode_payload};
+use raft_node_protocol::release::Release;
+use raft_node_protocol::wire::DecodeError;
 
-use crate::release::Release;
-use crate::wire::{self, DecodeError, MemberContext, Metadata, SnapshotFile};
+use crate::wire::{self, MemberContext, Metadata};
 
 /// The release and the address of the node at the other end of a connection. The address may be
 /// empty.
@@ -64,7 +66,7 @@ pub fn batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>) ->
 }
 
 fn record(entry: &Entry) -> OwnedRecord {
-    let (kind, payload) = wire::encode_payload(&entry.payload);
+    let (kind, payload) = encode_payload(&entry.payload);
     OwnedRecord {
         index: entry.id.index.0,
         term: entry.id.term.0,
@@ -82,7 +84,7 @@ pub fn entries(records: Vec<OwnedRecord>) -> Result<Vec<Entry>, DecodeError> {
     records
         .into_iter()
         .map(|record| {
-            let payload = wire::decode_payload(record.kind, record.payload)?;
+            let payload = decode_payload(record.kind, record.payload)?;
             Ok(Entry {
                 id: LogId::new(record.index, record.term),
                 payload,

@@ -10,10 +10,11 @@
 
 use bytes::Bytes;
 use raft_core::LogId;
+use raft_node_machine::wire::SnapshotFile;
 use serde::{Deserialize, Serialize};
 
 use crate::convert::snapshot_id;
-use crate::wire::{BlockId, SnapshotFile};
+use crate::wire::BlockId;
 
 /// Something whose blocks are equal on every member that has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,8 +14,9 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::{Index, LogId, NodeId, Raft, Term};
+use raft_node_machine::wire::SnapshotFile;
 
-use crate::wire::{EntryRun, Inventory, SnapshotFile};
+use crate::wire::{EntryRun, Inventory};
 
 /// What a node has to fetch.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -19,7 +19,7 @@ use raft_core::{
 use crate::convert;
 
 /// The incarnation of a member whose node has not started yet.
-pub(crate) const UNSTARTED: Incarnation = Incarnation::ZERO;
+pub const UNSTARTED: Incarnation = Incarnation::ZERO;
 
 /// Whether a node is a member that is not bound to a data directory yet.
 pub fn is_unstarted(membership: &Membership, node: NodeId) -> bool {

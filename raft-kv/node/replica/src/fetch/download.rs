@@ -13,11 +13,12 @@ use std::fmt;
 
 use bytes::Bytes;
 use raft_core::{Index, MemberId, NodeId};
+use raft_node_protocol::wire::LIST_MAX;
 
 use super::FetchConfig;
 use super::response::{cost, unpack};
 use super::source::{OpenRequest, RequestedBlock, Source};
-use crate::wire::{BlockId, FetchRequest, FetchRequestId, FetchResponse, LIST_MAX};
+use crate::wire::{BlockId, FetchRequest, FetchRequestId, FetchResponse};
 
 /// The number of blocks in a request while their size is unknown.
 const FIRST_BATCH: usize = 64;

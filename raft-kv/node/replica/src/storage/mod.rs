@@ -18,7 +18,6 @@ use crate::fetch::Download;
 use crate::wire::BlockId;
 use crate::{ObjectToRead, WorkerJob};
 pub use context::Context;
-pub(crate) use context::Outputs;
 pub use in_memory::InMemory;
 
 /// The decisions about the files that a state keeps beside its snapshot. The defaults are those of

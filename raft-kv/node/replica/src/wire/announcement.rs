@@ -2,12 +2,10 @@
 
 use bytes::{BufMut, Bytes};
 use raft_core::{Incarnation, MemberId, NodeId, Term};
+use raft_node_machine::wire::{MEMBERS_MAX, SnapshotFile, put_file, read_file};
+use raft_node_protocol::wire::packed::{self, append, unpack};
+use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 use serde::{Deserialize, Serialize};
-
-use super::buffer::Reader;
-use super::packed::{self, append, unpack};
-use super::snapshot_heads::{put_file, read_file};
-use super::{DecodeError, MEMBERS_MAX, SnapshotFile, VERSION};
 
 /// A message about a snapshot that a follower needs.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,20 +1,16 @@
 //! Messages that bootstrap a cluster.
 
-use std::collections::BTreeMap;
-
 use bytes::{BufMut, Bytes};
 use raft_core::{ClusterId, Incarnation, MemberId, NodeId};
+use raft_node_machine::wire::{
+    MEMBERS_MAX, PackedAddresses, RestoredState, put_file, put_log_id, put_membership, read_file,
+    read_log_id, read_membership,
+};
+use raft_node_protocol::wire::packed::{self, append, unpack};
+use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 use serde::{Deserialize, Serialize};
 
-use super::buffer::Reader;
-use super::envelope::{put_log_id, read_log_id};
-use super::membership::{put_membership, read_membership};
-use super::packed::{self, append, unpack};
-use super::snapshot_heads::{put_file, read_file};
-use super::{
-    ADDRESS_BYTES_MAX, BootstrapMessage, DecodeError, Formed, Hello, MEMBERS_MAX, RestoredState,
-    VERSION,
-};
+use super::{BootstrapMessage, Formed, Hello};
 
 const WHAT: &str = "bootstrap message";
 
@@ -30,29 +26,6 @@ struct PackedHello {
     initial_members: PackedAddresses,
     #[serde(deserialize_with = "packed::list")]
     known: Vec<(u64, u64)>,
-}
-
-/// Nodes with their addresses.
-#[derive(Serialize, Deserialize)]
-pub(super) struct PackedAddresses(#[serde(deserialize_with = "packed::list")] Vec<(u64, String)>);
-
-impl PackedAddresses {
-    pub(super) fn new(addresses: &BTreeMap<NodeId, String>) -> Self {
-        let addresses = addresses.iter();
-        Self(addresses.map(|(node, at)| (node.0, at.clone())).collect())
-    }
-
-    pub(super) fn check(self) -> Result<BTreeMap<NodeId, String>, DecodeError> {
-        let check = |(node, address): (u64, String)| match address.len() {
-            ..=ADDRESS_BYTES_MAX => Ok((NodeId(node), address)),
-            bytes => Err(DecodeError::TooMany {
-                what: "bytes of an address",
-                count: bytes as u64,
-                max: ADDRESS_BYTES_MAX as u64,
-            }),
-        };
-        self.0.into_iter().map(check).collect()
-    }
 }
 
 /// Encodes a bootstrap message as the body of a frame.

@@ -5,16 +5,17 @@
 
 use bytes::{BufMut, Bytes};
 use raft_core::{
-    AppendResult, Boot, ClusterId, Delays, Entry, Envelope, Incarnation, Index, LogId, MemberId,
-    Message, NodeId, Payload, ProcessorWait, RequestId, Sender, SlowLeader, Snapshot, Stalls, Term,
+    AppendResult, Boot, ClusterId, Delays, Entry, Envelope, Incarnation, Index, MemberId, Message,
+    NodeId, Payload, ProcessorWait, RequestId, Sender, SlowLeader, Snapshot, Stalls, Term,
 };
+use raft_node_machine::wire::{
+    PAYLOAD_COMMAND, PAYLOAD_MEMBERSHIP, PAYLOAD_NOOP, decode_payload, encode_payload, put_log_id,
+    put_membership, read_log_id, read_membership,
+};
+use raft_node_protocol::wire::buffer::SHARE_BYTES_MIN;
+use raft_node_protocol::wire::{Chunks, DecodeError, Reader, VERSION};
 
-use super::buffer::{Chunks, Reader, SHARE_BYTES_MIN};
-use super::membership::{
-    PAYLOAD_COMMAND, PAYLOAD_MEMBERSHIP, PAYLOAD_NOOP, decode_payload, encode_payload,
-    put_membership, read_membership,
-};
-use super::{DecodeError, ENTRIES_MAX, VERSION};
+use super::ENTRIES_MAX;
 
 const WHAT: &str = "envelope";
 const HEADER_BYTES: usize = 84;
@@ -178,11 +179,6 @@ fn body_bytes(message: &Message) -> usize {
 fn put_member(out: &mut Vec<u8>, member: MemberId) {
     out.put_u64_le(member.node.0);
     out.put_u64_le(member.incarnation.0);
-}
-
-pub(super) fn put_log_id(out: &mut Vec<u8>, id: LogId) {
-    out.put_u64_le(id.index.0);
-    out.put_u64_le(id.term.0);
 }
 
 fn put_entries(mut out: Vec<u8>, entries: &[Entry]) -> Vec<Bytes> {
@@ -385,13 +381,6 @@ fn read_member(reader: &mut Reader) -> Result<MemberId, DecodeError> {
     Ok(MemberId {
         node: NodeId(reader.u64()?),
         incarnation: Incarnation(reader.u64()?),
-    })
-}
-
-pub(super) fn read_log_id(reader: &mut Reader) -> Result<LogId, DecodeError> {
-    Ok(LogId {
-        index: Index(reader.u64()?),
-        term: Term(reader.u64()?),
     })
 }
 

@@ -1,10 +1,8 @@
 //! The messages with which a member fetches blocks of an object from another member.
 
 use bytes::{BufMut, Bytes};
+use raft_node_protocol::wire::{DecodeError, LIST_MAX, Reader, VERSION, buffer, packed};
 use serde::{Deserialize, Serialize};
-
-use super::buffer::{self, Reader};
-use super::{DecodeError, LIST_MAX, VERSION, packed};
 
 /// Names a block within its object. The kind of the object says what the numbers mean.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]

@@ -1,9 +1,8 @@
 //! What a member can supply for the repair of another one.
 
 use bytes::Bytes;
+use raft_node_protocol::wire::{DecodeError, packed};
 use serde::{Deserialize, Serialize};
-
-use super::{DecodeError, packed};
 
 /// The most runs and snapshots in an inventory, altogether. Half of them fit into a frame.
 pub const INVENTORY_MAX: usize = 1 << 18;

@@ -3,10 +3,11 @@
 
 use bytes::{BufMut, Bytes};
 use raft_core::{ClusterId, HardState, Incarnation, Index, LogId, MemberId, NodeId, Term};
+use raft_node_machine::wire::ADDRESS_BYTES_MAX;
+use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 
-use super::buffer::Reader;
-use super::{ADDRESS_BYTES_MAX, DecodeError, DirectoryIdentity, Fallback, Metadata, VERSION};
-use crate::release::{self, Release};
+use super::{DirectoryIdentity, Fallback, Metadata};
+use raft_node_protocol::release::{self, Release};
 
 /// Encodes the metadata of a log, as 52 bytes, or 68 with a claim.
 #[must_use]

@@ -2,27 +2,13 @@
 
 use bytes::Bytes;
 use raft_core::Envelope;
-use raft_node_protocol::DecodeError;
+use raft_node_protocol::wire::{DecodeError, kind};
 
 use super::{
     BootstrapMessage, FetchMessage, PingMessage, SnapshotMessage, decode_bootstrap,
     decode_envelope, decode_fetch, decode_ping, decode_snapshot_message, encode_bootstrap,
     encode_envelope, encode_fetch, encode_ping, encode_snapshot_message,
 };
-
-/// The kinds of the frames between nodes. Those of clients begin at 16.
-pub mod kind {
-    /// [`PeerMessage::Raft`](super::PeerMessage::Raft).
-    pub const ENVELOPE: u8 = 1;
-    /// [`PeerMessage::Bootstrap`](super::PeerMessage::Bootstrap).
-    pub const BOOTSTRAP: u8 = 2;
-    /// [`PeerMessage::Fetch`](super::PeerMessage::Fetch).
-    pub const FETCH: u8 = 3;
-    /// [`PeerMessage::Snapshot`](super::PeerMessage::Snapshot).
-    pub const SNAPSHOT: u8 = 4;
-    /// [`PeerMessage::Ping`](super::PeerMessage::Ping).
-    pub const PING: u8 = 5;
-}
 
 /// A message between nodes. Each may be lost.
 #[derive(Clone, Debug, PartialEq, Eq)]

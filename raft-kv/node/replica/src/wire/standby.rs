@@ -1,11 +1,10 @@
 //! What standbys need: the context of a member in a membership, and pings between members.
 
 use bytes::Bytes;
+use raft_node_machine::wire::MEMBERS_MAX;
+use raft_node_protocol::wire::packed::{self, append, unpack};
+use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 use serde::{Deserialize, Serialize};
-
-use super::buffer::Reader;
-use super::packed::{self, append, unpack};
-use super::{DecodeError, MEMBERS_MAX, VERSION};
 
 /// Ends the address in a context. No valid address contains it.
 const END_OF_ADDRESS: u8 = 0;
