@@ -104,6 +104,30 @@ impl Query {
             revision: 0,
         }
     }
+
+    /// Whether the query visits all keys of its range, even if it returns few.
+    pub fn looks_at_all(&self) -> bool {
+        let bounds = [
+            self.min_create_revision,
+            self.max_create_revision,
+            self.min_mod_revision,
+            self.max_mod_revision,
+        ];
+        // A query that only counts ignores the order and the bounds.
+        !self.count_only && (self.sort_by != SortBy::Key || bounds != [0; 4])
+    }
+
+    /// Whether keys are read from last to first. Other orders sort an ascending range.
+    pub fn is_key_order_reversed(&self) -> bool {
+        self.reverse && self.sort_by == SortBy::Key
+    }
+
+    /// Whether a key with these revisions is within the bounds of the query.
+    pub fn is_within_bounds(&self, created: Revision, modified: Revision) -> bool {
+        let within = |revision, min, max| min <= revision && (max == 0 || revision <= max);
+        within(created, self.min_create_revision, self.max_create_revision)
+            && within(modified, self.min_mod_revision, self.max_mod_revision)
+    }
 }
 
 /// The field that a query sorts by.

@@ -6,10 +6,12 @@
 //! The store is *full* if its data has reached the limit, or if a write would have crossed it
 //! ([`SetFull`]). [`Store::used_bytes`] decides that, for the leader and for all reports.
 
+use raft_kv_api::access::ADMIN;
 use raft_kv_api::{KvError, Operation, Put, RequestError, SetFull, Step, Transaction};
 
 use super::Store;
-use crate::access::{ADMIN, Counts};
+use crate::access::Counts;
+use crate::command;
 use crate::item::{Item, counted_bytes};
 use crate::large_value::without_evicted;
 

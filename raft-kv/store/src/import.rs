@@ -6,14 +6,15 @@ use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::{
     DELETED_MAX, KeyValue, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_MIN,
-    VALUE_BYTES_MAX, at_most, count_at_most, invalid, validate_key,
+    VALUE_BYTES_MAX, at_most, validate_key,
 };
+use raft_node_machine::{SessionSettings, Sessions};
 
 use crate::history::History;
 use crate::item::{Item, Metadata};
 use crate::leases::Lease;
 use crate::snapshot::NUMBERS_END;
-use crate::{FIRST_REVISION, SessionSettings, Sessions, Settings, Store};
+use crate::{FIRST_REVISION, Settings, Store};
 
 /// A store without history that is being filled: first with leases, then with keys.
 #[derive(Debug)]
@@ -125,4 +126,16 @@ impl Import {
         state.restart_at(Self::INDEX);
         state
     }
+}
+
+/// Checks a number of things.
+fn count_at_most(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
+    if count > max {
+        invalid(&format!("{count} {what}; at most {max} are allowed"))?;
+    }
+    Ok(())
+}
+
+fn invalid(why: &str) -> Result<(), RequestError> {
+    Err(RequestError::Invalid(why.to_owned()))
 }

@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::{
-    Condition, Delete, Field, KeyRange, LeaseId, Operation, Put, RangeSet, Revision, Step,
-    Transaction,
+    Condition, DELETED_MAX, Delete, Field, KeyRange, LeaseId, Operation, Put, RangeSet, Revision,
+    Step, Transaction,
 };
 
 use crate::access::need::{self, Need};
 use crate::item::{Item, Metadata};
-use crate::{DELETED_MAX, Store, operation_of, wire};
+use crate::{Store, operation_of, wire};
 
 /// What a store lacks. The default lacks nothing.
 #[derive(Clone, Debug)]
@@ -215,8 +215,7 @@ impl Losses {
             | Operation::SetAccess(_)
             | Operation::LeaseCheckpoint(_)
             | Operation::SetAlarm(_)
-            | Operation::SetFull(_)
-            | Operation::Custom(_) => true,
+            | Operation::SetFull(_) => true,
         }
     }
 

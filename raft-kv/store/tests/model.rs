@@ -16,7 +16,7 @@ struct ModelSession {
     last_used: u64,
     first_outstanding: u64,
     /// The reply to every executed command.
-    carried_out: BTreeMap<u64, CommandReply>,
+    carried_out: BTreeMap<u64, Reply>,
     refused: Vec<u64>,
 }
 
@@ -42,23 +42,23 @@ impl Model {
         }
     }
 
-    fn apply(&mut self, index: u64, command: &Command) -> CommandReply {
+    fn apply(&mut self, index: u64, command: &Command) -> Reply {
         let Some(operation) = &command.operation else {
             let ended = self.sessions.remove(&command.session);
-            return CommandReply::Session(match ended {
+            return Reply::Session(match ended {
                 Some(_) => SessionReply::Ended,
                 None => SessionReply::Expired,
             });
         };
         let Some(session) = self.sessions.get_mut(&command.session) else {
-            return CommandReply::Session(SessionReply::Expired);
+            return Reply::Session(SessionReply::Expired);
         };
         session.last_used = index;
         let acknowledged = command.first_outstanding.min(command.sequence);
         session.first_outstanding = session.first_outstanding.max(acknowledged);
         let oldest = session.first_outstanding;
         if command.sequence < oldest {
-            return CommandReply::Session(SessionReply::Forgotten);
+            return Reply::Session(SessionReply::Forgotten);
         }
         if let Some(reply) = session.carried_out.get(&command.sequence) {
             return reply.clone();
@@ -73,9 +73,9 @@ impl Model {
             && refused.iter().any(|&high| high >= command.sequence);
         if between || command.sequence >= oldest + OUTSTANDING_MAX {
             refused.push(command.sequence);
-            return CommandReply::Session(SessionReply::TooManyOutstanding);
+            return Reply::Session(SessionReply::TooManyOutstanding);
         }
-        let reply = self.carry_out(operation);
+        let reply = Reply::Command(self.carry_out(operation));
         if let Some(session) = self.sessions.get_mut(&command.session) {
             session.carried_out.insert(command.sequence, reply.clone());
         }
@@ -191,10 +191,10 @@ proptest! {
         let mut clients = Clients::default();
         for step in &steps {
             if let Some(command) = clients.command(step, &operations) {
-                let reply = machine.apply(&command);
+                let reply = machine.send(&command);
                 let expected = model.apply(machine.store.applied().0, &command);
                 prop_assert_eq!(&reply, &expected, "{:?}", command);
-                prop_assert_eq!(replica.apply(&command), reply);
+                prop_assert_eq!(replica.send(&command), reply);
             } else if matches!(step, Step::Register) {
                 let session = machine.register();
                 model.register(session);
@@ -226,7 +226,7 @@ proptest! {
         let settings = SessionSettings { session_reply_bytes_max, reply_bytes_max, ..settings() };
         let mut machine = Machine::with_sessions(settings);
         let mut clients = Clients::default();
-        let mut answers = BTreeMap::<(SessionId, u64), Vec<CommandReply>>::new();
+        let mut answers = BTreeMap::<(SessionId, u64), Vec<Reply>>::new();
         // Every operation changes a key, so the revision counts the executed commands.
         let operations = [crate::machine::put(key, &"v".repeat(500))];
         for step in steps {
@@ -240,12 +240,12 @@ proptest! {
             };
             let Some(command) = command else { continue };
             let before = machine.store.revision();
-            let reply = machine.apply(&command);
+            let reply = machine.send(&command);
             let carried_out = machine.store.revision() - before;
             let answers = answers.entry((command.session, command.sequence)).or_default();
             if carried_out > 0 {
                 prop_assert_eq!(&answers[..], [], "it was answered before it was carried out");
-                let CommandReply::Put(PutReply { revision, .. }) = reply else {
+                let Reply::Command(CommandReply::Put(PutReply { revision, .. })) = reply else {
                     panic!("{reply:?}");
                 };
                 prop_assert_eq!(revision, before + 1);
@@ -254,11 +254,11 @@ proptest! {
         }
         let mut carried_out = 0;
         for replies in answers.into_values() {
-            carried_out += u64::from(matches!(replies[0], CommandReply::Put(_)));
+            carried_out += u64::from(matches!(replies[0], Reply::Command(CommandReply::Put(_))));
             for pair in replies.windows(2) {
                 // A reply stays the same until it is discarded. After that, it stays discarded
                 // until the session ends.
-                let gone = [CommandReply::Session(SessionReply::Forgotten), CommandReply::Session(SessionReply::Expired)];
+                let gone = [SessionReply::Forgotten, SessionReply::Expired].map(Reply::Session);
                 let then = gone.iter().position(|reply| *reply == pair[0]);
                 let now = gone.iter().position(|reply| *reply == pair[1]);
                 prop_assert!(now > then || pair[0] == pair[1], "{:?}", pair);

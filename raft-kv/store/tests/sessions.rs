@@ -6,7 +6,7 @@ use raft_node_machine::SessionSettings;
 
 use crate::machine::{Machine, command, put, put_if, raise};
 
-const TOO_MANY: CommandReply = CommandReply::Session(SessionReply::TooManyOutstanding);
+const TOO_MANY: Reply = Reply::Session(SessionReply::TooManyOutstanding);
 
 /// Known fault F-C1.
 #[test]
@@ -40,18 +40,21 @@ fn a_retry_returns_the_first_reply_and_is_not_applied() {
         raise(1),
     ];
     for (sequence, operation) in (1..).zip(&operations) {
-        first.push(machine.apply(&command(session, sequence, 1, operation.clone())));
+        first.push(machine.send(&command(session, sequence, 1, operation.clone())));
     }
-    assert!(matches!(first[2], CommandReply::ConditionFailed { .. }));
+    assert!(matches!(
+        first[2],
+        Reply::Command(CommandReply::ConditionFailed { .. })
+    ));
     assert!(matches!(
         first[4],
-        CommandReply::Refused(Refusal::NoSuchLease)
+        Reply::Command(CommandReply::Refused(Refusal::NoSuchLease))
     ));
     let revision = machine.store.revision();
     for round in 0..2 {
         for (at, operation) in operations.iter().enumerate().rev() {
             let sequence = at as u64 + 1;
-            let again = machine.apply(&command(session, sequence, 1, operation.clone()));
+            let again = machine.send(&command(session, sequence, 1, operation.clone()));
             assert_eq!(again, first[at], "sequence {sequence}, round {round}");
         }
     }
@@ -66,24 +69,24 @@ fn acknowledged_replies_are_discarded() {
     let mut machine = Machine::new(Settings::default());
     let session = machine.register();
     for sequence in 1..=5 {
-        machine.apply(&command(session, sequence, 1, put("a", "x")));
+        machine.send(&command(session, sequence, 1, put("a", "x")));
     }
     let kept = machine.store.kept_reply_bytes();
     assert!(kept > 0);
-    machine.apply(&command(session, 6, 4, put("a", "x")));
+    machine.send(&command(session, 6, 4, put("a", "x")));
     assert!(machine.store.kept_reply_bytes() < kept);
     let revision = machine.store.revision();
     for (sequence, forgotten) in [(1, true), (3, true), (4, false), (5, false), (6, false)] {
-        let reply = machine.apply(&command(session, sequence, 1, put("a", "x")));
+        let reply = machine.send(&command(session, sequence, 1, put("a", "x")));
         assert_eq!(
-            reply == CommandReply::Session(SessionReply::Forgotten),
+            reply == Reply::Session(SessionReply::Forgotten),
             forgotten,
             "sequence {sequence}"
         );
     }
     // An older acknowledgement has no effect.
-    let reply = machine.apply(&command(session, 3, 1, put("a", "x")));
-    assert_eq!(reply, CommandReply::Session(SessionReply::Forgotten));
+    let reply = machine.send(&command(session, 3, 1, put("a", "x")));
+    assert_eq!(reply, Reply::Session(SessionReply::Forgotten));
     assert_eq!(machine.store.revision(), revision);
 }
 
@@ -92,15 +95,15 @@ fn commands_of_a_session_may_arrive_in_any_order() {
     let mut machine = Machine::new(Settings::default());
     let session = machine.register();
     for (sequence, revision) in [(3, 2), (1, 3), (7, 4), (2, 5)] {
-        let reply = machine.apply(&command(session, sequence, 1, put("k", "v")));
+        let reply = machine.send(&command(session, sequence, 1, put("k", "v")));
         assert!(
-            matches!(reply, CommandReply::Put(PutReply { revision: found, .. }) if found == revision)
+            matches!(reply, Reply::Command(CommandReply::Put(PutReply { revision: found, .. })) if found == revision)
         );
     }
     for (sequence, revision) in [(2, 5), (1, 3), (3, 2), (7, 4)] {
-        let reply = machine.apply(&command(session, sequence, 1, put("k", "v")));
+        let reply = machine.send(&command(session, sequence, 1, put("k", "v")));
         assert!(
-            matches!(reply, CommandReply::Put(PutReply { revision: found, .. }) if found == revision)
+            matches!(reply, Reply::Command(CommandReply::Put(PutReply { revision: found, .. })) if found == revision)
         );
     }
 }
@@ -109,10 +112,10 @@ fn commands_of_a_session_may_arrive_in_any_order() {
 fn commands_of_a_closed_session_are_not_applied() {
     let mut machine = Machine::new(Settings::default());
     let session = machine.register();
-    machine.apply(&command(session, 1, 1, put("a", "1")));
+    machine.send(&command(session, 1, 1, put("a", "1")));
     assert_eq!(
-        machine.apply(&Command::end_session(session)),
-        CommandReply::Session(SessionReply::Ended)
+        machine.send(&Command::end_session(session)),
+        Reply::Session(SessionReply::Ended)
     );
     assert_eq!(
         (
@@ -129,10 +132,10 @@ fn commands_of_a_closed_session_are_not_applied() {
             command(session, 3, 1, put("a", "1")),
             Command::end_session(session),
         ] {
-            let reply = machine.apply(&command);
+            let reply = machine.send(&command);
             assert_eq!(
                 reply,
-                CommandReply::Session(SessionReply::Expired),
+                Reply::Session(SessionReply::Expired),
                 "session {session}"
             );
         }
@@ -145,20 +148,20 @@ fn sessions_are_independent() {
     let mut machine = Machine::new(Settings::default());
     let one = machine.register();
     let two = machine.register();
-    machine.apply(&command(one, 1, 1, put("a", "1")));
-    let reply = machine.apply(&command(two, 1, 1, put("a", "2")));
+    machine.send(&command(one, 1, 1, put("a", "1")));
+    let reply = machine.send(&command(two, 1, 1, put("a", "2")));
     assert!(matches!(
         reply,
-        CommandReply::Put(PutReply { revision: 3, .. })
+        Reply::Command(CommandReply::Put(PutReply { revision: 3, .. }))
     ));
-    machine.apply(&command(two, 9, 9, put("a", "2")));
-    let reply = machine.apply(&command(one, 1, 1, put("a", "1")));
+    machine.send(&command(two, 9, 9, put("a", "2")));
+    let reply = machine.send(&command(one, 1, 1, put("a", "1")));
     assert_eq!(
         reply,
-        CommandReply::Put(PutReply {
+        Reply::Command(CommandReply::Put(PutReply {
             revision: 2,
             previous: None
-        })
+        }))
     );
 }
 
@@ -171,8 +174,8 @@ fn a_command_too_far_ahead_is_refused_permanently() {
     let mut machine = Machine::with_sessions(settings);
     let session = machine.register();
     let mut apply =
-        |sequence, first| machine.apply(&command(session, sequence, first, put("k", "v")));
-    let done = |reply: CommandReply| matches!(reply, CommandReply::Put(_));
+        |sequence, first| machine.send(&command(session, sequence, first, put("k", "v")));
+    let done = |reply: Reply| matches!(reply, Reply::Command(CommandReply::Put(_)));
     for sequence in 1..=4 {
         assert!(done(apply(sequence, 1)));
     }
@@ -187,7 +190,7 @@ fn a_command_too_far_ahead_is_refused_permanently() {
     );
     // Later numbers are accepted again.
     assert!(done(apply(9, 9)));
-    assert_eq!(apply(8, 9), CommandReply::Session(SessionReply::Forgotten));
+    assert_eq!(apply(8, 9), Reply::Session(SessionReply::Forgotten));
     assert!(done(apply(12, 9)));
     assert_eq!(apply(13, 9), TOO_MANY);
     // An acknowledgement that is too high counts up to the command that carries it.
@@ -207,9 +210,9 @@ fn the_least_recently_used_session_ends_if_there_are_too_many() {
     let mut machine = Machine::with_sessions(settings);
     let sessions = [machine.register(), machine.register(), machine.register()];
     // A retry also counts as a use of the first session.
-    machine.apply(&command(sessions[0], 1, 1, put("k", "v")));
-    machine.apply(&command(sessions[2], 1, 1, put("k", "v")));
-    machine.apply(&command(sessions[0], 1, 1, put("k", "v")));
+    machine.send(&command(sessions[0], 1, 1, put("k", "v")));
+    machine.send(&command(sessions[2], 1, 1, put("k", "v")));
+    machine.send(&command(sessions[0], 1, 1, put("k", "v")));
     let fourth = machine.register();
     assert_eq!(machine.store.session_count(), 3);
     for (session, open) in [
@@ -218,16 +221,16 @@ fn the_least_recently_used_session_ends_if_there_are_too_many() {
         (sessions[2], true),
         (fourth, true),
     ] {
-        let reply = machine.apply(&command(session, 2, 1, put("k", "v")));
+        let reply = machine.send(&command(session, 2, 1, put("k", "v")));
         assert_eq!(
-            reply != CommandReply::Session(SessionReply::Expired),
+            reply != Reply::Session(SessionReply::Expired),
             open,
             "session {session}"
         );
     }
     machine.register();
-    let reply = machine.apply(&command(sessions[0], 1, 1, put("k", "v")));
-    assert_eq!(reply, CommandReply::Session(SessionReply::Expired));
+    let reply = machine.send(&command(sessions[0], 1, 1, put("k", "v")));
+    assert_eq!(reply, Reply::Session(SessionReply::Expired));
 }
 
 #[test]
@@ -238,14 +241,14 @@ fn a_reply_that_is_too_large_to_keep_is_returned_once() {
     };
     let mut machine = Machine::with_sessions(settings);
     let session = machine.register();
-    machine.apply(&command(session, 1, 1, put("k", &"a".repeat(3000))));
+    machine.send(&command(session, 1, 1, put("k", &"a".repeat(3000))));
     // Each reply contains the previous value of 3000 bytes. Only one such reply can be kept.
     for sequence in [2, 3] {
-        let reply = machine.apply(&command(session, sequence, 1, put("k", &"b".repeat(3000))));
-        let CommandReply::Put(PutReply {
+        let reply = machine.send(&command(session, sequence, 1, put("k", &"b".repeat(3000))));
+        let Reply::Command(CommandReply::Put(PutReply {
             previous: Some(previous),
             ..
-        }) = reply
+        })) = reply
         else {
             panic!("sequence {sequence}: {reply:?}");
         };
@@ -257,24 +260,24 @@ fn a_reply_that_is_too_large_to_keep_is_returned_once() {
     }
     assert!(machine.store.kept_reply_bytes() < 5000 + 1000);
     let revision = machine.store.revision();
-    let reply = machine.apply(&command(session, 2, 1, put("k", "b")));
+    let reply = machine.send(&command(session, 2, 1, put("k", "b")));
     assert!(matches!(
         reply,
-        CommandReply::Put(PutReply {
+        Reply::Command(CommandReply::Put(PutReply {
             previous: Some(_),
             ..
-        })
+        }))
     ));
-    let reply = machine.apply(&command(session, 3, 1, put("k", "b")));
-    assert_eq!(reply, CommandReply::Session(SessionReply::Forgotten));
+    let reply = machine.send(&command(session, 3, 1, put("k", "b")));
+    assert_eq!(reply, Reply::Session(SessionReply::Forgotten));
     assert_eq!(
         machine.store.revision(),
         revision,
         "nothing is applied again"
     );
     // Small replies are still kept.
-    let first = machine.apply(&command(session, 4, 1, raise(1)));
-    assert_eq!(machine.apply(&command(session, 4, 1, raise(1))), first);
+    let first = machine.send(&command(session, 4, 1, raise(1)));
+    assert_eq!(machine.send(&command(session, 4, 1, raise(1))), first);
 }
 
 #[test]
@@ -291,7 +294,7 @@ fn the_memory_of_replies_is_limited_and_only_large_sessions_lose_them() {
     let light = register(&mut machine);
     let heavy = register(&mut machine);
     let set = |machine: &mut Machine, session, sequence, first| {
-        machine.apply(&command(
+        machine.send(&command(
             session,
             sequence,
             first,
@@ -299,18 +302,17 @@ fn the_memory_of_replies_is_limited_and_only_large_sessions_lose_them() {
         ))
     };
     for &session in &light {
-        machine.apply(&command(session, 1, 1, put("k", "")));
+        machine.send(&command(session, 1, 1, put("k", "")));
     }
     // Replies contain a large previous value.
-    machine.apply(&command(light[0], 2, 2, put("k", &"v".repeat(5000))));
+    machine.send(&command(light[0], 2, 2, put("k", &"v".repeat(5000))));
     for &session in &heavy {
         set(&mut machine, session, 1, 1);
         assert!(machine.store.kept_reply_bytes() <= 100_000);
     }
     let mut open = |sessions: &[SessionId]| -> Vec<bool> {
-        let retry = |&session| {
-            set(&mut machine, session, 1, 1) != CommandReply::Session(SessionReply::Expired)
-        };
+        let retry =
+            |&session| set(&mut machine, session, 1, 1) != Reply::Session(SessionReply::Expired);
         sessions.iter().map(retry).collect()
     };
     assert_eq!(open(&light), [true; 40]);
@@ -335,17 +337,17 @@ fn a_session_shrinks_when_it_acknowledges_replies() {
     let good = machine.register();
     let other = machine.register();
     let large = || put("k", &"v".repeat(9000));
-    machine.apply(&command(good, 1, 1, large()));
-    machine.apply(&command(good, 2, 1, large()));
+    machine.send(&command(good, 1, 1, large()));
+    machine.send(&command(good, 2, 1, large()));
     // It has acknowledged its large replies, so it is small now.
-    machine.apply(&command(good, 3, 3, raise(1)));
+    machine.send(&command(good, 3, 3, raise(1)));
     for sequence in 1..=3 {
-        machine.apply(&command(other, sequence, 1, large()));
+        machine.send(&command(other, sequence, 1, large()));
     }
-    let reply = machine.apply(&command(good, 3, 3, raise(1)));
-    assert_eq!(reply, CommandReply::ClusterVersion(1));
+    let reply = machine.send(&command(good, 3, 3, raise(1)));
+    assert_eq!(reply, Reply::Command(CommandReply::ClusterVersion(1)));
     // The other session alone exceeds the limit. It is in use, so it stays open.
     assert!(machine.store.kept_reply_bytes() > 20_000);
-    let reply = machine.apply(&command(other, 1, 1, large()));
-    assert!(matches!(reply, CommandReply::Put(_)));
+    let reply = machine.send(&command(other, 1, 1, large()));
+    assert!(matches!(reply, Reply::Command(CommandReply::Put(_))));
 }

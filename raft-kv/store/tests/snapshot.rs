@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use raft_core::{Index, LogId};
 use raft_kv_api::*;
 use raft_kv_store::{STORE_SNAPSHOT_ITEM_BYTES_MAX, Settings, Store, StoreSnapshotError};
-use raft_node_machine::{SessionSettings, Sessions, StateMachine};
+use raft_node_machine::{Hosted, Image, SessionSettings, Sessions, StateMachine};
 
 use crate::machine::clients::{Clients, Step, operation, settings, step};
 use crate::machine::{self, Machine, command, put};
@@ -67,7 +67,7 @@ fn assert_same(one: &Store, other: &Store) {
 fn write_incremental(store: &Store, base: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
     let written = store
-        .snapshot()
+        .image()
         .write_incremental_to(base.revision(), &mut bytes);
     written.unwrap();
     bytes
@@ -80,10 +80,10 @@ fn read_incremental(mut bytes: &[u8], base: &Store) -> io::Result<Store> {
 }
 
 /// Applies a step. It has the same effect on all machines in the same state.
-fn take(step: &Step, command: Option<&Command>, machine: &mut Machine) -> Option<CommandReply> {
+fn take(step: &Step, command: Option<&Command>, machine: &mut Machine) -> Option<Reply> {
     match (step, command) {
-        (_, Some(command)) => Some(machine.apply(command)),
-        (Step::Register, None) => Some(CommandReply::Session(SessionReply::Registered {
+        (_, Some(command)) => Some(machine.send(command)),
+        (Step::Register, None) => Some(Reply::Session(SessionReply::Registered {
             session: machine.register(),
         })),
         _ => {
@@ -122,7 +122,7 @@ proptest! {
             }
             let command = clients.command(step, &operations);
             let reply = take(step, command.as_ref(), &mut machine);
-            if let Some(CommandReply::Session(SessionReply::Registered { session })) = reply {
+            if let Some(Reply::Session(SessionReply::Registered { session })) = reply {
                 clients.sessions.push((session, 1));
             }
             if let Some((_, _, copy)) = &mut copies {
@@ -137,7 +137,7 @@ proptest! {
         assert_same(&machine.store, &read_incremental(&changes, &picture).unwrap());
         // Send all commands again.
         for command in sent {
-            prop_assert_eq!(machine.apply(&command), copy.apply(&command));
+            prop_assert_eq!(machine.send(&command), copy.send(&command));
         }
         assert_same(&machine.store, &copy.store);
         prop_assert_eq!(machine.store.state_hash(), copy.store.state_hash());

@@ -66,7 +66,7 @@ fn sample() -> (Vec<u8>, Index) {
             5 => put_if(&key, "", vec![Condition::absent("key/7")]),
             _ => put(&key, &"v".repeat(session as usize * 40)),
         };
-        machine.apply(&command(session, round + 1, 1, operation));
+        machine.send(&command(session, round + 1, 1, operation));
     }
     (write(&machine.store), machine.store.applied())
 }

@@ -11,7 +11,7 @@ use raft_kv_api::access::{
     Rights, Role, User, WouldRefuse,
 };
 use raft_kv_api::range_ends::{RangeEnds, key_ends, range_ends};
-use raft_kv_api::{KeyRange, LeaseId, RequestError};
+use raft_kv_api::{LeaseId, RequestError};
 use raft_node_machine::hash::ItemHash;
 
 use super::has_limited_share;
@@ -106,6 +106,15 @@ impl Rules {
             now_ms: AtomicU64::new(now_ms),
             refused: Mutex::default(),
         }
+    }
+
+    /// Closed rules without users: nodes and `admin` may do everything, and others nothing.
+    pub(crate) fn only_admin() -> Self {
+        let access = Access {
+            closed: true,
+            ..Access::default()
+        };
+        Self::new(0, access, 0)
     }
 
     /// How many times the document was changed.

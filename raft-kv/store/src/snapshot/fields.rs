@@ -5,12 +5,12 @@
 use std::io::{self, BufReader, Read, Write};
 
 use bytes::Bytes;
+use raft_kv_api::access::check_name;
 
 use super::{
     SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, StoreSnapshotError,
     StoreSnapshotPosition,
 };
-use crate::access::check_name;
 use crate::item::{Item, ItemId, Metadata};
 
 /// The size of the read buffer, and the most memory that is allocated ahead for a length.

@@ -15,12 +15,13 @@ use std::io;
 use std::sync::Arc;
 
 use raft_core::Index;
+use raft_kv_api::access::Access;
 use raft_kv_api::{Alarm, AlarmKind, Revision, SetFull};
 use raft_node_protocol::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
 
 use super::{FIRST_REVISION, Settings, Store};
 use crate::ItemIds;
-use crate::access::{Access, Rules};
+use crate::access::Rules;
 use crate::command::ALARMS_MAX;
 use crate::history::History;
 use crate::item::{Item, Metadata};

@@ -7,7 +7,7 @@ pub(crate) mod clients;
 use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_kv_api::*;
-use raft_kv_store::{self as store, Settings, Store};
+use raft_kv_store::{self as store, Settings, Store, StoreSessions};
 use raft_node_machine::{SessionSettings, Sessions, StateMachine};
 
 /// A store with sessions, and the index of the next entry.
@@ -33,12 +33,20 @@ impl Machine {
     }
 
     /// Encodes and applies a command, like a node.
-    pub(crate) fn apply(&mut self, command: &Command) -> CommandReply {
+    pub(crate) fn send(&mut self, command: &Command) -> Reply {
         let at = LogId::new(self.next, 1);
         self.next += 1;
         let reply = self.store.apply_command(at, command);
         assert_eq!(self.store.applied(), at.index);
         reply.expect("this release can apply it")
+    }
+
+    /// Like `send`, for a command that reaches the store.
+    pub(crate) fn apply(&mut self, command: &Command) -> CommandReply {
+        match self.send(command) {
+            Reply::Command(reply) => reply,
+            reply => panic!("{reply:?}"),
+        }
     }
 
     /// Applies an entry that is not a command.
@@ -48,8 +56,8 @@ impl Machine {
     }
 
     pub(crate) fn register(&mut self) -> SessionId {
-        let reply = self.apply(&Command::register_session());
-        let CommandReply::Session(SessionReply::Registered { session }) = reply else {
+        let reply = self.send(&Command::register_session());
+        let Reply::Session(SessionReply::Registered { session }) = reply else {
             panic!("{reply:?}");
         };
         assert_eq!(session, self.store.applied().0);
