@@ -8,24 +8,24 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
+use raft_kv_api::access::Caller;
+use raft_kv_api::{
+    AccessReply, Command, CommandReply, Header, KvReply, KvRequest, KvStatus, LeaderHint,
+    LeaseReply, LeaseRequest, MemberStatus, NodeStatus, Operation, Reply, Request, RequestError,
+    Response, Watch, WatchReply, validate_command, validate_query, validate_range, wire,
+};
+use raft_kv_files::history::Archive;
+use raft_kv_service::watchers::{Notification, Watchers};
+use raft_kv_store;
+use raft_kv_store::large_value::without_evicted;
+use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
 use raft_net_tcp::{
     ClusterId, Config, Frame, Hello, Identity, Link, Listener, Local, Refusal, Sender, Versions,
 };
+use raft_node_machine::Sessions;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
-
-use crate::access::Caller;
-use crate::api::{
-    AccessReply, Command, CommandReply, Header, LeaderHint, LeaseReply, LeaseRequest, MemberStatus,
-    NodeStatus, Operation, Reply, Request, RequestError, Response, Watch, WatchReply,
-};
-use crate::node::Sessions;
-use crate::node::history::Archive;
-use crate::node::server::watchers::{Notification, Watchers};
-use crate::store::large_value::without_evicted;
-use crate::store::{self, Settings, Store, validate_command, validate_query, validate_range};
-use crate::wire;
 
 const REPLY_BYTES_MAX: usize = 1 << 20;
 

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::access::{Token, encode_hello};
+use raft_kv::ServerConfig;
+use raft_kv::api::access::{Token, encode_hello};
+use raft_kv::api::wire::{self, NOT_ASKED, kind};
 use raft_kv::api::*;
 use raft_kv::client::{
     Cause, Client, ConnectError, LockError, Options, ReadError, WatchError, WriteError,
     WriteRefusal,
 };
-use raft_kv::node::ServerConfig;
-use raft_kv::wire::{self, NOT_ASKED, kind};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Config, Dial, Identity, Link, Local, Role};
 use tokio::task::spawn_blocking;
@@ -101,7 +101,7 @@ async fn users_may_do_only_what_is_granted() {
     assert!(matches!(
         soon(web.set_access(0, &document)).await,
         Err(WriteError::Refused(WriteRefusal::Request(
-            RequestError::Forbidden(_)
+            RequestError::App(KvError::Forbidden(_))
         )))
     ));
     let token = Token::generate("worker").unwrap();
@@ -152,7 +152,12 @@ async fn users_may_do_only_what_is_granted() {
     soon(admin.put("/web/b", "after")).await.unwrap();
     let end = soon(watch.next()).await;
     assert!(
-        matches!(&end, Err(WatchError::Refused(RequestError::Forbidden(_)))),
+        matches!(
+            &end,
+            Err(WatchError::Refused(RequestError::App(KvError::Forbidden(
+                _
+            ))))
+        ),
         "{end:?}"
     );
     assert!(is_kept_out(&worker).await);
@@ -165,7 +170,7 @@ impl Raw {
     async fn connect(address: &str, certificates: &Path, hello: Bytes) -> Result<Self, String> {
         let claims = move || Local {
             application: hello.clone(),
-            ..Local::new(raft_kv::wire::PROTOCOL, Identity::default())
+            ..Local::new(raft_kv::api::wire::PROTOCOL, Identity::default())
         };
         let dial = Dial::new(Config::default(), Role::Client, claims);
         let dial = dial.transport(Arc::new(Tls::for_client(certificates).unwrap()));
@@ -193,11 +198,11 @@ impl Raw {
 
 /// A stale read that waits until the node has applied this entry.
 fn read(keys: KeyRange, min_applied: u64) -> Request {
-    Request::Read {
+    Request::App(KvRequest::Read {
         query: Query::new(keys),
         stale: true,
         min_applied,
-    }
+    })
 }
 
 /// The newest snapshot of a node may be from before the closing.
@@ -239,7 +244,7 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     // An operator has forgotten to change it back.
     let config = tls::migrating(early(nodes.config(alone)));
     nodes.again(alone, config).await;
-    let claims = || Local::new(raft_kv::wire::PROTOCOL, Identity::default());
+    let claims = || Local::new(raft_kv::api::wire::PROTOCOL, Identity::default());
     let peer = Dial::new(Config::default(), Role::Peer, claims);
     let error = soon(peer.connect(&address)).await.unwrap_err().to_string();
     assert!(error.contains("TLS only"), "{error}");
@@ -438,7 +443,7 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
         }
     };
     assert!(
-        matches!(refused, Err(RequestError::Forbidden(_))),
+        matches!(refused, Err(RequestError::App(KvError::Forbidden(_)))),
         "{refused:?}"
     );
 }
@@ -458,7 +463,10 @@ async fn a_stranger_gets_one_answer() {
         eager.send(number, &Request::Status).await;
     }
     let first = eager.answer().await;
-    assert!(matches!(first, Some((1, Err(RequestError::Forbidden(_))))));
+    assert!(matches!(
+        first,
+        Some((1, Err(RequestError::App(KvError::Forbidden(_)))))
+    ));
     assert_eq!(eager.answer().await, None);
     // Such connections would take the places of others.
     assert_eq!(silent.answer().await, None);
@@ -491,7 +499,7 @@ async fn closing_ends_connections_without_tls() {
         node: 2,
         ..Identity::default()
     };
-    let claims = move || Local::new(raft_kv::wire::PROTOCOL, identity);
+    let claims = move || Local::new(raft_kv::api::wire::PROTOCOL, identity);
     let dial = Dial::new(Config::default(), Role::Peer, claims);
     let mut peer = soon(dial.connect(address)).await.unwrap();
     let status = |address: String, path: &'static str| async move {

@@ -7,14 +7,17 @@ use std::process::Stdio;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
-use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply};
+use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply, wire};
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
 use raft_kv::client::Client;
-use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
-use raft_kv::node::{Server, ServerConfig, Sessions, StateMachine};
-use raft_kv::store::{self, Settings, Store};
-use raft_kv::wire::{self, SnapshotHead};
+use raft_kv::{Server, ServerConfig};
+use raft_kv_store;
+use raft_kv_store::backup::{Backup, BackupError, BackupWriteError, BackupWriter};
+use raft_kv_store::{Settings, Store};
 use raft_log::SnapshotEncoder;
+use raft_node::StateMachine;
+use raft_node_machine::Sessions;
+use raft_node_machine::wire::SnapshotHead;
 
 use crate::nodes::{client_of, stop};
 use crate::{binary, free_ports};

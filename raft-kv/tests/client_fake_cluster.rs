@@ -6,14 +6,13 @@ mod watch;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, sleep};
-
 use raft_kv::api::KeyRange;
 use raft_kv::client::{Cause, Client, EndpointState, Options, ReadError, WriteError};
 use raft_kv::fake::{FakeCluster, Fault};
-use raft_kv::node::Sessions;
+use raft_node_machine::Sessions;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, sleep};
 
 fn options(timeout_ms: u64) -> Options {
     let mut options = Options::default();

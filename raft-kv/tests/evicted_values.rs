@@ -8,9 +8,9 @@ use std::process::Command;
 
 use raft_kv::api::{Event, KeyRange, SortBy, StepReply};
 use raft_kv::backup::recover;
-use raft_kv::client::backup_file::{Backup, BackupError, BackupWriteError, BackupWriter};
 use raft_kv::client::{Client, WriteError};
-use raft_kv::node::{Exit, Server, ServerConfig};
+use raft_kv::{Exit, Server, ServerConfig};
+use raft_kv_store::backup::{Backup, BackupError, BackupWriteError, BackupWriter};
 
 use crate::binary::{refused, run};
 use crate::nodes::{Nodes, client_of, restore_node, soon, until};

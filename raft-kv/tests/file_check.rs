@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use raft_kv::api::{FileCheck, FileKind};
 use raft_kv::client::Client;
-use raft_kv::node::{Server, ServerConfig};
+use raft_kv::{Server, ServerConfig};
 use serde_json::Value;
 use tokio::task::block_in_place;
 

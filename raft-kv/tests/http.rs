@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use raft_kv::ServerConfig;
 use raft_kv::client::Client;
-use raft_kv::node::ServerConfig;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 

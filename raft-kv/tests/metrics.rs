@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use raft_kv::node::ServerConfig;
+use raft_kv::ServerConfig;
 use tokio::task::spawn_blocking;
 
 use crate::http::get;

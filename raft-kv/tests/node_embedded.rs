@@ -6,16 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::LogId;
-use raft_kv::api::{Admin, RequestError};
 use raft_kv::client::WriteError;
-use raft_kv::node::{
-    ApplyError, COMMAND_BYTES_MAX, Node, NodeConfig, NodeError, NodeHandle, StartError,
-    StateMachine, StateSnapshot,
+use raft_node::{
+    Admin, ApplyError, COMMAND_BYTES_MAX, Encoded, Node, NodeConfig, NodeError, NodeHandle,
+    RequestError, StartError, StateMachine, StateSnapshot,
 };
 
 use crate::http::get;
 use crate::nodes::{PATIENCE, client_of, configs, found, stop};
-use raft_kv::wire::Encoded;
 
 /// Adds up the lengths of the commands.
 #[derive(Default)]

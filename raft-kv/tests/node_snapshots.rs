@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::LogId;
-use raft_kv::api::NodeStatus;
-use raft_kv::node::{ApplyError, Node, NodeConfig, NodeHandle, StateMachine, StateSnapshot};
 use raft_log::{OsFiles, SnapshotReader};
+use raft_node::{
+    ApplyError, Encoded, Node, NodeConfig, NodeHandle, NodeStatus, StateMachine, StateSnapshot,
+};
 use tokio::task::JoinSet;
 
 use crate::nodes::{self, PATIENCE, found, stop};
-use raft_kv::wire::Encoded;
 
 /// Remembers the last commands, and counts all of them.
 #[derive(Default)]

@@ -5,12 +5,12 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use raft_core::LogId;
-use raft_kv::node::{ApplyError, Node, NodeConfig, NodeHandle, StateMachine, StateSnapshot};
-use raft_kv::release::Release;
+use raft_node::{
+    ApplyError, Encoded, Node, NodeConfig, NodeHandle, Release, StateMachine, StateSnapshot,
+};
 
 use crate::node_embedded::count;
 use crate::nodes::{PATIENCE, configs, stop};
-use raft_kv::wire::Encoded;
 
 const ADD: Bytes = Bytes::from_static(b"+");
 const DOUBLE: Bytes = Bytes::from_static(b"*");

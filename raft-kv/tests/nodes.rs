@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use raft_kv::backup::{REVISION_JUMP, RestoreOptions, restore};
 use raft_kv::client::{Client, Options};
-use raft_kv::node::{Exit, NodeConfig, NodeHandle, Server, StateMachine};
+use raft_kv::{Exit, NodeConfig, Server};
+use raft_node::{NodeHandle, StateMachine};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv::api::wire::{self, kind};
 use raft_kv::api::{
-    Command, CommandReply, Grant, KeyRange, LeaseReply, LeaseRequest, Operation, Put, Query, Reply,
-    Request, RequestError, Response, SessionReply, Step, Watch, WatchReply,
+    Command, CommandReply, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest,
+    Operation, Put, Query, Reply, Request, RequestError, Response, SessionReply, Step, Watch,
+    WatchReply,
 };
 use raft_kv::client::{WriteError, WriteRefusal};
-use raft_kv::node::{Node, ServerConfig};
-use raft_kv::store::{Settings, Store};
-use raft_kv::wire::{self, kind};
+use raft_kv::{Node, ServerConfig};
+use raft_kv_store::{Settings, Store};
 use raft_net_tcp::{Config, Dial, Link, Local, Role};
 
 use crate::nodes::{Nodes, client_of, configs, soon, stop, until};
@@ -50,9 +51,7 @@ async fn a_retry_gets_its_reply(address: &str) {
         response(&mut link, number).await.body
     };
     let registered = ask(1, &Command::register_session()).await;
-    let Ok(Reply::Command(CommandReply::Session(SessionReply::Registered { session }))) =
-        registered
-    else {
+    let Ok(Reply::Session(SessionReply::Registered { session })) = registered else {
         panic!("{registered:?}");
     };
     let command = |sequence, operation| Command {
@@ -131,11 +130,11 @@ async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
 
     let mut link = connect(&nodes.cluster[&1], 10_000).await;
     let ask = |number, key: &'static str| {
-        let request = wire::encode_request(&Request::Read {
+        let request = wire::encode_request(&Request::App(KvRequest::Read {
             query: Query::new(KeyRange::Key(key.into())),
             stale: true,
             min_applied: 0,
-        });
+        }));
         link.sender.try_send(kind::REQUEST, number, request)
     };
     // Every client first receives the addresses of the members.
@@ -157,18 +156,18 @@ async fn a_node_that_stops_ends_its_watches() {
     // A node refuses watches before its cluster is formed.
     let (mut nodes, _client) = Nodes::working(1).await;
     let mut link = connect(&nodes.cluster[&1], 1 << 20).await;
-    let watch = Request::Watch(Watch {
+    let watch = Request::App(KvRequest::Watch(Watch {
         keys: KeyRange::Prefix(Bytes::new()),
         from: 0,
         want_previous: false,
-    });
+    }));
     send(&link, 7, &watch);
     send(&link, 8, &Request::Status);
     // Requests are handled in order, so the watch has begun.
     response(&mut link, 8).await.body.unwrap();
     nodes.running[&1].stop();
     let ended = response(&mut link, 7).await.body;
-    assert_eq!(ended, Ok(Reply::Watch(WatchReply::Ended)));
+    assert_eq!(ended, Ok(Reply::App(KvReply::Watch(WatchReply::Ended))));
     nodes.stop_all().await;
 }
 
@@ -195,11 +194,14 @@ async fn a_renewal_waits_until_the_state_contains_it() {
         response(&mut link, last).await
     };
     for _ in 0..10 {
-        let renewed = ask(Request::Lease(LeaseRequest::KeepAlive { lease })).await;
+        let renewed = ask(Request::App(KvRequest::Lease(LeaseRequest::KeepAlive {
+            lease,
+        })))
+        .await;
         let ttl_ms = ttl.as_millis() as u64;
         assert_eq!(
             renewed.body,
-            Ok(Reply::Lease(LeaseReply::KeptAlive { ttl_ms }))
+            Ok(Reply::App(KvReply::Lease(LeaseReply::KeptAlive { ttl_ms })))
         );
         // Nobody else writes, so the next command is a record.
         while ask(Request::Status).await.header.applied == renewed.header.applied {}

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv::api::Admin;
+use raft_kv::api::wire::PROTOCOL;
 use raft_kv::client::{Client, Options};
-use raft_kv::node::bootstrap::BootstrapError;
-use raft_kv::node::replica::Fatal;
-use raft_kv::node::{Exit, Server, ServerConfig};
-use raft_kv::wire::PROTOCOL;
+use raft_kv::{Exit, Server, ServerConfig};
 use raft_net_tcp::{AdmitAll, Config, Identity, Listener, Local};
+use raft_node_replica::Fatal;
+use raft_node_replica::bootstrap::BootstrapError;
 
 use crate::free_ports::{addresses, port};
 use crate::nodes::{Nodes, client_of, soon, stop, until};

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId};
+use raft_kv::ServerConfig;
 use raft_kv::api::{Admin, AdminReply, MemberStatus};
 use raft_kv::client::Client;
-use raft_kv::node::ServerConfig;
-use raft_kv::node::bootstrap::{Bootstrap, Formed, Verdict};
-use raft_kv::wire::cluster_id;
 use raft_net_tcp::Role;
+use raft_node_machine::wire::cluster_id;
+use raft_node_replica::bootstrap::{Bootstrap, Formed, Verdict};
 use tokio::net::TcpStream;
 
 use crate::free_ports::port;

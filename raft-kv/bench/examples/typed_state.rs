@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::LogId;
-use raft_kv::node::{ApplyError, Node, StateMachine, StateSnapshot};
-use raft_kv::wire::Encoded;
-use raft_kv::{NodeConfig, NodeError, Replicated, State};
+use raft_node::{
+    ApplyError, Encoded, LogId, Node, NodeConfig, NodeError, Replicated, State, StateMachine,
+    StateSnapshot,
+};
 use serde::{Deserialize, Serialize};
 
 const PAIRS: usize = 13;

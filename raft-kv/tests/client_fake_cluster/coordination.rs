@@ -2,11 +2,12 @@
 
 use std::pin::pin;
 
-use super::*;
 use raft_kv::api::{Field, KeyValue, Query, Refusal, Relation, RevisionError, SortBy, StepReply};
-use raft_kv::client::lock_queue as queue;
+use raft_kv::client::raw::lock_queue as queue;
 use raft_kv::client::{LeaseError, LockError, Transacted, Transaction, WatchError, WriteRefusal};
-use raft_kv::store::Store;
+use raft_kv_store::Store;
+
+use super::*;
 
 use crate::nodes::soon;
 
@@ -475,7 +476,7 @@ async fn an_observer_learns_that_leaders_may_be_missing() {
     let cluster = FakeCluster::start(1).await;
     let leader = client(&cluster, 5000);
     let mut slow = options(5000);
-    slow.machine.watch_bytes_max = 2000;
+    slow.machine.stream_bytes_max = 2000;
     let slow = Client::connect(cluster.endpoints(), slow).unwrap();
     let mut observer = slow.observe("e");
     let leadership = leader.campaign("e", "first").await.unwrap();

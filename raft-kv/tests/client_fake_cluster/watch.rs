@@ -1,8 +1,10 @@
 //! Watches with a fake cluster.
 
-use super::*;
 use raft_kv::api::{Event, KeyRange};
-use raft_kv::client::{Update, Watch, WatchError, machine};
+use raft_kv::client::raw::machine;
+use raft_kv::client::{Update, Watch, WatchError};
+
+use super::*;
 
 fn values(update: &Update) -> Vec<&[u8]> {
     let value = |event: &'_ Event| match event {
@@ -88,7 +90,7 @@ async fn a_watch_continues_while_nodes_stop_and_restart() {
 async fn a_slow_watcher_delays_no_one_and_misses_nothing() {
     let cluster = FakeCluster::start(1).await;
     let mut machine = machine::Config::default();
-    machine.watch_bytes_max = 20_000;
+    machine.stream_bytes_max = 20_000;
     let mut options = options(10_000);
     options.machine = machine;
     let client = Client::connect(cluster.endpoints(), options).unwrap();
@@ -111,7 +113,7 @@ async fn a_watch_leaves_nodes_that_are_silent() {
     for speaks in 1..=3 {
         let cluster = FakeCluster::start(3).await;
         let mut machine = machine::Config::default();
-        machine.watch_check = Duration::from_millis(100);
+        machine.stream_check = Duration::from_millis(100);
         let mut options = options(10_000);
         options.machine = machine;
         let client = Client::connect(cluster.endpoints(), options).unwrap();

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use raft_kv::access::Token;
+use raft_kv::ServerConfig;
 use raft_kv::api::Rights;
-use raft_kv::node::ServerConfig;
+use raft_kv::api::access::Token;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 

@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use raft_kv::ServerConfig;
 use raft_kv::api::{KeyRange, KeyValue};
 use raft_kv::backup::REVISION_JUMP;
 use raft_kv::client::Client;
-use raft_kv::node::ServerConfig;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 

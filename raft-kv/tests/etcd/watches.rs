@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv::node::ServerConfig;
+use raft_kv::ServerConfig;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 

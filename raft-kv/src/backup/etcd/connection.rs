@@ -9,16 +9,16 @@ use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper::header::{CONTENT_TYPE, TE};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
+use raft_kv_etcd::proto::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse,
+};
+use raft_kv_etcd::{HEAD_BYTES, frame};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use super::MoveError;
 use super::endpoint::{Endpoint, EtcdLogin, EtcdOptions};
-use crate::etcd::proto::etcdserverpb::{
-    AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse,
-};
-use crate::etcd::{HEAD_BYTES, frame};
 
 /// Works whatever keeps this client from connecting: a proxy, or a rare kind of key or certificate.
 const WAY_AROUND: &str = "check the scheme, the port and the certificates. If etcdctl can connect with them, add \
@@ -208,7 +208,7 @@ async fn start(
     #[cfg(feature = "tls")]
     return start_http(super::tls::connect(stream, endpoint.host(), options).await?).await;
     #[cfg(not(feature = "tls"))]
-    return Err(format!("{}: {}", endpoint.host(), crate::release::NO_TLS).into());
+    return Err(format!("{}: {}", endpoint.host(), raft_kv_api::release::NO_TLS).into());
 }
 
 async fn start_http(

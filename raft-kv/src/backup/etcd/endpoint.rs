@@ -4,8 +4,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raft_kv_api::host_of;
+
 use super::MoveError;
-use crate::api::host_of;
 
 /// How to reach a cluster of etcd.
 #[derive(Clone, Debug)]

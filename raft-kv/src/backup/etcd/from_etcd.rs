@@ -6,18 +6,18 @@ use std::path::Path;
 use bytes::Bytes;
 use prost::Message;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId, Snapshot};
-
-use super::connection::Connection;
-use super::{EtcdOptions, MoveError, Moved, all_keys, count};
-use crate::api::{KeyRange, KeyValue, RequestError, Revision};
-use crate::backup::write_backup;
-use crate::client::backup_file::{BackupWriteError, BackupWriter};
-use crate::etcd::proto::etcdserverpb::{
+use raft_kv_api::{KeyRange, KeyValue, RequestError, Revision};
+use raft_kv_etcd::proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     RangeRequest, RangeResponse,
 };
-use crate::store::{Import, StateMachine};
-use crate::wire::{self, SnapshotHead};
+use raft_kv_store::Import;
+use raft_kv_store::backup::{BackupState, BackupWriteError, BackupWriter};
+use raft_node_machine::StateMachine;
+use raft_node_machine::wire::{self, SnapshotHead};
+
+use super::connection::Connection;
+use super::{EtcdOptions, MoveError, Moved, all_keys, count};
 
 /// The fewest keys of a page. etcd counts all remaining keys for each page, so small pages are
 /// slow.
@@ -63,7 +63,7 @@ pub async fn from_etcd(
     }
 
     let store = import.finish();
-    let written = write_backup(draft, &head(revision), store.snapshot());
+    let written = draft.write_state(&head(revision), store.snapshot());
     let draft = written.map_err(|source| BackupWriteError::Io {
         file: out.to_path_buf(),
         what: "write it",
@@ -79,7 +79,7 @@ pub async fn from_etcd(
 
     // Verifying the file needs as much memory again.
     drop(store);
-    draft.finish()?;
+    draft.finish::<BackupState>()?;
     Ok(moved)
 }
 

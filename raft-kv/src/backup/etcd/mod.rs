@@ -8,9 +8,8 @@ mod tls;
 mod to_etcd;
 
 use bytes::Bytes;
-
-use crate::client::backup_file::{BackupError, BackupWriteError};
-use crate::etcd::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use raft_kv_etcd::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use raft_kv_store::backup::{BackupError, BackupWriteError};
 
 pub use endpoint::{EtcdLogin, EtcdOptions};
 pub use from_etcd::from_etcd;
@@ -90,6 +89,8 @@ pub enum MoveError {
     #[error(transparent)]
     Writer(#[from] BackupWriteError),
 }
+
+raft_node_protocol::debug_like_display!(MoveError);
 
 /// A request for all keys.
 fn all_keys() -> RangeRequest {

@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::connection::Connection;
-use super::{EtcdOptions, MoveError, Moved, count};
-use crate::api::{KeyValue, LeaseId};
-use crate::client::backup_file::{Backup, BackupError, BackupState};
-use crate::etcd::proto::etcdserverpb::request_op::Request;
-use crate::etcd::proto::etcdserverpb::{
+use raft_kv_api::{KeyValue, LeaseId};
+use raft_kv_etcd::proto::etcdserverpb::request_op::Request;
+use raft_kv_etcd::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, PutRequest, PutResponse, RequestOp, TxnRequest,
     TxnResponse,
 };
-use crate::store::Item;
-use crate::store::large_value::with_evicted;
+use raft_kv_store::Item;
+use raft_kv_store::backup::{Backup, BackupError, BackupState};
+use raft_kv_store::large_value::with_evicted;
+
+use super::connection::Connection;
+use super::{EtcdOptions, MoveError, Moved, count};
 
 /// The most keys of a transaction. etcd's default limits allow that.
 const BATCH_KEYS_MAX: usize = 128;

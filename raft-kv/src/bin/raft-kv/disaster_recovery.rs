@@ -5,9 +5,11 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 
 use raft_kv::api::host_of;
-use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, Restored, recover, restore};
-use raft_kv::client::backup_file::{BackupError, BackupWriter, is_stdout};
-use raft_kv::node::DirectoryError;
+use raft_kv::backup::{
+    BackupError, DirectoryError, RecoverError, RestoreError, RestoreOptions, Restored, recover,
+    restore,
+};
+use raft_kv_store::backup::{BackupWriter, is_stdout};
 use serde_json::{Value, json};
 
 use crate::flags::{LogFormat, RecoverFlags, RestoreFlags, with_options};
@@ -15,15 +17,11 @@ use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal, recovery
 
 /// Creates the data directory of a new cluster's node, and prints what it contains.
 pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
-    let options = RestoreOptions {
-        backup: flags.snapshot,
-        bases: flags.base,
-        data_dir: flags.data_dir,
-        id: flags.id,
-        cluster: flags.cluster.0,
-        revision_jump: flags.revision_jump,
-        open_access: flags.open_access,
-    };
+    let mut options =
+        RestoreOptions::new(flags.snapshot, flags.id, flags.data_dir, flags.cluster.0);
+    options.bases = flags.base;
+    options.revision_jump = flags.revision_jump;
+    options.open_access = flags.open_access;
 
     let dir = options.data_dir.display().to_string();
     exit_on_signal(move || {
@@ -76,7 +74,7 @@ fn restored_text(
     writeln!(
         out,
         "log from index {} on; sessions of the old cluster have ended",
-        restored.state.file.last.index.0 + 1,
+        restored.first_index,
     )?;
 
     let address = options.cluster.get(&id).map_or("", String::as_str);
@@ -109,7 +107,7 @@ fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {
         "incarnation": format!("{:016x}", restored.incarnation.0),
         "revision": restored.revision,
         "revision_jump": options.revision_jump,
-        "first_index": restored.state.file.last.index.0 + 1,
+        "first_index": restored.first_index,
         "backup": recovery_report::summary_json(&restored.backup),
     })
 }

@@ -7,11 +7,13 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use raft_kv::api::{counted, escape_json};
-use raft_kv::node::replica::FormedDisk;
-use raft_kv::node::verify::{Findings, IntactLog};
-use raft_kv::wire;
+use raft_kv_files::StoreStorage;
+use raft_kv_store::ItemIds;
 use raft_log::inspect::{InspectError, Inspection, Verified};
 use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError};
+use raft_node_disk::verify::{Findings, IntactLog};
+use raft_node_protocol::wire::DecodeError;
+use raft_node_replica::{FormedDisk, wire};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -141,7 +143,7 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
         Err(error) => return unreadable(format, &inspection, &flags.dir, &error),
     };
 
-    let findings = Findings::of(&inspection, &flags.dir, Ok(&log));
+    let findings = Findings::of::<StoreStorage>(&inspection, &flags.dir, Ok(&log));
     let Some(first) = findings.files.first() else {
         return printed(line.print(&mut io::stdout().lock(), format));
     };
@@ -164,7 +166,7 @@ fn unreadable(
         return refused(format, false, error.to_string(), damage(error));
     }
 
-    let findings = Findings::of(inspection, dir, Err(error));
+    let findings = Findings::of::<StoreStorage>(inspection, dir, Err(error));
     damaged(format, &findings, damage(error))
 }
 
@@ -223,7 +225,7 @@ fn damage(error: &OpenError) -> Value {
 }
 
 /// Checks an intact log like `serve`, and returns the summary.
-fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
+fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog<ItemIds>), String> {
     if is_foreign(&verified.identity) {
         let identity = foreign(&verified.identity);
         return Err(format!(
@@ -239,17 +241,17 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog), String> {
     let mut ids = None;
     let head = |_| {
         let mut snapshot = snapshot.ok_or(io::ErrorKind::NotFound)?;
-        let (head, found_ids) = wire::read_head_and_ids(&mut snapshot)?;
+        let (head, found_ids) = ItemIds::read_with_head(&mut snapshot)?;
         ids = found_ids;
         Ok(head)
     };
-    let disk = raft_kv::node::recovered(recovery, &verified.reader, head).map_err(|error| {
+    let disk = raft_node_disk::recovered(recovery, &verified.reader, head).map_err(|error| {
         format!("the log is intact, but its content does not belong to a node: {error}")
     })?;
 
     let log = IntactLog {
         incarnation: identity.incarnation,
-        items: ids,
+        parts: ids,
         // A node writes the file some time after it has applied the first entry.
         has_members: recovery.clean && disk.as_ref().is_some_and(|it| it.hard_state.commit.0 > 2),
         has_one_voter: disk.as_ref().is_some_and(FormedDisk::has_one_voter),
@@ -311,7 +313,7 @@ fn is_foreign(identity: &[u8]) -> bool {
     let decoded = wire::decode_identity(identity.to_vec().into());
     match decoded {
         Ok(_) => false,
-        Err(wire::DecodeError::UnknownVersion { version, .. }) => {
+        Err(DecodeError::UnknownVersion { version, .. }) => {
             // The identity of another program can begin with any byte. A low one is probably a
             // version.
             version == 0 || version >= VERSIONS

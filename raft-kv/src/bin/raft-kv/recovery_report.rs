@@ -5,9 +5,7 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use raft_core::MemberId;
 use raft_kv::api::{KeyRange, counted};
-use raft_kv::backup::{Candidate, Obstacle, OlderState, Recovered, Unapplied};
-use raft_kv::client::backup_file::Summary;
-use raft_kv::store::LostKeys;
+use raft_kv::backup::{Candidate, LostKeys, Obstacle, OlderState, Recovered, Summary, Unapplied};
 use serde_json::{Value, json};
 
 use crate::flags::RecoverFlags;

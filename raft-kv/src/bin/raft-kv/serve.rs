@@ -4,10 +4,10 @@ use std::io::{IsTerminal, Read};
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use raft_kv::node::bootstrap::BootstrapError;
-use raft_kv::node::replica::{Fatal, ReplicaError};
-use raft_kv::node::{Exit, NodeConfigError, Server, StartError};
-use raft_kv::store::AUDIT;
+use raft_kv::{Exit, NodeConfigError, NodeStartError, Server, StartError};
+use raft_kv_store::AUDIT;
+use raft_node_replica::bootstrap::BootstrapError;
+use raft_node_replica::{Fatal, ReplicaError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use tracing::level_filters::LevelFilter;
@@ -156,6 +156,10 @@ fn not_started(error: &StartError, given: &ArgMatches) -> Failure {
 }
 
 fn start_hint(error: &StartError) -> Option<&'static str> {
+    let StartError::Node(error) = error else {
+        return None;
+    };
+
     // The operating system says this about a certificate, a key or the data directory.
     let is_denied = || {
         error
@@ -164,10 +168,10 @@ fn start_hint(error: &StartError) -> Option<&'static str> {
             .contains("permission denied")
     };
     match error {
-        StartError::Config(NodeConfigError::NoCluster) => {
+        NodeStartError::Config(NodeConfigError::NoCluster) => {
             Some("add --cluster 1=HOST:PORT,2=HOST:PORT,… with all members")
         }
-        StartError::Config(_) | StartError::Directory(_) if is_denied() => Some(
+        NodeStartError::Config(_) | NodeStartError::Directory(_) if is_denied() => Some(
             "if root has created the files of a service: chown -R raft-kv: /etc/raft-kv/tls /var/lib/raft-kv/node",
         ),
         _ => None,
@@ -175,14 +179,19 @@ fn start_hint(error: &StartError) -> Option<&'static str> {
 }
 
 fn start_status(error: &StartError) -> u8 {
+    // Otherwise, a setting of the store is invalid.
+    let StartError::Node(error) = error else {
+        return EXIT_USAGE;
+    };
+
     match error {
         // A certificate may be renewed, or a clock corrected. Then the service should start again.
-        StartError::Config(NodeConfigError::Tls(_)) => EXIT_OTHER,
-        StartError::Config(_)
-        | StartError::Replica(ReplicaError::Config(_) | ReplicaError::InitialMembers(_)) => {
+        NodeStartError::Config(NodeConfigError::Tls(_)) => EXIT_OTHER,
+        NodeStartError::Config(_)
+        | NodeStartError::Replica(ReplicaError::Config(_) | ReplicaError::InitialMembers(_)) => {
             EXIT_USAGE
         }
-        StartError::Directory(_) | StartError::Replica(_) => EXIT_DATA,
+        NodeStartError::Directory(_) | NodeStartError::Replica(_) => EXIT_DATA,
         _ => EXIT_OTHER,
     }
 }

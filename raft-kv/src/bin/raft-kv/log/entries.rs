@@ -2,10 +2,13 @@
 
 use bytes::Bytes;
 use raft_core::{MemberId, Membership, Payload};
-use raft_kv::api::{Command, KeyRange, Operation, base64};
-use raft_kv::release::CLUSTER_VERSION_MAX;
-use raft_kv::wire;
+use raft_kv::api::release::CLUSTER_VERSION_MAX;
+use raft_kv::api::{KeyRange, Operation, base64};
 use raft_log::OwnedRecord;
+use raft_node_machine::wire::decode_payload;
+use raft_node_protocol::wire::{command_header, decode_command};
+use raft_node_protocol::{Command, Custom};
+use raft_node_replica::wire::MemberContext;
 use serde_json::{Value, json};
 
 use super::Line;
@@ -30,7 +33,7 @@ const EXCERPT_BYTES: usize = 32;
 /// Finds out whose commands a node's log contains. The log does not say it, but a store never
 /// writes a command that it cannot decode.
 pub(crate) fn owner(records: impl Iterator<Item = OwnedRecord>) -> Owner {
-    let is_foreign = |record: OwnedRecord| match wire::decode_payload(record.kind, record.payload) {
+    let is_foreign = |record: OwnedRecord| match decode_payload(record.kind, record.payload) {
         Ok(Payload::Command(command)) => is_for_other_machine(command),
         _ => false,
     };
@@ -43,9 +46,11 @@ pub(crate) fn owner(records: impl Iterator<Item = OwnedRecord>) -> Owner {
 
 fn is_for_other_machine(command: Bytes) -> bool {
     // A command of a newer store does not decode either.
-    let is_known = wire::command_header(&command)
-        .is_ok_and(|header| header.cluster_version <= CLUSTER_VERSION_MAX);
-    is_known && wire::decode_custom(&command).is_ok() && wire::decode_command(command).is_err()
+    let is_known =
+        command_header(&command).is_ok_and(|header| header.cluster_version <= CLUSTER_VERSION_MAX);
+    is_known
+        && decode_command::<Custom>(command.clone()).is_ok()
+        && decode_command::<Operation>(command).is_err()
 }
 
 pub(crate) fn line(record: &OwnedRecord, owner: Owner) -> Line {
@@ -61,7 +66,7 @@ pub(crate) fn line(record: &OwnedRecord, owner: Owner) -> Line {
 
 /// Adds an entry: a command with its keys, a membership, or a no-op.
 fn entry(line: &mut Line, record: &OwnedRecord, owner: Owner) {
-    let decoded = wire::decode_payload(record.kind, record.payload.clone());
+    let decoded = decode_payload(record.kind, record.payload.clone());
     let decoded = decoded.and_then(|payload| match payload {
         Payload::Noop => {
             line.add("type", "noop");
@@ -74,17 +79,10 @@ fn entry(line: &mut Line, record: &OwnedRecord, owner: Owner) {
         }
         Payload::Command(bytes) => {
             line.add("type", "command");
-            // A command without an operation concerns only the session, so the store's decoder
-            // reads it for any state machine.
-            let custom = match owner {
-                Owner::OtherMachine => wire::decode_custom(&bytes).ok(),
-                Owner::Store | Owner::Other => None,
-            };
-            let decoded = match custom {
-                Some(custom) => custom,
-                None => wire::decode_command(bytes)?,
-            };
-            command(line, &decoded);
+            match owner {
+                Owner::OtherMachine => custom_command(line, &decode_command(bytes)?),
+                Owner::Store | Owner::Other => store_command(line, &decode_command(bytes)?),
+            }
             Ok(())
         }
     });
@@ -105,7 +103,7 @@ fn members(line: &mut Line, membership: &Membership) {
         .map(|(id, context)| {
             let mut value = member(id);
             if let Some(fields) = value.as_object_mut() {
-                let context = wire::MemberContext::decode(context).unwrap_or_default();
+                let context = MemberContext::decode(context).unwrap_or_default();
                 fields.insert("address".into(), json!(context.address));
                 fields.insert("voter".into(), json!(membership.is_voter(id)));
             }
@@ -126,12 +124,19 @@ fn excerpt(line: &mut Line, payload: &[u8]) {
     line.add("hex", hex);
 }
 
-fn command(line: &mut Line, command: &Command) {
+fn custom_command(line: &mut Line, command: &Command<Custom>) {
     line.add("operation", command.name());
-    if let Some(Operation::Custom(custom)) = &command.operation {
+    if let Some(custom) = &command.operation {
         line.add("version", custom.version);
         excerpt(line, &custom.command);
     }
+
+    line.add("session", command.session);
+    line.add("sequence", command.sequence);
+}
+
+fn store_command(line: &mut Line, command: &Command<Operation>) {
+    line.add("operation", command.name());
 
     let keys = match &command.operation {
         // This command has no keys, so the field shows the new version instead.
