@@ -123,6 +123,7 @@ pub fn check_initial_members(
     if !initial_members.contains_key(&node) {
         return Err(InitialMembersError::WithoutSelf(node));
     }
+
     let mut at = BTreeMap::new();
     for (&node, address) in initial_members {
         // Only one node can answer at an address, so the other one would never be reached.
@@ -134,6 +135,7 @@ pub fn check_initial_members(
             ));
         }
     }
+
     // Only the form is checked, so any incarnation will do.
     membership(initial_members, |_| Some(Incarnation::ZERO))
         .map(drop)
@@ -236,6 +238,7 @@ impl Bootstrap {
         for last in self.hellos.values_mut() {
             last.silent_ticks = last.silent_ticks.saturating_add(elapsed_ticks);
         }
+
         // Forget the differences of a node that is silent: it may have been restarted with other
         // flags.
         let patience = self.patience_ticks();
@@ -261,6 +264,7 @@ impl Bootstrap {
         if self.hello_in_ticks > 0 {
             return None;
         }
+
         self.hello_in_ticks = self.hello_every_ticks;
         Some(Hello {
             from: self.me,
@@ -276,6 +280,7 @@ impl Bootstrap {
         if node == self.me.node {
             return;
         }
+
         // Only nodes that agree on the list and the restored state may start a cluster together.
         let Some(differences) = self.differences(&hello) else {
             self.disagreements.remove(&node);
@@ -289,6 +294,7 @@ impl Bootstrap {
                 .hellos
                 .get(&node)
                 .is_none_or(|old| old.known != last.known);
+
             self.hellos.insert(node, last);
             // Answer news at once, so that a bootstrap takes round trips and not hello intervals. A
             // hello without news is not answered, or two nodes would keep each other busy.
@@ -297,6 +303,7 @@ impl Bootstrap {
             }
             return;
         };
+
         // While the lists differ, this node must not promise anything about the other one.
         self.hellos.remove(&node);
         let disagreement = Disagreement {
@@ -318,6 +325,7 @@ impl Bootstrap {
         if cluster_id(&formed.initial_membership) != formed.cluster {
             return Ok(Verdict::Wait);
         }
+
         let MemberId {
             node,
             incarnation: here,
@@ -327,6 +335,7 @@ impl Bootstrap {
         if is_here(&formed.current) && !is_here(&formed.initial_membership) {
             return Ok(Verdict::Join);
         }
+
         // The cluster does not know this restored node. It may be the old cluster, or the new one
         // that was bootstrapped without this directory. Only an operator can tell.
         let stranger = !is_here(&formed.current) || !is_here(&formed.initial_membership);
@@ -334,6 +343,7 @@ impl Bootstrap {
             let cluster = formed.cluster;
             return Err(BootstrapError::AnotherRuns { cluster, node });
         }
+
         match formed.current.member(node).map(|member| member.incarnation) {
             // An operator has to add this node, or its leader is about to bind the member to it.
             None | Some(UNSTARTED) => Ok(Verdict::Join),
@@ -362,6 +372,7 @@ impl Bootstrap {
         if is_held || !everyone || self.hellos.values().any(|last| last.known != known) {
             return Verdict::Wait;
         }
+
         match membership(&self.initial_members, |node| known.get(&node).copied()) {
             Ok(membership) => Verdict::Bootstrap(membership),
             Err(_) => Verdict::Wait, // `new` has made one of the same nodes and addresses
@@ -375,6 +386,7 @@ impl Bootstrap {
         if let Some((node, Disagreement { what, .. })) = self.disagreements.first_key_value() {
             return format!("node {node} was started for a different cluster: {what}");
         }
+
         let patience = self.patience_ticks();
         let speaks = |node: &NodeId| {
             let last = self.hellos.get(node);
@@ -389,6 +401,7 @@ impl Bootstrap {
         if !missing.is_empty() {
             return format!("waiting for {} to form the cluster", Nodes(&missing));
         }
+
         let known = self.known();
         // These nodes answer this one, but have not heard from all others.
         let behind: Vec<NodeId> = self
@@ -426,6 +439,7 @@ impl Bootstrap {
                 format!("{what}; restore every node from the same file, with the same options, into an empty directory")
             });
         }
+
         let all: BTreeMap<NodeId, ()> = self
             .initial_members
             .keys()
@@ -448,6 +462,7 @@ impl Bootstrap {
                 _ => {}
             }
         }
+
         let lists = out.join(", ");
         Some(format!(
             "it was started with a different --cluster: {lists}; use the same list on every node"
@@ -471,6 +486,7 @@ fn compare_restored_states(
         (Some(here), Some(there)) if here == there => return None,
         (Some(here), Some(there)) => (here, there),
     };
+
     // First the backup itself: if that differs, the rest differs too.
     if here.source != there.source {
         return Some(format!(

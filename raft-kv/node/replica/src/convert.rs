@@ -43,6 +43,7 @@ pub fn batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>) ->
         mark.is_some(),
         "a snapshot that is to be marked was finished before"
     );
+
     let metadata = job.hard_state.map(|hard_state| {
         wire::encode_metadata(&Metadata {
             cluster,
@@ -50,10 +51,12 @@ pub fn batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>) ->
         })
     });
     let records = job.entries.iter().map(record).collect();
+
     // The core may not know yet that the disk is full. The no-op of a new leader is always needed,
     // and a new membership may replace a member whose disk is full.
     let is_command = |entry: &Entry| matches!(entry.payload, Payload::Command(_));
     let use_reserve = job.use_reserve || !job.entries.iter().all(is_command);
+
     OwnedBatch {
         job: job.id.0,
         metadata,

@@ -90,9 +90,14 @@ impl Addresses {
         self.forget_former_members(local, out);
     }
 
-
     /// Takes the addresses of an announced membership.
-    pub(crate) fn learn(&mut self, from: MemberId, formed: &Formed, local: &LocalNode, out: &mut impl Outbox) {
+    pub(crate) fn learn(
+        &mut self,
+        from: MemberId,
+        formed: &Formed,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let announced = addresses(&formed.current);
         let learned = &mut self.learned;
         match &local.phase {
@@ -102,6 +107,7 @@ impl Addresses {
                 if member.core.leader().is_some() {
                     return;
                 }
+
                 // Of several memberships, the latest one has the addresses of the nodes that moved.
                 let status = member.core.status();
                 let is_later =
@@ -128,6 +134,7 @@ impl Addresses {
                 learned.addresses = announced;
             }
         }
+
         learned.for_ticks = 2 * local.config.core.election_timeout_ticks;
         self.refresh(local, out);
     }
@@ -154,6 +161,7 @@ impl Addresses {
                 learned.addresses.retain(|node, _| is_new(*node));
             }
         }
+
         self.refresh(local, out);
     }
 
@@ -162,6 +170,7 @@ impl Addresses {
         let Phase::Formed(member) = &local.phase else {
             return;
         };
+
         let mut all = addresses(member.core.membership());
         all.extend(local.lost_membership().into_iter().flat_map(addresses));
         // A node that has joined, but has no membership yet, keeps the last announced addresses.
@@ -169,6 +178,7 @@ impl Addresses {
             return;
         }
         all.extend(self.learned.addresses.clone());
+
         let until = former_until(local);
         let before: Vec<NodeId> = self.former_members.keys().copied().collect();
         let left = self.peers.iter();
@@ -177,17 +187,20 @@ impl Addresses {
             let former = FormerMember { address, until };
             self.former_members.entry(node).or_insert(former);
         }
+
         self.former_members
             .retain(|node, _| !all.contains_key(node));
         // The nodes with the highest ids usually left last.
         while self.former_members.len() > Membership::REMOVED_MAX {
             self.former_members.pop_first();
         }
+
         // A removed node gets an answer when it asks for votes.
         let former = self.former_members.iter().rev();
         let former = former.filter(|(_, former)| former.until > local.ticks);
         let former = former.map(|(node, former)| (*node, former.address.clone()));
         all.extend(former.take(FORMER_MAX));
+
         // A node that was added again may have the same address as before.
         if all != self.peers || !self.former_members.keys().eq(&before) {
             self.peers = all.clone();
@@ -219,7 +232,12 @@ impl Addresses {
     /// A node has connected. If it is no member any more, it may not know that it was removed. This
     /// node can tell it only over a connection of its own. It uses the address that the node had as
     /// a member, because a removed node must not choose what others connect to.
-    pub(crate) fn connect_for_a_while(&mut self, node: NodeId, local: &LocalNode, out: &mut impl Outbox) {
+    pub(crate) fn connect_for_a_while(
+        &mut self,
+        node: NodeId,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let until = former_until(local);
         if let Some(former) = self.former_members.get_mut(&node) {
             former.until = until;

@@ -44,16 +44,23 @@ impl Announcer {
 
     /// Announces the membership if it is time: a leader to silent members, and a member without a
     /// leader to all others.
-    pub(crate) fn announce_membership(&mut self, addresses: &Addresses, local: &LocalNode, out: &mut impl Outbox) {
+    pub(crate) fn announce_membership(
+        &mut self,
+        addresses: &Addresses,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let Some(every) = announcement_interval(local) else {
             return;
         };
+
         // A new role may have a shorter interval.
         self.in_ticks = self.in_ticks.min(every);
         if self.in_ticks > 0 {
             return;
         }
         self.in_ticks = every;
+
         if local.role() == RoleName::Leader {
             announce_to_silent(every, local, out);
         } else {
@@ -77,15 +84,16 @@ fn announce_to_all(addresses: &Addresses, local: &LocalNode, out: &mut impl Outb
     if status.member_role.is_none() {
         return;
     }
+
     let me = local.me().node;
     let others = addresses.peers().keys().copied().filter(|node| *node != me);
-    let others: Vec<NodeId> = others.collect();
-    announce_to(&status, others.into_iter(), local, out);
+    announce_to(&status, others, local, out);
 }
 
 fn announce_to_silent(heartbeat_ticks: u32, local: &LocalNode, out: &mut impl Outbox) {
     let Some(status) = local.status() else { return };
     let membership = &status.membership;
+
     let is_silent = |peer: &&PeerStatus| {
         // A node that was away may not know all members.
         peer.match_index < status.membership_at.index
@@ -93,12 +101,18 @@ fn announce_to_silent(heartbeat_ticks: u32, local: &LocalNode, out: &mut impl Ou
                 .silent_ticks
                 .is_none_or(|ticks| ticks > 2 * u64::from(heartbeat_ticks))
     };
+
     let silent = status.peers.iter().filter(is_silent);
     let silent = silent.filter(|peer| membership.contains(peer.member));
     announce_to(&status, silent.map(|peer| peer.member.node), local, out);
 }
 
-pub(crate) fn announce_to(status: &Status, nodes: impl Iterator<Item = NodeId>, local: &LocalNode, out: &mut impl Outbox) {
+pub(crate) fn announce_to(
+    status: &Status,
+    nodes: impl Iterator<Item = NodeId>,
+    local: &LocalNode,
+    out: &mut impl Outbox,
+) {
     let Phase::Formed(member) = &local.phase else {
         return;
     };
@@ -123,7 +137,12 @@ pub(crate) fn announce_to(status: &Status, nodes: impl Iterator<Item = NodeId>, 
 }
 
 /// Announces the membership to a member that has announced an older one.
-pub(crate) fn answer_outdated(from: MemberId, formed: &Formed, local: &LocalNode, out: &mut impl Outbox) {
+pub(crate) fn answer_outdated(
+    from: MemberId,
+    formed: &Formed,
+    local: &LocalNode,
+    out: &mut impl Outbox,
+) {
     if let Some(status) = local.status()
         && formed.cluster == local.identity.cluster
         && formed.current_at < status.membership_at
@@ -143,6 +162,7 @@ pub(crate) fn announce_members(at: Index, membership: &Membership, out: &mut imp
         addresses: started.into_values().collect(),
     };
     out.push(Action::Members(members));
+
     let membership = membership.clone();
     out.start_job(WorkerJob::RecordMembers { at, membership });
 }

@@ -20,7 +20,8 @@ impl CommitBroadcast {
     /// When to broadcast the commit index, if some follower lacks it. Ask after all actions are
     /// carried out.
     pub(crate) fn due_at(&mut self, now: Duration, local: &mut LocalNode) -> Option<Duration> {
-        let needed = local.raft_mut()
+        let needed = local
+            .raft_mut()
             .is_some_and(|core| core.needs_commit_broadcast());
         let at = self.at.unwrap_or(now + COMMIT_WAITS_MAX);
         self.at = needed.then_some(at);
@@ -31,7 +32,8 @@ impl CommitBroadcast {
     pub(crate) fn poll(&mut self, now: Duration, local: &mut LocalNode) -> bool {
         let due = self.at.take_if(|at| *at <= now).is_some();
         // An append may have sent it meanwhile.
-        let core = local.raft_mut()
+        let core = local
+            .raft_mut()
             .filter(|core| due && core.needs_commit_broadcast());
         core.map(Raft::broadcast_commit).is_some()
     }

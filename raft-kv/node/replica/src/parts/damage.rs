@@ -29,7 +29,12 @@ pub(crate) struct Damage {
 }
 
 impl Damage {
-    pub(crate) fn on_damage(&mut self, found: FoundDamage, local: &mut LocalNode, out: &mut impl Outbox) {
+    pub(crate) fn on_damage(
+        &mut self,
+        found: FoundDamage,
+        local: &mut LocalNode,
+        out: &mut impl Outbox,
+    ) {
         if local.stopped {
             return;
         }
@@ -53,7 +58,10 @@ impl Damage {
         &mut self,
         id: FetchId,
         index: Index,
-        found: FoundDamage, local: &mut LocalNode, out: &mut impl Outbox) -> Result<(), Exit> {
+        found: FoundDamage,
+        local: &mut LocalNode,
+        out: &mut impl Outbox,
+    ) -> Result<(), Exit> {
         // No snapshot can cover an entry that this node cannot apply.
         if index > local.applied {
             return Err(Exit::Damaged(found.what));
@@ -62,8 +70,8 @@ impl Damage {
         self.on_damage(found, local, out);
         // The follower that needs it receives the next snapshot instead.
         if let Some(core) = local.raft_mut() {
-core.fetched(id, Vec::new());
-}
+            core.fetched(id, Vec::new());
+        }
         Ok(())
     }
 
@@ -92,13 +100,20 @@ core.fetched(id, Vec::new());
     }
 
     /// The file `members` could not be written.
-    pub(crate) fn on_members_not_recorded(&mut self, at: Index, membership: Membership, local: &LocalNode) {
+    pub(crate) fn on_members_not_recorded(
+        &mut self,
+        at: Index,
+        membership: Membership,
+        local: &LocalNode,
+    ) {
         self.record_again = Some((at, membership, local.ticks + local.patience_ticks()));
     }
 
     /// Writes the file `members` again, if that is due.
     pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
-        let due = self.record_again.take_if(|(.., again_at)| *again_at <= local.ticks);
+        let due = self
+            .record_again
+            .take_if(|(.., again_at)| *again_at <= local.ticks);
         if let Some((at, membership, _)) = due {
             out.start_job(WorkerJob::RecordMembers { at, membership });
         }
@@ -114,7 +129,10 @@ pub(crate) fn replace_snapshot(file: SnapshotFile, local: &mut LocalNode) {
 
 fn record_members_again(local: &LocalNode, out: &mut impl Outbox) {
     // Without an applied membership, the node writes the file when it applies one.
-    if let Some(state) = local.raft().and_then(|raft| raft.snapshot_at(local.applied)) {
+    if let Some(state) = local
+        .raft()
+        .and_then(|raft| raft.snapshot_at(local.applied))
+    {
         announce_members(state.membership_at.index, &state.membership, out);
     }
 }

@@ -49,7 +49,11 @@ impl Defragmentation {
 
     /// `has_freed_space` says whether the files are gone that the snapshot at an entry has
     /// replaced.
-    pub(crate) fn poll(&mut self, has_freed_space: impl FnOnce(Index) -> bool, local: &mut LocalNode) {
+    pub(crate) fn poll(
+        &mut self,
+        has_freed_space: impl FnOnce(Index) -> bool,
+        local: &mut LocalNode,
+    ) {
         match *self {
             // Repeated, because the core takes a snapshot in progress for the answer.
             Self::Wanted(from) if local.applied >= from => {

@@ -61,6 +61,7 @@ impl OwnDelays {
         if local.ticks - self.synced_at > IDLE_TICKS_MAX {
             self.sync_times.0.clear();
         }
+
         let delays = Delays {
             sync_micros: self.sync_times.median_micros(),
             processor: self.processor_wait,

@@ -63,7 +63,15 @@ struct Served {
 
 impl FetchServer {
     /// Lets a thread read the blocks that a member asks for. That may be this node.
-    pub(crate) fn respond<S: Storage>(&mut self, to: MemberId, request: FetchRequest, storage: &S, machine: &S::Machine, local: &LocalNode, out: &mut impl Outbox<Storage = S>) {
+    pub(crate) fn respond<S: Storage>(
+        &mut self,
+        to: MemberId,
+        request: FetchRequest,
+        storage: &S,
+        machine: &S::Machine,
+        local: &LocalNode,
+        out: &mut impl Outbox<Storage = S>,
+    ) {
         // A member repeats a request that takes long. The response to the first one still counts.
         let subject = (request.object.clone(), request.blocks.first().copied());
         let is_busy =
@@ -77,16 +85,30 @@ impl FetchServer {
 
         let served = self.served.entry(to.node).or_default();
         served.queued.push_back(subject);
-        out.start_job(WorkerJob::Read { to, request, object });
+        out.start_job(WorkerJob::Read {
+            to,
+            request,
+            object,
+        });
     }
 
     /// Turns the result of a [`WorkerJob::Read`] into the response.
-    pub(crate) fn on_blocks_read(&mut self, to: MemberId, id: FetchRequestId, blocks: Bytes, local: &LocalNode) -> Option<FetchResponse> {
+    pub(crate) fn on_blocks_read(
+        &mut self,
+        to: MemberId,
+        id: FetchRequestId,
+        blocks: Bytes,
+        local: &LocalNode,
+    ) -> Option<FetchResponse> {
         let served = self.served.get_mut(&to.node).filter(|_| !local.stopped)?;
         served.queued.pop_front();
         served.responded_at = local.ticks;
 
-        Some(FetchResponse { id, applied: local.applied.0, blocks })
+        Some(FetchResponse {
+            id,
+            applied: local.applied.0,
+            blocks,
+        })
     }
 
     /// Closes the connections to the members that ask for nothing.
@@ -103,7 +125,12 @@ impl FetchServer {
 }
 
 /// None if the node cannot tell now whether it has blocks of the object.
-fn object_to_read<S: Storage>(name: &[u8], storage: &S, machine: &S::Machine, local: &LocalNode) -> Option<ObjectToRead<S::Object>> {
+fn object_to_read<S: Storage>(
+    name: &[u8],
+    storage: &S,
+    machine: &S::Machine,
+    local: &LocalNode,
+) -> Option<ObjectToRead<S::Object>> {
     let raft = local.raft()?;
     let Some(object) = Object::with_name(name) else {
         return storage.object_to_read(name, machine);

@@ -1,6 +1,8 @@
 //! What all parts of a replica know: who this node is, its core, and the time.
 
-use raft_core::{Identity, Index, LogId, MemberId, Membership, NodeId, Raft, RoleName, Status, Term};
+use raft_core::{
+    Identity, Index, LogId, MemberId, Membership, NodeId, Raft, RoleName, Status, Term,
+};
 use raft_node_machine::wire::SnapshotHead;
 
 use crate::ReplicaConfig;
@@ -62,7 +64,12 @@ pub(crate) struct LocalNode {
 
 impl LocalNode {
     /// `applied` is the last entry that the state machine holds already.
-    pub(crate) fn new(config: ReplicaConfig, identity: Identity, phase: Phase, applied: LogId) -> Self {
+    pub(crate) fn new(
+        config: ReplicaConfig,
+        identity: Identity,
+        phase: Phase,
+        applied: LogId,
+    ) -> Self {
         Self {
             config,
             identity,
@@ -180,7 +187,10 @@ impl LocalNode {
 
     /// The other members. Only they may read this node's data.
     pub(crate) fn other_members(&self) -> impl Iterator<Item = MemberId> {
-        let members = self.known_membership().into_iter().flat_map(started_members);
+        let members = self
+            .known_membership()
+            .into_iter()
+            .flat_map(started_members);
         members.filter(|member| *member != self.me())
     }
 

@@ -92,7 +92,12 @@ impl LogRepair {
         self.not_found.as_ref()
     }
 
-    pub(crate) fn tick(&mut self, local: &LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
+    pub(crate) fn tick(
+        &mut self,
+        local: &LocalNode,
+        receiver: &mut Receiver,
+        out: &mut impl Outbox,
+    ) {
         if !needs_repair(local) {
             *self = Self::default();
             if receiver.is_receiving_for_repair() {
@@ -122,7 +127,13 @@ impl LogRepair {
         self.stage = Stage::Listing(local.sources().into_iter().map(fetch).collect());
     }
 
-    pub(crate) fn poll(&mut self, is_log_busy: bool, local: &mut LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
+    pub(crate) fn poll(
+        &mut self,
+        is_log_busy: bool,
+        local: &mut LocalNode,
+        receiver: &mut Receiver,
+        out: &mut impl Outbox,
+    ) {
         let patience = local.patience_ticks();
         let has_ended = |download: &Download| {
             download.arrived().next().is_some() || download.not_found(patience).is_some()
@@ -140,7 +151,13 @@ impl LogRepair {
         }
     }
 
-    fn begin_attempt(&mut self, downloads: &[(MemberId, Download)], local: &LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
+    fn begin_attempt(
+        &mut self,
+        downloads: &[(MemberId, Download)],
+        local: &LocalNode,
+        receiver: &mut Receiver,
+        out: &mut impl Outbox,
+    ) {
         let mut inventories = BTreeMap::new();
         let mut sources = Vec::new();
         for (member, download) in downloads {
@@ -170,7 +187,13 @@ impl LogRepair {
         self.follow_best_route(attempt, local, receiver, out);
     }
 
-    fn follow_best_route(&mut self, attempt: Attempt, local: &LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
+    fn follow_best_route(
+        &mut self,
+        attempt: Attempt,
+        local: &LocalNode,
+        receiver: &mut Receiver,
+        out: &mut impl Outbox,
+    ) {
         let best_route = |raft| attempt.inventories.best_route(&OwnLog::of(raft));
         let Some(route) = local.raft().and_then(best_route) else {
             return self.end_attempt(attempt, local);
@@ -186,9 +209,15 @@ impl LogRepair {
     }
 
     /// The snapshot of the route has arrived, or was given up.
-    pub(crate) fn on_snapshot(&mut self, received: Result<(), NotReceived>, snapshots: &mut Snapshots, local: &mut LocalNode, receiver: &mut Receiver, out: &mut impl Outbox) {
-        let Stage::Snapshot(mut attempt, mut route) = std::mem::take(&mut self.stage)
-        else {
+    pub(crate) fn on_snapshot(
+        &mut self,
+        received: Result<(), NotReceived>,
+        snapshots: &mut Snapshots,
+        local: &mut LocalNode,
+        receiver: &mut Receiver,
+        out: &mut impl Outbox,
+    ) {
+        let Stage::Snapshot(mut attempt, mut route) = std::mem::take(&mut self.stage) else {
             return;
         };
         let Some(file) = route.snapshot.take() else {
@@ -196,7 +225,9 @@ impl LogRepair {
         };
 
         match received {
-            Ok(()) if snapshots.install_repaired(local) => self.fetch_entries(attempt, route, local),
+            Ok(()) if snapshots.install_repaired(local) => {
+                self.fetch_entries(attempt, route, local)
+            }
             Ok(()) => self.end_attempt(attempt, local),
             // An older snapshot, or a shorter log, may do.
             Err(NotReceived { why, silent, .. }) => {
@@ -225,7 +256,13 @@ impl LogRepair {
         self.stage = Stage::Entries(attempt, route, download);
     }
 
-    fn append_arrived(&mut self, mut attempt: Attempt, mut route: Route, mut download: Download, local: &mut LocalNode) {
+    fn append_arrived(
+        &mut self,
+        mut attempt: Attempt,
+        mut route: Route,
+        mut download: Download,
+        local: &mut LocalNode,
+    ) {
         let term = route.ends.last().map_or(0, |end| end.term.0);
         let arrived = download.arrived().count();
         let entries = download.arrived().map_while(|block| entry(term, block));
@@ -271,7 +308,9 @@ impl LogRepair {
             let next = raft.last().index.next();
             format!("no node has sent a readable copy of entry {next}")
         });
-        let silent = local.other_members()
+
+        let silent = local
+            .other_members()
             .filter(|it| !attempt.sources.contains(it));
         let silent = silent.map(|member| member.node).collect();
         self.not_found = Some(NotFound { what, silent });

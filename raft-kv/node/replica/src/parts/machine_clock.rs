@@ -24,7 +24,12 @@ impl MachineClock {
     }
 
     /// Passes the time to the state machine, and proposes the commands that it returns.
-    pub(crate) fn tick(&mut self, elapsed_ticks: u32, machine: &mut impl StateMachine, local: &mut LocalNode) {
+    pub(crate) fn tick(
+        &mut self,
+        elapsed_ticks: u32,
+        machine: &mut impl StateMachine,
+        local: &mut LocalNode,
+    ) {
         self.ticks = self.ticks.saturating_add(elapsed_ticks);
         if !std::mem::take(&mut self.took_requests) {
             return;

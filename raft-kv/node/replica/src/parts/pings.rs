@@ -55,6 +55,7 @@ impl Pings {
     pub(crate) fn tick(&mut self, elapsed_ticks: u32, local: &LocalNode) -> bool {
         // A node that sleeps always wakes up slightly late, so a suspension is longer than that.
         self.awake_ms += millis(elapsed_ticks.min(2 * local.sleep_ticks_max()).into());
+
         let is_due = self.awake_ms >= self.next_at_ms;
         if is_due {
             self.next_at_ms = self.awake_ms + silent_after_ms(local) / 4;
@@ -63,16 +64,25 @@ impl Pings {
     }
 
     /// Pings these members, and forgets all others. `last` is the last index of the log.
-    pub(crate) fn send(&mut self, members: &[MemberId], last: Index, local: &LocalNode, out: &mut impl Outbox) {
+    pub(crate) fn send(
+        &mut self,
+        members: &[MemberId],
+        last: Index,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         if (self.last_index.replace(last)).is_some_and(|before| before < last) {
             self.note_progress();
         }
+
         self.contacts.retain(|member, _| members.contains(member));
+
         for &member in members {
             self.contacts.entry(member).or_insert(Contact {
                 answered_at_ms: self.awake_ms,
                 ..Contact::default()
             });
+
             let boot = local.identity.boot.0;
             let sent_ms = millis(local.ticks);
             let message = PingMessage::Ping { boot, sent_ms };
@@ -81,9 +91,18 @@ impl Pings {
     }
 
     /// Passes a ping or its answer. `from` is the node that the handshake of the connection named.
-    pub(crate) fn receive(&mut self, from: MemberId, message: PingMessage, addresses: &Addresses, local: &LocalNode, out: &mut impl Outbox) {
+    pub(crate) fn receive(
+        &mut self,
+        from: MemberId,
+        message: PingMessage,
+        addresses: &Addresses,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         match message {
-            PingMessage::Ping { boot, sent_ms } => self.answer_ping(from, boot, sent_ms, addresses, local, out),
+            PingMessage::Ping { boot, sent_ms } => {
+                self.answer_ping(from, boot, sent_ms, addresses, local, out)
+            }
             PingMessage::Pong {
                 boot,
                 sent_ms,
@@ -94,8 +113,11 @@ impl Pings {
                     return;
                 };
                 contact.answered_at_ms = self.awake_ms;
+
                 // A delayed answer shows that the member lives, but its content is outdated.
-                if boot == local.identity.boot.0 && Some(sent_ms) > contact.asked_at_ms {
+                if boot == local.identity.boot.0
+                    && contact.asked_at_ms.is_none_or(|at_ms| sent_ms > at_ms)
+                {
                     contact.asked_at_ms = Some(sent_ms.min(millis(local.ticks)));
                     contact.silences = silences;
                 }
@@ -103,16 +125,26 @@ impl Pings {
         }
     }
 
-    fn answer_ping(&self, from: MemberId, boot: u64, sent_ms: u64, addresses: &Addresses, local: &LocalNode, out: &mut impl Outbox) {
+    fn answer_ping(
+        &self,
+        from: MemberId,
+        boot: u64,
+        sent_ms: u64,
+        addresses: &Addresses,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let Some(raft) = local.raft() else {
             return;
         };
+
         // A damaged node whose repair makes no progress is of no more use than a dead one.
         let is_recent = |at_ms| self.awake_ms - at_ms < silent_after_ms(local);
         let is_stuck = raft.claim().is_some() && !self.progress_at_ms.is_some_and(is_recent);
         if is_stuck || local.stopped || !listens_to(from.node, addresses, local) {
             return;
         }
+
         let silences = self.contacts.iter().map(|(member, contact)| {
             let silent_ms = self.awake_ms - contact.answered_at_ms;
             (member.node.0, member.incarnation.0, silent_ms)
@@ -136,7 +168,9 @@ impl Pings {
     pub(crate) fn silences_of(
         &self,
         member: MemberId,
-        membership: &Membership, local: &LocalNode) -> impl Iterator<Item = u64> {
+        membership: &Membership,
+        local: &LocalNode,
+    ) -> impl Iterator<Item = u64> {
         let contacts = self.contacts.iter();
         let voters = contacts
             .filter(|(voter, _)| membership.is_voter(**voter) && self.answers(**voter, local));

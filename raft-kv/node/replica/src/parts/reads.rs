@@ -65,7 +65,13 @@ impl<R> Reads<R> {
     }
 
     /// Lets the core confirm linearizable reads.
-    pub(crate) fn confirm(&mut self, mut linearizable: Vec<ReadRequest<R>>, addresses: &Addresses, local: &mut LocalNode, out: &mut impl Outbox<Read = R>) {
+    pub(crate) fn confirm(
+        &mut self,
+        mut linearizable: Vec<ReadRequest<R>>,
+        addresses: &Addresses,
+        local: &mut LocalNode,
+        out: &mut impl Outbox<Read = R>,
+    ) {
         // A follower could answer too, but it would have to ask the leader first. It redirects the
         // client instead.
         if local.role() != RoleName::Leader {
@@ -76,12 +82,14 @@ impl<R> Reads<R> {
             let why = addresses.not_leader(local);
             fail_reads(elsewhere, &why, out);
         }
+
         let capacity = local.config.reads_max.saturating_sub(self.len());
         let excess = linearizable.split_off(capacity.min(linearizable.len()));
         fail_reads(excess, &NotDone::Busy, out);
         if linearizable.is_empty() {
             return;
         }
+
         let Some(core) = local.raft_mut() else { return };
         // One read of the core covers the whole batch, because all requests arrived before it.
         match core.read() {
@@ -97,7 +105,12 @@ impl<R> Reads<R> {
     }
 
     /// Answers the reads whose index is applied. The others wait for it.
-    pub(crate) fn admit(&mut self, requests: Vec<ReadRequest<R>>, local: &LocalNode, out: &mut impl Outbox<Read = R>) {
+    pub(crate) fn admit(
+        &mut self,
+        requests: Vec<ReadRequest<R>>,
+        local: &LocalNode,
+        out: &mut impl Outbox<Read = R>,
+    ) {
         for request in requests {
             if request.min_applied <= local.applied {
                 out.push(Action::ReadReady(request.waiter));
@@ -112,7 +125,12 @@ impl<R> Reads<R> {
     }
 
     /// The core has confirmed a batch.
-    pub(crate) fn on_confirmed(&mut self, id: ReadId, local: &LocalNode, out: &mut impl Outbox<Read = R>) {
+    pub(crate) fn on_confirmed(
+        &mut self,
+        id: ReadId,
+        local: &LocalNode,
+        out: &mut impl Outbox<Read = R>,
+    ) {
         let requests = self.take_batch(id);
         self.admit(requests, local, out);
     }
@@ -192,6 +210,7 @@ impl<R> Reads<R> {
     pub(crate) fn stop(&mut self, out: &mut impl Outbox<Read = R>) {
         self.deadlines.clear();
         self.confirming_len = 0;
+
         let confirming = std::mem::take(&mut self.confirming).into_values();
         let waiting = std::mem::take(&mut self.waiting).into_values();
         let requests = confirming
@@ -201,7 +220,11 @@ impl<R> Reads<R> {
     }
 }
 
-pub(crate) fn fail_reads<R>(requests: Vec<ReadRequest<R>>, why: &NotDone, out: &mut impl Outbox<Read = R>) {
+pub(crate) fn fail_reads<R>(
+    requests: Vec<ReadRequest<R>>,
+    why: &NotDone,
+    out: &mut impl Outbox<Read = R>,
+) {
     for ReadRequest { waiter, .. } in requests {
         let why = why.clone();
         out.push(Action::ReadFailed { waiter, why });

@@ -23,7 +23,8 @@ impl Shutdown {
     pub(crate) fn begin(now: Duration, local: &mut LocalNode) -> Self {
         // Otherwise, the others would first have to notice that their leader is gone.
         let leads = local.role() == RoleName::Leader;
-        let transfers = leads && (local.raft_mut()).is_some_and(|core| core.transfer_leadership(None).is_ok());
+        let transfers =
+            leads && (local.raft_mut()).is_some_and(|core| core.transfer_leadership(None).is_ok());
 
         // The core gives up a transfer after an election timeout.
         let patience = if transfers {

@@ -72,7 +72,12 @@ impl Snapshots {
     }
 
     /// A received snapshot is durable, and belongs to this cluster.
-    pub(crate) fn on_received(&mut self, file: SnapshotFile, head: SnapshotHead, finished: FinishedSnapshot) {
+    pub(crate) fn on_received(
+        &mut self,
+        file: SnapshotFile,
+        head: SnapshotHead,
+        finished: FinishedSnapshot,
+    ) {
         self.add_mark(file.last, SnapshotMark::Installed(finished));
         self.received = Some((file, head));
     }
@@ -84,10 +89,12 @@ impl Snapshots {
         if commit.is_some_and(|commit| snapshot.last.index <= commit) {
             return true;
         }
+
         let received = self.received.as_ref();
         let Some((file, head)) = received.filter(|(_, head)| head.snapshot == *snapshot) else {
             return false;
         };
+
         self.adopt(*file, head.initial_membership.clone(), local);
         true
     }
@@ -107,7 +114,8 @@ impl Snapshots {
             return false;
         };
 
-        let is_installed = (local.raft_mut()).is_some_and(|core| core.repair_snapshot(head.snapshot));
+        let is_installed =
+            (local.raft_mut()).is_some_and(|core| core.repair_snapshot(head.snapshot));
         if is_installed {
             self.adopt(file, head.initial_membership, local);
         }

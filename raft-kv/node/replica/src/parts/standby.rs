@@ -100,11 +100,13 @@ impl Situation<'_> {
     }
 
     fn is_silent(&self, member: MemberId) -> bool {
-        self.pings.silent_ms(member) >= Some(silent_after_ms(self.local))
+        let silent_ms = self.pings.silent_ms(member);
+        silent_ms.is_some_and(|silent_ms| silent_ms >= silent_after_ms(self.local))
     }
 
     fn is_dead(&self, member: MemberId) -> bool {
-        self.pings.silent_ms(member) >= Some(self.replace_after_ms())
+        let silent_ms = self.pings.silent_ms(member);
+        silent_ms.is_some_and(|silent_ms| silent_ms >= self.replace_after_ms())
     }
 
     fn answers(&self, member: MemberId) -> bool {
@@ -112,14 +114,21 @@ impl Situation<'_> {
     }
 
     fn silences_of(&self, member: MemberId) -> impl Iterator<Item = u64> {
-        self.pings.silences_of(member, &self.status.membership, self.local)
+        self.pings
+            .silences_of(member, &self.status.membership, self.local)
     }
 }
 
 impl Standbys {
     /// On the leader, after the pings to `pinged`: the changes that are due, the most urgent first.
     /// `wiped` are the members that came back with a new data directory.
-    pub(crate) fn due_changes(&mut self, pinged: &[MemberId], wiped: impl Iterator<Item = MemberId>, situation: &Situation<'_>, out: &mut impl Outbox) -> Vec<Change> {
+    pub(crate) fn due_changes(
+        &mut self,
+        pinged: &[MemberId],
+        wiped: impl Iterator<Item = MemberId>,
+        situation: &Situation<'_>,
+        out: &mut impl Outbox,
+    ) -> Vec<Change> {
         self.observe(pinged, situation);
 
         let changes = [
@@ -130,32 +139,37 @@ impl Standbys {
         changes.into_iter().flatten().collect()
     }
 
-
     fn observe(&mut self, pinged: &[MemberId], situation: &Situation<'_>) {
         let status = situation.status;
         let now_ms = situation.pings.awake_ms;
         let membership = &status.membership;
+
         if self.term != status.term {
             *self = Self::default();
             self.term = status.term;
         }
+
         // The wait begins when the replacement is complete.
         if is_settled(status) && self.countdown.0 != countdown(membership) {
             self.countdown = (countdown(membership), now_ms);
         }
+
         self.members.retain(|member, _| pinged.contains(member));
         self.logged.retain(|voter, _| situation.is_dead(*voter));
+
         let limit_ms = silent_after_ms(situation.local);
         for peer in (status.peers.iter()).filter(|peer| pinged.contains(&peer.member)) {
             let fitness = self.members.entry(peer.member).or_insert(Fitness {
                 goal: status.commit,
                 ..Fitness::default()
             });
+
             // Under load, a member never has the newest entries.
             if peer.match_index >= fitness.goal {
                 fitness.goal = status.commit;
                 fitness.reached_goal_at_ms = now_ms;
             }
+
             let silences = situation.silences_of(peer.member);
             let reached_by = silences.filter(|silent_ms| *silent_ms < limit_ms).count();
             let is_fit = situation.answers(peer.member)
@@ -169,7 +183,8 @@ impl Standbys {
     /// Whether a member has answered and kept up for long enough.
     fn is_fit(&self, member: MemberId, situation: &Situation<'_>) -> bool {
         let since_ms = self.members.get(&member).and_then(|it| it.fit_since_ms);
-        let is_long = |since_ms| situation.pings.awake_ms - since_ms >= situation.replace_after_ms() / 3;
+        let is_long =
+            |since_ms| situation.pings.awake_ms - since_ms >= situation.replace_after_ms() / 3;
         self.term == situation.local.term() && since_ms.is_some_and(is_long)
     }
 
@@ -195,10 +210,12 @@ impl Standbys {
         let status = situation.status;
         let membership = &status.membership;
         let after_ms = situation.replace_after_ms();
+
         let (left, _) = self.time_left(situation);
         if left.pause_ms > 0 {
             return Err(Obstacle::Paused);
         }
+
         let silent_ms = situation.pings.silent_ms(silent).unwrap_or(0);
         let early_ms = after_ms.saturating_sub(silent_ms);
         if left.wait_ms > early_ms {
@@ -207,11 +224,16 @@ impl Standbys {
         if early_ms > 0 {
             return Err(Obstacle::TooEarly(early_ms));
         }
+
         let others = voters(membership).filter(|it| ![silent, situation.local.me()].contains(it));
         let tolerated = usize::from(membership.voters().len() >= 5);
-        if let Some(unfit) = others.filter(|it| !self.is_fit(*it, situation)).nth(tolerated) {
+        if let Some(unfit) = others
+            .filter(|it| !self.is_fit(*it, situation))
+            .nth(tolerated)
+        {
             return Err(Obstacle::UnfitVoter(unfit.node, after_ms / 3));
         }
+
         let silences = situation.silences_of(silent);
         let confirmations = silences.filter(|silent_ms| *silent_ms >= after_ms).count();
         if confirmations < majority(membership) {
@@ -224,6 +246,7 @@ impl Standbys {
                 },
             );
         }
+
         // A node that has not started may never do so.
         let is_promoted = |node| {
             membership.member(node).is_some_and(|it| it.promote) && !is_unstarted(membership, node)
@@ -231,19 +254,27 @@ impl Standbys {
         if !is_settled(status) || membership.learners().any(is_promoted) {
             return Err(Obstacle::Change);
         }
+
         // The cluster version cannot tell: it stays low for as long as a dead member is missing.
         let mut answering = (membership.members()).filter(|(it, _)| situation.answers(*it));
-        if situation.is_raising || answering.any(|(member, _)| situation.upgrade.runs_other_release(member)) {
+        if situation.is_raising
+            || answering.any(|(member, _)| situation.upgrade.runs_other_release(member))
+        {
             return Err(Obstacle::Upgrade);
         }
+
         let standby = standbys(membership).find(|standby| self.is_fit(*standby, situation));
         standby.ok_or(Obstacle::NoFitStandby(after_ms / 3))
     }
 
-    fn replace_dead_voter(&mut self, situation: &Situation<'_>, out: &mut impl Outbox) -> Option<Change> {
+    fn replace_dead_voter(
+        &mut self,
+        situation: &Situation<'_>,
+        out: &mut impl Outbox,
+    ) -> Option<Change> {
         let status = situation.status;
         let dead = voters(&status.membership).filter(|voter| situation.is_dead(*voter));
-        for voter in dead.collect::<Vec<_>>() {
+        for voter in dead {
             match self.successor(voter, situation) {
                 Ok(standby) => return Some(swap(voter, standby, situation)),
                 // The voter may still return, and waiting for it is no reason for a warning.
@@ -266,7 +297,11 @@ impl Standbys {
     /// Lets a standby that has lost its disk join again. Unlike a voter, it has promised nothing
     /// that it could forget. The old member must be dead, or two nodes with one id would take
     /// turns.
-    fn add_wiped_standby(&self, mut wiped: impl Iterator<Item = MemberId>, situation: &Situation<'_>) -> Option<Change> {
+    fn add_wiped_standby(
+        &self,
+        mut wiped: impl Iterator<Item = MemberId>,
+        situation: &Situation<'_>,
+    ) -> Option<Change> {
         let status = situation.status;
         let membership = &status.membership;
         let found = wiped.find_map(|now| {
@@ -277,13 +312,17 @@ impl Standbys {
         let (Some((old, now, member)), 0) = (found, self.time_left(situation).0.pause_ms) else {
             return None;
         };
+
         let add = ChangeStep::Add {
             member: now,
             context: member.context.clone(),
             role: MemberRole::Learner,
             priority: member.priority,
         };
-        Some(Change { steps: vec![ChangeStep::Remove(old), add], notice: Some(Notice::StandbyRejoins { standby: now }) })
+        Some(Change {
+            steps: vec![ChangeStep::Remove(old), add],
+            notice: Some(Notice::StandbyRejoins { standby: now }),
+        })
     }
 
     /// Records what is left of the countdown, regularly and when one of its times ends.
@@ -291,15 +330,18 @@ impl Standbys {
         let status = situation.status;
         let recorded = countdown(&status.membership);
         let (left, counted_ms) = self.time_left(situation);
+
         let times_ms = [recorded.pause_ms, recorded.wait_ms].into_iter();
         let shortest_ms = times_ms.filter(|time_ms| *time_ms > 0).min();
-        if shortest_ms.is_none_or(|time_ms| counted_ms < time_ms.min(situation.replace_after_ms())) {
+        if shortest_ms.is_none_or(|time_ms| counted_ms < time_ms.min(situation.replace_after_ms()))
+        {
             return None;
         }
+
         let steps = set_countdown(status, left.pause_ms, left.wait_ms);
         let has_ended = recorded.pause_ms > 0 && left.pause_ms == 0;
         let notice = has_ended.then_some(Notice::PauseEnded);
-Some(Change { steps, notice })
+        Some(Change { steps, notice })
     }
 
     /// On the leader: a line for a pause, one for each silent voter that says why it is not
@@ -310,16 +352,23 @@ Some(Change { steps, notice })
         if status.role != RoleName::Leader {
             return Vec::new();
         }
+
         let (left, _) = self.time_left(situation);
         let pause = (left.pause_ms > 0).then(|| {
             let time = time_text(left.pause_ms);
             format!("replacements are paused for another {time}; to end this pause, run `raft-cli member resume`")
         });
+
         let silent = voters(&status.membership).filter(|voter| situation.is_silent(*voter));
-        let notes = silent.map(|voter| match (voter.node, self.successor(voter, situation)) {
-            (node, Ok(standby)) => format!("standby {} is replacing node {node} now", standby.node),
-            (node, Err(obstacle)) => format!("node {node} is not replaced yet: {obstacle}"),
-        });
+        let notes = silent.map(
+            |voter| match (voter.node, self.successor(voter, situation)) {
+                (node, Ok(standby)) => {
+                    format!("standby {} is replacing node {node} now", standby.node)
+                }
+                (node, Err(obstacle)) => format!("node {node} is not replaced yet: {obstacle}"),
+            },
+        );
+
         let silent = standbys(&status.membership).filter(|standby| situation.is_silent(*standby));
         let useless = silent.map(|it| {
             format!(
@@ -327,15 +376,16 @@ Some(Change { steps, notice })
                 it.node
             )
         });
+
         pause.into_iter().chain(notes).chain(useless).collect()
     }
 
     /// On the leader: the number of standbys that could replace a voter now.
     pub(crate) fn ready_standbys(&self, situation: &Situation<'_>) -> Option<usize> {
         let status = situation.status;
-if status.role != RoleName::Leader {
-return None;
-}
+        if status.role != RoleName::Leader {
+            return None;
+        }
 
         let ready = standbys(&status.membership).filter(|standby| self.is_fit(*standby, situation));
         Some(ready.count())
@@ -353,8 +403,9 @@ fn swap(voter: MemberId, standby: MemberId, situation: &Situation<'_>) -> Change
         context.standby = member == voter || (context.standby && member != standby);
         steps.push(ChangeStep::Context(member, context.encode()));
     }
+
     let notice = Some(Notice::Replacing { voter, standby });
-Change { steps, notice }
+    Change { steps, notice }
 }
 
 /// The members that `me` pings: none, unless it is a voter and the cluster has a standby.

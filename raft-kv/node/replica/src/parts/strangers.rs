@@ -73,6 +73,7 @@ pub(crate) fn screen(envelope: &mut Envelope, addresses: &Addresses, local: &Loc
     if listens_to(envelope.from.member.node, addresses, local) {
         return true;
     }
+
     match envelope.message {
         Message::PreVoteRequest { .. } => true,
         // A pre-vote changes nothing here, and the answer is the same.

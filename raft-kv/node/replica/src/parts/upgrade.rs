@@ -74,12 +74,19 @@ impl Upgrade {
 
     /// Records the release of another node. Call it before passing anything else that the node has
     /// said since this boot.
-    pub(crate) fn hear_release(&mut self, from: MemberId, boot: Boot, release: Release, local: &LocalNode) {
+    pub(crate) fn hear_release(
+        &mut self,
+        from: MemberId,
+        boot: Boot,
+        release: Release,
+        local: &LocalNode,
+    ) {
         let heard = &mut self.heard;
         // A forged boot number would hide what the node says after its real boots.
         if boot > Boot::MAX || heard.get(&from).is_some_and(|(newest, _)| *newest > boot) {
             return;
         }
+
         // A node can connect again and again with new incarnations. When the map is full, keep only
         // the members.
         if heard.len() >= HEARD_MAX
@@ -114,6 +121,7 @@ impl Upgrade {
         if wanted <= in_force || status.role != RoleName::Leader {
             return None;
         }
+
         // First, because all members support the version then.
         if let Some((_, version)) = self.raising {
             return Some(format!("the upgrade to version {version} is in progress"));
@@ -121,6 +129,7 @@ impl Upgrade {
         if !is_settled(&status) {
             return Some("a membership change is in progress".into());
         }
+
         let holds = started_members(&status.membership).filter_map(|member| {
             let node = member.node;
             match (
@@ -137,6 +146,7 @@ impl Upgrade {
                 _ => Some(format!("node {node} does not answer")),
             }
         });
+
         let holds: Vec<String> = holds.collect();
         Some(if holds.is_empty() {
             "the upgrade is about to start".into()
@@ -150,11 +160,7 @@ impl Upgrade {
         let waits = local.role() == RoleName::Leader
             && self.raising.is_none()
             && self.own.version_max > in_force;
-        if waits {
-            self.look_in_ticks
-        } else {
-            u32::MAX
-        }
+        if waits { self.look_in_ticks } else { u32::MAX }
     }
 
     /// Proposes the next version if every member supports it.
@@ -164,6 +170,7 @@ impl Upgrade {
             return;
         }
         self.look_in_ticks = local.config.core.heartbeat_ticks;
+
         let Some(status) = local.status() else { return };
         let Some(version) = self.version_of_all(&status, local) else {
             return;
@@ -171,6 +178,7 @@ impl Upgrade {
         if version <= in_force {
             return;
         }
+
         let command = machine.upgrade_command(version);
         let core = local.raft_mut();
         if let (Some(command), Some(core)) = (command, core)
@@ -187,6 +195,7 @@ impl Upgrade {
         if !is_settled(status) {
             return None;
         }
+
         let members = started_members(&status.membership);
         members
             .map(|member| self.supported_version(status, member, local))
@@ -195,25 +204,38 @@ impl Upgrade {
 
     /// The newest version that a member supports. None unless the member answers, and has said so
     /// since its last boot.
-    fn supported_version(&self, status: &Status, member: MemberId, local: &LocalNode) -> Option<u16> {
+    fn supported_version(
+        &self,
+        status: &Status,
+        member: MemberId,
+        local: &LocalNode,
+    ) -> Option<u16> {
         if member == local.me() {
             return Some(self.own.version_max);
         }
+
         // A silent member may be starting again with an older release.
         let lately = u64::from(local.election_timeout_ticks());
         let peer = status.peers.iter().find(|peer| peer.member == member)?;
         peer.silent_ticks.filter(|ticks| *ticks <= lately)?;
+
         let (_, release) = self.heard.get(&member)?;
         Some(release.version_max)
     }
 
     /// Why a change must not be made, if it adds a node that cannot apply an entry of the log.
-    pub(crate) fn reason_not_to_add(&self, change: &MembershipChange, in_force: u16, local: &LocalNode) -> Option<NotDone> {
+    pub(crate) fn reason_not_to_add(
+        &self,
+        change: &MembershipChange,
+        in_force: u16,
+        local: &LocalNode,
+    ) -> Option<NotDone> {
         let mut added = change.steps.iter().filter_map(|step| match step {
             // The release of an unstarted member is checked when it is bound.
             ChangeStep::Add { member, .. } if member.incarnation != UNSTARTED => Some(*member),
             _ => None,
         });
+
         // Without a new member, no node can lack the version.
         let first = added.next()?;
         if self.is_raising(in_force, local) {
@@ -221,6 +243,7 @@ impl Upgrade {
                 "a version upgrade is in progress; try again".into(),
             ));
         }
+
         [first].into_iter().chain(added).find_map(|member| {
             let heard = self.heard.get(&member);
             let release = heard.map_or_else(Release::unknown, |(_, release)| release.clone());
@@ -243,6 +266,7 @@ impl Upgrade {
             let raised = Notice::VersionRaised { version };
             out.notify(raised);
         }
+
         // An earlier leader may have raised the version as well.
         let arrived = |(_, raising): &(ProposalId, u16)| *raising <= version;
         if self.raising.as_ref().is_some_and(arrived) {

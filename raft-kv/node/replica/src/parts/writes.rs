@@ -54,7 +54,13 @@ impl<W> Writes<W> {
     }
 
     /// Proposes as many commands as may be open, and refuses the others.
-    pub(crate) fn admit(&mut self, mut batch: Vec<(Bytes, W)>, addresses: &Addresses, local: &mut LocalNode, out: &mut impl Outbox<Write = W>) {
+    pub(crate) fn admit(
+        &mut self,
+        mut batch: Vec<(Bytes, W)>,
+        addresses: &Addresses,
+        local: &mut LocalNode,
+        out: &mut impl Outbox<Write = W>,
+    ) {
         let capacity = local.config.writes_max.saturating_sub(self.len());
         let excess = batch.split_off(capacity.min(batch.len()));
         refuse_writes(excess, &NotDone::Busy, out);
@@ -63,11 +69,18 @@ impl<W> Writes<W> {
         }
     }
 
-    fn propose(&mut self, mut batch: Vec<(Bytes, W)>, addresses: &Addresses, local: &mut LocalNode, out: &mut impl Outbox<Write = W>) {
+    fn propose(
+        &mut self,
+        mut batch: Vec<(Bytes, W)>,
+        addresses: &Addresses,
+        local: &mut LocalNode,
+        out: &mut impl Outbox<Write = W>,
+    ) {
         // The replica refuses writes in the other phases.
         let Phase::Formed(member) = &mut local.phase else {
             return;
         };
+
         let commands = batch.iter().map(|(command, _)| command.clone()).collect();
         match member.core.propose(commands) {
             Ok(ids) => self.add(ids, batch.into_iter().map(|(_, waiter)| waiter)),
@@ -109,7 +122,12 @@ impl<W> Writes<W> {
     }
 
     /// The core has decided on a command. A committed one is answered when it is applied.
-    pub(crate) fn decide(&mut self, id: ProposalId, outcome: Outcome, out: &mut impl Outbox<Write = W>) {
+    pub(crate) fn decide(
+        &mut self,
+        id: ProposalId,
+        outcome: Outcome,
+        out: &mut impl Outbox<Write = W>,
+    ) {
         let Some(waiter) = self.proposed.remove(id) else {
             return;
         };
@@ -156,7 +174,11 @@ impl<W> Writes<W> {
     }
 }
 
-pub(crate) fn refuse_writes<W>(batch: Vec<(Bytes, W)>, why: &NotDone, out: &mut impl Outbox<Write = W>) {
+pub(crate) fn refuse_writes<W>(
+    batch: Vec<(Bytes, W)>,
+    why: &NotDone,
+    out: &mut impl Outbox<Write = W>,
+) {
     for (_, waiter) in batch {
         let why = WriteFailure::NotApplied(why.clone());
         out.push(Action::WriteFailed { waiter, why });

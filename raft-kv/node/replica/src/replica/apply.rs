@@ -44,15 +44,17 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let version = self.machine.version();
         let mut count = 0;
         self.storage.prepare_entries();
+
         'time: for entries in entries.chunks(PREFETCHED) {
             let mut commands = entries.iter().filter_map(|entry| match &entry.payload {
                 Payload::Command(command) => Some(&command[..]),
                 Payload::Noop | Payload::Membership(_) => None,
             });
             self.machine.prefetch(&mut commands);
+
             for entry in entries {
                 let (storage, machine, mut context) = self.storage_in_context();
-if !storage.prepare_entry(entry, machine, &mut context) {
+                if !storage.prepare_entry(entry, machine, &mut context) {
                     break 'time;
                 }
                 if let Err(fatal) = self.apply_entry(entry) {
@@ -66,12 +68,15 @@ if !storage.prepare_entry(entry, machine, &mut context) {
                 }
             }
         }
+
         // The first entry waits for the storage.
         if count == 0 {
             return 0;
         }
-self.upgrade.note_version(version, self.machine.version(), &mut self.actions);
-self.reads.on_applied(&self.local, &mut self.actions);
+
+        self.upgrade
+            .note_version(version, self.machine.version(), &mut self.actions);
+        self.reads.on_applied(&self.local, &mut self.actions);
 
         let applied = self.local.applied;
         if let Some(Err(error)) = self.local.raft_mut().map(|core| core.applied(applied)) {
@@ -87,8 +92,9 @@ self.reads.on_applied(&self.local, &mut self.actions);
             "entry {at} was handed out to apply after {}",
             self.local.applied
         );
+
         let is_proposer = at.term == self.local.term() && self.local.role() == RoleName::Leader;
-S::set_proposer(&mut self.machine, is_proposer);
+        S::set_proposer(&mut self.machine, is_proposer);
 
         let output = match &entry.payload {
             // Skipping the entry would make this replica differ from the others.
@@ -103,8 +109,10 @@ S::set_proposer(&mut self.machine, is_proposer);
                 None
             }
         };
+
         self.local.applied = at.index;
         self.local.applied_term = at.term;
+
         // Only the node that has proposed the command has a waiter for it.
         if let (Some(waiter), Some(output)) = (self.writes.applied(at), output) {
             self.actions

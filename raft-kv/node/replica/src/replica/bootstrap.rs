@@ -26,6 +26,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if self.local.stopped {
             return;
         }
+
         match (&mut self.local.phase, message) {
             (Phase::Forming(bootstrap), BootstrapMessage::Hello(hello)) if hello.from == from => {
                 bootstrap.on_hello(hello);
@@ -64,6 +65,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             return;
         }
         answer_outdated(from, formed, &self.local, &mut self.actions);
+
         let MemberId { node, incarnation } = self.local.me();
         let known = formed.current.member(node);
         // The membership may have an earlier incarnation of this node, which had another disk.
@@ -71,6 +73,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if !is_meant || cluster_id(&formed.initial_membership) != formed.cluster {
             return;
         }
+
         // A node that waits to be added learns its cluster in this way.
         if matches!(self.local.phase, Phase::Joining) {
             self.local.identity.cluster = formed.cluster;
@@ -85,9 +88,11 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                 Err(error) => return self.fail(Fatal::Bootstrap(error)),
             }
         }
+
         // A node that has a cluster never changes to another one.
         if self.local.identity.cluster == formed.cluster {
-            self.addresses.learn(from, formed, &self.local, &mut self.actions);
+            self.addresses
+                .learn(from, formed, &self.local, &mut self.actions);
         }
     }
 
@@ -104,7 +109,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// This node gives up its bootstrap, and waits to be added.
     pub fn on_refused_by_cluster(&mut self) {
         // A restored state is meant for a new cluster, so the operator may still stop the old one.
-        if matches!(&self.local.phase, Phase::Forming(bootstrap) if bootstrap.restored().is_none()) {
+        if matches!(&self.local.phase, Phase::Forming(bootstrap) if bootstrap.restored().is_none())
+        {
             self.local.phase = Phase::Joining;
         }
     }
@@ -141,8 +147,14 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if hello.from != from || !member.durable {
             return;
         }
+
         let status = member.core.status();
-        announce_to(&status, std::iter::once(from.node), &self.local, &mut self.actions);
+        announce_to(
+            &status,
+            std::iter::once(from.node),
+            &self.local,
+            &mut self.actions,
+        );
         self.wiped.check(from, &self.local, &mut self.actions);
     }
 
@@ -155,7 +167,12 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if wiped_member(node, &self.local).is_some()
             && let Some(status) = self.local.status()
         {
-            announce_to(&status, std::iter::once(node.node), &self.local, &mut self.actions);
+            announce_to(
+                &status,
+                std::iter::once(node.node),
+                &self.local,
+                &mut self.actions,
+            );
             // Report each new data directory only once, also if the node connects again.
             if !self.wiped.knows(node) {
                 self.wiped.check(node, &self.local, &mut self.actions);
@@ -168,6 +185,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let Phase::Forming(bootstrap) = &mut self.local.phase else {
             return;
         };
+
         if let Some(hello) = bootstrap.next_hello() {
             let me = self.local.identity.member.node;
             for &to in bootstrap
@@ -179,6 +197,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                 self.actions.send(to, PeerMessage::Bootstrap(message));
             }
         }
+
         // Only after the hello, which holds the promise that the others need from this node.
         if let Verdict::Bootstrap(initial_membership) = bootstrap.verdict() {
             self.bootstrap(initial_membership);
@@ -191,11 +210,13 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             Phase::Forming(bootstrap) => bootstrap.restored(),
             _ => None,
         };
+
         // All nodes get the same id, because it is a hash of the first membership.
         self.local.identity.cluster = cluster_id(&initial_membership);
         if let Some(restored) = restored {
             return self.write_restored_state(&restored, initial_membership);
         }
+
         let core = Raft::bootstrap(
             self.local.config.core.clone(),
             self.local.identity,
@@ -234,6 +255,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                 membership_at: last,
             },
         };
+
         // The core starts only when this snapshot is durable, because its log continues from it.
         self.local.phase = Phase::Restoring(Box::new(head.clone()));
         let image = S::image(&self.machine);
@@ -254,6 +276,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let Phase::Restoring(head) = &self.local.phase else {
             return;
         };
+
         let SnapshotHead {
             initial_membership,
             snapshot,
@@ -262,7 +285,12 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if !written || snapshot.last != last {
             return self.fail(Fatal::NoInitialSnapshot(snapshot.last));
         }
-        let core = Raft::bootstrap_from(self.local.config.core.clone(), self.local.identity, snapshot);
+
+        let core = Raft::bootstrap_from(
+            self.local.config.core.clone(),
+            self.local.identity,
+            snapshot,
+        );
         self.start_core(core, initial_membership);
     }
 

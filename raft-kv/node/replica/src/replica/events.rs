@@ -176,11 +176,23 @@ impl<S: Storage> DiskEvent<S> {
             Self::Full(full) => replica.storage_full(full),
             Self::Failed(why) => return Err(Exit::Log(why)),
             Self::Panicked(why) => return Err(Exit::Panicked(why)),
-            Self::Damage(found) => { replica.damage.on_damage(found, &mut replica.local, &mut replica.actions); }
-            Self::DamagedEntry { id, index, found } => {
-                replica.damage.on_damaged_entry(id, index, found, &mut replica.local, &mut replica.actions)?;
+            Self::Damage(found) => {
+                replica
+                    .damage
+                    .on_damage(found, &mut replica.local, &mut replica.actions);
             }
-            Self::SegmentsRetired(last) => replica.damage.on_segments_retired(last, &mut replica.local),
+            Self::DamagedEntry { id, index, found } => {
+                replica.damage.on_damaged_entry(
+                    id,
+                    index,
+                    found,
+                    &mut replica.local,
+                    &mut replica.actions,
+                )?;
+            }
+            Self::SegmentsRetired(last) => {
+                replica.damage.on_segments_retired(last, &mut replica.local)
+            }
             Self::DirectoryLost(dir) => return Err(Exit::DirectoryLost(dir)),
             Self::Fetched { id, entries } => replica.fetched(id, entries),
             Self::Worker(result) => return result.pass_to(replica),
@@ -222,7 +234,9 @@ impl<S: Storage> WorkerResult<S> {
             }
             Self::Storage(result) => replica.on_storage_result(result),
             Self::MembersNotRecorded { at, membership, .. } => {
-                replica.damage.on_members_not_recorded(at, membership, &replica.local);
+                replica
+                    .damage
+                    .on_members_not_recorded(at, membership, &replica.local);
             }
             Self::NotRestored(why) => return Err(Exit::Snapshot(why)),
         }
@@ -243,7 +257,11 @@ impl PeerEvent {
             } => {
                 replica.on_node_connected(from);
                 replica.hear_release(from, boot, release);
-                replica.addresses.connect_for_a_while(from.node, &replica.local, &mut replica.actions);
+                replica.addresses.connect_for_a_while(
+                    from.node,
+                    &replica.local,
+                    &mut replica.actions,
+                );
             }
             Self::Disconnected { from } => replica.peer_left(from),
         }
@@ -313,7 +331,13 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
     /// Passes a ping or its answer.
     pub fn receive_ping(&mut self, from: MemberId, message: PingMessage) {
-        self.pings.receive(from, message, &self.addresses, &self.local, &mut self.actions);
+        self.pings.receive(
+            from,
+            message,
+            &self.addresses,
+            &self.local,
+            &mut self.actions,
+        );
     }
 
     /// A message of another node's core. It is ignored until the cluster is formed.
@@ -327,6 +351,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         {
             return;
         }
+
         let from = envelope.from.member;
         let leaders_commit = match envelope.message {
             Message::AppendRequest { commit, .. } | Message::HeartbeatRequest { commit, .. } => {
@@ -334,13 +359,17 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             }
             _ => None,
         };
+
         self.wiped.on_heard(from, &self.local);
-        let Some(core) = self.local.raft_mut() else { return };
+        let Some(core) = self.local.raft_mut() else {
+            return;
+        };
         if let Err(why) = core.receive(envelope) {
             self.actions.notify(Notice::Rejected { from, why });
         }
         if let Some(commit) = leaders_commit {
-            self.progress.note_leaders_commit(from.node, commit, &self.local);
+            self.progress
+                .note_leaders_commit(from.node, commit, &self.local);
         }
     }
 

@@ -32,12 +32,22 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     }
 
     fn respond(&mut self, to: MemberId, request: FetchRequest) {
-        self.fetch_server.respond(to, request, &self.storage, &self.machine, &self.local, &mut self.actions);
+        self.fetch_server.respond(
+            to,
+            request,
+            &self.storage,
+            &self.machine,
+            &self.local,
+            &mut self.actions,
+        );
     }
 
     /// Passes the result of a [`WorkerJob::Read`](crate::WorkerJob::Read).
     pub(super) fn on_blocks_read(&mut self, to: MemberId, id: FetchRequestId, blocks: Bytes) {
-        let Some(response) = self.fetch_server.on_blocks_read(to, id, blocks, &self.local) else {
+        let Some(response) = self
+            .fetch_server
+            .on_blocks_read(to, id, blocks, &self.local)
+        else {
             return;
         };
 
@@ -83,9 +93,17 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         storage.poll_downloads(&mut context);
 
         let is_log_busy = self.backlog.is_log_busy(&self.local);
-        self.log_repair.poll(is_log_busy, &mut self.local, &mut self.receiver, &mut self.actions);
+        self.log_repair.poll(
+            is_log_busy,
+            &mut self.local,
+            &mut self.receiver,
+            &mut self.actions,
+        );
 
-        if let Some(ended) = self.receiver.poll(&self.machine, &self.local, &mut self.actions) {
+        if let Some(ended) = self
+            .receiver
+            .poll(&self.machine, &self.local, &mut self.actions)
+        {
             self.on_repair_snapshot(ended);
         }
     }

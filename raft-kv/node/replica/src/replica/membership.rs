@@ -1,7 +1,8 @@
 //! Changes the membership and transfers leadership: for an operator, or to replace a dead voter.
 
 use raft_core::{
-    ChangeError, LogId, MemberId, MembershipChange, NodeId, ProposalId, RoleName, Status, TransferError,
+    ChangeError, LogId, MemberId, MembershipChange, NodeId, ProposalId, RoleName, Status,
+    TransferError,
 };
 use raft_node_machine::StateMachine;
 
@@ -24,12 +25,17 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     ) -> Result<ProposalId, NotDone> {
         // Computed first, because the core is borrowed where it is needed.
         let not_leader = self.not_leader();
+
         if let Some(why) = self.refusal() {
             return Err(why);
         }
-        if let Some(why) = self.upgrade.reason_not_to_add(&change, self.machine.version(), &self.local) {
+        if let Some(why) =
+            self.upgrade
+                .reason_not_to_add(&change, self.machine.version(), &self.local)
+        {
             return Err(why);
         }
+
         let Some(core) = self.local.raft_mut() else {
             return Err(NotDone::Stopping);
         };
@@ -97,7 +103,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let Some(status) = self.status() else { return };
 
         let pinged = to_ping(self.local.me(), &status.membership);
-        self.pings.send(&pinged, status.last.index, &self.local, &mut self.actions);
+        self.pings
+            .send(&pinged, status.last.index, &self.local, &mut self.actions);
         if status.role != RoleName::Leader {
             return;
         }
@@ -110,7 +117,9 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             is_raising: self.is_raising(),
         };
         let wiped = self.wiped.list(&self.local);
-        let due = self.standbys.due_changes(&pinged, wiped, &situation, &mut self.actions);
+        let due = self
+            .standbys
+            .due_changes(&pinged, wiped, &situation, &mut self.actions);
 
         // Only one change runs at a time. One that the core refuses is due again after the next
         // pings.
@@ -143,6 +152,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// On the leader: the number of standbys that could replace a voter now.
     #[must_use]
     pub fn ready_standbys(&self) -> Option<usize> {
-        self.standbys.ready_standbys(&self.situation(&self.status()?))
+        self.standbys
+            .ready_standbys(&self.situation(&self.status()?))
     }
 }

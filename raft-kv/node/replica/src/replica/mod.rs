@@ -131,12 +131,15 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             if self.local.stopped {
                 return None;
             }
-            self.announcer.announce_membership(&self.addresses, &self.local, &mut self.actions);
+
+            self.announcer
+                .announce_membership(&self.addresses, &self.local, &mut self.actions);
             self.upgrade.raise_version(&self.machine, &mut self.local);
             // These calls may have added actions.
             if !self.actions.is_empty() {
                 continue;
             }
+
             let effect = match &mut self.local.phase {
                 Phase::Forming(_) => {
                     self.continue_bootstrap();
@@ -161,13 +164,20 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             Effect::Apply(job) => self.unapplied.push(Task::Apply(job.entries)),
             Effect::FetchLog(job) => self.actions.push_back(Action::Fetch(job)),
             Effect::TakeSnapshot(snapshot) => self.unapplied.push(Task::TakeSnapshot(snapshot)),
-            Effect::SendSnapshot(envelope) => { self.announcements.on_send_snapshot(envelope, &self.snapshots, &mut self.local, &mut self.actions); }
+            Effect::SendSnapshot(envelope) => {
+                self.announcements.on_send_snapshot(
+                    envelope,
+                    &self.snapshots,
+                    &mut self.local,
+                    &mut self.actions,
+                );
+            }
             Effect::InstallSnapshot(snapshot) => self.on_install_snapshot(&snapshot),
             Effect::CompactLog { up_to } => self
                 .actions
                 .push_back(Action::CompactLog { up_to: up_to.index }),
-Effect::ReadReady(id) => self.reads.on_confirmed(id, &self.local, &mut self.actions),
-Effect::ReadFailed(id) => self.reads.on_failed(id, &mut self.actions),
+            Effect::ReadReady(id) => self.reads.on_confirmed(id, &self.local, &mut self.actions),
+            Effect::ReadFailed(id) => self.reads.on_failed(id, &mut self.actions),
             // All proposals share the same ids. The guards find out what this one was for.
             Effect::Outcome(id, outcome) if self.changes.remove(&id) => {
                 self.actions.push_back(Action::Changed { id, outcome });
@@ -188,7 +198,9 @@ Effect::ReadFailed(id) => self.reads.on_failed(id, &mut self.actions),
             }
             // This node may not apply them for a long time, so their clients should ask the next
             // leader.
-            Event::DiskStalled { stepped_down: true, .. } => self.writes.give_up(Index(u64::MAX), &mut self.actions),
+            Event::DiskStalled {
+                stepped_down: true, ..
+            } => self.writes.give_up(Index(u64::MAX), &mut self.actions),
             Event::Removed { .. } => self.progress.note_removal(),
             // From now on, only the membership says where the other nodes are.
             Event::ClaimEnded { .. } => self.addresses.refresh(&self.local, &mut self.actions),
@@ -205,11 +217,13 @@ Effect::ReadFailed(id) => self.reads.on_failed(id, &mut self.actions),
         if self.commit_broadcast.poll(now(), &mut self.local) {
             return self.next_action();
         }
+
         while self.apply_next(&now) {
             if let Some(action) = self.next_action() {
                 return Some(action);
             }
         }
+
         self.progress.update(&self.local);
         self.tidy_files();
         let has_actions = self.poll_storage();
@@ -218,11 +232,13 @@ Effect::ReadFailed(id) => self.reads.on_failed(id, &mut self.actions),
         {
             return Some(action);
         }
+
         self.unapplied.end_round();
         self.backlog.note_stall(self.has_backlog(), &self.local);
         // A blocked or stalled leader refuses writes, so its clients can renew nothing.
         let refuses_writes = self.storage.is_blocked() || self.backlog.is_stalled();
-        self.machine_clock.note_round(self.takes_requests() && !refuses_writes);
+        self.machine_clock
+            .note_round(self.takes_requests() && !refuses_writes);
         None
     }
 

@@ -18,23 +18,26 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                 .entries
                 .iter()
                 .any(|entry| matches!(entry.payload, Payload::Membership(_)));
+
         // A node that was added receives the first membership with the log.
         if let Phase::Formed(member) = &mut self.local.phase
             && member.initial_membership.is_none()
         {
             member.initial_membership = initial_membership(&job);
         }
+
         self.backlog.add(&job);
         self.actions.push_back(Action::Persist(job));
         if membership_changed {
-            self.addresses.on_membership_appended(&self.local, &mut self.actions);
+            self.addresses
+                .on_membership_appended(&self.local, &mut self.actions);
         }
     }
 
     /// Encodes a job for the log.
     pub fn log_batch(&mut self, job: PersistJob) -> OwnedBatch {
-let last = job.snapshot.as_ref().map(|snapshot| snapshot.last);
-let mark = last.and_then(|last| self.snapshots.take_mark(last));
+        let last = job.snapshot.as_ref().map(|snapshot| snapshot.last);
+        let mark = last.and_then(|last| self.snapshots.take_mark(last));
 
         let Identity {
             cluster, member, ..
@@ -48,7 +51,10 @@ let mark = last.and_then(|last| self.snapshots.take_mark(last));
         if let Some(state) = state {
             self.has_stored_no_claim = state.claim.is_none();
         }
-        let has_leader = self.local.raft().is_some_and(|raft| raft.leader().is_some());
+        let has_leader = self
+            .local
+            .raft()
+            .is_some_and(|raft| raft.leader().is_some());
 
         OwnedBatch {
             fallback: state.map(|state| encode_fallback(cluster, state, is_only_voter)),
@@ -60,10 +66,13 @@ let mark = last.and_then(|last| self.snapshots.take_mark(last));
     /// All jobs up to this one are durable.
     pub fn persisted(&mut self, job: JobId) {
         self.backlog.durable(job);
-        let Some(core) = self.local.raft_mut() else { return };
+        let Some(core) = self.local.raft_mut() else {
+            return;
+        };
         if let Err(error) = core.persisted(job) {
             return self.fail(Fatal::Completion(error));
         }
+
         // The first job records that the node belongs to the cluster.
         if let Phase::Formed(member) = &mut self.local.phase
             && !member.durable

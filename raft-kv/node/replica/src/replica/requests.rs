@@ -28,7 +28,9 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         // Any other node writes nothing for a client. It names the leader, and should do so at
         // once.
         self.local.role() == RoleName::Leader
-            && (self.backlog.is_log_busy(&self.local) || !self.unapplied.is_empty() || self.storage.is_behind())
+            && (self.backlog.is_log_busy(&self.local)
+                || !self.unapplied.is_empty()
+                || self.storage.is_behind())
     }
 
     /// Passes commands to replicate, in order, each with its waiter.
@@ -48,7 +50,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             batch = self.refuse_readers_of_losses(batch);
         }
 
-        self.writes.admit(batch, &self.addresses, &mut self.local, &mut self.actions);
+        self.writes
+            .admit(batch, &self.addresses, &mut self.local, &mut self.actions);
     }
 
     /// Returns the other commands. One that reads what the storage has lost would stop the cluster.
@@ -92,7 +95,12 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             None => self.reads.admit(stale, &self.local, &mut self.actions),
         }
 
-        self.reads.confirm(linearizable, &self.addresses, &mut self.local, &mut self.actions);
+        self.reads.confirm(
+            linearizable,
+            &self.addresses,
+            &mut self.local,
+            &mut self.actions,
+        );
     }
 
     /// Why the node does not show its own state to clients now, if so. They ask another node then.

@@ -21,6 +21,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             snapshot.last,
             self.local.applied
         );
+
         let Phase::Formed(member) = &mut self.local.phase else {
             return;
         };
@@ -29,11 +30,13 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             let answer = member.core.snapshot_failed(snapshot.last);
             return self.check_completion(answer);
         };
+
         let head = SnapshotHead {
             cluster: self.local.identity.cluster,
             initial_membership,
             snapshot,
         };
+
         // Only a cheap copy. Another thread encodes it.
         let image = S::image(&self.machine);
         let job = WorkerJob::Take {
@@ -51,11 +54,13 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         self.storage.end_snapshot();
         if let Some(file) = file {
             self.set_snapshot_interval_factor(file);
-self.announcements.on_snapshot_taken(file, &self.snapshots, &mut self.actions);
+            self.announcements
+                .on_snapshot_taken(file, &self.snapshots, &mut self.actions);
             self.snapshots.remember(file);
         } else {
             self.defragmentation.on_snapshot_failed(last.index);
         }
+
         if self.is_restoring() {
             return self.on_restored_state_written(last, file.is_some());
         }
@@ -75,12 +80,18 @@ self.announcements.on_snapshot_taken(file, &self.snapshots, &mut self.actions);
         for last in self.unapplied.clear() {
             self.snapshot_taken(last, None);
         }
+
         match self.snapshots.file(snapshot.last) {
             Some(file) => self.actions.push_back(Action::Restore { file }),
             None => self.fail(Fatal::NoFile(snapshot.last)),
         }
+
         // The snapshot may cover the entry of the membership, which is then never applied here.
-        announce_members(snapshot.membership_at.index, &snapshot.membership, &mut self.actions);
+        announce_members(
+            snapshot.membership_at.index,
+            &snapshot.membership,
+            &mut self.actions,
+        );
     }
 
     /// Replaces the state machine by `machine`, which holds the state of this snapshot. Returns the
@@ -91,6 +102,7 @@ self.announcements.on_snapshot_taken(file, &self.snapshots, &mut self.actions);
         if self.local.raft_mut().is_none() {
             return machine;
         }
+
         if let Some(file) = self.snapshots.file(last) {
             self.set_snapshot_interval_factor(file);
         }
@@ -98,9 +110,10 @@ self.announcements.on_snapshot_taken(file, &self.snapshots, &mut self.actions);
         self.storage.adopt(&mut self.machine);
         self.local.applied = last.index;
         self.local.applied_term = last.term;
+
         // The results of these commands are not known here.
         self.writes.give_up(last.index, &mut self.actions);
-self.reads.on_applied(&self.local, &mut self.actions);
+        self.reads.on_applied(&self.local, &mut self.actions);
 
         if let Some(core) = self.local.raft_mut() {
             let answer = core.snapshot_installed(last);
@@ -137,11 +150,24 @@ self.reads.on_applied(&self.local, &mut self.actions);
 
         let Self { local, actions, .. } = self;
         match message {
-            SnapshotMessage::Announce { file, term, sources } => {
-                self.receiver.on_announced(from, file, term, sources, &self.snapshots, local, actions);
+            SnapshotMessage::Announce {
+                file,
+                term,
+                sources,
+            } => {
+                self.receiver.on_announced(
+                    from,
+                    file,
+                    term,
+                    sources,
+                    &self.snapshots,
+                    local,
+                    actions,
+                );
             }
             SnapshotMessage::Progress { file, progress } => {
-                self.announcements.on_progress(from.node, file, progress, local, actions);
+                self.announcements
+                    .on_progress(from.node, file, progress, local, actions);
             }
         }
     }
@@ -157,13 +183,22 @@ self.reads.on_applied(&self.local, &mut self.actions);
 
         self.pings.note_progress();
         let Self { local, actions, .. } = self;
-        if let Some(ended) = self.receiver.on_written(written, &mut self.snapshots, local, actions) {
+        if let Some(ended) = self
+            .receiver
+            .on_written(written, &mut self.snapshots, local, actions)
+        {
             self.on_repair_snapshot(ended);
         }
     }
 
     /// The snapshot that a repair needs has arrived, or was given up.
     pub(super) fn on_repair_snapshot(&mut self, received: Result<(), NotReceived>) {
-        self.log_repair.on_snapshot(received, &mut self.snapshots, &mut self.local, &mut self.receiver, &mut self.actions);
+        self.log_repair.on_snapshot(
+            received,
+            &mut self.snapshots,
+            &mut self.local,
+            &mut self.receiver,
+            &mut self.actions,
+        );
     }
 }

@@ -11,7 +11,9 @@ use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
 use super::{
-    Addresses, Announcements, Announcer, Backlog, CommitBroadcast, Damage, FetchServer, LogRepair, MachineClock, OwnDelays, Pings, Progress, Reads, Receiver, Replica, Snapshots, Standbys, Unapplied, Upgrade, WipedMembers, Writes,
+    Addresses, Announcements, Announcer, Backlog, CommitBroadcast, Damage, FetchServer, LogRepair,
+    MachineClock, OwnDelays, Pings, Progress, Reads, Receiver, Replica, Snapshots, Standbys,
+    Unapplied, Upgrade, WipedMembers, Writes,
 };
 use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
 use crate::fetch::{FetchConfig, Requester};
@@ -167,7 +169,12 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     ///
     /// # Errors
     /// As [`ReplicaError`] lists them.
-    pub fn start(config: ReplicaConfig, start: Start, machine: S::Machine, storage: S) -> Result<Self, ReplicaError> {
+    pub fn start(
+        config: ReplicaConfig,
+        start: Start,
+        machine: S::Machine,
+        storage: S,
+    ) -> Result<Self, ReplicaError> {
         config.core.validate()?;
         let Start {
             member,
@@ -175,6 +182,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             origin,
             disk,
         } = start;
+
         let mut identity = Identity {
             cluster: ClusterId::UNKNOWN,
             member,
@@ -185,6 +193,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let found = disk.as_ref().and_then(|disk| disk.snapshot.clone());
         let every = config.core.heartbeat_ticks;
         let recorded = disk.as_ref().and_then(|disk| disk.recorded_members.clone());
+
         let phase = match (disk, origin) {
             // The cluster in the log counts, whatever the settings say.
             (Some(disk), _) => {
@@ -211,6 +220,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             }
             (None, Origin::Join) => Phase::Joining,
         };
+
         let file = found.as_ref().map(|(file, _)| *file);
         let last = file.map_or(LogId::ZERO, |file| file.last);
         let mut local = LocalNode::new(config, identity, phase, last);
@@ -220,43 +230,62 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
         let mut replica = Self::new(local, machine, storage, file);
         replica.storage.adopt(&mut replica.machine);
-        replica.addresses.start(addresses, &replica.local, &mut replica.actions);
+        replica
+            .addresses
+            .start(addresses, &replica.local, &mut replica.actions);
 
         if let Some((file, snapshot)) = found {
             replica.set_snapshot_interval_factor(file);
             // The log no longer has the entry of this membership, so applying it will not announce
             // the members.
-            announce_members(snapshot.membership_at.index, &snapshot.membership, &mut replica.actions);
+            announce_members(
+                snapshot.membership_at.index,
+                &snapshot.membership,
+                &mut replica.actions,
+            );
         }
         Ok(replica)
     }
 
     /// `machine` has the state of `snapshot`.
-    fn new(local: LocalNode, machine: S::Machine, storage: S, snapshot: Option<SnapshotFile>) -> Self {
+    fn new(
+        local: LocalNode,
+        machine: S::Machine,
+        storage: S,
+        snapshot: Option<SnapshotFile>,
+    ) -> Self {
         let was_damaged = local.raft().and_then(Raft::claim).is_some();
         Self {
-storage, actions: VecDeque::new(), writes: Writes::new(), reads: Reads::new(), changes: BTreeSet::new(), progress: Progress::after_start(was_damaged), shutdown: None,
-backlog: Backlog::default(),
-has_stored_no_claim: false,
-delays: OwnDelays::default(),
-commit_broadcast: CommitBroadcast::default(),
-unapplied: Unapplied::default(),
-machine_clock: MachineClock::default(),
-addresses: Addresses::default(),
-announcer: Announcer::default(),
-wiped: WipedMembers::default(),
-upgrade: Upgrade::new(machine.release()),
-pings: Pings::default(),
-standbys: Standbys::default(),
-snapshots: Snapshots::new(snapshot),
-announcements: Announcements::default(),
-receiver: Receiver::default(),
-requester: Requester::new(local.config.fetch, local.identity.boot),
-fetch_server: FetchServer::default(),
-log_repair: LogRepair::default(),
-damage: Damage::default(),
-defragmentation: Defragmentation::default(),
-tidy_at: 0, local, machine,
+            storage,
+            actions: VecDeque::new(),
+            writes: Writes::new(),
+            reads: Reads::new(),
+            changes: BTreeSet::new(),
+            progress: Progress::after_start(was_damaged),
+            shutdown: None,
+            backlog: Backlog::default(),
+            has_stored_no_claim: false,
+            delays: OwnDelays::default(),
+            commit_broadcast: CommitBroadcast::default(),
+            unapplied: Unapplied::default(),
+            machine_clock: MachineClock::default(),
+            addresses: Addresses::default(),
+            announcer: Announcer::default(),
+            wiped: WipedMembers::default(),
+            upgrade: Upgrade::new(machine.release()),
+            pings: Pings::default(),
+            standbys: Standbys::default(),
+            snapshots: Snapshots::new(snapshot),
+            announcements: Announcements::default(),
+            receiver: Receiver::default(),
+            requester: Requester::new(local.config.fetch, local.identity.boot),
+            fetch_server: FetchServer::default(),
+            log_repair: LogRepair::default(),
+            damage: Damage::default(),
+            defragmentation: Defragmentation::default(),
+            tidy_at: 0,
+            local,
+            machine,
         }
     }
 }
@@ -265,17 +294,11 @@ tidy_at: 0, local, machine,
 fn known_addresses(disk: &FormedDisk) -> NodeAddresses {
     let snapshot = disk.snapshot.iter().map(|(_, known)| &known.membership);
     let in_log = disk.memberships.iter().map(|(_, membership)| membership);
-    snapshot
-        .chain(in_log)
-        .flat_map(crate::addresses)
-        .collect()
+    snapshot.chain(in_log).flat_map(crate::addresses).collect()
 }
 
 fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Member, ReplicaError> {
-    let found = disk
-        .initial_membership
-        .as_ref()
-        .map(cluster_id);
+    let found = disk.initial_membership.as_ref().map(cluster_id);
     // The cluster id is a hash of the first membership, so both must match.
     if let Some(found) = found
         && found != disk.cluster
@@ -285,6 +308,7 @@ fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Membe
             found,
         });
     }
+
     // If there is a leader, it has connected by then.
     let soon = 2 * config.heartbeat_ticks;
     let mut core = Raft::recover(
@@ -303,6 +327,7 @@ fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Membe
             memberships: disk.memberships,
         },
     )?;
+
     core.leader_presumed_dead(soon);
     Ok(Member {
         core,

@@ -39,7 +39,10 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             term: self.local.term(),
             role: self.local.role(),
             applied: self.local.applied,
-            hears_leader: self.local.raft().is_some_and(|raft| raft.leader().is_some()),
+            hears_leader: self
+                .local
+                .raft()
+                .is_some_and(|raft| raft.leader().is_some()),
         }
     }
 
@@ -148,7 +151,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// this node does not lead.
     #[must_use]
     pub fn holds_version_back(&self) -> Option<String> {
-        self.upgrade.holds_version_back(self.machine.version(), &self.local)
+        self.upgrade
+            .holds_version_back(self.machine.version(), &self.local)
     }
 
     /// The time of the last [`Replica::advance`], in ticks.

@@ -37,7 +37,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         self.local.tick(elapsed_ticks);
 
         self.announcer.tick(elapsed_ticks);
-        self.addresses.tick(elapsed_ticks, &self.local, &mut self.actions);
+        self.addresses
+            .tick(elapsed_ticks, &self.local, &mut self.actions);
         self.upgrade.tick(elapsed_ticks);
         self.tick_standbys(elapsed_ticks);
 
@@ -48,7 +49,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         self.log_repair.tick(local, &mut self.receiver, actions);
         self.damage.tick(local, actions);
 
-        self.machine_clock.tick(elapsed_ticks, &mut self.machine, local);
+        self.machine_clock
+            .tick(elapsed_ticks, &mut self.machine, local);
         self.reads.tick(elapsed_ticks, actions);
     }
 
@@ -68,12 +70,20 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     fn ticks_until_deadline(&self) -> u32 {
         let local = &self.local;
         // The next tick may permit the next request.
-        let until_request = if self.requester.is_throttled() { 1 } else { u32::MAX };
+        let until_request = if self.requester.is_throttled() {
+            1
+        } else {
+            u32::MAX
+        };
 
-        local.ticks_until_deadline()
+        local
+            .ticks_until_deadline()
             .min(self.reads.ticks_until_deadline())
             .min(self.announcer.ticks_until_announcement(local))
-            .min(self.upgrade.ticks_until_upgrade(self.machine.version(), local))
+            .min(
+                self.upgrade
+                    .ticks_until_upgrade(self.machine.version(), local),
+            )
             .min(until_request)
     }
 
@@ -101,6 +111,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// log.
     #[must_use]
     pub fn can_stop(&self, now: Duration) -> bool {
-        self.shutdown.is_some_and(|it| it.can_stop(now, self.open_requests(), &self.local))
+        self.shutdown
+            .is_some_and(|it| it.can_stop(now, self.open_requests(), &self.local))
     }
 }

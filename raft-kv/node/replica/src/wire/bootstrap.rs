@@ -33,6 +33,7 @@ struct PackedHello {
 pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
     let mut out = Vec::with_capacity(256);
     out.put_u8(VERSION);
+
     match message {
         BootstrapMessage::Hello(hello) => {
             let kind = hello.restored.map_or(HELLO, |_| RESTORED_HELLO);
@@ -41,6 +42,7 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
                 put_file(&mut out, &restored.source);
                 put_file(&mut out, &restored.file);
             }
+
             let known = hello.known.iter();
             let hello = PackedHello {
                 node: hello.from.node.0,
@@ -72,6 +74,7 @@ pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
     let mut reader = Reader::new(WHAT, body)?;
     let kind = reader.u8()?;
     reader.reserved(2)?;
+
     let restored = match kind {
         HELLO => None,
         RESTORED_HELLO => Some(RestoredState {
@@ -90,6 +93,7 @@ pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
         }
         kind => return Err(DecodeError::UnknownKind { what: WHAT, kind }),
     };
+
     // The limit is doubled, because a hello has two lists of members.
     let hello: PackedHello = unpack(WHAT, &reader.rest_taken(), 2 * MEMBERS_MAX)?;
     let known = hello.known.into_iter();

@@ -51,6 +51,7 @@ const CONFLICT_WITH_CLAIM: u8 = 3;
 pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
     let (kind, id) = kind_and_id(&envelope.message);
     let mut out = Vec::with_capacity(HEADER_BYTES + body_bytes(&envelope.message));
+
     out.put_u8(VERSION);
     out.put_u8(kind);
     out.put_u16_le(0);
@@ -61,6 +62,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
     out.put_u64_le(envelope.term.0);
     out.put_u64_le(id.boot.0);
     out.put_u64_le(id.number);
+
     match &envelope.message {
         Message::PreVoteRequest { last, .. } => put_log_id(&mut out, *last),
         Message::NotAMember { at, .. } => put_log_id(&mut out, *at),
@@ -187,6 +189,7 @@ fn put_entries(mut out: Vec<u8>, entries: &[Entry]) -> Vec<Bytes> {
         "an append of {} entries: the core's batch_bytes_max allows more than the wire's {ENTRIES_MAX}",
         entries.len()
     );
+
     out.put_u32_le(length(entries.len()));
     for entry in entries {
         put_log_id(&mut out, entry.id);
@@ -199,6 +202,7 @@ fn put_entries(mut out: Vec<u8>, entries: &[Entry]) -> Vec<Bytes> {
         out.put_u8(kind);
         out.put_u32_le(length(bytes));
     }
+
     // After the table, because large payloads become chunks of their own.
     let mut chunks = Chunks::begin(out);
     for entry in entries {
@@ -223,6 +227,7 @@ pub fn decode_envelope(body: Bytes) -> Result<Envelope, DecodeError> {
     let mut reader = Reader::new(WHAT, body)?;
     let kind = reader.u8()?;
     reader.reserved(2)?;
+
     let cluster = ClusterId(reader.cluster()?);
     let member = read_member(&mut reader)?;
     let boot = Boot(reader.u64()?);
@@ -232,6 +237,7 @@ pub fn decode_envelope(body: Bytes) -> Result<Envelope, DecodeError> {
         boot: Boot(reader.u64()?),
         number: reader.u64()?,
     };
+
     let message = read_message(&mut reader, kind, id)?;
     reader.finish()?;
     Ok(Envelope {
@@ -350,6 +356,7 @@ fn read_delays(reader: &mut Reader) -> Result<Delays, DecodeError> {
     if !is_measured && sync_micros != 0 {
         return Err(reader.malformed("it has the time of a sync that was not measured"));
     }
+
     Ok(Delays {
         sync_micros: is_measured.then_some(sync_micros),
         processor: ProcessorWait {
@@ -393,6 +400,7 @@ fn read_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
             max: ENTRIES_MAX as u64,
         });
     }
+
     let mut rows = Reader::part(WHAT, reader.take(count * ROW_BYTES)?);
     // The table of this length has arrived, so the count is not just a claim.
     let mut entries = Vec::with_capacity(count);

@@ -17,16 +17,19 @@ pub fn encode_metadata(metadata: &Metadata) -> Bytes {
         hard_state,
     } = metadata;
     let vote = hard_state.voted_for;
+
     let mut out = Vec::with_capacity(52);
     out.put_u8(VERSION);
     out.put_u8(u8::from(vote.is_some()));
     out.put_u8(u8::from(hard_state.claim.is_some()));
     out.put_u8(0);
+
     out.put_slice(&cluster.0);
     out.put_u64_le(hard_state.term.0);
     out.put_u64_le(hard_state.commit.0);
     out.put_u64_le(vote.map_or(0, |member| member.node.0));
     out.put_u64_le(vote.map_or(0, |member| member.incarnation.0));
+
     if let Some(claim) = hard_state.claim {
         out.put_u64_le(claim.index.0);
         out.put_u64_le(claim.term.0);
@@ -43,6 +46,7 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
     let voted = reader.bool()?;
     let has_claim = reader.bool()?;
     reader.reserved(1)?;
+
     let cluster = ClusterId(reader.cluster()?);
     let term = Term(reader.u64()?);
     let commit = Index(reader.u64()?);
@@ -50,16 +54,19 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
         node: NodeId(reader.u64()?),
         incarnation: Incarnation(reader.u64()?),
     };
+
     // The encoder never writes this. Ignoring a vote could let the node vote twice in a term.
     if !voted && (vote.node.0, vote.incarnation.0) != (0, 0) {
         return Err(reader.malformed("it contains a vote, but is marked as having none"));
     }
+
     let claim = if has_claim {
         Some(LogId::new(reader.u64()?, reader.u64()?))
     } else {
         None
     };
     reader.finish()?;
+
     let hard_state = HardState {
         term,
         voted_for: voted.then_some(vote),
@@ -113,6 +120,7 @@ pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
     let mut reader = Reader::new("directory identity", bytes)?;
     let restored = reader.bool()?;
     reader.reserved(2)?;
+
     let identity = DirectoryIdentity {
         node: NodeId(reader.u64()?),
         incarnation: Incarnation(reader.u64()?),
@@ -127,12 +135,14 @@ pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
 #[must_use]
 pub fn encode_node_info(release: &Release, address: &str) -> Bytes {
     let name = release::clip(&release.name);
+
     let mut out = Vec::with_capacity(6 + name.len() + address.len());
     out.put_u8(VERSION);
     out.put_u16_le(release.version_max);
     // The length is at most 64.
     out.put_u8(u8::try_from(name.len()).unwrap_or(0));
     out.put_slice(name.as_bytes());
+
     // Do not truncate an address: it would be another one.
     let address = Some(address).filter(|address| address.len() <= ADDRESS_BYTES_MAX);
     let address = address.unwrap_or_default();
@@ -149,14 +159,18 @@ pub fn encode_node_info(release: &Release, address: &str) -> Bytes {
 pub fn decode_node_info(bytes: Bytes) -> Result<(Release, String), DecodeError> {
     let mut reader = Reader::part("node information", bytes);
     reader.u8()?;
+
     let version_max = reader.u16()?;
     let length = usize::from(reader.u8()?);
     let name = reader.take(length)?;
+
     // The name is written to this node's log, so it must not contain control characters.
     let name = String::from_utf8_lossy(&name);
     let name: String = name.chars().filter(|c| !c.is_control()).collect();
+
     let length = usize::from(reader.u16()?);
     let address = String::from_utf8_lossy(&reader.take(length)?).into_owned();
+
     let release = Release {
         name: release::clip(&name).to_owned(),
         version_max,

@@ -59,6 +59,7 @@ impl MemberContext {
             // `encode` writes only the address if the other fields have their defaults.
             None => Default::default(),
         };
+
         let address = bytes.slice(..end.unwrap_or(bytes.len()));
         let detail = "the address is not UTF-8";
         let address = String::from_utf8(address.into());

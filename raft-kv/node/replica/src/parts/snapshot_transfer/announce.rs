@@ -63,7 +63,13 @@ pub(crate) struct Announcements {
 impl Announcements {
     /// The core wants a follower to install the newest snapshot. The follower must have the file
     /// before this message.
-    pub(crate) fn on_send_snapshot(&mut self, envelope: Envelope, snapshots: &Snapshots, local: &mut LocalNode, out: &mut impl Outbox) {
+    pub(crate) fn on_send_snapshot(
+        &mut self,
+        envelope: Envelope,
+        snapshots: &Snapshots,
+        local: &mut LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let to = envelope.to.node;
         let Message::SnapshotRequest { id, snapshot } = &envelope.message else {
             return;
@@ -141,7 +147,10 @@ impl Announcements {
         &mut self,
         from: NodeId,
         file: SnapshotFile,
-        progress: SnapshotProgress, local: &mut LocalNode, out: &mut impl Outbox) {
+        progress: SnapshotProgress,
+        local: &mut LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let announcement = self.announced.get_mut(&from);
         let Some(announcement) = announcement.filter(|it| it.file == file) else {
             return;
@@ -170,7 +179,13 @@ impl Announcements {
     }
 
     /// Ends a transfer. After a complete one, the follower gets the message of the core.
-    fn end_announcement(&mut self, to: NodeId, how: Ended, local: &mut LocalNode, out: &mut impl Outbox) {
+    fn end_announcement(
+        &mut self,
+        to: NodeId,
+        how: Ended,
+        local: &mut LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let Some(Announcement { envelope, file, .. }) = self.announced.remove(&to) else {
             return;
         };
@@ -189,6 +204,7 @@ impl Announcements {
             };
             out.notify(notice);
         }
+
         match how {
             Ended::Complete => {
                 self.pauses.remove(&to);
@@ -209,7 +225,12 @@ impl Announcements {
     }
 
     /// This node has written a snapshot, which `snapshots` does not know yet.
-    pub(crate) fn on_snapshot_taken(&mut self, file: SnapshotFile, snapshots: &Snapshots, out: &mut impl Outbox) {
+    pub(crate) fn on_snapshot_taken(
+        &mut self,
+        file: SnapshotFile,
+        snapshots: &Snapshots,
+        out: &mut impl Outbox,
+    ) {
         if snapshots.has(file) {
             self.verified = None;
         }
@@ -243,6 +264,7 @@ fn sources_of(file: SnapshotFile, to: NodeId, local: &LocalNode) -> Vec<MemberId
     let Some(status) = local.status() else {
         return Vec::new();
     };
+
     let is_source = |peer: &&PeerStatus| {
         peer.member.node != to
             && status.membership.contains(peer.member)
@@ -277,7 +299,9 @@ mod tests {
             checksum,
         };
         let mut announcements = Announcements::default();
-        let suspected: Vec<u32> = (0..40).filter(|_| announcements.is_suspect(file(1))).collect();
+        let suspected: Vec<u32> = (0..40)
+            .filter(|_| announcements.is_suspect(file(1)))
+            .collect();
         assert_eq!(suspected, [0, 16, 32]);
         assert!(announcements.is_suspect(file(2)), "another one");
         assert!(!announcements.is_suspect(file(2)));

@@ -109,13 +109,16 @@ impl Receiver {
         self.receiving.as_mut().map(|it| &mut it.download)
     }
 
-
     pub(crate) fn on_announced(
         &mut self,
         from: MemberId,
         file: SnapshotFile,
         term: Term,
-        mut sources: Vec<MemberId>, snapshots: &Snapshots, local: &LocalNode, out: &mut impl Outbox) {
+        mut sources: Vec<MemberId>,
+        snapshots: &Snapshots,
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         let Some(commit) = local.raft().map(Raft::commit) else {
             return;
         };
@@ -144,12 +147,21 @@ impl Receiver {
     pub(crate) fn receive_for_repair(
         &mut self,
         file: SnapshotFile,
-        sources: &[MemberId], local: &LocalNode, out: &mut impl Outbox) {
+        sources: &[MemberId],
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) {
         self.begin_receiving(file, sources, local, out).leader = None;
     }
 
     /// Begins to fetch a snapshot instead of any other one, or continues with more sources.
-    fn begin_receiving(&mut self, file: SnapshotFile, sources: &[MemberId], local: &LocalNode, out: &mut impl Outbox) -> &mut Receiving {
+    fn begin_receiving(
+        &mut self,
+        file: SnapshotFile,
+        sources: &[MemberId],
+        local: &LocalNode,
+        out: &mut impl Outbox,
+    ) -> &mut Receiving {
         if (self.receiving.as_ref()).is_some_and(|receiving| receiving.file != file) {
             self.end_receiving(out);
         }
@@ -184,7 +196,12 @@ impl Receiver {
     }
 
     /// Writes the blocks that have arrived, or gives up.
-    pub(crate) fn poll<S: Storage>(&mut self, machine: &S::Machine, local: &LocalNode, out: &mut impl Outbox<Storage = S>) -> Option<ForRepair> {
+    pub(crate) fn poll<S: Storage>(
+        &mut self,
+        machine: &S::Machine,
+        local: &LocalNode,
+        out: &mut impl Outbox<Storage = S>,
+    ) -> Option<ForRepair> {
         let patience = local.timeouts(PATIENCE_TIMEOUTS);
         let commit = local.raft().map_or(Index::ZERO, Raft::commit);
         let is_replaying = self.is_replaying(commit, local) && S::has_files(machine);
@@ -198,7 +215,7 @@ impl Receiver {
         let is_abandoned = is_idle && receiving.leader.is_some();
         if is_abandoned || receiving.file.last.index <= commit {
             self.end_receiving(out);
-return None;
+            return None;
         }
 
         let blocks: Vec<Block> = receiving.download.arrived().collect();
@@ -208,7 +225,7 @@ return None;
         }
         if !blocks.is_empty() {
             self.write_received(blocks, machine, local, out);
-return None;
+            return None;
         }
 
         // A leader that goes on announcing the snapshot may just have a slow connection.
@@ -221,11 +238,11 @@ return None;
             let not_received = receiving.not_received::<S>(not_found);
             return self.give_up_receiving(not_received, out);
         }
-None
+        None
     }
 
-    /// Whether this node has committed entries left to apply, and has applied one within an election
-    /// timeout. A replay that is stuck must not delay the snapshot.
+    /// Whether this node has committed entries left to apply, and has applied one within an
+    /// election timeout. A replay that is stuck must not delay the snapshot.
     fn is_replaying(&mut self, commit: Index, local: &LocalNode) -> bool {
         let timeout = local.timeouts(1);
         let Some(Receiving { replay, .. }) = &mut self.receiving else {
@@ -236,11 +253,16 @@ None
             replay.applied = local.applied;
             replay.advanced_at = local.ticks;
         }
-        local.applied < commit
-            && local.ticks < replay.advanced_at + timeout
+        local.applied < commit && local.ticks < replay.advanced_at + timeout
     }
 
-    fn write_received<S: Storage>(&mut self, blocks: Vec<Block>, machine: &S::Machine, local: &LocalNode, out: &mut impl Outbox<Storage = S>) {
+    fn write_received<S: Storage>(
+        &mut self,
+        blocks: Vec<Block>,
+        machine: &S::Machine,
+        local: &LocalNode,
+        out: &mut impl Outbox<Storage = S>,
+    ) {
         let Some(receiving) = &mut self.receiving else {
             return;
         };
@@ -268,7 +290,13 @@ None
     }
 
     /// Passes the result of a [`WorkerJob::Write`] of the [current](Self::is_current) transfer.
-    pub(crate) fn on_written<S: Storage>(&mut self, written: Written, snapshots: &mut Snapshots, local: &LocalNode, out: &mut impl Outbox<Storage = S>) -> Option<ForRepair> {
+    pub(crate) fn on_written<S: Storage>(
+        &mut self,
+        written: Written,
+        snapshots: &mut Snapshots,
+        local: &LocalNode,
+        out: &mut impl Outbox<Storage = S>,
+    ) -> Option<ForRepair> {
         let receiving = self.receiving.as_mut()?;
         let count = receiving.writing.take().unwrap_or(0);
         receiving.active_at = local.ticks;
@@ -280,33 +308,44 @@ None
                 if intact < count {
                     receiving.download.reject();
                 }
-None
+                None
             }
             Written::Lacks(parts) => {
                 let name = S::parts_object(receiving.leader.is_none());
                 receiving.download = Download::new(name, parts.into_iter(), &receiving.sources);
                 receiving.stage = Stage::Parts;
                 receiving.written += count as u64;
-None
+                None
             }
-            Written::Whole(head, finished) => self.on_snapshot_complete(*head, finished, snapshots, out),
+            Written::Whole(head, finished) => {
+                self.on_snapshot_complete(*head, finished, snapshots, out)
+            }
             Written::Failed { why, is_full } => {
                 let progress = if is_full {
                     SnapshotProgress::DiskFull
                 } else {
                     SnapshotProgress::NotStored
                 };
-                self.give_up_receiving(NotReceived {
-                    why,
-                    silent: Vec::new(),
-                    progress,
-                }, out)
+                self.give_up_receiving(
+                    NotReceived {
+                        why,
+                        silent: Vec::new(),
+                        progress,
+                    },
+                    out,
+                )
             }
         }
     }
 
     /// The snapshot is durable, and belongs to this cluster.
-    fn on_snapshot_complete(&mut self, head: SnapshotHead, finished: FinishedSnapshot, snapshots: &mut Snapshots, out: &mut impl Outbox) -> Option<ForRepair> {
+    fn on_snapshot_complete(
+        &mut self,
+        head: SnapshotHead,
+        finished: FinishedSnapshot,
+        snapshots: &mut Snapshots,
+        out: &mut impl Outbox,
+    ) -> Option<ForRepair> {
         let Receiving { file, leader, .. } = self.receiving.take()?;
         snapshots.on_received(file, head, finished);
 
@@ -317,7 +356,11 @@ None
         None
     }
 
-    fn give_up_receiving(&mut self, not_received: NotReceived, out: &mut impl Outbox) -> Option<ForRepair> {
+    fn give_up_receiving(
+        &mut self,
+        not_received: NotReceived,
+        out: &mut impl Outbox,
+    ) -> Option<ForRepair> {
         let &Receiving { file, leader, .. } = self.receiving.as_ref()?;
         self.end_receiving(out);
 
@@ -340,7 +383,12 @@ None
     }
 }
 
-fn report_progress(to: NodeId, file: SnapshotFile, progress: SnapshotProgress, out: &mut impl Outbox) {
+fn report_progress(
+    to: NodeId,
+    file: SnapshotFile,
+    progress: SnapshotProgress,
+    out: &mut impl Outbox,
+) {
     let message = SnapshotMessage::Progress { file, progress };
     out.send(to, PeerMessage::Snapshot(message));
 }
