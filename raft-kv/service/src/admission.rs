@@ -136,6 +136,10 @@ impl Admit for KvService {
         }
     }
 
+    fn opens_stream(request: &WatchRequest) -> bool {
+        matches!(request, WatchRequest::Begin(_))
+    }
+
     fn kind(request: &Request) -> Kind {
         match request {
             Request::Write(command) => match command.operation {

@@ -5,14 +5,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raft_kv_api::Header;
+use raft_kv_files::history::Archive;
+use raft_kv_store::Store;
+use raft_node_replica::{NotDone, View};
+use raft_node_runtime::{PendingRead, not_done};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
-use super::PendingRead;
-use super::fair_queue::FairQueue;
-use crate::node::history::Archive;
-use crate::node::replica::{NotDone, View};
-use crate::store::Store;
+use crate::KvService;
+use crate::fair_queue::FairQueue;
+use crate::reads::read_store;
+use crate::status::header;
 
 /// Copying the store takes about a millisecond for a million keys. The node loop spends at most one
 /// part in this number of its time on that.
@@ -34,7 +38,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Waiting {
     /// Each with the number of copies before it. Only a later copy contains all that it must see.
-    reads: FairQueue<(u64, PendingRead)>,
+    reads: FairQueue<(u64, PendingRead<KvService>)>,
     copies: u64,
     is_answering: bool,
 }
@@ -47,7 +51,7 @@ impl LongReads {
     }
 
     /// Adds a read that can be answered from the current state.
-    pub(super) fn add(&self, read: PendingRead) {
+    pub(super) fn add(&self, read: PendingRead<KvService>) {
         let waiting = &mut *self.waiting();
         let user = read.user.clone();
         waiting.reads.push(&user, (waiting.copies, read));
@@ -78,13 +82,13 @@ impl LongReads {
     }
 
     /// Refuses all waiting reads, because the node is stopping.
-    pub(super) fn stop(&self, store: &mut Store, view: View) {
+    pub(super) fn stop(&self, header: Header) {
         loop {
             // In a statement of its own, which unlocks the queue before the read is answered.
             let next = self.waiting().reads.pop();
             let Some((_, (_, read))) = next else { return };
-            let stopping = Err(NotDone::Stopping);
-            read.answer(&view, Some(store), &Archive::default(), stopping);
+            read.responder
+                .send(header, Err(not_done(NotDone::Stopping)));
         }
     }
 }
@@ -100,7 +104,13 @@ impl Running {
             && let Some((user, read)) = self.next()
         {
             if !read.responder.is_closed() {
-                read.answer(&view, Some(&mut copy), archive, Ok(()));
+                let PendingRead {
+                    request,
+                    user,
+                    responder,
+                } = read;
+                let body = read_store(view.term, &mut copy, archive, &user, &request, Ok(()));
+                responder.send(header(&view, &copy), body);
             }
             let work = now.elapsed().as_micros();
             now = Instant::now();
@@ -114,7 +124,7 @@ impl Running {
 
     /// Takes the read whose turn it is. None if it needs a newer copy. So reads of other users do
     /// not wait until all old ones are answered.
-    fn next(&self) -> Option<(Bytes, PendingRead)> {
+    fn next(&self) -> Option<(Bytes, PendingRead<KvService>)> {
         let waiting = &mut *self.0.waiting();
         let (copies_before, _) = waiting.reads.next()?;
         if *copies_before == waiting.copies {
@@ -135,19 +145,18 @@ impl Drop for Running {
 #[cfg(test)]
 mod tests {
     use raft_core::{ClusterId, Index, NodeId, RoleName, Term};
-    use tokio::sync::mpsc;
+    use raft_kv_api::{KeyRange, KvReply, Operation, Put, Query, Reply};
+    use raft_kv_store::Settings;
+    use raft_node_runtime::PreparedResponse;
+    use raft_node_runtime::testing::TestConnection;
 
-    use super::super::connection::tests::responder;
-    use super::super::reads::StoreRead;
-    use super::super::response::PreparedResponse;
     use super::*;
-    use crate::api::{KeyRange, Operation, Put, Query, Reply};
-    use crate::store::Settings;
+    use crate::reads::StoreRead;
 
     /// A read must see all writes that were acknowledged before it.
     #[tokio::test]
     async fn a_read_is_answered_from_a_copy_that_is_newer() {
-        let (outgoing, mut answers) = mpsc::unbounded_channel();
+        let mut client = TestConnection::new();
         let reads = LongReads::default();
         let mut store = Store::new(Settings::default());
         let view = View {
@@ -164,7 +173,7 @@ mod tests {
             reads.add(PendingRead {
                 request: StoreRead::Query(Query::new(KeyRange::Prefix("k".into()))),
                 user: "web".into(),
-                responder: responder(number, &outgoing),
+                responder: client.responder(number),
             });
             // The thread may still be busy with earlier reads.
             reads.begin(&store, &Archive::default(), view);
@@ -172,14 +181,14 @@ mod tests {
         for number in 1..=10 {
             let answer = loop {
                 tokio::select! {
-                    answer = answers.recv() => break answer.unwrap(),
+                    answer = client.responses.recv() => break answer.unwrap(),
                     () = reads.ready() => reads.begin(&store, &Archive::default(), view),
                 }
             };
             let PreparedResponse::Response(response) = answer.response else {
                 panic!("{answer:?}");
             };
-            let Ok(Reply::Query(found)) = response.body else {
+            let Ok(Reply::App(KvReply::Query(found))) = response.body else {
                 panic!("{response:?}");
             };
             assert_eq!(answer.request_id, number);
@@ -190,9 +199,18 @@ mod tests {
         reads.add(PendingRead {
             request: StoreRead::Access,
             user: "web".into(),
-            responder: responder(11, &outgoing),
+            responder: client.responder(11),
         });
-        reads.stop(&mut store, view);
-        assert!(answers.recv().await.unwrap().response.error().is_some());
+        reads.stop(header(&view, &store));
+        assert!(
+            client
+                .responses
+                .recv()
+                .await
+                .unwrap()
+                .response
+                .error()
+                .is_some()
+        );
     }
 }

@@ -5,20 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use raft_kv_store::Store;
+use raft_kv_store::work::user_if_long;
+use raft_node_runtime::ClientWrite;
 
-use super::ClientWrite;
-use super::fair_queue::FairQueue;
-use crate::store::Store;
-use crate::store::work::user_if_long;
+use crate::KvService;
+use crate::fair_queue::FairQueue;
 
 /// When long writes with this much work are in progress, the others wait. Applying them takes about
 /// 10 ms.
 const WORK_MAX: usize = 10_000;
 
-type Write = (Bytes, ClientWrite);
+type Write = raft_node_runtime::Write<KvService>;
 
 #[derive(Debug, Default)]
-pub(crate) struct LongWrites {
+pub struct LongWrites {
     waiting: FairQueue<Write>,
     /// The work of the long writes in progress.
     in_progress: Arc<AtomicUsize>,
@@ -27,7 +28,7 @@ pub(crate) struct LongWrites {
 /// Lets a long write be proposed. It is given back when dropped, which is when the write has its
 /// result.
 #[derive(Debug)]
-pub(crate) struct Permit {
+pub struct Permit {
     in_progress: Arc<AtomicUsize>,
     work: usize,
 }
@@ -60,7 +61,7 @@ impl LongWrites {
                 in_progress: self.in_progress.clone(),
                 work,
             };
-            batch.push((command, ClientWrite::Long(Box::new(waiter), permit)));
+            batch.push((command, ClientWrite::Holding(Box::new(waiter), permit)));
         }
     }
 
@@ -79,14 +80,14 @@ impl LongWrites {
 #[cfg(test)]
 mod tests {
     use raft_core::Index;
-    use tokio::sync::{mpsc, oneshot};
+    use raft_kv_api::wire;
+    use raft_kv_api::{Command, Delete, KeyRange, Operation, Put, Query, SortBy};
+    use raft_kv_api::{Step, Transaction};
+    use raft_kv_store::Settings;
+    use raft_node_runtime::testing::TestConnection;
+    use tokio::sync::oneshot;
 
-    use super::super::connection::tests::responder;
     use super::*;
-    use crate::api::{Command, Delete, KeyRange, Operation, Put, Query, SortBy};
-    use crate::api::{Step, Transaction};
-    use crate::store::Settings;
-    use crate::wire;
 
     fn write(user: &'static str, operation: Operation) -> Write {
         let command = Command {
@@ -110,10 +111,10 @@ mod tests {
     /// Otherwise, a user could connect again and again, and leave work for hours.
     #[test]
     fn a_long_write_whose_client_is_gone_is_dropped() {
-        let (outgoing, answers) = mpsc::unbounded_channel();
+        let client = TestConnection::new();
         let (command, _) = write("eve", transaction(vec![]));
-        let mut batch = vec![(command, ClientWrite::Client(responder(1, &outgoing)))];
-        drop(answers);
+        let mut batch = vec![(command, ClientWrite::Client(client.responder(1)))];
+        drop(client);
         let mut writes = LongWrites::default();
         writes.take_turns(&mut batch, &Store::new(Settings::default()));
         assert!(batch.is_empty() && !writes.is_ready());

@@ -2,17 +2,25 @@
 //! the access document. A renewal of a lease is a read too, because it is not logged.
 
 use raft_core::Term;
-
-use super::response::{REPLY_BYTES_MAX, not_done};
-use crate::access::{DeniedAction, need};
-use crate::api::{
-    AccessReply, KeyRange, LeaseReply, LeaseRequest, Query, QueryReply, Reply, RequestError,
-    Transaction,
+use raft_kv_api::access::DeniedAction;
+use raft_kv_api::{
+    KeyRange, KvError, KvReply, LeaseReply, LeaseRequest, Query, QueryReply, Reply, RequestError,
+    StepReply, Transaction,
 };
-use crate::node::history::{Archive, read_with_evicted};
-use crate::node::replica::NotDone;
-use crate::store::Store;
-use crate::store::large_value::Fetch;
+use raft_kv_files::history::{Archive, read_with_evicted};
+use raft_kv_store::access::need;
+use raft_kv_store::large_value::{Fetch, without_evicted};
+use raft_kv_store::{Item, Store};
+use raft_node_replica::NotDone;
+use raft_node_runtime::{PendingRead, not_done};
+
+use crate::KvService;
+
+/// Limit on the bytes of key-values in one reply, which contains at least one key-value in any
+/// case. The limit on frames to clients
+/// ([`CLIENT_FRAME_BYTES_MAX`](raft_kv_api::wire::CLIENT_FRAME_BYTES_MAX)) leaves room for keys and
+/// headers.
+pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// Limit on the number of leases in one reply.
 const LEASES_MAX: usize = 50_000;
@@ -77,7 +85,7 @@ fn may_return_much(query: &Query) -> bool {
 /// for the disk if it needs an old revision or an evicted value.
 pub fn read_store(
     term: Term,
-    store: Option<&mut Store>,
+    store: &mut Store,
     archive: &Archive,
     user: &[u8],
     request: &StoreRead,
@@ -85,39 +93,50 @@ pub fn read_store(
 ) -> Result<Reply, RequestError> {
     result.map_err(not_done)?;
     read_with_evicted(|fetch| read_store_with(term, store, archive, user, request, fetch))
+        .map(Reply::App)
+}
+
+/// Like [`read_store`], but does not wait for the disk. Returns the items whose values the reply
+/// lacks, too.
+pub(crate) fn read_from_memory(
+    read: &PendingRead<KvService>,
+    term: Term,
+    store: &mut Store,
+    archive: &Archive,
+) -> (Result<KvReply, RequestError>, Vec<Item>) {
+    without_evicted(|fetch| read_store_with(term, store, archive, &read.user, &read.request, fetch))
 }
 
 /// Like [`read_store`], but lets the caller supply evicted values.
-pub(super) fn read_store_with(
+fn read_store_with(
     term: Term,
-    store: Option<&mut Store>,
+    store: &mut Store,
     archive: &Archive,
     user: &[u8],
     request: &StoreRead,
     fetch: Fetch<'_>,
-) -> Result<Reply, RequestError> {
-    let Some(store) = store else {
-        // Other state machines have no keys.
-        return Ok(Reply::Query(QueryReply::default()));
-    };
+) -> Result<KvReply, RequestError> {
     match (authorize(store, user, request), request) {
         // Nobody owns a lease that does not exist.
-        (Err(RequestError::NoSuchLease), StoreRead::Lease(LeaseRequest::Info { .. })) => {
-            return Ok(Reply::Lease(LeaseReply::Info(None)));
+        (
+            Err(RequestError::App(KvError::NoSuchLease)),
+            StoreRead::Lease(LeaseRequest::Info { .. }),
+        ) => {
+            return Ok(KvReply::Lease(LeaseReply::Info(None)));
         }
         (allowed, _) => allowed?,
     }
     match request {
         StoreRead::Query(query) => archive
             .query(store, query, REPLY_BYTES_MAX, fetch)
-            .map(Reply::Query),
-        StoreRead::Transaction(transaction) => Ok(Reply::Transaction(
+            .map(KvReply::Query),
+        StoreRead::Transaction(transaction) => Ok(KvReply::Transaction(
             store.read_transaction(transaction, fetch),
         )),
         StoreRead::Lease(request) => {
-            answer_lease_request(store, user, term, request).map(Reply::Lease)
+            answer_lease_request(store, user, term, request).map(KvReply::Lease)
         }
-        StoreRead::Access => Ok(Reply::Access(AccessReply::of(store))),
+        StoreRead::Access => Ok(KvReply::Access(store.access_reply())),
     }
 }
 
@@ -136,7 +155,9 @@ fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), Requ
     allowed.map_err(|denied| match denied.action {
         // Otherwise, the user would conclude that the owner is dead. It learns no secret: a grant
         // with this id would be refused too.
-        DeniedAction::UseLease(lease) if store.has_lease(lease) => RequestError::Forbidden(denied),
+        DeniedAction::UseLease(lease) if store.has_lease(lease) => {
+            RequestError::App(KvError::Forbidden(denied))
+        }
         _ => denied.into(),
     })
 }
@@ -173,13 +194,39 @@ fn at_most(limit: u64, max: usize) -> usize {
         Ok(limit) => limit.min(max),
     }
 }
+
+/// About how much memory the key-values in a reply take. Other reads have counted their largest
+/// reply already.
+pub(crate) fn content_bytes(reply: &KvReply) -> usize {
+    match reply {
+        KvReply::Query(found) => found_bytes(found),
+        KvReply::Transaction(Ok(reply)) => read_bytes(&reply.steps),
+        _ => 0,
+    }
+}
+
+fn found_bytes(found: &QueryReply) -> usize {
+    let sizes = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
+    sizes.sum()
+}
+
+/// The size of the replies to the steps of a transaction that only reads.
+fn read_bytes(steps: &[StepReply]) -> usize {
+    let content = steps.iter().map(|step| match step {
+        StepReply::Got(found) => found_bytes(found),
+        StepReply::Transaction { steps, .. } => read_bytes(steps),
+        StepReply::Put { .. } | StepReply::Deleted { .. } => 0,
+    });
+    size_of_val(steps) + content.sum::<usize>()
+}
+
 #[cfg(test)]
 mod tests {
     use raft_core::Index;
+    use raft_kv_api::{Operation, Put, SortBy, Step};
+    use raft_kv_store::{Settings, with_sessions};
 
     use super::*;
-    use crate::api::{Operation, Put, SortBy, Step};
-    use crate::store::{Settings, with_sessions};
 
     fn put_key(store: &mut Store, number: u64) {
         let put = Put::new(format!("k{number:06}"), "");
@@ -189,13 +236,13 @@ mod tests {
     fn ask(machine: &mut Store, query: Query) -> Result<QueryReply, RequestError> {
         match read_store(
             Term(1),
-            Some(machine),
+            machine,
             &Archive::default(),
             &[],
             &StoreRead::Query(query),
             Ok(()),
         )? {
-            Reply::Query(found) => Ok(found),
+            Reply::App(KvReply::Query(found)) => Ok(found),
             reply => panic!("{reply:?}"),
         }
     }

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use raft_kv_api::{
-    CommandReply, Header, KvReply, NodeStatus, Readability, Reply, RequestError,
-};
+use raft_kv_api::{CommandReply, Header, KvReply, NodeStatus, Readability, Reply, RequestError};
 use raft_kv_files::StoreStorage;
 use raft_kv_files::data::DataConfig;
 use raft_kv_files::history::HistoryConfig;
@@ -15,7 +13,7 @@ use raft_node_machine::Sessions;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::wire::Encoded;
 use raft_node_replica::ticks::TICK;
-use raft_node_runtime::monitoring::{Gauge, StateSize};
+use raft_node_runtime::monitoring::{Figure, Gauge, StateSize};
 use raft_node_runtime::{
     Application, Context, Outlet, PendingRead, ReplicaOf, Responder, ServeHttp, Service, Write,
 };
@@ -26,10 +24,10 @@ use crate::data_limit::limit_data;
 use crate::long_reads::LongReads;
 use crate::long_writes::{LongWrites, Permit};
 use crate::metrics::StoreMetrics;
+use crate::reads;
 use crate::status::{self, header};
 use crate::value_reads::{ValueRead, ValueReads};
 use crate::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchStreams};
-use crate::reads;
 
 // When the store decides whether a lease has expired, it allows for a clock that is late by one
 // tick.
@@ -76,6 +74,19 @@ impl Service for KvService {
     type InFlight = InFlight;
     type Writes = LongWrites;
     type Turn = Permit;
+
+    const FIGURES: &'static [Figure] = &[
+        Figure {
+            name: "leases",
+            singular: "lease",
+            is_replicated: true,
+        },
+        Figure {
+            name: "watches",
+            singular: "watch",
+            is_replicated: false,
+        },
+    ];
 
     fn rules<'a>(&'a self, store: &'a Sessions<Store>) -> &'a Arc<Rules> {
         store.rules()
@@ -198,7 +209,8 @@ impl Service for KvService {
     }
 
     fn stop(&self, context: &Context<'_, StoreStorage>) {
-        self.watch_streams.stop(header(&context.view, context.machine));
+        self.watch_streams
+            .stop(header(&context.view, context.machine));
     }
 
     fn end(&self, context: &mut Context<'_, StoreStorage>) {
@@ -206,7 +218,7 @@ impl Service for KvService {
     }
 
     fn add_status(&self, node: &mut NodeStatus, store: &Sessions<Store>) {
-        status::add_store(node, store, self.state_max);
+        status::add_store(node, store, self.state_max, self.watch_streams.count());
     }
 
     fn hide_secrets(
@@ -227,6 +239,6 @@ impl Service for KvService {
     }
 
     fn gauges(&self, replica: &ReplicaOf<Self>, size: StateSize) -> Vec<Gauge> {
-        todo!()
+        StoreMetrics::of(replica, size, self.watch_streams.count()).gauges()
     }
 }

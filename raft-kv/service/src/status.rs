@@ -1,6 +1,6 @@
 //! The store's part of the status of a node, and of the header of a response.
 
-use raft_kv_api::{Header, NodeStatus};
+use raft_kv_api::{Header, KvStatus, NodeStatus};
 use raft_kv_store::Store;
 use raft_kv_store::access::Rules;
 use raft_node_protocol::access::may_monitor;
@@ -13,8 +13,12 @@ pub fn header(view: &View, store: &Store) -> Header {
 }
 
 /// Adds the store's part to the status. `state_max` is the limit on the data; 0 for none.
-pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64) {
-    node.set_figure(KEYS, store.key_count() as u64);
+pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64, watches: usize) {
+    node.set_counts(
+        store.key_count() as u64,
+        store.lease_count() as u64,
+        watches as u64,
+    );
     node.state_bytes = store.used_bytes(state_max);
     node.state_max = state_max;
 

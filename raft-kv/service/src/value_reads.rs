@@ -3,13 +3,13 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
+use raft_kv_api::{Header, KvReply, QueryReply, Reply, RequestError};
+use raft_kv_store::Item;
+use raft_node_runtime::PendingRead;
 use tokio::task::spawn_blocking;
 
-use super::PendingRead;
-use super::fair_queue::FairQueue;
-use crate::api::{Header, QueryReply, Reply, RequestError};
-use crate::store::Item;
+use crate::KvService;
+use crate::fair_queue::FairQueue;
 
 /// The most threads. A disk answers several reads at once in hardly more time than one.
 const THREADS_MAX: usize = 8;
@@ -17,7 +17,7 @@ const THREADS_MAX: usize = 8;
 /// A reply that lacks values.
 #[derive(Debug)]
 pub(super) struct ValueRead {
-    pub(super) pending: PendingRead,
+    pub(super) pending: PendingRead<KvService>,
     pub(super) header: Header,
     pub(super) reply: QueryReply,
     /// The items of the missing values, in the order of the reply.
@@ -40,7 +40,8 @@ impl ValueReads {
     }
 
     pub(super) fn add(&self, read: ValueRead) {
-        let (mut waiting, user): (_, Bytes) = (self.waiting(), read.pending.user.clone());
+        let user = read.pending.user.clone();
+        let mut waiting = self.waiting();
         waiting.reads.push(&user, read);
         if waiting.threads < THREADS_MAX {
             waiting.threads += 1;
@@ -77,7 +78,7 @@ impl ValueRead {
             kv.value = item.read_evicted().map_err(|_| failed())?;
             Ok(())
         });
-        let body = added.map(|()| Reply::Query(self.reply));
+        let body = added.map(|()| Reply::App(KvReply::Query(self.reply)));
         self.pending.responder.send(self.header, body);
     }
 }

@@ -1,33 +1,24 @@
-//! Connects the watchers of a node to its client connections. Also sends the addresses of the
-//! members to all clients.
+//! Connects the watchers of a node to its client connections.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc};
+use raft_kv_api::access::Caller;
+use raft_kv_api::{Header, KvReply, Reply, RequestError, Response, Revision, Watch, WatchReply};
+use raft_kv_files::history::Archive;
+use raft_kv_store::Store;
+use raft_node_runtime::{Held, Outgoing, Outlet, PreparedResponse, ReplicaOf, Responder, not_done};
+use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::connection::{Held, Outgoing, Responder};
-use super::response::{PreparedResponse, not_done};
-use super::watchers::{Bounds, Notification, WatchId, Watchers};
-use super::{ClientRead, ClientWrite, Service};
-use crate::access::Caller;
-use crate::api::{
-    Header, MemberAddresses, Reply, RequestError, Response, Revision, Watch, WatchReply,
-};
-use crate::node::NodeMachine;
-use crate::node::history::Archive;
-use crate::node::replica::Replica;
-use crate::store::Store;
-use crate::wire::NOT_ASKED;
+use crate::KvService;
+use crate::admission::WatchRequest;
+use crate::watchers::{Bounds, Notification, WatchId, Watchers};
 
 /// The last message of a watch.
-const ENDED: Reply = Reply::Watch(WatchReply::Ended);
-
-/// The channel for the responses of a connection.
-type Outlet = mpsc::UnboundedSender<Outgoing>;
+const ENDED: Reply = Reply::App(KvReply::Watch(WatchReply::Ended));
 
 /// The watches of all connections. The node loop and the connections share them. The lock is held
 /// only while messages are created, never during I/O.
@@ -40,21 +31,12 @@ pub(super) struct WatchStreams {
 #[derive(Debug, Default)]
 struct Streams {
     watches: Watchers<u64>,
-    clients: BTreeMap<u64, ConnectedClient>,
+    clients: BTreeMap<u64, Outlet<KvService>>,
     last_connection: u64,
-    /// The addresses in the newest membership that this node has applied. None before the first.
-    members: Option<MemberAddresses>,
     /// Whether the node is stopping, so that new watches are refused.
     stopping: bool,
     /// Notified when there is room for changes that had to wait, or old ones were read.
     has_capacity: Arc<Notify>,
-}
-
-#[derive(Debug)]
-struct ConnectedClient {
-    outlet: Outlet,
-    /// None if the client has not proven who it is.
-    caller: Option<Caller>,
 }
 
 fn lock(shared: &Mutex<Streams>) -> MutexGuard<'_, Streams> {
@@ -78,46 +60,17 @@ impl WatchStreams {
         }
     }
 
-    /// Adds a connection. Dropping the result ends its watches. `may_know_members` says whether the
-    /// client may learn the addresses of the members.
-    pub(super) fn connect(
-        &self,
-        header: Header,
-        outlet: Outlet,
-        caller: Option<Caller>,
-        may_know_members: bool,
-    ) -> ConnectionWatches {
+    /// Adds a connection. Dropping the result ends its watches.
+    pub(super) fn connect(&self, outlet: Outlet<KvService>) -> ConnectionWatches {
         let mut shared = lock(&self.shared);
         shared.last_connection += 1;
         let connection = shared.last_connection;
-        let client = ConnectedClient { outlet, caller };
-        shared.clients.insert(connection, client);
-        // The client may only know old addresses.
-        if let Some(members) = shared.members.clone().filter(|_| may_know_members) {
-            shared.send_members(connection, header, members);
-        }
+        shared.clients.insert(connection, outlet);
+
         ConnectionWatches(WatchHandle {
             shared: self.shared.clone(),
             connection,
         })
-    }
-
-    /// Sends the addresses of the members to every client that may know them.
-    pub(super) fn announce_members(
-        &self,
-        header: Header,
-        members: MemberAddresses,
-        may_know: impl Fn(Option<&Caller>) -> bool,
-    ) {
-        let mut shared = lock(&self.shared);
-        let clients = shared.clients.iter();
-        let clients = clients.filter(|(_, client)| may_know(client.caller.as_ref()));
-        let connections: Vec<u64> = clients.map(|(&connection, _)| connection).collect();
-        for connection in connections {
-            shared.send_members(connection, header, members.clone());
-        }
-        // For clients that connect later.
-        shared.members = Some(members);
     }
 
     /// Waits until there is room for changes that had to wait.
@@ -161,29 +114,29 @@ impl WatchStreams {
             });
         }
         for (watch, Notification { body, bytes }) in notifications {
-            let held = Held::Watch(InFlight {
+            let held = Held::Stream(InFlight {
                 shared: self.shared.clone(),
                 connection: watch.0,
                 bytes,
             });
-            shared.send(watch, header, body.map(Reply::Watch), held);
+            shared.send(
+                watch,
+                header,
+                body.map(|reply| KvReply::Watch(reply).into()),
+                held,
+            );
         }
         more
     }
 }
 
 impl Streams {
-    fn send_members(&mut self, connection: u64, header: Header, members: MemberAddresses) {
-        let body = Ok(Reply::Addresses(members));
-        self.send((connection, NOT_ASKED), header, body, Held::Nothing);
-    }
-
     fn send(
         &mut self,
         (connection, request_id): WatchId<u64>,
         header: Header,
         body: Result<Reply, RequestError>,
-        held: Held,
+        held: Held<KvService>,
     ) {
         let outgoing = Outgoing {
             request_id,
@@ -191,12 +144,12 @@ impl Streams {
             held,
         };
         let unsent = match self.clients.get(&connection) {
-            Some(client) => client.outlet.send(outgoing).err().map(|unsent| unsent.0),
+            Some(outlet) => outlet.send(outgoing).err().map(|unsent| unsent.0),
             None => Some(outgoing),
         };
         // The connection has closed. The message's drop handler would lock again, and the caller
         // holds the lock.
-        if let Some(Held::Watch(in_flight)) = unsent.map(|unsent| unsent.held) {
+        if let Some(Held::Stream(in_flight)) = unsent.map(|unsent| unsent.held) {
             let bytes = in_flight.into_bytes();
             self.watches.taken(connection, bytes);
         }
@@ -205,9 +158,30 @@ impl Streams {
 
 /// The watches of a connection. Dropping it ends them.
 #[derive(Debug)]
-pub(super) struct ConnectionWatches(WatchHandle);
+pub struct ConnectionWatches(WatchHandle);
 
 impl ConnectionWatches {
+    /// Prepares a request of this connection for the node loop.
+    pub(super) fn request(
+        &self,
+        caller: Caller,
+        request: WatchRequest,
+        mut responder: Responder<KvService>,
+    ) -> WatchChange {
+        // The response is the last message of the watch, so it has the id of that.
+        if let WatchRequest::End { request } = request {
+            responder.request_id = request;
+            responder = responder.uncounted();
+        }
+
+        WatchChange {
+            watches: self.handle(),
+            caller,
+            request,
+            responder,
+        }
+    }
+
     /// Returns a handle to start and end watches in the node loop.
     pub(super) fn handle(&self) -> WatchHandle {
         self.0.clone()
@@ -218,12 +192,12 @@ impl Drop for ConnectionWatches {
     fn drop(&mut self) {
         let connection = self.0.connection;
         let mut shared = lock(&self.0.shared);
-        let client = shared.clients.remove(&connection);
+        let outlet = shared.clients.remove(&connection);
         shared.watches.end_connection(connection);
         drop(shared);
         // Drop it after the lock is released. The messages in the channel lock again when they are
         // dropped.
-        drop(client);
+        drop(outlet);
     }
 }
 
@@ -236,60 +210,41 @@ pub(super) struct WatchHandle {
 }
 
 /// What a client changes about its watches.
-pub(crate) struct WatchRequest {
-    pub(super) watches: WatchHandle,
-    pub(super) change: WatchChange,
+#[derive(Debug)]
+pub struct WatchChange {
+    watches: WatchHandle,
+    caller: Caller,
+    request: WatchRequest,
+    /// Holds the request's share of the quotas until it is processed, even if it gets no response.
+    responder: Responder<KvService>,
 }
 
-pub(super) enum WatchChange {
-    Begin {
-        caller: Caller,
-        watch: Watch,
-        responder: Responder,
-    },
-    /// The answer is the last message of the watch.
-    End { responder: Responder },
-    /// Report the progress of the watch. The request gets no answer of its own, but holds its share
-    /// of the quotas until it is processed.
-    Progress {
-        responder: Responder,
-        revision: Revision,
-    },
-}
-
-impl Service {
+impl WatchChange {
     /// Begins or ends a watch, or reports its progress.
-    pub(in crate::node) fn on_watch(
-        &self,
-        WatchRequest { watches, change }: WatchRequest,
-        replica: &Replica<NodeMachine, ClientWrite, ClientRead>,
-    ) {
-        let header = self.observed().header;
-        let (caller, watch, responder) = match change {
-            WatchChange::Begin {
-                caller,
-                watch,
-                responder,
-            } => (caller, watch, responder),
-            WatchChange::End { responder } => return watches.end(responder, header),
-            WatchChange::Progress {
-                responder,
-                revision,
-            } => {
-                return watches.request_progress(responder.request_id, revision);
+    pub(super) fn carry_out(self, header: Header, replica: &ReplicaOf<KvService>) {
+        let Self {
+            watches,
+            caller,
+            request,
+            responder,
+        } = self;
+        let watch = match request {
+            WatchRequest::Begin(watch) => watch,
+            WatchRequest::End { .. } => return watches.end(responder, header),
+            WatchRequest::Progress { request, revision } => {
+                return watches.request_progress(request, revision);
             }
         };
+
         // A watch "from now" would begin in the past. Before the cluster is formed, the state may
         // be that of a backup, and the client still that of the old cluster.
         if let Some(why) = replica.reason_not_to_show() {
             return responder.send(header, Err(not_done(why)));
         }
+
         let cluster = replica.view().cluster.0;
         let header = Header { cluster, ..header };
-        // Admission refuses watches of other state machines.
-        if let Some(store) = replica.machine().store() {
-            watches.begin(responder, &caller, watch, store, header);
-        }
+        watches.begin(responder, &caller, watch, replica.machine(), header);
     }
 }
 
@@ -297,7 +252,7 @@ impl WatchHandle {
     /// Starts a watch. Answers the request only if that fails.
     pub(super) fn begin(
         &self,
-        responder: Responder,
+        responder: Responder<KvService>,
         caller: &Caller,
         watch: Watch,
         store: &Store,
@@ -329,7 +284,7 @@ impl WatchHandle {
 
     /// Ends the watch that the answer is for, and confirms that to the client even if the watch
     /// does not exist.
-    pub(super) fn end(&self, responder: Responder, header: Header) {
+    pub(super) fn end(&self, responder: Responder<KvService>, header: Header) {
         let id = (self.connection, responder.request_id);
         lock(&self.shared).watches.end(id);
         responder.send(header, Ok(ENDED));
@@ -338,7 +293,7 @@ impl WatchHandle {
 
 /// The size of a message on its way to a watcher. Dropping it reports the message as sent.
 #[derive(Debug)]
-pub(super) struct InFlight {
+pub struct InFlight {
     shared: Arc<Mutex<Streams>>,
     connection: u64,
     bytes: u64,

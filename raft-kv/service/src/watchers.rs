@@ -22,19 +22,19 @@ mod old;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use raft_kv_api::access::Caller;
+use raft_kv_api::range_ends::{End, is_prefix, range_ends};
+use raft_kv_api::{Change, KeyRange, KvError, RequestError, Revision, Watch, WatchReply};
+use raft_kv_files::history::Archive;
+use raft_kv_store::Store;
+use raft_kv_store::access::{Counts, need};
+use raft_kv_store::history::FoundChanges;
 
-use crate::access::{Caller, Counts, need};
-use crate::api::{Change, KeyRange, RequestError, Revision, Watch, WatchReply};
-use crate::node::config::PROGRESS_EVERY_MS;
-use crate::node::history::Archive;
-use crate::store::Store;
-use crate::store::history::FoundChanges;
-use crate::store::range_ends::{End, is_prefix, range_ends};
+use crate::config::PROGRESS_EVERY_MS;
 use connections::Connections;
 pub use connections::WatchId;
 use index::Index;
 use messages::{MESSAGE_BYTES_MAX, messages};
-#[cfg(feature = "test-util")]
 pub use old::OldRead;
 use old::OldWatchers;
 
@@ -212,7 +212,7 @@ impl<C: Ord + Copy> Watchers<C> {
         if !self.owners.has_capacity_for(user, WATCHERS_MAX)
             || is_range && !self.range_owners.has_capacity_for(user, RANGE_WATCHERS_MAX)
         {
-            return Err(RequestError::TooManyWatches);
+            return Err(RequestError::App(KvError::TooManyWatches));
         }
         authorize(caller, &watch, store)?;
         // The client may use the id of an earlier watch again.

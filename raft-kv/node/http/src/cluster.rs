@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use raft_node_client::{Client, Health, Member, MemberProblem, Options, Overview, shell_word};
 use raft_node_protocol::{NodeStatus, Protocol};
 use raft_node_replica::Freshness;
-use raft_node_runtime::monitoring::{NodeState, SendRequest};
+use raft_node_runtime::monitoring::{Figure, NodeState, SendRequest};
 use raft_node_runtime::reachable;
 use tokio::time::Instant;
 
@@ -80,6 +80,8 @@ pub(super) struct ClusterReport {
     pub(super) problems: Vec<MemberProblem>,
     /// For members that do not answer: how long ago they did, if a page was open then.
     pub(super) silent_for: BTreeMap<u64, Duration>,
+    /// What the page shows of the figures in the status of the members.
+    pub(super) figures: &'static [Figure],
 }
 
 impl Members {
@@ -102,7 +104,12 @@ impl Members {
 
     /// Asks every other member for its status, and tries a linearizable read. `state` is that of
     /// this node.
-    pub(super) async fn report(&self, state: NodeState, send: &SendRequest) -> ClusterReport {
+    pub(super) async fn report(
+        &self,
+        state: NodeState,
+        figures: &'static [Figure],
+        send: &SendRequest,
+    ) -> ClusterReport {
         let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let own = (self.own_address(&state.node), state.node.clone());
         let overview = match self.client() {
@@ -129,6 +136,7 @@ impl Members {
             health,
             problems,
             silent_for,
+            figures,
         }
     }
 
@@ -254,7 +262,7 @@ mod tests {
         let node = NodeStatus {
             id: 1,
             role: "forming".into(),
-            keys: Some(0),
+            figures: vec![("keys".into(), 0)],
             ..NodeStatus::default()
         };
         let own = Member {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raft_core::ClusterId;
 use raft_node_client::{COLUMNS, Member, MemberProblem, NUMBER_COLUMNS, Overview, shell_word};
 use raft_node_protocol::{Activity, NodeStatus};
-use raft_node_runtime::monitoring::SeenLeader;
+use raft_node_runtime::monitoring::{Figure, SeenLeader};
 
 use super::cluster::ClusterReport;
 
@@ -232,11 +232,11 @@ fn facts(report: &ClusterReport) -> String {
         let p99 = duration(Duration::from_micros(p99));
         now.push(format!("99 % of writes within {p99}"));
     }
-    let mut held = vec![
-        // Leases are replicated, so one node knows them all. Each node has its own watches.
-        count(state.node.activity.leases, "lease", "leases"),
-        count(sum(|activity| activity.watches), "watch", "watches"),
-    ];
+    let held = report
+        .figures
+        .iter()
+        .map(|figure| held(figure, &state.node, &statuses));
+    let mut held: Vec<String> = held.collect();
     let backups = statuses.iter().map(|s| s.activity.last_backup_seconds);
     if let Some(Some(backup)) = backups.max() {
         let ago = report.time.saturating_sub(Duration::from_secs(backup));
@@ -259,6 +259,17 @@ fn facts(report: &ClusterReport) -> String {
     };
     let rows = rows.iter().filter(|(_, values)| !values.is_empty());
     format!("<dl>\n{}</dl>\n", rows.map(row).collect::<String>())
+}
+
+/// A figure of the service, for the whole cluster. `own` is the status of this node.
+fn held(figure: &Figure, own: &NodeStatus, all: &[&NodeStatus]) -> String {
+    let of = |status: &NodeStatus| status.figure(figure.name).unwrap_or(0);
+    let total = if figure.is_replicated {
+        of(own)
+    } else {
+        all.iter().map(|status| of(status)).sum()
+    };
+    count(total, figure.singular, figure.name)
 }
 
 /// Its id, once it has one, and how to reach it from another machine.
@@ -393,7 +404,11 @@ mod tests {
             term: 7,
             commit: 81_220,
             applied: 81_220,
-            keys: Some(1),
+            figures: vec![
+                ("keys".into(), 1),
+                ("leases".into(), 1_234),
+                ("watches".into(), 5),
+            ],
             version: "0.1.0".into(),
             election_timeout_ms: 1_000,
             leader: Some(LeaderHint {
@@ -405,8 +420,6 @@ mod tests {
                 reads: 600,
                 writes: 400,
                 write_p99_us: (id == 2).then_some(3_200),
-                watches: 5,
-                leases: 1_234,
                 last_backup_seconds: (id == 1).then_some(1_000_000),
             },
             ..NodeStatus::default()
@@ -448,6 +461,18 @@ mod tests {
             problems: overview.member_problems(0),
             overview,
             silent_for: BTreeMap::new(),
+            figures: &[
+                Figure {
+                    name: "leases",
+                    singular: "lease",
+                    is_replicated: true,
+                },
+                Figure {
+                    name: "watches",
+                    singular: "watch",
+                    is_replicated: false,
+                },
+            ],
         }
     }
 

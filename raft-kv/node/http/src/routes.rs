@@ -13,7 +13,7 @@ use raft_node_client::{Member, MemberRow, Overview};
 use raft_node_protocol::access::{Caller, NODE, Token, may_monitor};
 use raft_node_protocol::base64;
 use raft_node_replica::Freshness;
-use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
+use raft_node_runtime::monitoring::{Figure, Liveness, MonitorRequest, NodeState, SendRequest};
 use raft_node_runtime::{
     Cached, DiskUse, HandshakePolicy, HttpPort, NodeConfig, NodeSecurity, Service,
 };
@@ -66,6 +66,7 @@ pub struct Site {
     hosts: KnownHosts,
     disk_use: DiskUse,
     members: Members,
+    figures: &'static [Figure],
     /// Asks the node's loop for health checks, also while other requests keep their thread busy.
     health_runtime: Handle,
     state: Cached<Option<Arc<NodeState>>>,
@@ -100,7 +101,7 @@ impl Site {
     pub fn of<S: Service>(port: &HttpPort<S>) -> Self {
         let clients = port.clients.clone();
         let connect = move |endpoints, options| clients.connect(endpoints, options).ok();
-        Self::new(
+        let site = Self::new(
             &port.config,
             Members::new(port.local_addr, port.config.cluster.clone(), connect),
             port.handshake.clone(),
@@ -108,7 +109,11 @@ impl Site {
             port.security.clone(),
             port.runtime.clone(),
             port.send.clone(),
-        )
+        );
+        Self {
+            figures: S::FIGURES,
+            ..site
+        }
     }
 
     /// Creates a site from its parts, which need no running node.
@@ -133,6 +138,7 @@ impl Site {
             node_security,
             disk_use: DiskUse::new(config.data_dir.clone()),
             members,
+            figures: &[],
             health_runtime,
             state: Cached::new(STATE_FRESH),
             linearizable_read: Cached::new(STATE_FRESH),
@@ -350,7 +356,7 @@ impl Site {
         let disk_bytes = self.disk_use.bytes().await;
         let mut state = NodeState::clone(&*self.node_state().await?);
         state.node.disk_bytes = disk_bytes;
-        let report = self.members.report(state, &self.send).await;
+        let report = self.members.report(state, self.figures, &self.send).await;
         let main = page::main(&report);
         Some(StatusPage {
             whole: page::whole(&main, &report).into(),

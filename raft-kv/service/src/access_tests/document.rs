@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use raft_kv_api::access::{NAMES_MAX, Token};
+
 use super::*;
-use crate::access::{NAMES_MAX, Token};
-use crate::node::status;
+use crate::status;
 
 #[test]
 fn only_admin_changes_the_document_even_while_access_is_open() {
@@ -19,7 +20,10 @@ fn only_admin_changes_the_document_even_while_access_is_open() {
         // Even to check a document would keep the node busy.
         let request = command(stranger, set(0));
         let admitted = node.admit(Some(&caller(stranger)), &request, false);
-        assert!(matches!(admitted, Err(RequestError::Forbidden(_))));
+        assert!(matches!(
+            admitted,
+            Err(RequestError::App(KvError::Forbidden(_)))
+        ));
     }
     assert_eq!(node.write(ADMIN, set(0)), Ok(CommandReply::AccessSet(1)));
     assert!(is_forbidden(&node.write("web", set(1))));
@@ -167,14 +171,14 @@ fn open_access_counts_what_would_be_refused() {
     for key in ["/web", "/secret", "/b"] {
         assert!(node.write("web", write(key)).is_ok());
     }
-    let read = Request::Read {
+    let read = Request::App(KvRequest::Read {
         query: Query::new(KeyRange::Prefix("/".into())),
         stale: false,
         min_applied: 0,
-    };
+    });
     assert!(node.read("other", &read).is_ok());
-    let counted = |node: &mut Node| match node.read("web", &Request::Access) {
-        Ok(Reply::Access(reply)) => reply.would_refuse,
+    let counted = |node: &mut Node| match node.read("web", &Request::App(KvRequest::Access)) {
+        Ok(Reply::App(KvReply::Access(reply))) => reply.would_refuse,
         other => panic!("{other:?}"),
     };
     let refused = counted(&mut node);

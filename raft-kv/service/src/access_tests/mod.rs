@@ -17,17 +17,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, LogId, NodeId, RoleName, Term};
+use raft_kv_api::access::{ADMIN, Caller};
+use raft_kv_api::*;
+use raft_kv_store::{Settings, Store, with_sessions};
+use raft_node_machine::{EntryReply, Sessions, StateMachine};
+use raft_node_replica::View;
+use raft_node_runtime::{Admission, Admitted, Observed, decode};
 
-use super::admission::{Admission, Admitted, Observed, decode};
-use super::reads::read_store;
-use super::watchers::Watchers;
-use crate::access::{ADMIN, Access, Caller, Denied, DeniedAction, KeyGrant, Role, User};
-use crate::api::*;
-use crate::node::replica::View;
-use crate::node::server::admission::MachineKind;
-use crate::node::{Sessions, StateMachine};
-use crate::store::{self, Settings, Store};
-use crate::wire;
+use crate::reads::read_store;
+use crate::watchers::Watchers;
+use crate::{KvService, WatchRequest};
 
 /// A node with its clients.
 struct Node {
@@ -87,7 +86,7 @@ impl Node {
 
     fn open() -> Self {
         Self {
-            machine: store::with_sessions(Settings::default()),
+            machine: with_sessions(Settings::default()),
             sessions: BTreeMap::new(),
             watchers: Watchers::default(),
         }
@@ -145,7 +144,7 @@ impl Node {
         // The leader's early check is a test of its own. Here, the replicas have to refuse.
         match self.apply(&wire::encode_command(&command)) {
             CommandReply::Refused(Refusal::Forbidden(denied)) => {
-                Err(RequestError::Forbidden(denied))
+                Err(RequestError::App(KvError::Forbidden(denied)))
             }
             reply => Ok(reply),
         }
@@ -166,13 +165,12 @@ impl Node {
         caller: Option<&Caller>,
         request: &Request,
         leads: bool,
-    ) -> Result<Admitted, RequestError> {
+    ) -> Result<Admitted<KvService>, RequestError> {
         let body: Bytes = wire::encode_request(request).concat().into();
         let admission = Admission {
             caller: caller.ok_or(RequestError::Unauthenticated)?,
             rules: self.machine.rules(),
             observed: observed(leads),
-            machine: MachineKind::Store,
         };
         admission.admit(wire::command_in(&body), decode(&body)?)
     }
@@ -186,7 +184,7 @@ impl Node {
         match self.admit(caller, request, false)? {
             Admitted::Write(command) => match self.apply(&command) {
                 CommandReply::Refused(Refusal::Forbidden(denied)) => {
-                    Err(RequestError::Forbidden(denied))
+                    Err(RequestError::App(KvError::Forbidden(denied)))
                 }
                 reply => Ok(Some(Reply::Command(reply))),
             },
@@ -195,7 +193,7 @@ impl Node {
                 let user = caller.unwrap().user.clone();
                 read_store(
                     term,
-                    Some(&mut self.machine),
+                    &mut self.machine,
                     &Default::default(),
                     &user,
                     &request,
@@ -203,7 +201,7 @@ impl Node {
                 )
                 .map(Some)
             }
-            Admitted::Watch(watch) => {
+            Admitted::Stream(WatchRequest::Begin(watch)) => {
                 let store: &Store = &self.machine;
                 let begun = self.watchers.begin((1, 1), caller.unwrap(), watch, store);
                 begun.map(|()| None)
@@ -230,7 +228,7 @@ fn observed(leads: bool) -> Observed {
 }
 
 fn is_forbidden<T: std::fmt::Debug>(result: &Result<T, RequestError>) -> bool {
-    matches!(result, Err(RequestError::Forbidden(_)))
+    matches!(result, Err(RequestError::App(KvError::Forbidden(_))))
 }
 
 fn put(key: &'static str) -> Put {

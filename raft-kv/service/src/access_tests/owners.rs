@@ -17,10 +17,10 @@ fn a_user_can_neither_use_nor_inspect_the_lease_of_another() {
     ));
     let no_lease = Ok(CommandReply::Refused(Refusal::NoSuchLease));
     let info = |lease| {
-        Request::Lease(LeaseRequest::Info {
+        Request::App(KvRequest::Lease(LeaseRequest::Info {
             lease,
             after: Bytes::new(),
-        })
+        }))
     };
     for missing in [lease, 12345] {
         let revoke = Operation::Revoke(Revoke { lease: missing });
@@ -29,26 +29,26 @@ fn a_user_can_neither_use_nor_inspect_the_lease_of_another() {
     }
 
     // Only a lease that is gone is reported so.
-    let keep_alive = |lease| Request::Lease(LeaseRequest::KeepAlive { lease });
+    let keep_alive = |lease| Request::App(KvRequest::Lease(LeaseRequest::KeepAlive { lease }));
     assert!(is_forbidden(&node.read("other", &keep_alive(lease))));
     assert!(is_forbidden(&node.read("other", &info(lease))));
     assert_eq!(
         node.read("other", &keep_alive(12345)),
-        Err(RequestError::NoSuchLease)
+        Err(RequestError::App(KvError::NoSuchLease))
     );
     assert_eq!(
         node.read("other", &info(12345)),
-        Ok(Reply::Lease(LeaseReply::Info(None)))
+        Ok(Reply::App(KvReply::Lease(LeaseReply::Info(None))))
     );
 
-    let list = Request::Lease(LeaseRequest::List { after: 0, limit: 0 });
+    let list = Request::App(KvRequest::Lease(LeaseRequest::List { after: 0, limit: 0 }));
     let mut seen = |user| match node.read(user, &list) {
-        Ok(Reply::Lease(LeaseReply::List { leases, .. })) => leases.len(),
+        Ok(Reply::App(KvReply::Lease(LeaseReply::List { leases, .. }))) => leases.len(),
         other => panic!("{other:?}"),
     };
     assert_eq!((seen("web"), seen("other"), seen(ADMIN)), (1, 0, 1));
     let shown = |node: &mut Node| match node.read("web", &info(lease)) {
-        Ok(Reply::Lease(LeaseReply::Info(Some(info)))) => info.keys,
+        Ok(Reply::App(KvReply::Lease(LeaseReply::Info(Some(info))))) => info.keys,
         other => panic!("{other:?}"),
     };
     assert_eq!(shown(&mut node), ["/web"]);
@@ -79,8 +79,8 @@ fn a_taken_right_also_covers_the_keys_of_leases() {
         user: "web".into(),
         action: DeniedAction::RevokeLease(lease),
     };
-    assert_eq!(refused, Err(RequestError::Forbidden(denied)));
-    let keep_alive = Request::Lease(LeaseRequest::KeepAlive { lease });
+    assert_eq!(refused, Err(RequestError::App(KvError::Forbidden(denied))));
+    let keep_alive = Request::App(KvRequest::Lease(LeaseRequest::KeepAlive { lease }));
     assert!(!is_forbidden(&node.read("web", &keep_alive)));
     access
         .users
@@ -188,7 +188,7 @@ fn while_access_is_open_a_lease_goes_only_to_a_user_with_rights_to_its_keys() {
     }
     // This user got the lease before `eve` used it, but may not delete the key of `eve`.
     assert!(is_forbidden(&node.write("web", revoke(empty))));
-    let keep_alive = Request::Lease(LeaseRequest::KeepAlive { lease: empty });
+    let keep_alive = Request::App(KvRequest::Lease(LeaseRequest::KeepAlive { lease: empty }));
     assert!(!is_forbidden(&node.read("web", &keep_alive)));
 }
 

@@ -1,7 +1,8 @@
 //! Requests that are not commands, and what a node checks when they arrive.
 
+use raft_kv_api::access::NODE;
+
 use super::*;
-use crate::access::NODE;
 
 /// What a user needs for a request that is not a command.
 #[derive(Clone, Copy, PartialEq)]
@@ -12,11 +13,11 @@ enum Needs {
 }
 
 fn read_transaction(transaction: Transaction, stale: bool) -> Request {
-    Request::ReadTransaction {
+    Request::App(KvRequest::ReadTransaction {
         transaction,
         stale,
         min_applied: 0,
-    }
+    })
 }
 
 /// A transaction with a step that is never executed.
@@ -28,17 +29,19 @@ fn otherwise(step: Step) -> Transaction {
 }
 
 fn requests() -> Vec<(&'static str, Request, Needs)> {
-    let read = |keys, stale| Request::Read {
-        query: Query::new(keys),
-        stale,
-        min_applied: 0,
+    let read = |keys, stale| {
+        Request::App(KvRequest::Read {
+            query: Query::new(keys),
+            stale,
+            min_applied: 0,
+        })
     };
     let watch = |keys, from| {
-        Request::Watch(Watch {
+        Request::App(KvRequest::Watch(Watch {
             keys,
             from,
             want_previous: true,
-        })
+        }))
     };
     let key = || KeyRange::Key("/s".into());
     let rest = || KeyRange::Range("/s".into(), None);
@@ -66,13 +69,14 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
         ("watch the past", watch(key(), 1), Needs::Read("r:/s")),
         ("watch to the end", watch(rest(), 0), Needs::Read("r:*")),
         ("open a session", session, Needs::Known),
+        ("stale confirmation", confirm(true), Needs::Known),
         ("status", Request::Status, Needs::Known),
         (
             "list leases",
-            Request::Lease(LeaseRequest::List { after: 0, limit: 0 }),
+            Request::App(KvRequest::Lease(LeaseRequest::List { after: 0, limit: 0 })),
             Needs::Known,
         ),
-        ("access", Request::Access, Needs::Admin),
+        ("access", Request::App(KvRequest::Access), Needs::Admin),
         ("backup", backup(0), Needs::Admin),
         ("next chunk", backup(7), Needs::Admin),
     ];
@@ -161,7 +165,7 @@ fn every_request_is_checked_for_every_user() {
 
 /// A session command that is refused when it is applied gets the answer for an unknown session.
 fn is_refused(result: &Result<Option<Reply>, RequestError>) -> bool {
-    let expired = Reply::Command(CommandReply::Session(SessionReply::Expired));
+    let expired = Reply::Session(SessionReply::Expired);
     is_forbidden(result) || *result == Ok(Some(expired))
 }
 
@@ -173,7 +177,10 @@ fn a_leader_refuses_early_what_its_state_forbids() {
     let web = caller("web");
     assert!(node.admit(Some(&web), &command("web", "/a"), true).is_ok());
     let refused = node.admit(Some(&web), &command("web", "/b"), true);
-    assert!(matches!(refused, Err(RequestError::Forbidden(_))));
+    assert!(matches!(
+        refused,
+        Err(RequestError::App(KvError::Forbidden(_)))
+    ));
     // A follower may not know the newest rights.
     assert!(node.admit(Some(&web), &command("web", "/b"), false).is_ok());
     // The name in the command has to be that of the connection.
@@ -194,22 +201,23 @@ fn a_transaction_that_writes_is_refused_as_a_read() {
 /// A node may start with a state from before the closing.
 #[test]
 fn a_node_that_may_not_know_all_rights_reveals_nothing() {
-    let read = |stale| Request::Read {
-        query: Query::new(KeyRange::Key("/a".into())),
-        stale,
-        min_applied: 0,
+    let read = |stale| {
+        Request::App(KvRequest::Read {
+            query: Query::new(KeyRange::Key("/a".into())),
+            stale,
+            min_applied: 0,
+        })
     };
-    let watch = Request::Watch(Watch {
+    let watch = Request::App(KvRequest::Watch(Watch {
         keys: KeyRange::Key("/a".into()),
         from: 0,
         want_previous: false,
-    });
+    }));
     let refuses = |node: &Node, observed, user: &str, request: &Request| {
-        let admission = Admission {
+        let admission = Admission::<KvService> {
             caller: &caller(user),
             rules: node.machine.rules(),
             observed,
-            machine: MachineKind::Store,
         };
         let admitted = admission.authorize(request);
         matches!(admitted, Err(RequestError::NotNow(_)))
@@ -224,7 +232,13 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
     };
     let transaction = read_transaction(Transaction::default(), true);
     for node in [Node::open(), Node::closed(&["rw:/a"])] {
-        for request in [&read(true), &transaction, &watch, &backup(0)] {
+        for request in [
+            &read(true),
+            &transaction,
+            &watch,
+            &backup(0),
+            &confirm(true),
+        ] {
             assert!(refuses(&node, started, ADMIN, request), "{request:?}");
             assert!(!refuses(&node, observed(false), ADMIN, request));
             let is_closed = node.machine.rules().is_closed();
@@ -242,11 +256,11 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
 #[test]
 fn a_watch_ends_when_its_right_is_taken_away() {
     let mut node = Node::closed(&["rw:/a*"]);
-    let watch = Request::Watch(Watch {
+    let watch = Request::App(KvRequest::Watch(Watch {
         keys: KeyRange::Prefix("/a".into()),
         from: 0,
         want_previous: false,
-    });
+    }));
     node.ask(Some(&caller("web")), &watch).unwrap();
     let notifications = |node: &mut Node| {
         let (notifications, _) = node.watchers.poll(&node.machine, &Default::default(), 0);
@@ -277,9 +291,27 @@ fn a_watch_ends_when_its_right_is_taken_away() {
     };
     assert_eq!(
         notifications(&mut node),
-        [Err(RequestError::Forbidden(denied))]
+        [Err(RequestError::App(KvError::Forbidden(denied)))]
     );
     assert_eq!(node.watchers.count(), 0);
+}
+
+fn confirm(stale: bool) -> Request {
+    let min_applied = 0;
+    Request::Confirm { stale, min_applied }
+}
+
+/// The node answers a confirmation without asking the store.
+#[test]
+fn a_leader_confirms_only_for_known_users() {
+    let node = Node::closed(&[]);
+    let is_admitted = |user, leads| {
+        node.admit(Some(&caller(user)), &confirm(false), leads)
+            .is_ok()
+    };
+    assert!(is_admitted("web", true) && !is_admitted("stranger", true));
+    // A follower names the leader.
+    assert!(is_admitted("stranger", false));
 }
 
 fn backup(id: u64) -> Request {

@@ -13,7 +13,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::Bounds;
-use crate::node::server::fair_queue::FairQueue;
+use crate::fair_queue::FairQueue;
 
 /// Identifies a watch by its connection and the id of the request that started it.
 pub type WatchId<C> = (C, u64);

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use raft_kv_api::range_ends::range_ends;
+use raft_kv_api::{Event, KeyRange};
 
 use super::MESSAGE_WORK;
-use crate::api::{Event, KeyRange};
-use crate::store::range_ends::range_ends;
 
 /// The number of ranges that can be compared with a key in the time for one unit of work.
 const RANGES_PER_WORK: usize = 8;

@@ -3,9 +3,8 @@
 use std::mem::size_of;
 
 use bytes::Bytes;
-
-use crate::api::{Change, Event, KEY_BYTES_MAX, KeyValue, VALUE_BYTES_MAX, WatchReply};
-use crate::wire::CLIENT_FRAME_BYTES_MAX;
+use raft_kv_api::wire::CLIENT_FRAME_BYTES_MAX;
+use raft_kv_api::{Change, Event, KEY_BYTES_MAX, KeyValue, VALUE_BYTES_MAX, WatchReply};
 
 /// The most bytes of events in a message, though one event is always allowed. It is far below the
 /// limit of a client's frames.

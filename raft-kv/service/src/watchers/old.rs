@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
+use raft_kv_api::{Change, Revision, WatchReply};
+use raft_kv_files::history::{Archive, EVENT_BYTES, Position, Unavailable, WatchChunk, WatchRead};
+use raft_kv_store::history::{History, KeyChange};
+use raft_kv_store::large_value::with_evicted;
+use raft_kv_store::{Item, Store};
 
 use super::{Notifications, WatchId, Watcher, Watchers};
-use crate::api::{Change, Revision, WatchReply};
-use crate::node::history::{Archive, EVENT_BYTES, Position, Unavailable, WatchChunk, WatchRead};
-use crate::store::history::{History, KeyChange};
-use crate::store::large_value::with_evicted;
-use crate::store::{Item, Store};
 
 /// How often watchers try again whose changes the node still has to fetch, in milliseconds.
 const RETRY_MS: u64 = 500;
