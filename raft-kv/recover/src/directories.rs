@@ -6,12 +6,9 @@ use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Membership, Payload};
 use raft_log::inspect::{InspectError, Inspection, ReadOnly};
 use raft_log::{Files, FlippedBit, OpenError, RecordId, Recovery, Remains, Salvage, SnapshotCopy};
 use raft_node_disk::{members_file, safe_metadata};
-use raft_node_disk::{members_file, safe_metadata};
-use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_replica::convert;
 use raft_node_replica::convert;
-use raft_node_replica::wire::Metadata;
 use raft_node_replica::wire::Metadata;
 
 use super::{Candidate, RecoverError, Unused};

@@ -34,14 +34,15 @@ use raft_kv_store::{Settings, with_sessions};
 use raft_log::{Files, OsFiles};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{Image, SessionSettings, Sessions, StateMachine, StateSnapshot};
-use raft_node_protocol::Encoded;
+use raft_node_protocol::wire::Encoded;
 
 use directories::Directories;
-pub use error::RecoverError;
 use items::Items;
 use log::Log;
 use machine::Recoverable;
 use rebuild::Rebuild;
+
+pub use error::RecoverError;
 pub use report::{Candidate, Obstacle, OlderState, Recovered, Unapplied, Unused};
 
 /// Compiles the example of the README.

@@ -2,7 +2,7 @@
 
 use raft_kv_store::Store;
 use raft_node_machine::{AnyMachine, Hosted};
-use raft_node_protocol::Encoded;
+use raft_node_protocol::wire::Encoded;
 
 /// A state machine to recover. Only the store can do without lost parts of its state.
 pub(crate) trait Recoverable: Hosted<Output = Encoded> {

@@ -274,7 +274,7 @@ mod tests {
 
     use super::*;
     use crate::Settings;
-    use crate::access::{MONITOR, ROOT};
+    use raft_kv_api::access::{MONITOR, ROOT};
     use raft_kv_api::{
         Access, Condition, Delete, Grant, KeyGrant, KeyRange, LeaseId, Role, SetAccess, User,
     };

@@ -1,10 +1,13 @@
 //! Compares values that are updated with every command with the same values computed from scratch.
 
 use proptest::prelude::*;
+use raft_kv_api::wire;
 use raft_kv_api::{
-    Command, Compact, Condition, Delete, DeleteReply, Field, Grant, KeyValue, Put, PutReply,
-    Refusal, Relation, Revoke, SortBy, Step, StepReply, Transaction, TransactionReply,
+    Command, Compact, Condition, DELETED_MAX, Delete, DeleteReply, Field, Grant, KeyValue, Put,
+    PutReply, Refusal, Relation, Revoke, SetClusterVersion, SortBy, Step, StepReply, Transaction,
+    TransactionReply,
 };
+use raft_node_machine::Hosted;
 
 use super::data_share::DataBytes;
 use super::item::Item;

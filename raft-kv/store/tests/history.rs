@@ -6,7 +6,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::Index;
 use raft_kv_api::*;
-use raft_kv_store::{Sessions, Settings, Store};
+use raft_kv_store::{Settings, Store};
+use raft_node_machine::Sessions;
 
 use crate::machine::{
     Client, Machine, bytes, changes_of, delete, prefix, put, read, step_delete, step_put, transact,

@@ -6,18 +6,18 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use raft_core::{LogId, Payload};
+use raft_kv_api::{Compact, Condition, Delete, Grant, Operation, Put};
+use raft_kv_files::data::DataConfig;
 use raft_log::{Batch, Log, Record};
 use raft_log_sim::{SimDisk, records};
+use raft_node_machine::{
+    ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
+};
+use raft_node_protocol::wire::Encoded;
 
 use super::super::{Obstacle, RecoverError, recover_with};
 use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, options, summary};
 use crate::machine::Recoverable;
-use raft_kv_api::{Compact, Condition, Delete, Grant, Operation, Put};
-use raft_kv_files::data::DataConfig;
-use raft_node_machine::{
-    ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
-};
-use raft_node_protocol::Encoded;
 
 const KEYS: usize = 200;
 

@@ -8,10 +8,6 @@ use raft_core::{
     Entry, HardState, Incarnation, Index, LogId, MemberId, Membership, NodeId, Payload, Snapshot,
     Term,
 };
-use raft_log::{Batch, Options, Record};
-use raft_log_sim::SimDisk;
-
-use super::super::{RecoverError, Recovered, recover_with};
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Operation};
 use raft_kv_files::StoreStorage;
@@ -19,11 +15,15 @@ use raft_kv_files::data::DataConfig;
 use raft_kv_files::history::{HistoryTask, HistoryWorker};
 use raft_kv_store::backup::Summary;
 use raft_kv_store::{self as store, Item, Settings, Store};
+use raft_log::{Batch, Options, Record};
+use raft_log_sim::SimDisk;
 use raft_node_disk::{self as disk, Directory, members_file, snapshot};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_machine::{Hosted, Sessions, StateMachine};
 use raft_node_replica::wire::{Metadata, encode_metadata};
 use raft_node_replica::{Garbage, encode_fallback};
+
+use super::super::{RecoverError, Recovered, recover_with};
 
 /// Snapshots contain their keys.
 pub(super) const WHOLE: DataConfig = DataConfig::new(1 << 30);

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use fastrand::Rng;
 use raft_core::{Entry, Index, LogId, Payload};
-use raft_log_sim::{SimDisk, records};
-
-use super::super::{Obstacle, RecoverError, Recovered};
-use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir};
 use raft_kv_api::{
     Compact, Condition, Delete, Grant, KeyRange, Operation, Put, Revoke, Step, Transaction,
 };
 use raft_kv_store::{Item, Store};
+use raft_log_sim::{SimDisk, records};
+
+use super::super::{Obstacle, RecoverError, Recovered};
+use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir};
+use fastrand::Rng;
 
 /// This many cases damage the directories of the same cluster.
 const CASES_PER_CLUSTER: u64 = 20;
