@@ -1,1 +1,34 @@
 //! The history files and data files of the key-value store.
+//!
+//! This crate is internal. Programs use `raft-kv`.
+//!
+//! - [`history`]: old revisions, for watches and for reads of the past.
+//! - [`data`]: the keys of a large store. Its snapshot only lists them.
+//! - [`blocks`]: the format that both kinds of files share.
+//! - [`trailer`]: the end of a snapshot, with which a damaged one can be read.
+//! - [`objects`]: what members fetch from these files.
+//!
+//! [`StoreStorage`] connects them to a node. It decides without I/O, and a [`StoreWorker`] runs its
+//! jobs.
+
+#![allow(missing_docs)]
+
+pub mod blocks;
+pub mod data;
+mod directory;
+pub mod history;
+mod machine;
+pub mod objects;
+mod storage;
+pub mod trailer;
+mod verify;
+mod worker;
+
+pub use machine::{HoldsStore, StoreImage};
+pub use storage::StoreStorage;
+pub use worker::{StoreJob, StoreObjectToRead, StoreResult, StoreWorker};
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -32,10 +32,11 @@ use std::io::{self, Write};
 use bytes::{Buf, BufMut};
 use crc32c::{crc32c, crc32c_append};
 use raft_core::LogId;
+use raft_kv_store::{ItemId, ItemIds, SNAPSHOT_TRAILER_MAGIC as MAGIC};
 use raft_log::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES as BLOCK_BYTES};
+use raft_node_machine::wire::{self, SnapshotHead};
 
-use crate::store::{ItemId, SNAPSHOT_TRAILER_MAGIC as MAGIC, StateSnapshot};
-use crate::wire::{self, ItemIds, SnapshotHead};
+use crate::StoreImage;
 
 const SIGNPOST_BYTES: usize = 19;
 /// A page of the disk lies in two blocks.
@@ -44,7 +45,7 @@ const PARITY_BLOCKS_MAX: usize = 16;
 
 /// A position at which a reader can resume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Landmark {
+pub enum Landmark {
     Id { after: ItemId },
     Store { is_checkpoint: bool },
     Key { keys_left: u64 },
@@ -133,11 +134,11 @@ fn xor(to: &mut [u8], bytes: &[u8]) {
 }
 
 /// Writes the payload of a snapshot of the store, with its trailer. With `ids`, it is a checkpoint.
-pub(super) fn write_payload(
+pub(crate) fn write_payload(
     out: &mut dyn Write,
     head: &SnapshotHead,
     ids: Option<&ItemIds>,
-    image: StateSnapshot,
+    image: StoreImage,
 ) -> io::Result<()> {
     let mut out = Summing {
         out,
@@ -149,7 +150,7 @@ pub(super) fn write_payload(
     let mut landmarks = Landmarks::default();
 
     if let Some(ids) = ids {
-        let [head, list] = wire::encode_checkpoint_head(head, ids);
+        let [head, list] = wire::encode_checkpoint_head(head, ids.encoded());
         out.write_all(&head)?;
         for (offset, after) in ids.offsets() {
             landmarks.add(out.position + offset, Landmark::Id { after });
@@ -160,7 +161,6 @@ pub(super) fn write_payload(
     }
 
     let store = image.write_before_store(&mut out)?;
-    let store = store.expect("the caller has checked that it is a store");
     let start = out.position;
     let is_checkpoint = ids.is_some();
     landmarks.replace(start, Landmark::Store { is_checkpoint });
@@ -267,7 +267,7 @@ impl Summing<'_> {
 }
 
 /// The payload of a snapshot, and which parts of it are certainly intact.
-pub(crate) struct Payload {
+pub struct Payload {
     bytes: Vec<u8>,
     /// For each block.
     is_intact: Vec<bool>,
@@ -277,7 +277,7 @@ pub(crate) struct Payload {
 
 impl Payload {
     /// Restores what the parity allows, and checks the blocks after the first damage.
-    pub(crate) fn new(last: LogId, combined: CombinedSnapshot) -> Self {
+    pub fn new(last: LogId, combined: CombinedSnapshot) -> Self {
         let verified = combined.verified.div_ceil(BLOCK_BYTES);
         let blocks = combined.payload.len().div_ceil(BLOCK_BYTES);
         let mut payload = Self {
@@ -362,7 +362,7 @@ impl Payload {
     }
 
     /// The intact bytes from an offset on, up to the next hole.
-    pub(crate) fn intact_from(&self, offset: usize) -> &[u8] {
+    pub fn intact_from(&self, offset: usize) -> &[u8] {
         let first = offset / BLOCK_BYTES;
         let intact = self.is_intact.iter().skip(first).take_while(|it| **it);
         let end = self.bytes.len().min((first + intact.count()) * BLOCK_BYTES);
@@ -370,7 +370,7 @@ impl Payload {
     }
 
     /// The landmarks in intact blocks with their offsets, in ascending order.
-    pub(crate) fn landmarks(&self) -> impl Iterator<Item = (usize, Landmark)> {
+    pub fn landmarks(&self) -> impl Iterator<Item = (usize, Landmark)> {
         self.landmarks.iter().map(|(&offset, &it)| (offset, it))
     }
 }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use raft_log::{FileHandle, Files};
+use raft_node_disk::Progress;
 
 use super::file::DataFile;
 use super::{Catalog, DataFiles, Destination};
-use crate::node::blocks::Progress;
 
 impl Catalog {
     /// The path and the damage of each file in use that is known to be damaged.

@@ -7,15 +7,16 @@ use std::io;
 use std::sync::Arc;
 
 use raft_core::Index;
+use raft_kv_api::Revision;
+use raft_kv_store::large_value::ValueLocation;
+use raft_kv_store::{Item, ItemId, ItemIds, Store};
 use raft_log::Files;
+use raft_node_disk::is_full;
+use raft_node_replica::Garbage;
 
 use super::file::{DataFile, item_bytes};
 use super::{Catalog, DataConfig, DataFiles, find_all, take};
-use crate::api::Revision;
-use crate::node::blocks::{is_damage, is_full};
-use crate::store::large_value::ValueLocation;
-use crate::store::{Item, ItemId, Store};
-use crate::wire::ItemIds;
+use crate::blocks::is_damage;
 
 /// The files may take this many times the size of the current items. With less, a checkpoint would
 /// have to copy more items to free the same space.
@@ -26,15 +27,6 @@ const COPIED_FILES_MAX: u64 = 2;
 /// If there are more files with less than a quarter of the usual size, they are merged. Each needs
 /// a file descriptor.
 const SMALL_FILES_MAX: usize = 16;
-
-/// What a checkpoint does with garbage in the files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Garbage {
-    /// It leaves some, so that it has to copy little.
-    Limit,
-    /// It removes all, whatever it has to copy for that.
-    Remove,
-}
 
 /// How a snapshot stores the items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

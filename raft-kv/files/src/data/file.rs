@@ -3,7 +3,7 @@
 //! # Format
 //!
 //! The name is `data-INCARNATION-NUMBER`: the incarnation of the directory in 16 hex digits, and a
-//! number of 10 digits. The content is a sequence of [blocks](crate::node::blocks):
+//! number of 10 digits. The content is a sequence of [blocks](crate::blocks):
 //!
 //! | blocks | content |
 //! |---|---|
@@ -17,12 +17,11 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft_kv_store::large_value::{ValueAddress, ValueDigest, ValueFile};
+use raft_kv_store::{Item, ItemId, ItemIds, Metadata};
 use serde::{Deserialize, Serialize};
 
-use crate::node::blocks::{Block, BlockFile, BlockWriter, as_bytes};
-use crate::store::large_value::{ValueAddress, ValueDigest, ValueFile};
-use crate::store::{Item, ItemId, Metadata};
-use crate::wire::ItemIds;
+use crate::blocks::{Block, BlockFile, BlockWriter, as_bytes};
 
 /// An item.
 #[derive(Serialize, Deserialize)]

@@ -1,16 +1,17 @@
-//! Items as the blocks of an [object](crate::node::objects::Object::Items).
+//! Items as the blocks of an [object](crate::objects::StoreObject::Items).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use raft_kv_store::{Item, ItemId, Store};
+use raft_node_replica::fetch::Block;
+
 use super::Catalog;
 use super::file::{DataFile, Record, Value};
-use crate::node::fetch::Block;
-use crate::node::objects::block_item;
-use crate::store::{Item, ItemId, Store};
+use crate::objects::block_item;
 
 /// Data files that stay readable when checkpoints remove them.
-pub(crate) struct HeldFiles(Vec<Arc<DataFile>>);
+pub struct HeldFiles(Vec<Arc<DataFile>>);
 
 impl Catalog {
     pub(crate) fn hold(&self) -> HeldFiles {
@@ -33,9 +34,9 @@ pub(crate) struct ItemReader<'a> {
 
 impl<'a> ItemReader<'a> {
     /// Items that no file has are taken from the `store`.
-    pub(crate) fn new(
+    pub(crate) fn new<'h>(
         catalog: &Catalog,
-        held: impl Iterator<Item = &'a HeldFiles>,
+        held: impl Iterator<Item = &'h HeldFiles>,
         store: Option<&'a Store>,
         wanted: impl Iterator<Item = ItemId>,
     ) -> Self {

@@ -3,12 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
+use raft_kv_store::{Item, ItemId, ItemIds};
 use raft_log::Files;
 
 use super::file::{DataFile, Record, item_bytes};
 use super::{DataFiles, count_before, take};
-use crate::store::{Item, ItemId};
-use crate::wire::ItemIds;
 
 /// The data files lack items of a checkpoint.
 #[derive(Debug, thiserror::Error)]

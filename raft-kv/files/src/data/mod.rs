@@ -26,21 +26,21 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use raft_core::{Incarnation, Index};
+use raft_kv_store::large_value::ValueAddress;
+use raft_kv_store::{Item, ItemId};
 use raft_log::{FileHandle, Files};
 
 use super::blocks::{self, BlockFile, BlockWriter};
-use crate::store::large_value::ValueAddress;
-use crate::store::{Item, ItemId};
-pub use checkpoint::Garbage;
 pub(crate) use checkpoint::SnapshotForm;
 use file::DataFile;
-pub(crate) use item_blocks::{HeldFiles, ItemReader, decode_item};
+pub use item_blocks::HeldFiles;
+pub(crate) use item_blocks::{ItemReader, decode_item};
 pub use load::{LostValues, MissingItems};
-pub(crate) use salvage::SalvagedFile;
+pub use salvage::SalvagedFile;
 pub(crate) use staging::ItemReceiver;
 
 /// The default memory for large values.
-pub(crate) const VALUE_MEMORY_BYTES: u64 = 256 << 20;
+pub const VALUE_MEMORY_BYTES: u64 = 256 << 20;
 /// Ends the name of a file that is being written.
 const UNFINISHED: &str = ".part";
 /// Ends the name of a file with items of a checkpoint that has not arrived completely.
@@ -162,8 +162,8 @@ impl Catalog {
 /// The data files in a directory. Clones refer to the same ones.
 #[derive(Clone, Debug)]
 pub struct DataFiles<F> {
-    files: F,
-    dir: PathBuf,
+    pub(crate) files: F,
+    pub(crate) dir: PathBuf,
     /// Begins all names. Files of another directory may have other items with the same ids.
     prefix: String,
     pub config: DataConfig,

@@ -5,25 +5,25 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft_core::Incarnation;
+use raft_kv_store::{Item, ItemId};
 use raft_log::{FileHandle, Files, FlippedBit};
 
 use super::STAGED;
 use super::file::{DataFile, Record};
-use crate::node::blocks::BlockFile;
-use crate::store::{Item, ItemId};
+use crate::blocks::BlockFile;
 
 /// An open data file, which is never changed.
-pub(crate) struct SalvagedFile(Arc<DataFile>);
+pub struct SalvagedFile(Arc<DataFile>);
 
 impl SalvagedFile {
     /// The incarnation in the name of a complete data file. None for other names.
-    pub(crate) fn incarnation_in(name: &str) -> Option<Incarnation> {
+    pub fn incarnation_in(name: &str) -> Option<Incarnation> {
         let (incarnation, number) = final_name(name).strip_prefix("data-")?.split_once('-')?;
         number.parse::<u64>().ok()?;
         u64::from_str_radix(incarnation, 16).ok().map(Incarnation)
     }
 
-    pub(crate) fn open(files: &impl Files, dir: &Path, name: &str) -> io::Result<Self> {
+    pub fn open(files: &impl Files, dir: &Path, name: &str) -> io::Result<Self> {
         let path = dir.join(name);
         let handle: Arc<dyn FileHandle> = Arc::new(files.open_read(&path)?);
         let bytes = handle.len()?;
@@ -35,7 +35,7 @@ impl SalvagedFile {
 
     /// Reads the wanted items from the intact blocks of records. Their large values are evicted,
     /// and may be damaged.
-    pub(crate) fn items(&self, is_wanted: &dyn Fn(ItemId) -> bool) -> Vec<Item> {
+    pub fn items(&self, is_wanted: &dyn Fn(ItemId) -> bool) -> Vec<Item> {
         let mut items = Vec::new();
         if self.0.ids.iter().any(|&id| is_wanted(id)) {
             for &(block, _) in &self.0.record_blocks {
@@ -49,7 +49,7 @@ impl SalvagedFile {
     }
 
     /// Like [`items`](Self::items), for each block of records in which one bit is flipped.
-    pub(crate) fn corrected_items(
+    pub fn corrected_items(
         &self,
         is_wanted: &dyn Fn(ItemId) -> bool,
     ) -> Vec<(FlippedBit, Vec<Item>)> {

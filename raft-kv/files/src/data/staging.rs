@@ -11,15 +11,14 @@
 use std::io;
 use std::sync::Arc;
 
+use raft_kv_api::Revision;
+use raft_kv_store::{Item, ItemId, ItemIds, Store};
 use raft_log::Files;
+use raft_node_replica::fetch::Block;
 
 use super::file::{DataFile, item_bytes};
 use super::item_blocks::{decode_item, items_in};
 use super::{Catalog, DataFiles, Destination, STAGED, find_all};
-use crate::api::Revision;
-use crate::node::fetch::Block;
-use crate::store::{Item, ItemId, Store};
-use crate::wire::ItemIds;
 
 /// A staged file is rewritten if more than this part of it is garbage.
 const GARBAGE_MAX: u64 = 8;

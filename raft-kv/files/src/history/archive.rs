@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use raft_kv_api::{RequestError, Revision, RevisionError};
+use raft_kv_store::history::History;
 use raft_log::Files;
 
 use super::file::{HistoryFile, Span};
-use crate::api::{RequestError, Revision, RevisionError};
-use crate::store::history::History;
 
 /// The history files of a node at one moment. Clones are cheap. The default has no files, and
 /// expects none.
@@ -30,7 +30,7 @@ pub struct Archive {
 
 /// Why a revision cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unavailable {
+pub enum Unavailable {
     /// It was compacted or discarded, or no member has it.
     Gone { oldest: Revision },
     /// The node is fetching it.
@@ -57,7 +57,7 @@ impl Archive {
     }
 
     /// Checks that the files still have their names. If not, they count as damaged.
-    pub(crate) fn check_names(&self, files: &impl Files) {
+    pub fn check_names(&self, files: &impl Files) {
         self.files.iter().for_each(|file| file.check_name(files));
     }
 
@@ -85,7 +85,7 @@ impl Archive {
     }
 
     /// Checks that a revision is not too old.
-    pub(crate) fn check(&self, memory: &History, revision: Revision) -> Result<(), Unavailable> {
+    pub fn check(&self, memory: &History, revision: Revision) -> Result<(), Unavailable> {
         let oldest = self.oldest(memory);
         // Revisions that the node wants but lacks are being fetched, so the client should try
         // again. If no member had them, they count as gone instead.

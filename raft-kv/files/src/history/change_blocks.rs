@@ -1,13 +1,14 @@
-//! Changes as the blocks of an [object](crate::node::objects::Object::History).
+//! Changes as the blocks of an [object](crate::objects::StoreObject::History).
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use raft_kv_api::Revision;
+use raft_node_replica::fetch::Block;
+use raft_node_replica::wire::BlockId;
+
 use super::Archive;
 use super::file::{Extent, HistoryFile, Position, Record, Span};
-use crate::api::Revision;
-use crate::node::fetch::Block;
-use crate::wire::BlockId;
 
 /// The next changes of a file that a node fetches.
 #[derive(Debug)]

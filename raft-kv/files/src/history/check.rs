@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use raft_core::ClusterId;
 use raft_log::{FileHandle, Files};
+use raft_node_disk::Progress;
 
 use super::file::{self, HistoryFile, PREFIX, Span, Table};
 use super::{Archive, Keeper, Pending};
-use crate::node::blocks::{BlockFile, Open, Progress};
+use crate::blocks::{BlockFile, Open};
 
 impl Keeper {
     /// Says what an operator can do about changes of damaged files that no member has supplied.

@@ -15,16 +15,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use raft_core::{MemberId, NodeId};
+use raft_kv_api::Revision;
+use raft_node_replica::fetch::{Block, Download, NotFound};
+use raft_node_replica::ticks::ticks_in;
+use raft_node_replica::wire::BlockId;
 use tracing::warn;
 
 use super::change_blocks::{FetchedChanges, extent_of};
 use super::file::{Extent, Span};
 use super::{HistoryConfig, HistoryTask};
-use crate::api::Revision;
-use crate::node::fetch::{Block, Download, NotFound};
-use crate::node::objects::Object;
-use crate::node::ticks::ticks_in;
-use crate::wire::BlockId;
+use crate::objects::StoreObject;
 
 /// How long a member may be silent before the node does without it.
 const PATIENCE_TICKS: u64 = ticks_in(Duration::from_secs(12));
@@ -243,7 +243,7 @@ impl Search {
             last: span.last,
             compacted,
             sources: sources.to_vec(),
-            firsts: Download::new(Object::History { compacted }.name(), blocks, sources),
+            firsts: Download::new(StoreObject::History { compacted }.name(), blocks, sources),
             revisions: VecDeque::new(),
             bytes: 0,
             file: None,
@@ -338,7 +338,7 @@ impl Search {
             .zip(counts)
             .flat_map(|(major, count)| (1..count).map(move |minor| BlockId { major, minor }));
 
-        let object = Object::History {
+        let object = StoreObject::History {
             compacted: self.compacted,
         };
         Some(NextFile {

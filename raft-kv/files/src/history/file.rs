@@ -3,7 +3,7 @@
 //! # Format
 //!
 //! The name is `history-CLUSTER-FIRST-LAST`: the first four bytes of the cluster id in hex, and the
-//! revisions with 20 digits each. The content is a sequence of [blocks](crate::node::blocks):
+//! revisions with 20 digits each. The content is a sequence of [blocks](crate::blocks):
 //!
 //! | blocks | content |
 //! |---|---|
@@ -22,13 +22,13 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::ClusterId;
+use raft_kv_api::{KeyRange, Revision};
+use raft_kv_store::history::KeyChange;
+use raft_kv_store::{Item, ItemId, Metadata};
 use raft_log::FileHandle;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{KeyRange, Revision};
-use crate::node::blocks::{Block, BlockFile, BlockWriter, as_bytes, is_damage};
-use crate::store::history::KeyChange;
-use crate::store::{Item, ItemId, Metadata};
+use crate::blocks::{Block, BlockFile, BlockWriter, as_bytes, is_damage};
 
 /// The names of all files of the history begin with this, also those of incomplete ones.
 pub(super) const PREFIX: &str = "history-";

@@ -23,26 +23,27 @@ use std::io;
 use std::sync::Arc;
 
 use raft_core::{ClusterId, MemberId};
+use raft_kv_api::Revision;
+use raft_kv_store::Store;
+use raft_kv_store::history::History;
+use raft_node_disk::is_full;
+use raft_node_replica::fetch::Download;
 use tracing::warn;
 
-use crate::api::Revision;
-use crate::node::blocks::{is_damage, is_full};
-use crate::node::fetch::Download;
-use crate::store::Store;
-use crate::store::history::History;
+use crate::blocks::is_damage;
 pub use archive::Archive;
-pub(crate) use archive::Unavailable;
+pub use archive::Unavailable;
 pub use change_blocks::{ChangeReader, FetchedChanges};
 use fetch::{Fetch, TooLarge, Wanted};
 pub use file::{HistoryFile, Position};
 pub use query::read_with_evicted;
-pub(crate) use salvage::salvage_items;
-pub(crate) use watch::EVENT_BYTES;
+pub use salvage::salvage_items;
+pub use watch::EVENT_BYTES;
 pub use watch::{WatchChunk, WatchRead};
 pub use worker::{HistoryResult, HistoryTask, HistoryWorker};
 
 /// The default limit on the size of all files.
-pub(crate) const HISTORY_BYTES_MAX: u64 = 2 << 30;
+pub const HISTORY_BYTES_MAX: u64 = 2 << 30;
 /// The pause after the disk has failed, and between two looks for damaged files, in milliseconds.
 const RETRY_MS: u64 = 1000;
 /// How long a leader holds back requests until the files catch up, in milliseconds. With a slower

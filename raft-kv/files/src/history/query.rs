@@ -10,12 +10,12 @@ use std::io;
 use std::iter::Peekable;
 
 use bytes::Bytes;
+use raft_kv_api::{KeyRange, Query, QueryReply, RequestError, Revision};
+use raft_kv_store::large_value::{Fetch, with_evicted};
+use raft_kv_store::{Item, SORTED_MAX, Store};
 
 use super::Archive;
 use super::file::{HistoryFile, IndexBlock, IndexEntry, Record, Span};
-use crate::api::{KeyRange, Query, QueryReply, RequestError, Revision};
-use crate::store::large_value::{Fetch, with_evicted};
-use crate::store::{Item, SORTED_MAX, Store};
 
 /// The most changed keys that a read has in memory at a time.
 const CHANGED_MAX: usize = 4096;

@@ -4,16 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft_core::ClusterId;
+use raft_kv_api::Revision;
+use raft_kv_store::{Item, ItemId};
 use raft_log::{FileHandle, Files};
 
 use super::file::{self, HistoryFile, Record};
-use crate::api::Revision;
-use crate::node::blocks::BlockFile;
-use crate::store::{Item, ItemId};
+use crate::blocks::BlockFile;
 
 /// Reads the wanted items from the intact blocks of a file, if it is a history file of this cluster
 /// that ends at `oldest` or later.
-pub(crate) fn salvage_items(
+pub fn salvage_items(
     files: &impl Files,
     path: &Path,
     (cluster, oldest): (ClusterId, Revision),

@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use raft_kv_api::{Change, KeyRange, Revision};
+use raft_kv_store::history::KeyChange;
+use raft_kv_store::large_value::without_evicted;
+
 use super::Archive;
 use super::file::{HistoryFile, IndexEntry, Position, Record, Span, Value};
-use crate::api::{Change, KeyRange, Revision};
-use crate::store::history::KeyChange;
-use crate::store::large_value::without_evicted;
 
 /// If more blocks of a file's index have watched keys, it is faster to read all of its records.
 const INDEX_BLOCKS_MAX: usize = 4;
 /// After this many blocks without a change for the watcher, others get a turn.
 const BLOCKS_MAX: usize = 256;
 /// About how much memory an event takes without its keys and values.
-pub(crate) const EVENT_BYTES: u64 = 256;
+pub const EVENT_BYTES: u64 = 256;
 
 /// A read of the next changes for a watcher.
 #[derive(Debug)]

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::ClusterId;
+use raft_kv_api::Revision;
+use raft_kv_store::history::{History, KeyChange, Released};
 use raft_log::{FileHandle, Files};
 
 use super::change_blocks::{FetchedChanges, record_of};
 use super::file::{self, HistoryFile, PREFIX, RecordWriter, Span};
-use crate::api::Revision;
-use crate::node::blocks::{self, BlockFile, BlockWriter, Open};
-use crate::store::history::{History, KeyChange, Released};
+use crate::blocks::{self, BlockFile, BlockWriter, Open};
 
 /// The names of the files that are being written and received.
 const WRITTEN: &str = "history-written.part";

@@ -1,0 +1,103 @@
+//! The objects of the store that members [fetch](raft_node_replica::fetch) from each other.
+//!
+//! # Format
+//!
+//! The name of an object is a [`StoreObject`], encoded with postcard. Its variants are numbered
+//! from 3, after those of the [node](raft_node_replica::objects).
+//!
+//! Data files and history files differ between members, and so are no objects.
+
+use bytes::Bytes;
+use raft_kv_api::Revision;
+use raft_kv_store::ItemId;
+use raft_node_replica::wire::BlockId;
+use serde::Deserialize;
+
+const ITEMS: u32 = 3;
+const HISTORY: u32 = 4;
+
+/// Something whose blocks are equal on every member that has them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreObject {
+    /// The items of the store. The id of a block is the revision and the step of an item. Its
+    /// content is a record of a data file that contains the value.
+    Items {
+        /// Whether to look for items that are in no data file. That visits all keys.
+        in_memory_too: bool,
+    },
+    /// The changes of the store. The id of a block is a revision, and the number of earlier changes
+    /// in it. Its content is a record of a history file. A revision without changes has one empty
+    /// block.
+    History {
+        /// The revision whose changes lack the previous key-values.
+        compacted: Revision,
+    },
+}
+
+impl StoreObject {
+    /// The name in a request.
+    #[must_use]
+    pub fn name(self) -> Bytes {
+        let name = match self {
+            Self::Items { in_memory_too } => postcard::to_stdvec(&(ITEMS, in_memory_too)),
+            Self::History { compacted } => postcard::to_stdvec(&(HISTORY, compacted)),
+        };
+        name.expect("memory takes every name").into()
+    }
+
+    /// None if the name belongs to another object, for example of a newer release.
+    #[must_use]
+    pub fn with_name(name: &[u8]) -> Option<Self> {
+        match postcard::take_from_bytes(name).ok()? {
+            (ITEMS, rest) => decode_all(rest).map(|in_memory_too| Self::Items { in_memory_too }),
+            (HISTORY, rest) => decode_all(rest).map(|compacted| Self::History { compacted }),
+            _ => None,
+        }
+    }
+}
+
+fn decode_all<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
+    rest.is_empty().then_some(value)
+}
+
+/// The block of an item.
+#[must_use]
+pub fn item_block(id: ItemId) -> BlockId {
+    BlockId {
+        major: id.revision,
+        minor: id.step,
+    }
+}
+
+/// The item in a block.
+#[must_use]
+pub fn block_item(block: BlockId) -> ItemId {
+    ItemId {
+        revision: block.major,
+        step: block.minor,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_node_replica::objects::Object;
+
+    use super::*;
+
+    #[test]
+    fn objects_have_these_names() {
+        let items = StoreObject::Items {
+            in_memory_too: true,
+        };
+        let history = StoreObject::History { compacted: 6 };
+
+        for (object, name) in [(items, [3, 1]), (history, [4, 6])] {
+            assert_eq!(object.name(), &name[..]);
+            assert_eq!(StoreObject::with_name(&name), Some(object));
+            assert_eq!(Object::with_name(&name), None);
+        }
+        assert_eq!(StoreObject::with_name(&[5]), None);
+        assert_eq!(StoreObject::with_name(&[4, 6, 0]), None);
+    }
+}

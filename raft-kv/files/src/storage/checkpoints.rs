@@ -1,0 +1,119 @@
+//! Asks for checkpoints that remove garbage or replace damaged [data files](crate::data), and
+//! removes the files that are no longer needed.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use raft_core::{Index, LogId, Raft};
+use raft_kv_store::Store;
+use raft_node_replica::WorkerJob;
+
+use super::Context;
+use crate::data::{Catalog, DataConfig};
+use crate::{HoldsStore, StoreJob};
+
+/// The pause between two checkpoints that are taken only to remove garbage, in ticks.
+const COLLECT_TICKS: u64 = 1000;
+/// The pause after a checkpoint that has left a damaged data file, in election timeouts.
+const CHECKPOINT_AGAIN_TIMEOUTS: u64 = 30;
+
+/// All times are in ticks since the start.
+#[derive(Debug, Default)]
+pub(super) struct Checkpoints {
+    pub(super) catalog: Catalog,
+    collect_at: u64,
+    /// The snapshot for which retired files were removed last.
+    removed_for: Index,
+    /// The data files that were known to be damaged when the last snapshot began.
+    tried_files: BTreeSet<PathBuf>,
+    /// When they are worth another checkpoint.
+    try_again_at: u64,
+}
+
+impl Checkpoints {
+    /// The snapshot replaces the data files whose damage is known now, if it can.
+    pub(super) fn on_snapshot_begun(&mut self, context: &Context<'_, impl HoldsStore>) {
+        let damaged = self.catalog.damaged_files();
+        self.tried_files = damaged.into_iter().map(|(path, _)| path).collect();
+        self.try_again_at = context.ticks() + context.timeouts(CHECKPOINT_AGAIN_TIMEOUTS);
+    }
+
+    pub(super) fn on_snapshot_ended(&mut self) {
+        // A checkpoint that replaces a damaged file may end at the same entry as the last one.
+        self.removed_for = Index::ZERO;
+    }
+
+    /// Requests a checkpoint if the files have much garbage. The next regular one may be far away:
+    /// deletions take little space in the log, and received snapshots take none.
+    pub(super) fn collect_garbage(
+        &mut self,
+        store: &Store,
+        config: DataConfig,
+        context: &mut Context<'_, impl HoldsStore>,
+    ) {
+        if context.ticks() < self.collect_at || !self.catalog.has_excess_garbage(store, config) {
+            return;
+        }
+        self.collect_at = context.ticks() + COLLECT_TICKS;
+
+        let Some(newest) = context.raft().map(|raft| raft.status().snapshot) else {
+            return;
+        };
+        let applied = context.applied();
+        if newest.index == applied && applied > Index::ZERO {
+            // A follower may need the next snapshot of the leader before it can apply any entry. So
+            // it takes the same one again.
+            context.snapshot_damaged(newest);
+        } else {
+            context.request_snapshot();
+        }
+    }
+
+    /// Removes the items of incomplete transfers when the node has caught up without them.
+    pub(super) fn remove_staged(&self, store: &Store, context: &mut Context<'_, impl HoldsStore>) {
+        let Some(staged) = self.catalog.staged_revision() else {
+            return;
+        };
+
+        let is_needed =
+            context.is_receiving_snapshot() || context.raft().and_then(Raft::claim).is_some();
+        if !is_needed && store.revision() >= staged {
+            context.start_job(WorkerJob::Storage(StoreJob::RemoveStaged));
+        }
+    }
+
+    /// Removes the files that only snapshots before the one in the log need, once for each.
+    pub(super) fn remove_retired(
+        &mut self,
+        recorded: Index,
+        context: &mut Context<'_, impl HoldsStore>,
+    ) {
+        if self.removed_for < recorded {
+            self.removed_for = recorded;
+            context.start_job(WorkerJob::Storage(StoreJob::RemoveRetired { recorded }));
+        }
+    }
+
+    /// Requests a checkpoint for the damaged data files. `recorded` is the snapshot in the log.
+    ///
+    /// The node acts on new damage at once. The same damage must not cost a snapshot each time.
+    pub(super) fn replace_damaged(
+        &self,
+        recorded: LogId,
+        context: &mut Context<'_, impl HoldsStore>,
+    ) {
+        let damaged = self.catalog.damaged_files();
+        let is_new = |(path, _): &(PathBuf, String)| !self.tried_files.contains(path);
+        let is_due = context.ticks() >= self.try_again_at;
+        if damaged.is_empty() || !(is_due || damaged.iter().any(is_new)) {
+            return;
+        }
+
+        if recorded == LogId::ZERO {
+            context.request_snapshot();
+        } else {
+            // Unlike a request, this needs no new entry.
+            context.snapshot_damaged(recorded);
+        }
+    }
+}

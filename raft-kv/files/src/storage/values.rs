@@ -1,0 +1,235 @@
+//! The values that are only in [data files](crate::data). Applying waits until they are loaded, and
+//! the node fetches damaged ones from other members.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft_core::{Entry, Index, Payload};
+use raft_kv_store::large_value::LostValue;
+use raft_kv_store::{Item, ItemId, Store};
+use raft_node_replica::fetch::Download;
+use raft_node_replica::{Notice, WorkerJob};
+
+use super::Context;
+use super::value_repair::ValueRepair;
+use crate::data::{DataConfig, LostValues, take};
+use crate::{HoldsStore, StoreJob};
+
+/// About the most bytes of values that are loaded at a time.
+const LOADED_BYTES_MAX: u64 = 4 << 20;
+/// A node gives up its state after this many searches for a value that others no longer need.
+const OVERTAKEN_MAX: u32 = 3;
+/// The pause between two searches for a value that a command reads, in ticks.
+const RETRY_TICKS: u64 = 50;
+
+#[derive(Debug, Default)]
+pub(super) struct Values {
+    /// Whether the state has ever exceeded the memory for values, or a value has been evicted.
+    pub(super) may_have_evicted: bool,
+    is_loading: bool,
+    blocked: Option<Blocked>,
+    /// The damaged values that searches have not found, and their keys.
+    lost: BTreeMap<ItemId, Item>,
+    lost_keys: BTreeSet<Bytes>,
+    /// The items whose values were loaded for the next entry.
+    loaded: BTreeMap<ItemId, Item>,
+    repair: Option<ValueRepair>,
+}
+
+/// The next entry reads a value that is damaged here.
+#[derive(Debug, Default)]
+struct Blocked {
+    /// The damage, in words.
+    why: String,
+    /// While the entry waits: when to try it again, in ticks since the start.
+    retry_at: Option<u64>,
+    /// The number of failed searches in which another node had applied the entry.
+    overtaken: u32,
+}
+
+impl Values {
+    /// Forgets the values of a state that a snapshot has replaced.
+    pub(super) fn forget(&mut self) {
+        self.blocked = None;
+        self.loaded.clear();
+        self.forget_lost();
+    }
+
+    pub(super) fn forget_lost(&mut self) {
+        self.lost.clear();
+        self.lost_keys.clear();
+    }
+
+    /// Whether the next entry waits for values. `ticks` is the time since the start.
+    pub(super) fn delays_apply(&self, ticks: u64) -> bool {
+        let retry_at = self.blocked.as_ref().and_then(|blocked| blocked.retry_at);
+        self.is_loading || retry_at.is_some_and(|at| at > ticks)
+    }
+
+    /// Returns whether an entry can be applied now. If not, begins to load the values that it
+    /// reads.
+    pub(super) fn prepare_entry(
+        &mut self,
+        entry: &Entry,
+        store: &Store,
+        config: DataConfig,
+        context: &mut Context<'_, impl HoldsStore>,
+    ) -> bool {
+        let Payload::Command(command) = &entry.payload else {
+            return true;
+        };
+
+        self.may_have_evicted |= store.state_bytes() > config.value_memory;
+        // Fast path: most stores fit into the memory.
+        if !self.may_have_evicted {
+            return true;
+        }
+
+        let mut items = store.evicted_for(command);
+        let mut left = LOADED_BYTES_MAX;
+        let fit = items
+            .iter()
+            .take_while(|item| take(&mut left, item.value_len() as u64));
+        items.truncate(fit.count() + 1);
+        if items.is_empty() {
+            return true;
+        }
+
+        self.is_loading = true;
+        let by_id = items.iter().map(|item| (item.id(), item.clone()));
+        self.loaded.extend(by_id);
+        context.start_job(WorkerJob::Storage(StoreJob::LoadValues { items }));
+        false
+    }
+
+    /// Evicts the values that were loaded for the applied entry.
+    pub(super) fn finish_entry(&mut self) {
+        self.blocked = None;
+        while let Some((_, item)) = self.loaded.pop_first() {
+            item.evict_value();
+        }
+    }
+
+    pub(super) fn on_loaded(
+        &mut self,
+        loaded: Result<(), LostValues>,
+        context: &mut Context<'_, impl HoldsStore>,
+    ) {
+        self.is_loading = false;
+        let Err(lost) = loaded else {
+            self.blocked = None;
+            return;
+        };
+
+        let blocked = self.blocked.get_or_insert_default();
+        blocked.why = lost.why;
+        blocked.retry_at = Some(u64::MAX);
+        self.fetch(lost.items, context);
+    }
+
+    /// Begins to fetch these values. Does nothing while others are being fetched: the checkpoint or
+    /// the command that needs them tries again.
+    pub(super) fn fetch(&mut self, lost: Vec<Item>, context: &Context<'_, impl HoldsStore>) {
+        if self.repair.is_none() {
+            self.repair = Some(ValueRepair::new(lost, &context.sources()));
+        }
+    }
+
+    pub(super) fn download(&mut self) -> Option<&mut Download> {
+        self.repair.as_mut().map(|repair| &mut repair.download)
+    }
+
+    /// Uses the values that have arrived.
+    pub(super) fn poll_repair(&mut self, context: &mut Context<'_, impl HoldsStore>) {
+        let ended = self.repair.take_if(|repair| {
+            repair.advance(context.patience_ticks());
+            repair.download.is_complete()
+        });
+        let Some(repair) = ended else { return };
+
+        if repair.repaired > 0 {
+            let count = repair.repaired;
+            context.notify(Notice::ValuesRepaired { count });
+        }
+        self.on_fetched(repair.not_found, repair.download.applied_max(), context);
+    }
+
+    /// The search for damaged values has ended. `applied_max` is the highest applied index of the
+    /// nodes that had no copy of those that were `not_found`.
+    fn on_fetched(
+        &mut self,
+        not_found: Vec<Item>,
+        applied_max: Index,
+        context: &mut Context<'_, impl HoldsStore>,
+    ) {
+        let has_all = not_found.is_empty();
+
+        // A checkpoint that has failed because of these values gets further now.
+        let is_news = |item: &Item| !self.lost.contains_key(&item.id());
+        if has_all || not_found.iter().any(is_news) {
+            context.retry_snapshot();
+        }
+
+        self.lost.retain(|_, item| item.lost_value().is_some());
+        for item in not_found {
+            item.set_value_lost(true);
+            self.lost_keys.insert(Bytes::copy_from_slice(item.key()));
+            self.lost.insert(item.id(), item);
+        }
+
+        let Some(blocked) = &mut self.blocked else {
+            return;
+        };
+        blocked.retry_at = (!has_all).then_some(context.ticks() + RETRY_TICKS);
+
+        // A node that is past this entry may have overwritten the value, and can send a snapshot
+        // instead. Otherwise this node keeps its files, because they are as good as any.
+        if !has_all && applied_max > context.applied() {
+            blocked.overtaken += 1;
+            if blocked.overtaken == OVERTAKEN_MAX {
+                let why = blocked.why.clone();
+                context.start_job(WorkerJob::Storage(StoreJob::GiveUpValues { why }));
+            }
+        }
+    }
+
+    /// The value that the next entry waits for, if no node has supplied it.
+    pub(super) fn blocking(&self) -> Option<LostValue> {
+        self.blocked.as_ref()?;
+        self.loaded.values().find_map(Item::lost_value)
+    }
+
+    /// Whether some values may be lost.
+    pub(super) fn has_lost(&self) -> bool {
+        !self.lost.is_empty()
+    }
+
+    /// Describes a lost value, and says what an operator can do.
+    pub(super) fn problem(&self, store: &Store, applied: Index) -> Option<String> {
+        const NO_COPY: &str = "and no node that answers has a copy";
+        if let Some(lost) = self.blocking() {
+            return Some(format!(
+                "entry {} cannot be applied, because it reads the damaged value of \"{}\", {NO_COPY}. Start all nodes. If that does not help, stop them and give all their data directories to `raft-kv recover`",
+                applied.next(),
+                lost.key.escape_ascii()
+            ));
+        }
+
+        let old = self.lost.values().find_map(Item::lost_value)?;
+        let mut keys = self.lost_keys.iter();
+        Some(match keys.find_map(|key| store.lost_value(key)) {
+            Some(lost) => format!(
+                "{lost}. Then run `raft-cli status` again: as long as it shows a damaged value, backups fail, the log grows, and a node that is new or far behind cannot catch up"
+            ),
+            None => format!(
+                "the history has a damaged value of \"{}\", {NO_COPY}; run `raft-cli compact` with the current revision, which `raft-cli --json get KEY` shows. The damage is gone a minute later. Until then, a node that is new or far behind may not catch up",
+                old.key.escape_ascii()
+            ),
+        })
+    }
+
+    /// A lost value that a command may read. Then no node could apply it.
+    pub(super) fn lost_for(&self, command: &Bytes, store: &Store) -> Option<LostValue> {
+        store.lost_value_for(command, &self.lost_keys)
+    }
+}

@@ -1,0 +1,99 @@
+//! Finds the damaged data files and history files in the directory of a stopped node.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use raft_core::Incarnation;
+use raft_kv_store::ItemIds;
+use raft_log::OsFiles;
+use raft_node_disk::verify::{IntactLog, StorageFindings};
+use raft_node_protocol::FileKind;
+use raft_node_replica::FoundDamage;
+
+use crate::data::{DataFiles, MissingItems};
+use crate::history::Archive;
+
+/// Shown for a data file whose name is unknown.
+const ALL_DATA_FILES: &str = "data-*";
+
+/// Reads the files with these names. `log` is none if the log is damaged.
+pub(crate) fn verify(
+    dir: &Path,
+    names: &[String],
+    log: Option<&IntactLog<ItemIds>>,
+) -> StorageFindings {
+    let mut findings = StorageFindings::default();
+    match log {
+        Some(log) => add_data_files(&mut findings, dir, log.incarnation, log.parts.as_ref()),
+        None => {
+            for incarnation in incarnations_of_data_files(names) {
+                add_data_files(&mut findings, dir, incarnation, None);
+            }
+        }
+    }
+
+    let history = Archive::check_directory(&OsFiles, dir, names);
+    findings
+        .files
+        .extend(found_damage(FileKind::History, history));
+    findings
+}
+
+fn add_data_files(
+    findings: &mut StorageFindings,
+    dir: &Path,
+    incarnation: Incarnation,
+    items: Option<&ItemIds>,
+) {
+    let mut data = match DataFiles::open(OsFiles, dir, incarnation) {
+        Ok(data) => data,
+        Err(error) => {
+            let all_files = dir.join(ALL_DATA_FILES);
+            let what = format!("{}: {error}", all_files.display());
+            let found = FoundDamage::new(FileKind::Data, &all_files, what);
+            return findings.files.push(found);
+        }
+    };
+
+    // Only the check matters, so do not keep large values in memory.
+    data.config.value_memory = 0;
+    data.verify(|_| true);
+    let damaged = data.catalog.damaged_files();
+    // Without the list of items, it is unknown whether the start needs the damaged ones.
+    findings.may_lack_parts |= items.is_none() && !damaged.is_empty();
+    findings.files.extend(found_damage(FileKind::Data, damaged));
+
+    if let Some(Err(error)) = items.map(|ids| data.load(ids, &|| false)) {
+        findings.lacks_parts = true;
+        if let Some(absent) = absent_data_file(&error) {
+            findings.lacks_file = true;
+            findings.files.push(absent);
+        }
+    }
+}
+
+/// Takes the path and the damage of each file.
+pub(crate) fn found_damage(
+    kind: FileKind,
+    files: Vec<(PathBuf, String)>,
+) -> impl Iterator<Item = FoundDamage> {
+    let found = move |(path, what): (PathBuf, String)| FoundDamage::new(kind, &path, what);
+    files.into_iter().map(found)
+}
+
+/// If items are missing although no file is damaged, a whole data file is gone.
+pub(crate) fn absent_data_file(error: &io::Error) -> Option<FoundDamage> {
+    let missing = MissingItems::in_error(error).filter(|missing| missing.damage.is_none())?;
+    let file = Path::new(ALL_DATA_FILES);
+    Some(FoundDamage::new(FileKind::Data, file, missing.to_string()))
+}
+
+/// A damaged log may not tell the incarnation of its directory, so the names have to.
+fn incarnations_of_data_files(names: &[String]) -> BTreeSet<Incarnation> {
+    let incarnation = |name: &String| {
+        let (digits, _) = name.strip_prefix("data-")?.split_once('-')?;
+        u64::from_str_radix(digits, 16).ok().map(Incarnation)
+    };
+    names.iter().filter_map(incarnation).collect()
+}
