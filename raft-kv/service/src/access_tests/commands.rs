@@ -223,8 +223,8 @@ fn after_closing_only_leaders_need_no_name() {
             sequence,
             ..Command::register_session()
         };
-        let expired = CommandReply::Session(SessionReply::Expired);
-        assert_eq!(node.apply(&wire::encode_command(&command)), expired);
+        let expired = Reply::Session(SessionReply::Expired);
+        assert_eq!(node.apply_any(&wire::encode_command(&command)), expired);
     }
     // While access is open, only the document is protected.
     let mut open = Node::open();

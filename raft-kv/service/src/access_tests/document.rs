@@ -215,7 +215,7 @@ fn a_snapshot_contains_the_users() {
     assert!(!Arc::ptr_eq(restored.rules(), node.machine.rules()));
     assert_eq!(restored.leases_for(b"other", 0).count(), 0);
     assert_eq!(restored.leases_for(b"web", 0).count(), 1);
-    let header = status::header(&node.view(), Some(&restored));
+    let header = status::header(&node.view(), &restored);
     assert_eq!(header.revision, node.machine.revision());
     // The owner of the file can read it anyway.
     restored.open_access();

@@ -19,8 +19,8 @@ use bytes::Bytes;
 use raft_core::{ClusterId, LogId, NodeId, RoleName, Term};
 use raft_kv_api::access::{ADMIN, Caller};
 use raft_kv_api::*;
-use raft_kv_store::{Settings, Store, with_sessions};
-use raft_node_machine::{EntryReply, Sessions, StateMachine};
+use raft_kv_store::{Settings, Store, decode_reply, with_sessions};
+use raft_node_machine::{Sessions, StateMachine};
 use raft_node_replica::View;
 use raft_node_runtime::{Admission, Admitted, Observed, decode};
 
@@ -109,10 +109,17 @@ impl Node {
         }
     }
 
-    fn apply(&mut self, command: &Bytes) -> CommandReply {
+    fn apply_any(&mut self, command: &Bytes) -> Reply {
         let at = LogId::new(self.machine.applied().0 + 1, 1);
-        let outcome = self.machine.apply(at, command).unwrap();
-        CommandReply::of(&outcome).unwrap()
+        decode_reply(&self.machine.apply(at, command).unwrap()).unwrap()
+    }
+
+    /// Applies a command that must reach the store.
+    fn apply(&mut self, command: &Bytes) -> CommandReply {
+        match self.apply_any(command) {
+            Reply::Command(reply) => reply,
+            other => panic!("{other:?}"),
+        }
     }
 
     /// Opens a session for a user, and returns its number for the next command.
@@ -122,8 +129,8 @@ impl Node {
                 principal: caller(user).user,
                 ..Command::register_session()
             };
-            let reply = self.apply(&wire::encode_command(&register));
-            if let CommandReply::Session(SessionReply::Registered { session }) = reply {
+            let reply = self.apply_any(&wire::encode_command(&register));
+            if let Reply::Session(SessionReply::Registered { session }) = reply {
                 self.sessions.insert(user.to_owned(), (session, 0));
             }
         }
@@ -182,11 +189,11 @@ impl Node {
         request: &Request,
     ) -> Result<Option<Reply>, RequestError> {
         match self.admit(caller, request, false)? {
-            Admitted::Write(command) => match self.apply(&command) {
-                CommandReply::Refused(Refusal::Forbidden(denied)) => {
+            Admitted::Write(command) => match self.apply_any(&command) {
+                Reply::Command(CommandReply::Refused(Refusal::Forbidden(denied))) => {
                     Err(RequestError::App(KvError::Forbidden(denied)))
                 }
-                reply => Ok(Some(Reply::Command(reply))),
+                reply => Ok(Some(reply)),
             },
             Admitted::Read { request, .. } => {
                 let term = self.view().term;

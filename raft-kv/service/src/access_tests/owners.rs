@@ -135,9 +135,9 @@ fn what_has_no_owner_goes_to_the_first_user() {
         principal: caller(user).user,
         operation: Some(put.clone()),
     };
-    let expired = CommandReply::Session(SessionReply::Expired);
+    let expired = Reply::Session(SessionReply::Expired);
     for user in ["other", ""] {
-        assert_eq!(node.apply(&wire::encode_command(&retry(user))), expired);
+        assert_eq!(node.apply_any(&wire::encode_command(&retry(user))), expired);
     }
     // Revoking it would delete a key that this user may not write.
     let revoke = || Operation::Revoke(Revoke { lease });
@@ -224,11 +224,11 @@ fn a_session_belongs_to_its_user() {
             principal: caller(user).user,
             operation,
         };
-        let expired = CommandReply::Session(SessionReply::Expired);
+        let expired = Reply::Session(SessionReply::Expired);
         for other in ["other", ADMIN, "stranger", ""] {
             for operation in [Some(secret.clone()), None] {
                 let command = wire::encode_command(&retry(other, operation));
-                assert_eq!(node.apply(&command), expired, "{other:?}");
+                assert_eq!(node.apply_any(&command), expired, "{other:?}");
                 let (sender, _) = wire::split_command(&command).unwrap();
                 assert_eq!(node.machine.known(sender), None, "{other:?}");
             }

@@ -1,0 +1,197 @@
+//! What the requests of the store count for the quota of their connection, and their responses.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_api::access::{Caller, Token};
+use raft_kv_api::{
+    CommandReply, Header, KeyRange, KeyValue, KvReply, KvRequest, PutReply, Query, QueryReply,
+    Refusal, Reply, RequestError, Response, TransactionReply, Watch,
+};
+use raft_kv_store::{Settings, Store};
+use raft_node_machine::EntryReply;
+use raft_node_runtime::testing::TestConnection;
+use raft_node_runtime::{Admit, Admitted, PreparedResponse, Service, for_applied};
+
+use crate::reads::REPLY_BYTES_MAX;
+use crate::watch_streams::WatchStreams;
+use crate::{KvService, WatchRequest};
+
+#[test]
+fn only_range_reads_count_memory_for_their_reply() {
+    let reply_bytes = |query| {
+        let read = KvRequest::Read {
+            query,
+            stale: true,
+            min_applied: 0,
+        };
+        let admitted = KvService::admit(read).unwrap_or_else(|e| panic!("{e:?}"));
+        assert!(matches!(admitted, Admitted::Read { .. }));
+        admitted.reply_bytes()
+    };
+    let all = Query::new(KeyRange::Prefix(Bytes::new()));
+    assert!(reply_bytes(all.clone()) >= REPLY_BYTES_MAX);
+    assert!(reply_bytes(Query::new(KeyRange::Range("a".into(), None))) >= REPLY_BYTES_MAX);
+    assert_eq!(reply_bytes(Query::new(KeyRange::Key("a".into()))), 0);
+    let counted = Query {
+        count_only: true,
+        ..all
+    };
+    assert_eq!(reply_bytes(counted), 0);
+}
+
+/// Otherwise, small commands that return large values could fill the memory of the node.
+#[test]
+fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
+    let mut client = TestConnection::<KvService>::of_user("eve".into());
+    let header = Header::default();
+    let value = Bytes::from(vec![0; 1 << 20]);
+    for _ in 0..100 {
+        client
+            .responder(7)
+            .respond(PreparedResponse::Applied(header, value.clone().into()));
+        let found = KeyValue {
+            key: "k".into(),
+            value: value.clone(),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            lease: 0,
+        };
+        let reply = Reply::App(KvReply::Query(QueryReply {
+            kvs: vec![found],
+            ..QueryReply::default()
+        }));
+        let body = Ok(reply);
+        client
+            .responder(7)
+            .respond(PreparedResponse::Response(Response { header, body }));
+    }
+    let unread: Vec<_> = std::iter::from_fn(|| client.responses.try_recv().ok()).collect();
+    let errors: Vec<_> = unread
+        .iter()
+        .filter_map(|all| all.response.error())
+        .collect();
+    assert_eq!((unread.len(), errors.len()), (200, 104));
+    // The command was applied, and the read can be repeated.
+    assert_eq!(errors[..2], [&RequestError::Unknown, &RequestError::Busy]);
+
+    drop(unread);
+    client
+        .responder(7)
+        .respond(PreparedResponse::Applied(header, value.into()));
+    assert_eq!(client.responses.try_recv().unwrap().response.error(), None);
+}
+
+/// Otherwise, a client could send them faster than the node loop processes them.
+#[test]
+fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
+    let client = TestConnection::new();
+    let streams = WatchStreams::new(Duration::from_secs(5));
+    let watcher = streams.connect(client.outlet.clone());
+    let progress = WatchRequest::Progress {
+        request: 1,
+        revision: 0,
+    };
+
+    let change =
+        KvService::request_stream(&watcher, Caller::default(), progress, client.responder(2));
+    assert!(!client.is_free());
+    drop(change);
+    assert!(client.is_free());
+}
+
+/// Otherwise, a client that does not read its answers could fill the memory of the node.
+#[test]
+fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
+    let mut client = TestConnection::new();
+    let streams = WatchStreams::new(Duration::from_secs(5));
+    let header = Header::default();
+    let watcher = streams.connect(client.outlet.clone());
+    let handle = watcher.handle();
+    let store = Store::new(Settings::default());
+    let begin = |responder, caller: &Caller| {
+        let watch = Watch {
+            keys: KeyRange::Key("a".into()),
+            from: 0,
+            want_previous: false,
+        };
+        handle.begin(responder, caller, watch, &store, header);
+    };
+
+    let revoked = Caller {
+        user: "eve".into(),
+        token: Some(Token::generate("eve").unwrap().hash()),
+        is_node: false,
+    };
+    begin(client.responder(7), &revoked);
+    assert!(!client.is_free());
+    let refusal = client.responses.try_recv().unwrap();
+    assert!(refusal.response.error().is_some());
+    drop(refusal);
+    assert!(client.is_free());
+
+    // A watch that has started gets no answer, only changes.
+    begin(client.responder(7), &Caller::default());
+    assert!(client.is_free() && client.responses.try_recv().is_err());
+    assert_eq!(streams.count(), 1);
+    handle.end(client.responder(7), header);
+    assert!(!client.is_free());
+    assert_eq!(client.responses.try_recv().unwrap().request_id, 7);
+    assert!(client.is_free());
+    assert_eq!(streams.count(), 0);
+}
+
+/// Both parts of the code contain the numbers of the enum variants as literals.
+#[test]
+fn encoded_and_decoded_replies_give_the_same_response() {
+    let value = Bytes::from(vec![7; 5000]);
+    let kv = KeyValue {
+        key: "k".into(),
+        value: value.clone(),
+        create_revision: 2,
+        mod_revision: 3,
+        version: 2,
+        lease: 0,
+    };
+    let replies = [
+        (CommandReply::Refused(Refusal::NoSuchLease), true),
+        (
+            CommandReply::ConditionFailed {
+                current: Some(kv.clone()),
+                revision: 3,
+            },
+            true,
+        ),
+        (
+            CommandReply::Put(PutReply {
+                revision: 4,
+                previous: Some(kv),
+            }),
+            false,
+        ),
+        (
+            CommandReply::Transaction(TransactionReply {
+                succeeded: true,
+                revision: 4,
+                steps: vec![],
+            }),
+            false,
+        ),
+        (CommandReply::ClusterVersion(1), false),
+    ];
+    let header = Header::default();
+    for (reply, refusal) in replies {
+        let encoded = reply.encode();
+        // Large values are shared, not copied.
+        if encoded.byte_count() > value.len() {
+            let shared = |chunk: &Bytes| chunk.as_ptr() == value.as_ptr();
+            assert!(encoded.chunks().any(shared), "{reply:?}");
+        }
+        assert_eq!(KvService::is_refusal(&encoded), refusal, "{reply:?}");
+        let applied = for_applied::<KvService>(header, EntryReply::Machine(encoded));
+        let body = Ok(Reply::Command(reply));
+        let plain = PreparedResponse::Response(Response { header, body });
+        assert_eq!(applied.encode().concat(), plain.encode().concat());
+    }
+}
