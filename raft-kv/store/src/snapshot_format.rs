@@ -1,13 +1,13 @@
 //! Specifies version 1 of the payload that the key-value store writes to a snapshot, in enough
 //! detail for another implementation. `raft-log/src/snapshot_format.rs` specifies the file around
-//! it, with its checksums. The code is `sessions/table.rs` for the sessions, and `snapshot/` for
-//! the rest.
+//! it, with its checksums. The code is `raft-kv/node/machine/src/sessions/table.rs` for the
+//! sessions, and `snapshot/` for the rest.
 //!
 //! The payload has three parts, without a gap: the sessions, which any state machine has, the byte
 //! 1, and the store. For another state machine, the byte is 0, and the bytes of that state machine
-//! take the place of the store. *Packed* is explained in [`wire_format`](crate::wire_format). All
-//! other numbers are little-endian and unsigned. Sizes in the tables are in bytes. There is no
-//! padding.
+//! take the place of the store. *Packed* is explained in the wire format,
+//! `raft-kv/node/protocol/src/wire_format.rs`. All other numbers are little-endian and unsigned.
+//! Sizes in the tables are in bytes. There is no padding.
 //!
 //! # Sessions
 //!
@@ -35,7 +35,7 @@
 //!
 //! The sequence of a kept reply is not below the oldest without an answer. It is ahead of that one
 //! by less than the number of outstanding commands that the settings allow. The bytes of a reply
-//! are those that the client got ([reply to a command](crate::wire_format#response)). A reply that
+//! are those that the client got as the reply to its command. A reply that
 //! was too large to be kept has none.
 //!
 //! # Store
@@ -86,7 +86,7 @@
 //! |---|---|
 //! | 8 | version: how often the document was changed |
 //! | 4 | length of the document; at most 1 MiB |
-//! | … | the [access document](crate::wire_format#access-document), with the shortest form of each number |
+//! | … | the access document as in the wire format, with the shortest form of each number |
 //!
 //! ## Alarms
 //!
@@ -163,7 +163,7 @@
 //!
 //! ## Checkpoint
 //!
-//! The key-values of a [checkpoint](crate::wire_format#snapshot-payload) are in data files. Instead
+//! The key-values of a checkpoint (see the wire format) are in data files. Instead
 //! of the keys, it has a length, 4 bytes, and the list of the ids that only the history needs. In
 //! the history, a key-value that is *here* is only its id: mod revision 8, step 4.
 //!
@@ -181,7 +181,7 @@
 //!
 //! # State hash
 //!
-//! These are the hashes that [`Sessions::state_hash`](crate::Sessions::state_hash) and
+//! These are the hashes that [`Sessions::state_hash`](raft_node_machine::Sessions::state_hash) and
 //! [`Store::state_hash`](crate::Store::state_hash) return. A reader computes them again from what
 //! it has read. All arithmetic is modulo 2⁶⁴, `^` is exclusive or, and
 //!

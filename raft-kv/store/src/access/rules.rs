@@ -209,7 +209,8 @@ impl Rules {
     /// it was opened, or its token revoked.
     ///
     /// # Errors
-    /// [`RequestError::Unauthenticated`] or [`KvError::Forbidden`](raft_kv_api::KvError::Forbidden).
+    /// [`RequestError::Unauthenticated`] or
+    /// [`KvError::Forbidden`](raft_kv_api::KvError::Forbidden).
     pub fn admit(&self, caller: &Caller) -> Result<(), RequestError> {
         if self.is_removed(&caller.user) {
             return Err(self.denied(&caller.user, Need::KnownUser).into());
