@@ -42,6 +42,7 @@ pub(crate) fn limit_data(
                 continue;
             }
         };
+
         // If it is a retry and was applied before, the client gets the first reply.
         let sender = wire::split_command(&command).map(|(sender, _)| sender);
         let known = sender.ok().and_then(|sender| store.known(sender));

@@ -56,6 +56,7 @@ impl<T> FairQueue<T> {
             self.lines.remove(user);
             self.order.pop_first();
         }
+
         let (_, user) = self.order.first()?;
         self.lines.get(user)?.waiting.front()
     }

@@ -67,11 +67,13 @@ impl LongReads {
         waiting.is_answering = true;
         waiting.copies += 1;
         drop(waiting);
+
         let begun = Instant::now();
         let copy = store.clone();
         let archive = archive.clone();
         // The node loop makes the copies, so they may take only a small share of its time.
         let next_copy = begun + begun.elapsed() * COPY_SHARE;
+
         let answering = Running(self.clone());
         spawn_blocking(move || answering.run(copy, &archive, view, next_copy));
     }
@@ -100,6 +102,7 @@ impl Running {
     fn run(self, mut copy: Store, archive: &Archive, view: View, next_copy: Instant) {
         let mut now = Instant::now();
         let stop = now + COPY_AGE_MAX;
+
         while now < stop
             && let Some((user, read)) = self.next()
         {
@@ -112,11 +115,13 @@ impl Running {
                 let body = read_store(view.term, &mut copy, archive, &user, &request, Ok(()));
                 responder.send(header(&view, &copy), body);
             }
+
             let work = now.elapsed().as_micros();
             now = Instant::now();
             let work = u64::try_from(work).unwrap_or(u64::MAX);
             self.0.waiting().reads.add_work(&user, work);
         }
+
         // First, because the store must copy what it changes as long as this copy exists.
         drop(copy);
         std::thread::sleep(next_copy.saturating_duration_since(Instant::now()));

@@ -46,6 +46,7 @@ impl LongWrites {
             let user = user_if_long(&write.0).unwrap_or_default();
             self.waiting.push(&Bytes::copy_from_slice(user), write);
         }
+
         while self.is_ready()
             && let Some((user, (command, waiter))) = self.waiting.pop()
         {
@@ -53,10 +54,12 @@ impl LongWrites {
             if waiter.is_closed() {
                 continue;
             }
+
             // Estimated only now, because the state may have changed while the write waited.
             let work = store.work_of(&command);
             self.waiting.add_work(&user, work as u64);
             self.in_progress.fetch_add(work, Ordering::Relaxed);
+
             let permit = Permit {
                 in_progress: self.in_progress.clone(),
                 work,

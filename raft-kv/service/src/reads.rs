@@ -72,6 +72,7 @@ impl StoreRead {
             Self::Lease(LeaseRequest::List { .. }) => store.lease_count(),
             Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => 1,
         };
+
         visited > VISITED_MAX || visited > VISITED_LATE_MAX && !has_time()
     }
 }
@@ -126,6 +127,7 @@ fn read_store_with(
         }
         (allowed, _) => allowed?,
     }
+
     match request {
         StoreRead::Query(query) => archive
             .query(store, query, REPLY_BYTES_MAX, fetch)

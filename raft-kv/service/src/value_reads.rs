@@ -67,6 +67,7 @@ impl ValueRead {
         if self.pending.responder.is_closed() {
             return;
         }
+
         let mut kvs = self.reply.kvs.iter_mut();
         let added = self.evicted.iter().try_for_each(|item| {
             let failed = || match item.lost_value() {
@@ -78,6 +79,7 @@ impl ValueRead {
             kv.value = item.read_evicted().map_err(|_| failed())?;
             Ok(())
         });
+
         let body = added.map(|()| Reply::App(KvReply::Query(self.reply)));
         self.pending.responder.send(self.header, body);
     }

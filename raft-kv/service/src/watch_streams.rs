@@ -54,6 +54,7 @@ impl WatchStreams {
             }),
             ..Streams::default()
         };
+
         Self {
             shared: Arc::new(Mutex::new(streams)),
             begun: Instant::now(),
@@ -104,6 +105,7 @@ impl WatchStreams {
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut shared = lock(&self.shared);
         let (notifications, more) = shared.watches.poll(store, archive, now_ms);
+
         if let Some(read) = shared.watches.take_read() {
             let shared = self.shared.clone();
             spawn_blocking(move || {
@@ -113,6 +115,7 @@ impl WatchStreams {
                 shared.has_capacity.notify_one();
             });
         }
+
         for (watch, Notification { body, bytes }) in notifications {
             let held = Held::Stream(InFlight {
                 shared: self.shared.clone(),
@@ -147,6 +150,7 @@ impl Streams {
             Some(outlet) => outlet.send(outgoing).err().map(|unsent| unsent.0),
             None => Some(outgoing),
         };
+
         // The connection has closed. The message's drop handler would lock again, and the caller
         // holds the lock.
         if let Some(Held::Stream(in_flight)) = unsent.map(|unsent| unsent.held) {
@@ -269,6 +273,7 @@ impl WatchHandle {
             // The connection has closed meanwhile. Do not leave a watch behind.
             None
         };
+
         // With the answer, the channel may be dropped. The messages in it lock again.
         drop(shared);
         if let Some(body) = failure {

@@ -215,12 +215,14 @@ impl<C: Ord + Copy> Watchers<C> {
             return Err(RequestError::App(KvError::TooManyWatches));
         }
         authorize(caller, &watch, store)?;
+
         // The client may use the id of an earlier watch again.
         self.end(id);
         // No watcher is synced, so none is waiting for the changes up to here.
         if self.index.is_empty() {
             self.seen = store.revision();
         }
+
         let next = match watch.from {
             0 => store.revision() + 1,
             from => from,
@@ -240,6 +242,7 @@ impl<C: Ord + Copy> Watchers<C> {
             busy: true,
             wanted_progress: 0,
         };
+
         self.owners.add(user);
         if is_range {
             self.range_owners.add(user);
@@ -268,6 +271,7 @@ impl<C: Ord + Copy> Watchers<C> {
         let Some(watcher) = self.watchers.remove(&id) else {
             return false;
         };
+
         self.old.remove(id, &watcher);
         let Watcher { caller, keys, .. } = watcher;
         self.wanted_progress.remove(&(watcher.wanted_progress, id));
@@ -275,6 +279,7 @@ impl<C: Ord + Copy> Watchers<C> {
         if matches!(keys, KeyRange::Range(..)) {
             self.range_owners.remove(&caller.user);
         }
+
         self.index.remove(id, &keys);
         self.connections.remove(id);
         true
@@ -328,6 +333,7 @@ impl<C: Ord + Copy> Watchers<C> {
             self.seen = store.revision();
             return (notifications, false);
         }
+
         // This comes first, so that a watcher receives no change that follows the loss of its
         // rights.
         self.end_forbidden(store, &mut notifications);
@@ -335,12 +341,14 @@ impl<C: Ord + Copy> Watchers<C> {
         self.notify_old(now_ms, &mut notifications);
         self.notify_unsynced(store, &mut notifications);
         self.read_old(store, archive, &mut notifications);
+
         if self.progress_next.is_none() && self.is_progress_due(store, now_ms) {
             self.progress_at_ms = now_ms + self.bounds.progress_every_ms;
             self.progress_told = self.seen;
             self.progress_next = self.watchers.keys().next().copied();
         }
         self.notify_progress(&mut notifications);
+
         let more = self.answer_progress_requests(&mut notifications)
             || self.seen < store.revision()
             || self.connections.has_ready()
@@ -368,12 +376,14 @@ impl<C: Ord + Copy> Watchers<C> {
         if version == std::mem::replace(&mut self.access_version, version) {
             return;
         }
+
         let refusal = |watcher: &Watcher| authorize(&watcher.caller, &watcher.watch, store).err();
         let refused: Vec<(WatchId<C>, RequestError)> = self
             .watchers
             .iter()
             .filter_map(|(&id, watcher)| Some((id, refusal(watcher)?)))
             .collect();
+
         for (id, why) in refused {
             self.end(id);
             self.push(id, Err(why), 0, notifications);
@@ -398,6 +408,7 @@ impl<C: Ord + Copy> Watchers<C> {
             self.seen = store.revision();
             return;
         }
+
         let chunk_bytes = self.bounds.chunk_bytes;
         let mut left = self.bounds.work_max;
         let found = store
@@ -412,6 +423,7 @@ impl<C: Ord + Copy> Watchers<C> {
             // A restored snapshot has moved the state past the start of the history.
             return self.unsync_all(store);
         };
+
         self.seen = next - 1;
         let mut shares = Shares::new();
         for change in changes {
@@ -427,14 +439,17 @@ impl<C: Ord + Copy> Watchers<C> {
                 None => self.unsync_close(&change, &mut shares),
             }
         }
+
         for (id, mut share) in shares {
             let has_capacity = self.connections.has_capacity(id.0);
             let Some(watcher) = self.watchers.get_mut(&id) else {
                 continue;
             };
+
             // A watcher may begin at a later revision.
             share.retain(|change| change.revision >= watcher.next);
             let Some(first) = share.first() else { continue };
+
             if has_capacity {
                 watcher.next = next;
                 self.send(id, share, false, notifications);
@@ -515,6 +530,7 @@ impl<C: Ord + Copy> Watchers<C> {
             self.connections.remove(id);
             return 0;
         };
+
         let first = watcher.next;
         let keys = Some(&watcher.keys);
         let history = store.history();
@@ -528,6 +544,7 @@ impl<C: Ord + Copy> Watchers<C> {
         let scanned = found
             .as_ref()
             .map_or(0, |it| store.count_changes(first, it.next));
+
         let Some(FoundChanges {
             changes,
             next,
@@ -539,6 +556,7 @@ impl<C: Ord + Copy> Watchers<C> {
             self.old.add(id, watcher);
             return scanned;
         };
+
         let last = incomplete
             .first()
             .map_or(self.seen, |revision| self.seen.min(revision - 1));
@@ -586,6 +604,7 @@ impl<C: Ord + Copy> Watchers<C> {
         let Some(first) = self.progress_next.take() else {
             return;
         };
+
         let revision = self.seen;
         let mut left = self.bounds.work_max;
         let mut idle = Vec::new();
@@ -595,16 +614,19 @@ impl<C: Ord + Copy> Watchers<C> {
                 self.progress_next = Some(id);
                 break;
             }
+
             // The others have received changes, which show the progress too.
             let is_idle =
                 !watcher.busy && watcher.has_reached(self.seen) && !self.connections.is_stuck(id.0);
             if is_idle {
                 idle.push(id);
             }
+
             watcher.busy = false;
             let work = if is_idle { MESSAGE_WORK } else { 1 };
             left = left.saturating_sub(work);
         }
+
         for id in idle {
             self.push(id, Ok(WatchReply::Progress { revision }), 0, notifications);
         }
@@ -622,6 +644,7 @@ impl<C: Ord + Copy> Watchers<C> {
             }
             left = left.saturating_sub(MESSAGE_WORK);
             self.wanted_progress.pop_first();
+
             // A progress message promises that all changes up to `revision` were sent, which does
             // not hold for an unsynced watcher.
             let watcher = self.watchers.get(&id);
@@ -643,6 +666,7 @@ impl<C: Ord + Copy> Watchers<C> {
                 self.connections.add(id, &watcher.caller.user);
             }
         }
+
         self.index = Index::default();
         self.seen = store.revision();
     }

@@ -116,6 +116,7 @@ impl Members {
             Some(client) => self.named(client.ask_members(own).await),
             None => Overview::default(),
         };
+
         let mut health = overview.health();
         // Without a leader or a majority, a read would only wait until it fails.
         if health.works()
@@ -123,12 +124,14 @@ impl Members {
         {
             health.read_failed(why);
         }
+
         let (mut problems, silent_for) = self.compare(&overview);
         // Without a membership, the cluster has not formed or this node has not joined. The page
         // then shows what the node waits for.
         if overview.voters().is_none() {
             problems = self.awaited(&overview);
         }
+
         ClusterReport {
             time,
             state,
@@ -159,6 +162,7 @@ impl Members {
             if endpoints.is_empty() {
                 endpoints.push(reachable(self.local_addr).to_string());
             }
+
             let mut options = Options::default();
             options.connect_timeout = CONNECT_MAX;
             (self.connect)(endpoints, options)
@@ -182,11 +186,13 @@ impl Members {
             overview.members.retain(matters);
             return overview;
         }
+
         for member in &mut overview.members {
             let mut initial_members = self.initial_members.iter();
             let initial_member = initial_members.find(|(_, address)| **address == member.address);
             member.id = member.id.or(initial_member.map(|(id, _)| *id));
         }
+
         let by_id = |member: &Member| (member.id.is_none(), member.id);
         overview.members.sort_by_key(by_id);
         overview
@@ -199,6 +205,7 @@ impl Members {
             .map(|(id, at)| format!("{id}={at}"))
             .collect();
         let options = format!(" --cluster {}", shell_word(&list.join(",")));
+
         let problem = |member: &Member| {
             let id = member.id?;
             let address = shell_word(&member.address);
@@ -230,6 +237,7 @@ impl Members {
         let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
         let problems = overview.member_problems(memory.committed);
         memory.committed = overview.leader().map_or(0, |leader| leader.commit);
+
         let mut silent_for = BTreeMap::new();
         for member in &overview.members {
             let Some(id) = member.id else { continue };
@@ -239,6 +247,7 @@ impl Members {
                 silent_for.insert(id, answered.elapsed());
             }
         }
+
         (problems, silent_for)
     }
 }

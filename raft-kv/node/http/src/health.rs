@@ -157,6 +157,7 @@ impl Probe {
             let check = checks.iter().find(|(name, _)| *name == wanted);
             check.map(Scope::One)
         };
+
         let scope = match path.rsplit_once('/')? {
             ("", "health") => Scope::Health,
             ("", "livez") => Scope::All(LIVEZ),

@@ -29,6 +29,7 @@ impl KnownHosts {
         let Some(authority) = target.authority().or(named.as_ref()) else {
             return false;
         };
+
         let host = authority.host();
         // DNS rebinding needs a name that the attacker controls, so every IP address is safe.
         host_of(host).parse::<IpAddr>().is_ok()

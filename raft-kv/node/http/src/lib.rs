@@ -123,9 +123,11 @@ pub fn spawn(
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
+
     let site = Arc::new(site);
     let (pages, other_requests) = mpsc::channel(PAGES_WAITING_MAX);
     health.spawn(sort_all(site.clone(), connections, pages));
+
     let (alive, ended) = oneshot::channel();
     thread::Builder::new().name("http".into()).spawn(move || {
         runtime.block_on(serve_all(site, other_requests));
@@ -145,6 +147,7 @@ async fn sort_all(
     let (open, closing) = watch::channel(());
     let mut all = JoinSet::new();
     let mut new = Replaceable::new(NEW_CONNECTIONS_MAX);
+
     while let Some(Secured {
         stream, security, ..
     }) = connections.recv().await
@@ -156,9 +159,11 @@ async fn sort_all(
         };
         let sorts = sort(connection, site.clone(), pages.clone(), closing.clone());
         new.add(all.spawn(sorts), Arc::default());
+
         // Let the new task read its request before a flood of further connections can end it.
         yield_now().await;
     }
+
     drop(open);
     while all.join_next().await.is_some() {}
 }
@@ -174,6 +179,7 @@ async fn sort(
         () = sleep(HEAD_TIME_MAX) => return,
         _ = closing.changed() => return,
     };
+
     if is_health_check {
         serve_one(connection, site, None, false, closing).await;
     } else {
@@ -187,12 +193,14 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
     let (open, closing) = watch::channel(());
     let mut all = JoinSet::new();
     let mut replaceable = Replaceable::new(REPLACEABLE_MAX);
+
     while let Some(mut connection) = connections.recv().await {
         while all.try_join_next().is_some() {}
         if let Err(error) = connection.stream.get_mut().socket().enter_runtime() {
             debug!(%error, "an HTTP connection cannot be served");
             continue;
         }
+
         let is_stranger = site.is_stranger(&connection.security);
         if let Some(handler) = site.handler.clone()
             && handler.takes(connection.stream.buffer())
@@ -206,6 +214,7 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
             }
             continue;
         }
+
         // Strangers must not take the slots of those who may see the pages.
         let slot = if is_stranger {
             None
@@ -214,6 +223,7 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
         };
         let is_replaceable = slot.is_none();
         let has_slot = !is_replaceable || is_stranger;
+
         let task = serve_one(connection, site.clone(), slot, has_slot, closing.clone());
         let task = all.spawn(task);
         if is_replaceable {
@@ -222,6 +232,7 @@ async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>)
             yield_now().await;
         }
     }
+
     drop(open);
     while all.join_next().await.is_some() {}
 }
@@ -250,6 +261,7 @@ async fn serve_one(
         .keep_alive(keep_alive)
         .serve_connection(TokioIo::new(stream), answer);
     tokio::pin!(connection);
+
     tokio::select! {
         // An error only concerns this client.
         _ = connection.as_mut() => return,
@@ -259,6 +271,7 @@ async fn serve_one(
         () = site.node_security.removed(&security) => {}
         () = sleep(CONNECTION_TIME_MAX) => {}
     }
+
     // A request in progress may still finish, but a slow client cannot keep the connection.
     connection.as_mut().graceful_shutdown();
     let _ = timeout(LAST_RESPONSE_MAX, connection).await;

@@ -48,6 +48,7 @@ pub(super) fn main(report: &ClusterReport) -> String {
         words,
         reserve,
     } = verdict;
+
     format!(
         r#"<main class="status" data-title="{}" data-node="{node}">
 <p class="verdict {level}" role="status"><span aria-hidden="true">{sign}</span> <span>{}</span></p>
@@ -82,6 +83,7 @@ impl Verdict {
             words,
             reserve,
         };
+
         if health.works() {
             let reserve = reserve(health.voters, health.reached);
             let is_well = report.problems.is_empty() && report.overview.notes().is_empty();
@@ -92,6 +94,7 @@ impl Verdict {
             };
             return verdict(level, sign, format!("Works: {summary}"), reserve);
         }
+
         match &report.state.waits_for {
             // A cluster that has not formed yet is no failure.
             Some(waits_for) if health.voters == 0 => {
@@ -163,6 +166,7 @@ fn table(report: &ClusterReport) -> String {
     };
     let heading = |column: &&str| format!("<th scope=\"col\"{}>{column}</th>", class(column));
     let headings: String = COLUMNS.iter().map(heading).collect();
+
     let row = |member: &Member| {
         let cell = |(position, column): (usize, &&str)| {
             let cell = report.overview.cell(member, column);
@@ -174,11 +178,13 @@ fn table(report: &ClusterReport) -> String {
                 _ => format!("<td{class}>{cell}</td>"),
             }
         };
+
         let cells = COLUMNS.iter().enumerate().map(cell);
         if member.status.is_ok() {
             let role = text(member.role());
             return format!("<tr class=\"{role}\">{}</tr>\n", cells.collect::<String>());
         }
+
         // Of a member that does not answer, only the first columns are known. The reason fills the
         // rest.
         let known: String = cells.take(KNOWN_COLUMNS).collect();
@@ -186,6 +192,7 @@ fn table(report: &ClusterReport) -> String {
         let why = silence(report, member);
         format!("<tr class=\"silent\">{known}<td colspan=\"{rest}\">{why}</td></tr>\n")
     };
+
     let rows: String = report.overview.members.iter().map(row).collect();
     let node = report.state.node.id;
     format!(
@@ -223,6 +230,7 @@ fn facts(report: &ClusterReport) -> String {
         let all = statuses.iter().map(|status| of(&status.activity));
         all.sum::<u64>()
     };
+
     let mut now = vec![
         count(sum(|activity| activity.writes), "write/s", "writes/s"),
         count(sum(|activity| activity.reads), "read/s", "reads/s"),
@@ -232,6 +240,7 @@ fn facts(report: &ClusterReport) -> String {
         let p99 = duration(Duration::from_micros(p99));
         now.push(format!("99 % of writes within {p99}"));
     }
+
     let held = report
         .figures
         .iter()
@@ -242,10 +251,12 @@ fn facts(report: &ClusterReport) -> String {
         let ago = report.time.saturating_sub(Duration::from_secs(backup));
         held.push(format!("last backup {} ago", duration(ago)));
     }
+
     // Before there is a cluster, there is nothing to count, and no member that clients could ask.
     if report.health.voters == 0 {
         return "<dl></dl>\n".into();
     }
+
     let leaders = state.leaders.iter().map(|seen| seen_leader(report, seen));
     let rows = [
         ("Now", now),
@@ -253,6 +264,7 @@ fn facts(report: &ClusterReport) -> String {
         ("Leaders", leaders.collect()),
         ("Cluster", cluster(report)),
     ];
+
     let row = |(name, values): &(&str, Vec<String>)| {
         let values: String = values.iter().map(|v| format!("<dd>{v}</dd>")).collect();
         format!("<div><dt>{name}</dt>{values}</div>\n")
@@ -295,6 +307,7 @@ fn seen_leader(report: &ClusterReport, seen: &SeenLeader) -> String {
     } else {
         format!("{} ago", duration(ago))
     };
+
     let after = after.filter(|after| !after.is_zero());
     let after = after.map(|after| format!(", after {} without a leader", duration(after)));
     let after = after.unwrap_or_default();
@@ -343,6 +356,7 @@ fn with_separators(number: &str) -> String {
     if !number.chars().all(|c| c.is_ascii_digit()) {
         return number.to_owned();
     }
+
     let mut text = String::new();
     for (position, digit) in number.chars().enumerate() {
         if position > 0 && (number.len() - position).is_multiple_of(3) {

@@ -207,6 +207,7 @@ impl Site {
                 ),
             },
         };
+
         let headers = answer.headers_mut();
         for (name, value) in [
             (header::CACHE_CONTROL, "no-store"),
@@ -216,6 +217,7 @@ impl Site {
         ] {
             headers.insert(name, HeaderValue::from_static(value));
         }
+
         match answer.status() {
             StatusCode::METHOD_NOT_ALLOWED => {
                 let allowed = HeaderValue::from_static("GET, HEAD");
@@ -252,11 +254,13 @@ impl Site {
             let why = "only GET and HEAD are allowed";
             return Some((StatusCode::METHOD_NOT_ALLOWED, why));
         }
+
         // Before the checks of the user, because probes of load balancers and Kubernetes have no
         // certificate.
         if is_about_health(request.uri().path()) {
             return None;
         }
+
         let is_closed = self.node_security.is_closed();
         if security.tls {
             let user = self.user(request, security);
@@ -273,10 +277,12 @@ impl Site {
             let why = "access is closed: use https, with a certificate or a token";
             return Some((StatusCode::FORBIDDEN, why));
         }
+
         if !has_slot {
             let why = "too many HTTP connections are open";
             return Some((StatusCode::SERVICE_UNAVAILABLE, why));
         }
+
         // Protects against DNS rebinding, see `KnownHosts`.
         if !self.hosts.knows(request.uri(), request.headers()) {
             return Some((StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST));
@@ -317,6 +323,7 @@ impl Site {
         if let Some(probe) = Probe::of(uri.path()) {
             return probe.answer(self, uri).await;
         }
+
         match uri.path() {
             "/status.json" => self.status().await,
             "/metrics" => {
@@ -356,6 +363,7 @@ impl Site {
         let disk_bytes = self.disk_use.bytes().await;
         let mut state = NodeState::clone(&*self.node_state().await?);
         state.node.disk_bytes = disk_bytes;
+
         let report = self.members.report(state, self.figures, &self.send).await;
         let main = page::main(&report);
         Some(StatusPage {
@@ -370,6 +378,7 @@ impl Site {
         let Some(state) = self.node_state().await else {
             return text(StatusCode::SERVICE_UNAVAILABLE, NO_RESPONSE);
         };
+
         let NodeState {
             mut node,
             election_in,
@@ -378,6 +387,7 @@ impl Site {
         } = NodeState::clone(&state);
         node.disk_bytes = disk_bytes;
         let election_timeout_ms = node.election_timeout_ms;
+
         let seen = node.members.iter().find(|member| member.id == node.id);
         let seen = seen.cloned();
         let address = seen.as_ref().map(|seen| seen.address.clone());
@@ -388,6 +398,7 @@ impl Site {
             seen,
             status: Ok(node),
         };
+
         // An overview of this one node, so that the row has the same form as that of raft-cli.
         let overview = Overview {
             members: vec![member.clone()],
@@ -405,6 +416,7 @@ impl Site {
     async fn read_metrics(self: Arc<Self>) -> Option<Bytes> {
         let disk = self.disk_use.space().await;
         let node = self.ask(MonitorRequest::Metrics).await?;
+
         // Reading `/proc` blocks, and this thread serves other connections too.
         let text = spawn_blocking(move || {
             let process = Process::read();

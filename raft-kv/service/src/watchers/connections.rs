@@ -131,6 +131,7 @@ impl<C: Ord + Copy> Connections<C> {
             if has_capacity && !flow.unsynced.is_empty() {
                 return true;
             }
+
             // Its watchers have ended or are synced, or its window has become smaller. Then it
             // waits until a message is taken.
             flow.is_queued = false;
@@ -148,6 +149,7 @@ impl<C: Ord + Copy> Connections<C> {
         }
         let (user, connection) = self.ready.pop()?;
         let flow = self.flows.get_mut(&connection)?;
+
         // The watches of a connection take turns, too.
         let request_id = after(&flow.unsynced, flow.last_turn)?;
         flow.last_turn = Some(request_id);
@@ -167,11 +169,13 @@ impl<C: Ord + Copy> Connections<C> {
         let Some(flow) = self.flows.get_mut(&connection) else {
             return false;
         };
+
         // As long as messages are in flight, their bytes must be known.
         if flow.unsynced.is_empty() && flow.in_flight == 0 && !flow.is_queued {
             self.flows.remove(&connection);
             return false;
         }
+
         let is_new = has_capacity && !flow.unsynced.is_empty() && !flow.is_queued;
         if is_new {
             flow.is_queued = true;

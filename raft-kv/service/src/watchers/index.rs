@@ -78,6 +78,7 @@ impl<K: Ord + Copy> Index<K> {
         for &watcher in self.sets(key).flatten() {
             each(watcher);
         }
+
         // Ranges have no index, so every one of them is compared.
         for (&watcher, range) in &self.ranges {
             if range.contains(key) {
@@ -131,6 +132,7 @@ fn take<K: Ord>(sets: &mut BTreeMap<Bytes, BTreeSet<K>>, name: &Bytes, watcher: 
         return false;
     };
     set.remove(&watcher);
+
     let last = set.is_empty();
     if last {
         sets.remove(name);

@@ -24,6 +24,7 @@ pub(super) fn messages(
     let mut messages = Vec::new();
     let mut open = Vec::new();
     let mut open_bytes = 0;
+
     for change in changes {
         let revision = change.revision;
         // Most changes have one event.
@@ -31,6 +32,7 @@ pub(super) fn messages(
         for event in change.events {
             let event = shown(event, want_previous);
             let bytes = event_bytes(&event);
+
             // A single event may be larger than the limit.
             if open_bytes + bytes > message_bytes_max && open_bytes > 0 {
                 // The rest of this revision follows in the next message.
@@ -46,14 +48,17 @@ pub(super) fn messages(
                 };
                 messages.push((reply, std::mem::take(&mut open_bytes)));
             }
+
             open_bytes += bytes;
             part.push(event);
         }
+
         open.push(Change {
             revision,
             events: part,
         });
     }
+
     if !open.is_empty() {
         let reply = WatchReply::Changes {
             changes: open,

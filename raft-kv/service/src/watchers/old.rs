@@ -44,6 +44,7 @@ impl OldRead {
         let mut bytes = 0;
         let mut scanned = 0;
         let mut next = watcher.position();
+
         'all: for (revision, all) in history.iter_from(next.revision) {
             if revision > last || scanned >= scanned_max || bytes > bytes_max {
                 break;
@@ -53,21 +54,25 @@ impl OldRead {
                 let Some(key) = change.key().filter(|key| watcher.keys.contains(key)) else {
                     continue;
                 };
+
                 // One revision may be larger than the memory.
                 if bytes > bytes_max {
                     next = Position { revision, nth };
                     break 'all;
                 }
+
                 let before = change.before.iter().filter(|_| want_previous);
                 let values: usize = before.chain(&change.after).map(Item::value_len).sum();
                 bytes += EVENT_BYTES + (key.len() + values) as u64;
                 changes.push((revision, change.clone()));
             }
+
             next = Position {
                 revision: revision + 1,
                 nth: 0,
             };
         }
+
         Self::Values {
             changes,
             want_previous,
@@ -88,6 +93,7 @@ impl OldRead {
                 next,
             } => (changes, *want_previous, *next),
         };
+
         with_evicted(usize::MAX, |fetch| {
             let revisions = changes.chunk_by(|a, b| a.0 == b.0).filter_map(|same| {
                 let events = same
@@ -200,6 +206,7 @@ impl<C: Ord + Copy> Watchers<C> {
             self.old.retry_at_ms = now_ms + RETRY_MS;
             self.old.retrying = std::mem::take(&mut self.old.stalled);
         }
+
         // All watchers of a node may be stalled, which is too much for one round.
         for _ in 0..self.bounds.work_max.div_ceil(super::MESSAGE_WORK) {
             let Some(id) = self.old.retrying.pop_first() else {
@@ -207,6 +214,7 @@ impl<C: Ord + Copy> Watchers<C> {
             };
             self.unsync(id, 0);
         }
+
         let Some(result) = self.old.result.take() else {
             return;
         };
@@ -217,11 +225,13 @@ impl<C: Ord + Copy> Watchers<C> {
         let Some(watcher) = self.watchers.get_mut(&id).filter(|it| it.turn == turn) else {
             return;
         };
+
         // After an error, the node fetches the file again, or knows that it is gone.
         let Ok(WatchChunk { changes, next }) = result else {
             self.old.stalled.insert(id);
             return;
         };
+
         watcher.next = next.revision;
         watcher.next_nth = next.nth;
         if changes.is_empty() {
@@ -244,6 +254,7 @@ impl<C: Ord + Copy> Watchers<C> {
                 self.bounds.work_max,
             );
         }
+
         OldRead::Changes(WatchRead {
             archive: archive.clone(),
             keys: watcher.keys.clone(),
@@ -268,6 +279,7 @@ impl<C: Ord + Copy> Watchers<C> {
             else {
                 return;
             };
+
             match archive.check(store.history(), watcher.next) {
                 // Other watchers of the connection have filled its window meanwhile.
                 Ok(()) if !self.connections.has_capacity(id.0) => self.unsync(id, 0),

@@ -100,6 +100,7 @@ fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample
         "" => String::new(),
         labels => format!("{{{labels}}}"),
     };
+
     let histogram = match value {
         Value::Number(value) => {
             let _ = writeln!(text, "{name}{} {value}", in_brackets(labels));
@@ -107,6 +108,7 @@ fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample
         }
         Value::Times(histogram) => histogram,
     };
+
     let comma = if labels.is_empty() { "" } else { "," };
     let mut end = histogram.first;
     let mut count = 0;
@@ -125,6 +127,7 @@ fn write_sample(text: &mut String, name: &str, Sample { labels, value }: &Sample
         );
         end *= 2;
     }
+
     let labels = in_brackets(labels);
     let total = histogram.total.as_secs_f64();
     let _ = writeln!(

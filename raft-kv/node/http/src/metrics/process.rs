@@ -20,6 +20,7 @@ impl Process {
         let text = |path| fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/self/stat");
         let limits = text("/proc/self/limits");
+
         // The second field is the name in parentheses. It may contain spaces, so start after it.
         let fields: Vec<u64> = stat.rsplit_once(") ").map_or_else(Vec::new, |(_, fields)| {
             let fields = fields.split(' ');
@@ -31,12 +32,14 @@ impl Process {
             Duration::from_secs(ticks)
                 / u32::try_from(rustix::param::clock_ticks_per_second()).unwrap_or(100)
         };
+
         let system = text("/proc/stat");
         let value = |text: &str, name| {
             let line = text.lines().find_map(|line| line.strip_prefix(name))?;
             line.split_whitespace().next()?.parse::<u64>().ok()
         };
         let booted = value(&system, "btime ").map(Duration::from_secs);
+
         Self {
             resident_bytes: field(24).map(|pages| pages * rustix::param::page_size() as u64),
             cpu: field(14)
