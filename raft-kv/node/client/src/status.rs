@@ -8,7 +8,6 @@ use raft_node_protocol::{
 };
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use super::Client;
 use super::failure::{Cause, EndpointState, Failure};
@@ -267,7 +266,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             End::NotApplied(failure) | End::Unknown(failure) => {
                 Err(EndpointState::Lost(failure.cause.to_string()))
             }
-            End::Replied { .. } => Err(EndpointState::Lost(Cause::Protocol.to_string())),
+            End::Replied { .. } => Err(EndpointState::Lost(Cause::<Never>::Protocol.to_string())),
         }
     }
 

@@ -333,6 +333,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             | RequestError::TooLarge { .. }
             | RequestError::StateFull
             | RequestError::Unauthenticated
+            | RequestError::UnknownUser(_)
             | RequestError::App(_)) => match key {
                 Some(key) => self.fail(key, Cause::Refused(error)),
                 // The user may not open a session, so it may not write.
