@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raft_core::{Config, ConfigError, NodeId, SnapshotPolicy};
-
-use super::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
-use super::ticks::TICK;
+use raft_node_replica::REPLACE_AFTER;
+use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
+use raft_node_replica::ticks::TICK;
 
 /// Limit on the size of a command, in bytes. Log records may be slightly larger.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
 
 /// Limit on the bytes of entries in one append request, which contains at least one entry in any
-/// case. The wire format allows 4 MiB (see [`ENTRIES_MAX`](crate::wire::ENTRIES_MAX)).
+/// case. The wire format allows 4 MiB (see `ENTRIES_MAX` of the replica).
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const _: () = assert!(BATCH_BYTES_MAX <= 4 << 20);
 
@@ -22,14 +22,10 @@ const _: () = assert!(BATCH_BYTES_MAX <= 4 << 20);
 /// in flight to one follower. For followers further behind, entries are read from the disk.
 const LOG_CACHE_BYTES_MAX: usize = 8 << 20;
 
-/// How long a voter has to be silent by default, before a standby replaces it.
-pub(crate) const REPLACE_AFTER: Duration = Duration::from_secs(15 * 60);
-
-/// How often an idle watcher receives its progress by default, in milliseconds.
-pub(crate) const PROGRESS_EVERY_MS: u64 = 5_000;
-
-/// The settings of a node.
+/// The settings of a node. Begin with [`new`](Self::new) or [`joining`](Self::joining), and assign
+/// the fields that you want to change.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeConfig {
     /// Id of this node, at least 1.
     pub id: u64,
@@ -73,26 +69,12 @@ pub struct NodeConfig {
     pub snapshot_every: u64,
     /// Take a snapshot after about this many bytes of entries. At least 1. Default 64 MiB. This
     /// limit and [`snapshot_every`](Self::snapshot_every) grow in proportion if the last snapshot
-    /// was more than twice as large, or if the store has more than half a million keys.
+    /// was more than twice as large.
     pub snapshot_bytes: usize,
     /// Number of entries before the snapshot that stay in the log, for followers that are slightly
     /// behind. They take at most a quarter of [`snapshot_bytes`](Self::snapshot_bytes). Default
     /// 5,000.
     pub snapshot_tail: u64,
-    /// Limit on the size of all keys and values, in bytes. Above it, this node refuses commands
-    /// that add data while it is the leader. Each key counts 160 bytes in addition to its name and
-    /// value. 0 for no limit. Default 2 GiB.
-    pub state_max: u64,
-    /// The memory for values of 512 bytes and more, in bytes. Beyond it, each snapshot evicts the
-    /// oldest, and they are read from the disk when they are needed. Default 256 MiB.
-    pub value_memory: u64,
-    /// Limit on the disk space for the history of the key-value store, in bytes. Above it, this
-    /// node discards the oldest revisions, even if no client has compacted them. With 0, it keeps
-    /// only the last 50,000 revisions or 16 MiB, in memory. Default 2 GiB.
-    pub history_max: u64,
-    /// How often a watch without changes tells its client up to which revision there were none. At
-    /// most 10 s, because clients leave a node that is silent for longer. Default 5 s.
-    pub watch_progress_notify_interval: Duration,
     /// Size of one log file, in bytes. Default 16 MiB. Two files are allocated at the start.
     pub segment_bytes: u64,
     /// How often the node reads all its files, to find and replace damaged ones.
@@ -154,12 +136,6 @@ pub enum NodeConfigError {
         "`snapshot_every` and `snapshot_bytes` must be at least 1; leave them out to use the defaults"
     )]
     NoSnapshots,
-    /// The limit on the history is too low for a file. Probably, its unit is missing.
-    #[error("`history_max` is {0} bytes; use at least 4MiB, or 0 to keep no history on disk")]
-    HistoryLimit(u64),
-    /// The interval of progress messages is out of range.
-    #[error("`watch_progress_notify_interval` is {0:?}; it must be at least 10ms and at most 10s")]
-    ProgressInterval(Duration),
     /// The time before a replacement is out of range.
     #[error("`replace_after` is {0:?}; it must be at least 1s and at most 24h")]
     ReplaceAfter(Duration),
@@ -239,10 +215,6 @@ impl NodeConfig {
             snapshot_every: 500_000,
             snapshot_bytes: 64 << 20,
             snapshot_tail: 5_000,
-            state_max: 2 << 30,
-            value_memory: super::data::VALUE_MEMORY_BYTES,
-            history_max: super::history::HISTORY_BYTES_MAX,
-            watch_progress_notify_interval: Duration::from_millis(PROGRESS_EVERY_MS),
             segment_bytes: 16 << 20,
             check_interval: Duration::from_secs(24 * 60 * 60),
             tls_dir: None,
@@ -326,14 +298,6 @@ impl NodeConfig {
         if self.snapshot_every == 0 || self.snapshot_bytes == 0 {
             return Err(NodeConfigError::NoSnapshots);
         }
-        if (1..4 << 20).contains(&self.history_max) {
-            return Err(NodeConfigError::HistoryLimit(self.history_max));
-        }
-        // With longer intervals, clients would take an idle watch for a broken one.
-        let interval = self.watch_progress_notify_interval;
-        if !(TICK..=Duration::from_secs(10)).contains(&interval) {
-            return Err(NodeConfigError::ProgressInterval(interval));
-        }
         if !(1..=24 * 60 * 60).contains(&self.replace_after.as_secs()) {
             return Err(NodeConfigError::ReplaceAfter(self.replace_after));
         }
@@ -380,7 +344,7 @@ fn ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
 }
 
 /// The address at which this process reaches its own listener.
-pub(crate) fn reachable(mut address: SocketAddr) -> SocketAddr {
+pub fn reachable(mut address: SocketAddr) -> SocketAddr {
     // `0.0.0.0` and `::` mean all addresses. Nothing can connect to them. Both include IPv4, and
     // `::1` may be turned off.
     if address.ip().is_unspecified() {

@@ -1,91 +1,67 @@
-//! A node: consensus, log and network, for any [`StateMachine`]. [`Node`] starts one.
+//! Runs a replica on tokio, and connects it to the disk, to other nodes and to clients.
 //!
-//! Its modules are layers. Each uses only those before it.
+//! This crate is internal, and has no stable API. Programs use `raft-node` or `raft-kv`.
 //!
-//! 1. The files of the store: `history` (old revisions) and `data` (the keys of a large store),
-//!    which consist of `blocks`. The `members_file`. Settings: `ticks`, `config`, `network`.
-//!    `replica_state` gives access to the store, and `watched_files` to the disk. A `marker_file`
-//!    keeps one fact for the next start. `fetch` moves the blocks of `objects` between nodes.
-//! 2. Decisions, without a clock, a file or a socket: `unstarted` (members before their nodes run),
-//!    [`bootstrap`] (the first membership) and [`replica`] (the core, the state machine, and the
-//!    clients that wait).
-//! 3. Other nodes: `security` (certificates), `handshake` (which nodes may connect) and `peers`
-//!    (outgoing connections).
-//! 4. Clients: `status`, `server` (their requests) and `monitoring`.
-//! 5. `inbox`: the queues of the node loop.
-//! 6. What fills these queues: `snapshot`, `object_reader` and `disk` (files), `workers` (their
-//!    threads), `accept` (incoming connections) and `http`.
-//! 7. `node_loop` passes events to the replica, and carries out its actions.
-//! 8. `launch` starts all this, and `handle` is what a program holds.
+//! [`Handle::start`] starts a node for a [`Service`]. [`AnyService`] is the one for the state
+//! machine of any program.
+//!
+//! - `port` accepts connections, and decides who may connect. An HTTP server can be attached to it
+//!   ([`HttpPort`]).
+//! - `peers` exchanges messages with the other nodes.
+//! - `clients` checks requests, limits them, and sends the responses.
+//! - `node_loop` passes all events to the replica, and carries out its actions.
+//! - `threads` do what the loop must not wait for, above all on the disk.
+//! - [`monitoring`] has what a node reports about itself.
 
-// Without the HTTP server, some of the values in the modules below are not used.
-#![cfg_attr(not(feature = "http"), allow(dead_code))]
+#![allow(missing_docs)]
 
-pub(crate) mod accept;
-#[doc(hidden)]
-pub mod blocks;
-pub mod bootstrap;
-pub(crate) mod config;
-#[doc(hidden)]
-pub mod data;
-pub(crate) mod disk;
-mod disk_use;
-#[doc(hidden)]
-pub mod fetch;
+mod any_service;
+mod clients;
+mod config;
+mod control;
 mod handle;
-pub(crate) mod handshake;
-mod handshake_thread;
-mod histogram;
-#[doc(hidden)]
-pub mod history;
-#[cfg(feature = "http")]
-mod http;
-pub(crate) mod inbox;
 mod launch;
-mod marker_file;
-pub(crate) mod members_file;
-mod monitoring;
-pub(crate) mod network;
+pub mod monitoring;
 mod node_loop;
-mod object_reader;
-#[doc(hidden)]
-pub mod objects;
 mod peers;
-mod processor_wait;
-pub mod replica;
-mod replica_state;
-mod security;
-pub(crate) mod server;
-pub(crate) mod snapshot;
-pub(crate) mod status;
-pub(crate) mod ticks;
-mod unstarted;
-mod watched_files;
-pub(crate) mod workers;
+mod port;
+mod service;
+mod threads;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
-pub use config::{AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError};
-#[doc(hidden)]
-pub use disk::verify;
-pub use disk::{DirectoryError, DiskError, NoRepair, recovered};
-pub use handle::{Changes, Node, NodeError, NodeHandle, Server};
-pub use launch::StartError;
-pub use raft_kv_store::{
-    AppliedCommand, ApplyError, EntryReply, SessionReply, SessionSettings, Sessions, StateMachine,
-    StateSnapshot,
+pub use any_service::AnyService;
+pub use clients::admission::{Admission, Admitted, Observed, decode};
+pub use clients::in_process::LocalClients;
+pub use clients::metrics::{Kind, RequestStart};
+pub use clients::quota::Permit;
+pub use clients::requests::{ClientRead, ClientWrite, Context, PendingRead, ReadCallback, Write};
+pub use clients::responder::{Held, Outgoing, Outlet, Responder};
+pub use clients::response::{
+    PreparedResponse, for_applied, for_command, header, header_at, not_done,
 };
-pub use replica::action::Exit;
-#[doc(hidden)]
-pub use replica_state::ReplicaState;
-pub use status::ClusterView;
-
-/// The replicated state of a node.
-pub(crate) type NodeMachine = Sessions<raft_kv_store::AnyStateMachine>;
+pub use clients::testing;
+pub use config::{AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError, reachable};
+pub use control::{NodeControl, NodeError};
+pub use handle::{Changes, Handle};
+pub use launch::{Application, StartError};
+pub use monitoring::status::{ClusterView, Inspection, status_of_node};
+pub use peers::incoming::{decode_frame, disconnected_event};
+pub use port::handshake::{Admits, HandshakePolicy, MAY_LACK_USERS, SharedHandshakePolicy};
+pub use port::http::{HttpPort, ServeHttp};
+pub use port::network::network;
+pub use port::security::NodeSecurity;
+pub use service::{Access, Admit, ErrorOf, MachineOf, ReplicaOf, Service};
+pub use threads::disk_use::{Cached, DiskUse};
 
 /// A random number. The keys of a `RandomState` come from the operating system.
 pub(crate) fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 
-raft_kv_client::debug_like_display!(Exit, NodeError, StartError);
+raft_node_protocol::debug_like_display!(NodeError, StartError);
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -9,16 +9,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_node_disk::StorageFiles;
-use raft_node_machine::{SessionMachine, Sessions};
+use raft_node_machine::{EntryReply, Hosted, Machine, Sessions};
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{
-    Caller, Command, Encoded, Header, NodeStatus, Protocol, Readability, Request, RequestError,
+    Command, Header, NodeStatus, Protocol, Readability, Request, RequestError,
 };
 use raft_node_replica::Replica;
 
 use crate::clients::admission::{Admission, Admitted};
-use crate::clients::connection::{Outlet, Responder};
 use crate::clients::metrics::Kind;
 use crate::clients::requests::{ClientRead, ClientWrite, Context, PendingRead, Write};
+use crate::clients::responder::{Outlet, Responder};
 use crate::clients::response::PreparedResponse;
 use crate::monitoring::{Gauge, StateSize};
 
@@ -82,6 +84,11 @@ pub trait Admit: Debug + Send + Sync + Sized + 'static {
     /// The memory to reserve for the reply before it is created, in bytes. 0 for a small one.
     fn reply_bytes(read: &Self::Read) -> usize;
 
+    /// Whether a request opens a stream. Then the metrics count it at once, without its duration.
+    fn opens_stream(_request: &Self::Stream) -> bool {
+        false
+    }
+
     /// How the metrics count a request.
     fn kind(request: &Request<Self::Protocol>) -> Kind {
         Kind::of(request)
@@ -94,9 +101,9 @@ pub trait Admit: Debug + Send + Sync + Sized + 'static {
 /// loop, and must not wait.
 pub trait Service: Admit {
     /// The state machine, without its sessions.
-    type Machine: SessionMachine;
+    type Machine: Hosted<Output = Encoded>;
     /// What the state keeps beside its snapshot.
-    type Storage: StorageFiles<Machine = MachineOf<Self>>;
+    type Storage: StorageFiles<Machine = MachineOf<Self>, Output = EntryReply>;
     /// The streams of one connection. It is dropped when the connection ends.
     type Connection: Send + Sync;
     /// A request about a stream, on its way to the node loop.

@@ -2,7 +2,7 @@
 //!
 //! A node is added with the incarnation that it reports itself, over a connection made for this
 //! purpose, so an operator cannot enter a wrong one. If no node answers, the member is unstarted
-//! until one does (`node/unstarted.rs`). Each change is computed from the membership in force
+//! until one does (`unstarted` in `raft-node-replica`). Each change is computed from the membership in force
 //! when it is proposed. A removal that would leave no reachable majority of the voters is refused,
 //! unless it is forced.
 
@@ -10,23 +10,21 @@ use std::time::Duration;
 
 use raft_core::{Index, NodeId};
 use raft_net_tcp::{CloseReason, ClusterId, ConnectError, Refusal, Role};
+use raft_node_protocol::access::{AUDIT, Caller};
+use raft_node_protocol::{Admin, AdminReply, Command, Protocol, RequestError, wire};
+use raft_node_replica::{Freshness, NotDone, ReadRequest, WriteFailure};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
+use super::Clients;
 use super::membership_change::{MemberCommand, NewRole};
-use super::requests::{ChangeOutcome, LoopRequest, RequestQueue};
+use super::requests::{ChangeOutcome, ClientRead, ClientWrite, LoopRequest, RequestQueue};
 use super::response::not_done;
-use super::{ClientRead, ClientWrite, Service};
-use crate::access::Caller;
-use crate::access::need::Need;
-use crate::api::{Admin, AdminReply, Command, RequestError};
-use crate::node::config::check_address;
-use crate::node::peers::FoundNode;
-use crate::node::replica::{Freshness, NotDone, ReadRequest, WriteFailure};
-use crate::node::{NodeMachine, status};
-use crate::store::AUDIT;
-use crate::wire;
+use crate::config::check_address;
+use crate::monitoring::status::member_statuses;
+use crate::peers::FoundNode;
+use crate::service::{ErrorOf, MachineOf, Service};
 
 /// How long a change waits for an earlier one. After that, the client has to try again.
 const EARLIER_CHANGE_MAX: Duration = Duration::from_millis(500);
@@ -42,32 +40,32 @@ enum Search {
 }
 
 /// Runs a command of a user.
-pub(super) async fn run(
-    service: &Service,
-    inbox: &RequestQueue,
+pub(super) async fn run<S: Service>(
+    clients: &Clients<S>,
+    inbox: &RequestQueue<S>,
     caller: &Caller,
     admin: Admin,
-) -> Result<AdminReply, RequestError> {
+) -> Result<AdminReply, ErrorOf<S>> {
     // Each node checks its own files, so this one need not lead.
     if matches!(admin, Admin::CheckFiles { .. }) {
-        return carry_out(service, inbox, caller, admin).await;
+        return carry_out(clients, inbox, caller, admin).await;
     }
 
     // The command has waited for its turn, and a new leader may know old rights.
     let user = caller.clone();
     read(inbox, Freshness::Linearizable, move |machine| {
-        authorize_admin(machine, &user)
+        S::authorize_admin(machine, &user)
     })
     .await??;
 
     // The read has shown that this node leads, so there is nothing to transfer.
-    let me = service.observed().header.node;
+    let me = clients.observed().header.node;
     if admin == (Admin::TransferLeadership { to: me }) {
         return Ok(AdminReply::Transferring { to: me });
     }
 
     let command = admin.clone();
-    let reply = carry_out(service, inbox, caller, admin).await?;
+    let reply = carry_out(clients, inbox, caller, admin).await?;
     audit(caller, &command, &reply);
     Ok(reply)
 }
@@ -97,12 +95,12 @@ fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
 }
 
 /// Carries out a command that the user may give.
-async fn carry_out(
-    service: &Service,
-    inbox: &RequestQueue,
+async fn carry_out<S: Service>(
+    clients: &Clients<S>,
+    inbox: &RequestQueue<S>,
     caller: &Caller,
     admin: Admin,
-) -> Result<AdminReply, RequestError> {
+) -> Result<AdminReply, ErrorOf<S>> {
     let change = match admin {
         Admin::AddMember {
             id,
@@ -117,7 +115,7 @@ async fn carry_out(
                 (true, false) => NewRole::Voter,
                 (true, true) => return Err(RequestError::Invalid("a standby is no voter".into())),
             };
-            let command = addition(service, id, address, role, force).await;
+            let command = addition(clients, id, address, role, force).await;
             command.map_err(not_done)?
         }
         Admin::PromoteMember { id } => MemberCommand::Promote { id },
@@ -126,7 +124,7 @@ async fn carry_out(
             let node = if force {
                 None
             } else {
-                Some(find_moved_node(service, id, &address).await)
+                Some(find_moved_node(clients, id, &address).await)
             };
             check_address(&address).map_err(|error| RequestError::Invalid(error.to_string()))?;
             MemberCommand::Update { id, address, node }
@@ -136,18 +134,18 @@ async fn carry_out(
         Admin::PauseReplacements { pause_ms } => MemberCommand::Pause { pause_ms },
         Admin::TransferLeadership { to } => return transfer_leadership(inbox, to).await,
         Admin::HashState => return hash_state(inbox, caller).await,
-        Admin::CheckFiles { start } => return check_files(service, inbox, caller, start).await,
+        Admin::CheckFiles { start } => return check_files(clients, inbox, caller, start).await,
     };
     change_members(inbox, change).await
 }
 
 /// Waits until this node has applied everything that was acknowledged before the call (thesis
 /// §6.4), and reads the state. `freshness` says whether the node must be the leader.
-pub(super) async fn read<T: Send + 'static>(
-    inbox: &RequestQueue,
+pub(super) async fn read<S: Service, T: Send + 'static>(
+    inbox: &RequestQueue<S>,
     freshness: Freshness,
-    inspect: impl FnOnce(&NodeMachine) -> T + Send + 'static,
-) -> Result<T, RequestError> {
+    inspect: impl FnOnce(&MachineOf<S>) -> T + Send + 'static,
+) -> Result<T, ErrorOf<S>> {
     let (answer, result) = oneshot::channel();
     let read = ReadRequest {
         freshness,
@@ -162,29 +160,16 @@ pub(super) async fn read<T: Send + 'static>(
     result.map_err(not_done)
 }
 
-/// Checks whether a client may administer the cluster, according to this state.
-pub(crate) fn authorize_admin(machine: &NodeMachine, caller: &Caller) -> Result<(), RequestError> {
-    // Admission has checked the clients of other state machines.
-    if let Some(store) = machine.store() {
-        store.rules().admit(caller)?;
-        // Otherwise, admission has counted it already.
-        if store.rules().is_closed() {
-            store.authorize(&caller.user, |check| check(Need::Admin))?;
-        }
-    }
-    Ok(())
-}
-
 /// The command that adds the node at an address, whether it runs or not.
-async fn addition(
-    service: &Service,
+async fn addition<S: Service>(
+    clients: &Clients<S>,
     id: u64,
     address: String,
     role: NewRole,
     force: bool,
 ) -> Result<MemberCommand, NotDone> {
     // Only the node itself knows the incarnation of its data directory.
-    let search = timeout(NEW_NODE_MAX, find_node(service, id, &address)).await;
+    let search = timeout(NEW_NODE_MAX, find_node(clients, id, &address)).await;
     let no_answer = |_| Ok(Search::Silent(format!("{address}: no answer")));
 
     Ok(match search.unwrap_or_else(no_answer)? {
@@ -205,8 +190,12 @@ async fn addition(
 }
 
 /// Finds a member at its new address.
-async fn find_moved_node(service: &Service, id: u64, address: &str) -> Result<FoundNode, NotDone> {
-    match find_node(service, id, address).await? {
+async fn find_moved_node<S: Service>(
+    clients: &Clients<S>,
+    id: u64,
+    address: &str,
+) -> Result<FoundNode, NotDone> {
+    match find_node(clients, id, address).await? {
         Search::Found(node) => Ok(node),
         // The node may have just been started, so the client should try again.
         Search::Silent(why) => Err(NotDone::NotNow(format!(
@@ -217,9 +206,13 @@ async fn find_moved_node(service: &Service, id: u64, address: &str) -> Result<Fo
 
 /// Connects to the node at an address, to learn which one it is. It must have the `id`, unless that
 /// is 0.
-async fn find_node(service: &Service, id: u64, address: &str) -> Result<Search, NotDone> {
+async fn find_node<S: Service>(
+    clients: &Clients<S>,
+    id: u64,
+    address: &str,
+) -> Result<Search, NotDone> {
     check_address(address).map_err(|error| NotDone::Refused(error.to_string()))?;
-    let cluster = ClusterId(service.observed().header.cluster);
+    let cluster = ClusterId(clients.observed().header.cluster);
     let node = match id {
         0 => "the node".to_owned(),
         id => format!("node {id}"),
@@ -229,7 +222,7 @@ async fn find_node(service: &Service, id: u64, address: &str) -> Result<Search, 
             "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, start it with --join and a new --data-dir"
         ))
     };
-    let dialer = service.dialer.get().ok_or(NotDone::Stopping)?;
+    let dialer = clients.dialer.get().ok_or(NotDone::Stopping)?;
     // As a client, because nodes refuse peers with their own id, and a leader may have to connect
     // to itself.
     let dial = match id {
@@ -262,10 +255,10 @@ async fn find_node(service: &Service, id: u64, address: &str) -> Result<Search, 
 }
 
 /// Proposes a membership change and waits until it is committed.
-async fn change_members(
-    inbox: &RequestQueue,
+async fn change_members<S: Service>(
+    inbox: &RequestQueue<S>,
     change: MemberCommand,
-) -> Result<AdminReply, RequestError> {
+) -> Result<AdminReply, ErrorOf<S>> {
     let until = Instant::now() + EARLIER_CHANGE_MAX;
     loop {
         let (answer, changed) = oneshot::channel();
@@ -275,7 +268,7 @@ async fn change_members(
             ChangeOutcome::Done { changed, status } => {
                 return Ok(AdminReply::Members {
                     changed,
-                    members: status::members(&status),
+                    members: member_statuses(&status),
                 });
             }
             // Most changes end within moments, so wait for them here.
@@ -293,7 +286,10 @@ async fn change_members(
     }
 }
 
-async fn transfer_leadership(inbox: &RequestQueue, to: u64) -> Result<AdminReply, RequestError> {
+async fn transfer_leadership<S: Service>(
+    inbox: &RequestQueue<S>,
+    to: u64,
+) -> Result<AdminReply, ErrorOf<S>> {
     let (answer, begun) = oneshot::channel();
     let to = (to != 0).then_some(NodeId(to));
     match ask(inbox, LoopRequest::Transfer { to, answer }, begun).await? {
@@ -303,9 +299,12 @@ async fn transfer_leadership(inbox: &RequestQueue, to: u64) -> Result<AdminReply
 }
 
 /// Lets every member hash its state after the same log entry.
-async fn hash_state(inbox: &RequestQueue, caller: &Caller) -> Result<AdminReply, RequestError> {
+async fn hash_state<S: Service>(
+    inbox: &RequestQueue<S>,
+    caller: &Caller,
+) -> Result<AdminReply, ErrorOf<S>> {
     let (answer, applied) = oneshot::channel();
-    let command = wire::encode_command(&Command {
+    let command = wire::encode_command::<<S::Protocol as Protocol>::Operation>(&Command {
         principal: caller.user.clone(),
         ..Command::hash_state()
     });
@@ -321,12 +320,12 @@ async fn hash_state(inbox: &RequestQueue, caller: &Caller) -> Result<AdminReply,
 }
 
 /// Reports on the check of this node's files, and starts one first if `start` is set.
-async fn check_files(
-    service: &Service,
-    inbox: &RequestQueue,
+async fn check_files<S: Service>(
+    clients: &Clients<S>,
+    inbox: &RequestQueue<S>,
     caller: &Caller,
     start: bool,
-) -> Result<AdminReply, RequestError> {
+) -> Result<AdminReply, ErrorOf<S>> {
     let (answer, report) = oneshot::channel();
     let request = LoopRequest::CheckFiles {
         caller: caller.clone(),
@@ -337,18 +336,18 @@ async fn check_files(
 
     if start {
         let user = String::from_utf8_lossy(&caller.user);
-        let node = service.observed().header.node;
+        let node = clients.observed().header.node;
         info!(target: AUDIT, %user, action = "check files", node);
     }
     Ok(AdminReply::FileCheck(check))
 }
 
 /// Sends a request to the node loop and waits for the answer.
-pub(super) async fn ask<T>(
-    inbox: &RequestQueue,
-    request: LoopRequest,
+pub(super) async fn ask<S: Service, T>(
+    inbox: &RequestQueue<S>,
+    request: LoopRequest<S>,
     answer: oneshot::Receiver<T>,
-) -> Result<T, RequestError> {
+) -> Result<T, ErrorOf<S>> {
     let stopping = || not_done(NotDone::Stopping);
     inbox.send(request).await.map_err(|_| stopping())?;
     // The node loop has ended, and may have carried out the request before.

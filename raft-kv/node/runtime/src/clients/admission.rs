@@ -5,24 +5,13 @@ use std::any::Any;
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::{Admin, Header, Protocol, Request, RequestError, at_most, wire};
+use raft_node_replica::Freshness;
 
 use super::backup::CHUNK_BYTES;
-use super::reads::StoreRead;
-use super::response::REPLY_BYTES_MAX;
-use crate::access::need::{self, Need};
-use crate::access::{Caller, Rules};
-use crate::api::{Admin, Command, Header, Operation, Request, RequestError, Revision, Watch};
-use crate::node::StateMachine;
-use crate::node::config::COMMAND_BYTES_MAX;
-use crate::node::replica::Freshness;
-use crate::store::{
-    Store, at_most, validate_command, validate_numbers, validate_query, validate_range,
-};
-use crate::wire::{self, DecodeError};
-
-/// Limit on the memory for the reply to a range read. Small key-values take up to twice the memory
-/// that is counted for them.
-const RANGE_REPLY_BYTES: usize = 2 * REPLY_BYTES_MAX;
+use crate::config::COMMAND_BYTES_MAX;
+use crate::service::{Admit, ErrorOf};
 
 /// What a read counts while it waits until this node has applied an entry. This limits how many
 /// reads wait, in total and for each user.
@@ -32,73 +21,84 @@ const WAITING_READ_BYTES: usize = 4 << 10;
 const STATUS_BYTES: usize = 4 << 10;
 
 /// A valid request.
-pub enum Admitted {
+pub enum Admitted<A: Admit> {
     Write(Bytes),
     Read {
-        request: StoreRead,
+        request: A::Read,
         freshness: Freshness,
         min_applied: Index,
     },
+    /// A read that returns nothing.
+    Confirm {
+        freshness: Freshness,
+        min_applied: Index,
+    },
+    Stream(A::Stream),
     Status,
     Admin(Admin),
     Backup {
         id: u64,
         offset: u64,
-        base: Revision,
-    },
-    Watch(Watch),
-    Unwatch {
-        request: u64,
-    },
-    WatchProgress {
-        request: u64,
-        revision: Revision,
+        base: u64,
     },
 }
 
-impl Admitted {
-    fn read(request: StoreRead, stale: bool, min_applied: u64) -> Self {
-        let freshness = if stale {
-            Freshness::Stale
-        } else {
-            Freshness::Linearizable
-        };
+impl<A: Admit> Admitted<A> {
+    /// A read that waits until this node has applied the entry `min_applied`.
+    pub fn read(request: A::Read, stale: bool, min_applied: u64) -> Self {
         Self::Read {
             request,
-            freshness,
+            freshness: freshness(stale),
             min_applied: Index(min_applied),
         }
     }
 
     /// Limit on the memory for the reply, in addition to what every reply takes. The size of other
-    /// large replies is counted when they exist: those to commands, and the value of a single key.
+    /// large replies is counted when they exist, such as those to commands.
     pub fn reply_bytes(&self) -> usize {
         match self {
-            Self::Read { request, .. } if request.has_large_reply() => RANGE_REPLY_BYTES,
-            Self::Read { min_applied, .. } if *min_applied > Index::ZERO => WAITING_READ_BYTES,
+            Self::Read {
+                request,
+                min_applied,
+                ..
+            } => A::reply_bytes(request).max(waiting_bytes(*min_applied)),
+            Self::Confirm { min_applied, .. } => waiting_bytes(*min_applied),
             Self::Backup { .. } => CHUNK_BYTES,
             Self::Status => STATUS_BYTES,
-            _ => 0,
+            Self::Write(_) | Self::Stream(_) | Self::Admin(_) => 0,
         }
     }
 }
 
+fn freshness(stale: bool) -> Freshness {
+    if stale {
+        Freshness::Stale
+    } else {
+        Freshness::Linearizable
+    }
+}
+
+fn waiting_bytes(min_applied: Index) -> usize {
+    if min_applied > Index::ZERO {
+        WAITING_READ_BYTES
+    } else {
+        0
+    }
+}
+
 /// Decodes a request.
-pub fn decode(body: &Bytes) -> Result<Request, RequestError> {
-    wire::decode_request(body.clone()).map_err(unreadable)
+pub fn decode<P: Protocol>(body: &Bytes) -> Result<Request<P>, RequestError<P::Error>> {
+    wire::decode_request(body.clone()).map_err(RequestError::unreadable)
 }
 
 /// What the admission of a request depends on, besides the request.
-#[derive(Clone, Copy)]
-pub struct Admission<'a> {
+pub struct Admission<'a, A: Admit> {
     /// Who sends it.
     pub caller: &'a Caller,
     /// The rules that this node knows.
-    pub rules: &'a Rules,
+    pub rules: &'a A::Rules,
     /// The node after the last round of its loop.
     pub observed: Observed,
-    /// The node's state machine.
-    pub machine: MachineKind,
 }
 
 /// The state of a node that admission and responses use. It is from the last round of the node's
@@ -118,228 +118,62 @@ pub struct Observed {
     pub has_caught_up: bool,
 }
 
-impl Admission<'_> {
-    /// Checks a request. `encoded` is the command in it, if there is one. Everything that
-    /// the state machine does not answer is refused.
-    pub fn admit(&self, encoded: Bytes, request: Request) -> Result<Admitted, RequestError> {
+impl<A: Admit> Admission<'_, A> {
+    /// Checks a request. `encoded` is the command in it, if there is one.
+    pub fn admit(
+        &self,
+        encoded: Bytes,
+        request: Request<A::Protocol>,
+    ) -> Result<Admitted<A>, ErrorOf<A>> {
         // First, so that a user without the right learns nothing from other errors.
         self.authorize(&request)?;
+
         match request {
             Request::Write(command) => {
-                let in_force = self.observed.cluster_version;
-                check_command(self.machine, in_force, &encoded, &command)?;
+                self.check_encoded(&encoded)?;
+                A::validate(self.rules, &command)?;
                 Ok(Admitted::Write(encoded))
             }
-            Request::Read {
-                query,
-                stale,
-                min_applied,
-            } => {
-                // Health checks ask for the number of keys. Without a store, it is 0.
-                if !query.count_only {
-                    needs_store(self.machine)?;
-                }
-                validate_query(&query)?;
-                Ok(Admitted::read(StoreRead::Query(query), stale, min_applied))
-            }
-            Request::ReadTransaction {
-                transaction,
-                stale,
-                min_applied,
-            } => {
-                needs_store(self.machine)?;
-                transaction.validate_read()?;
-                let request = StoreRead::Transaction(transaction);
-                Ok(Admitted::read(request, stale, min_applied))
-            }
+            Request::App(request) => A::admit(request),
+            Request::Confirm { stale, min_applied } => Ok(Admitted::Confirm {
+                freshness: freshness(stale),
+                min_applied: Index(min_applied),
+            }),
             Request::Status => Ok(Admitted::Status),
             Request::Admin(admin) => Ok(Admitted::Admin(admin)),
             Request::Backup { id, offset, base } => Ok(Admitted::Backup { id, offset, base }),
-            Request::Lease(request) => self.linearizable(StoreRead::Lease(request)),
-            Request::Access => self.linearizable(StoreRead::Access),
-            Request::Watch(watch) => {
-                needs_store(self.machine)?;
-                validate_range(&watch.keys)?;
-                Ok(Admitted::Watch(watch))
-            }
-            Request::Unwatch { request } => Ok(Admitted::Unwatch { request }),
-            Request::WatchProgress { request, revision } => {
-                Ok(Admitted::WatchProgress { request, revision })
-            }
         }
     }
 
-    /// Checks whether the user may send a request. The node's loop checks reads and watches against
-    /// the state that answers them, and every replica checks commands when it applies them.
-    pub(crate) fn authorize(&self, request: &Request) -> Result<(), RequestError> {
-        let Self {
-            caller,
-            rules,
-            observed,
-            machine,
-        } = *self;
+    /// Checks whether the user may send a request.
+    pub fn authorize(&self, request: &Request<A::Protocol>) -> Result<(), ErrorOf<A>> {
         // The replicas check the rights of the user that the command names.
         if let Request::Write(command) = request
-            && command.principal != caller.principal()
+            && command.principal != self.caller.principal()
         {
             return Err(RequestError::Invalid(
                 "the command names another user than the connection".into(),
             ));
         }
-        if !machine.is_store() && has_no_user(caller) {
-            return Ok(());
-        }
-        rules.admit(caller)?;
-        // Whether the user owns a lease is checked later, against the state.
-        let owns = |_| true;
-        // Validating an access document is slow, so first check that the user may change access.
-        if let Request::Write(command) = request
-            && let Some(Operation::SetAccess(_)) = command.operation
-        {
-            rules.authorize(&caller.user, &owns, |check| check(Need::ChangeAccess))?;
-        }
-        if machine.is_store() && !self.knows_rights() && needs_current_rights(request) {
-            let why = "this node may not know all changes of the rights yet";
-            return Err(RequestError::NotNow(why.into()));
-        }
-        // Reads of a removed user must not keep the leader busy.
-        if observed.leads && rules.is_closed() && !matches!(request, Request::Write(_)) {
-            rules.authorize(&caller.user, &owns, |check| check(Need::KnownUser))?;
-        }
-        // Commands of a node's own client have no user, and need one while access is closed.
-        let user = match request {
-            Request::Write(command) if machine.is_store() => &command.principal,
-            _ => &caller.user,
-        };
-        if self.decides(request) && !rules.is_idle() {
-            rules.authorize(user, &owns, |check| need::of_request(request, check))?;
-        }
-        Ok(())
+
+        A::authorize(self, request)
     }
 
-    /// Whether this node knows the rights in force, or that everyone may do everything.
-    fn knows_rights(&self) -> bool {
-        self.observed.has_caught_up && (self.observed.hears_leader || !self.rules.is_closed())
-    }
+    /// Checks the version and the size of a command.
+    fn check_encoded(&self, command: &Bytes) -> Result<(), ErrorOf<A>> {
+        let header = wire::command_header(command).map_err(RequestError::unreadable)?;
+        let needed = header.cluster_version;
+        let in_force = self.observed.cluster_version;
 
-    /// Whether the rights for this request are checked here. Otherwise, the state that answers it
-    /// is checked.
-    fn decides(&self, request: &Request) -> bool {
-        match request {
-            _ if !self.machine.is_store() => true,
-            // Refuse it early, so that a removed user cannot fill the log.
-            Request::Write(_) => self.observed.leads && self.rules.is_closed(),
-            Request::Status | Request::Admin(_) | Request::Backup { .. } => true,
-            Request::Read { .. }
-            | Request::ReadTransaction { .. }
-            | Request::Lease(_)
-            | Request::Watch(_)
-            | Request::Unwatch { .. }
-            | Request::WatchProgress { .. }
-            | Request::Access => false,
+        // A command of a later version would stop every node that applies it, so it must not reach
+        // the log.
+        if needed > in_force {
+            // A new leader may still have to apply the upgrade, so the client tries again.
+            return Err(RequestError::NotNow(format!(
+                "the command needs cluster version {needed}, but version {in_force} is in force; upgrade every node first"
+            )));
         }
-    }
 
-    fn linearizable(&self, request: StoreRead) -> Result<Admitted, RequestError> {
-        needs_store(self.machine)?;
-        Ok(Admitted::Read {
-            request,
-            freshness: Freshness::Linearizable,
-            min_applied: Index::ZERO,
-        })
-    }
-}
-
-/// Whether only this node's rules protect the data from a user whose rights were taken away.
-fn needs_current_rights(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Read { stale: true, .. }
-            | Request::ReadTransaction { stale: true, .. }
-            | Request::Watch(_)
-            | Request::Admin(_)
-            | Request::Backup { id: 0, .. }
-    )
-}
-
-/// Whether the caller has no user to check, if the state machine is not the store. Only the store
-/// has an access document. Other state machines are open to their own nodes, and to everyone
-/// without TLS.
-pub(super) fn has_no_user(caller: &Caller) -> bool {
-    caller.is_node || caller.user.is_empty()
-}
-
-/// Refuses a request that only the key-value store can answer, if the state machine is another one.
-fn needs_store(machine: MachineKind) -> Result<(), RequestError> {
-    match machine {
-        MachineKind::Store => Ok(()),
-        MachineKind::Custom { .. } => Err(RequestError::Invalid(
-            "this cluster runs the state machine of another program, not the key-value store; use that program to read and write".into(),
-        )),
-    }
-}
-
-/// Checks a command. `payload` is its encoded form.
-fn check_command(
-    machine: MachineKind,
-    in_force: u16,
-    payload: &Bytes,
-    command: &Command,
-) -> Result<(), RequestError> {
-    // A command of a later version would stop every node that applies it, so it must not reach the
-    // log.
-    let needed = wire::command_header(payload)
-        .map_err(unreadable)?
-        .cluster_version;
-    if needed > in_force {
-        // A new leader may still have to apply the upgrade, so the client tries again.
-        return Err(RequestError::NotNow(format!(
-            "the command needs cluster version {needed}, but version {in_force} is in force; upgrade every node first"
-        )));
-    }
-    at_most("the request", payload.len(), COMMAND_BYTES_MAX)?;
-    match (&command.operation, machine) {
-        (Some(Operation::Custom(custom)), MachineKind::Custom { validate }) => {
-            validate_numbers(command)?;
-            validate(&custom.command).map_err(RequestError::Invalid)
-        }
-        (Some(_), _) => {
-            needs_store(machine)?;
-            validate_command(command)
-        }
-        (None, _) => validate_numbers(command),
-    }
-}
-
-fn unreadable(error: DecodeError) -> RequestError {
-    RequestError::Invalid(format!("cannot decode the request: {error}"))
-}
-
-/// Which requests of clients the state machine supports. Connections check this, because only the
-/// node loop can access the state machine itself.
-#[derive(Clone, Copy, Debug)]
-pub enum MachineKind {
-    /// The key-value store.
-    Store,
-    /// Another state machine. Clients can only send it commands.
-    Custom {
-        /// Checks a command: [`StateMachine::validate`].
-        validate: fn(&[u8]) -> Result<(), String>,
-    },
-}
-
-impl MachineKind {
-    pub(crate) fn of<M: StateMachine>(machine: &M) -> Self {
-        if (machine as &dyn Any).is::<Store>() {
-            Self::Store
-        } else {
-            Self::Custom {
-                validate: M::validate,
-            }
-        }
-    }
-
-    pub(crate) fn is_store(self) -> bool {
-        matches!(self, Self::Store)
+        at_most("the request", command.len(), COMMAND_BYTES_MAX)
     }
 }

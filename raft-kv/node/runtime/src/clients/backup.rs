@@ -1,4 +1,4 @@
-//! Backups. A client fetches the state of the store in chunks, in the format of a snapshot file.
+//! Backups. A client fetches the state in chunks, in the format of a snapshot file.
 //! The state contains all writes that were acknowledged before the backup began.
 //!
 //! The node loop provides the state, which takes about as long as for a snapshot. A thread encodes
@@ -12,17 +12,19 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use raft_log::SnapshotEncoder;
+use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
+use raft_node_machine::{Hosted, Image};
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::{BackupChunk, RequestError};
+use raft_node_replica::{Freshness, NotDone};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::admin::{ask, read};
 use super::requests::{LoopRequest, RequestQueue};
 use super::response::not_done;
-use crate::access::Caller;
-use crate::api::{BackupChunk, RequestError, Revision};
-use crate::node::replica::{Freshness, NotDone};
-use crate::node::{StateSnapshot, random};
-use crate::wire::{self, SnapshotHead};
+use crate::random;
+use crate::service::{ErrorOf, MachineOf, Service};
 
 /// Limit on the number of backups at a time. Each may keep old values in memory until it ends.
 const BACKUPS_MAX: usize = 2;
@@ -46,7 +48,7 @@ pub(super) struct Backups {
 #[derive(Debug)]
 struct ChunkRequest {
     offset: u64,
-    answer: oneshot::Sender<Result<BackupChunk, RequestError>>,
+    answer: oneshot::Sender<Result<BackupChunk, String>>,
 }
 
 /// An encoded chunk. `end` marks the last one of a backup.
@@ -69,14 +71,14 @@ impl Backups {
     /// Returns the chunk of backup `id` at `offset`. This must be the next chunk, or the last one
     /// again, in case the response was lost. `id` 0 starts a backup, which is incremental unless
     /// `base` is 0.
-    pub(super) async fn chunk(
+    pub(super) async fn chunk<S: Service>(
         self: &Arc<Self>,
-        inbox: &RequestQueue,
+        inbox: &RequestQueue<S>,
         caller: Caller,
         id: u64,
         offset: u64,
-        base: Revision,
-    ) -> Result<BackupChunk, RequestError> {
+        base: u64,
+    ) -> Result<BackupChunk, ErrorOf<S>> {
         let id = match id {
             0 => self.begin(inbox, caller, base).await?,
             id => id,
@@ -87,15 +89,18 @@ impl Backups {
         let (answer, chunk) = oneshot::channel();
         let request = ChunkRequest { offset, answer };
         requests.send(request).await.map_err(|_| gone())?;
-        chunk.await.map_err(|_| gone())?
+        chunk
+            .await
+            .map_err(|_| gone())?
+            .map_err(RequestError::Invalid)
     }
 
-    async fn begin(
+    async fn begin<S: Service>(
         self: &Arc<Self>,
-        inbox: &RequestQueue,
+        inbox: &RequestQueue<S>,
         caller: Caller,
-        base: Revision,
-    ) -> Result<u64, RequestError> {
+        base: u64,
+    ) -> Result<u64, ErrorOf<S>> {
         // Each backup keeps a copy of the state in memory, so there may only be a few.
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| RequestError::Busy)?;
@@ -126,10 +131,10 @@ impl Backups {
 
 /// Returns a state with every write that was acknowledged before the call. The rights of that state
 /// have to allow it.
-async fn state(
-    inbox: &RequestQueue,
+async fn state<S: Service>(
+    inbox: &RequestQueue<S>,
     caller: Caller,
-) -> Result<(SnapshotHead, StateSnapshot), RequestError> {
+) -> Result<(SnapshotHead, <MachineOf<S> as Hosted>::Image), ErrorOf<S>> {
     read(inbox, Freshness::Linearizable, |_| ()).await?;
     let (answer, copied) = oneshot::channel();
     // There is no state while a snapshot replaces it.
@@ -162,7 +167,7 @@ async fn serve(
         };
         if next != Some(offset) {
             let why = format!("the backup does not continue at byte {offset}; start it again");
-            let _ = answer.send(Err(RequestError::Invalid(why)));
+            let _ = answer.send(Err(why));
             continue;
         }
         let encoded = match chunks.recv().await {
@@ -187,7 +192,7 @@ async fn serve(
             }
             Err(why) => {
                 let why = format!("cannot create the backup: {why}; see `raft-cli status`");
-                let _ = answer.send(Err(RequestError::Invalid(why)));
+                let _ = answer.send(Err(why));
                 break;
             }
         }
@@ -198,8 +203,8 @@ async fn serve(
 /// Encodes all chunks, and stops early if the backup has ended.
 fn encode(
     head: &SnapshotHead,
-    image: StateSnapshot,
-    base: Revision,
+    image: impl Image,
+    base: u64,
     encoded: mpsc::Sender<Result<EncodedChunk, String>>,
 ) {
     let out = Chunks {
@@ -212,15 +217,10 @@ fn encode(
     }
 }
 
-fn try_encode(
-    head: &SnapshotHead,
-    image: StateSnapshot,
-    base: Revision,
-    out: Chunks,
-) -> io::Result<()> {
+fn try_encode(head: &SnapshotHead, image: impl Image, base: u64, out: Chunks) -> io::Result<()> {
     let last = head.snapshot.last;
     let mut encoder = SnapshotEncoder::new(last.index.0, last.term.0, out)?;
-    encoder.write_all(&wire::encode_snapshot_head(head))?;
+    encoder.write_all(&encode_snapshot_head(head))?;
     match base {
         0 => image.write_to(&mut encoder)?,
         base => image.write_incremental_to(base, &mut encoder)?,
@@ -288,7 +288,7 @@ mod tests {
     async fn request(
         requests: &mpsc::Sender<ChunkRequest>,
         offset: u64,
-    ) -> Option<Result<BackupChunk, RequestError>> {
+    ) -> Option<Result<BackupChunk, String>> {
         let (answer, chunk) = oneshot::channel();
         requests.send(ChunkRequest { offset, answer }).await.ok()?;
         chunk.await.ok()

@@ -9,23 +9,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::{Admin, Protocol, Reply, Request, RequestError};
+use raft_node_replica::ReadRequest;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admission::{Admission, Admitted, MachineKind, has_no_user};
-use super::metrics::{Kind, RequestStart};
-use super::quota::{ConnectionQuota, Permit};
-use super::reads::StoreRead;
-use super::requests::{LoopRequest, RequestQueue, StatusRequest};
-use super::response::PreparedResponse;
-use super::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchRequest};
-use super::{ClientRead, ClientWrite, PendingRead, Service, admin};
-use crate::access::{Caller, Rules};
-use crate::api::{
-    Admin, CommandReply, Header, QueryReply, Reply, Request, RequestError, Response, StepReply,
+use super::admission::{Admission, Admitted};
+use super::announcements::Subscription;
+use super::metrics::RequestStart;
+use super::quota::ConnectionQuota;
+use super::requests::{
+    ClientRead, ClientWrite, LoopRequest, PendingRead, RequestQueue, StatusRequest, Write,
 };
-use crate::node::handshake::MAY_LACK_USERS;
-use crate::node::replica::ReadRequest;
+use super::responder::{Outlet, Responder};
+use super::{Clients, admin};
+use crate::port::handshake::MAY_LACK_USERS;
+use crate::service::{Admit, ErrorOf, Service};
 
 /// How often the end of a token is checked, while its client sends nothing.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,125 +34,27 @@ const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// refused.
 const REASON_MAX: Duration = Duration::from_secs(2);
 
-/// A response for the task that encodes and sends it.
-#[derive(Debug)]
-pub(super) struct Outgoing {
-    pub(super) request_id: u64,
-    pub(super) response: PreparedResponse,
-    pub(super) held: Held,
-}
-
-/// What a response keeps until it is sent.
-#[derive(Debug)]
-#[allow(dead_code, reason = "held to be dropped")]
-pub(super) enum Held {
-    /// The request's share of the quotas, and its data for the metrics.
-    Request(Permit, Option<RequestStart>),
-    /// The size of a message to a watcher.
-    Watch(InFlight),
-    /// Nothing, because the response is small and sent only once.
-    Nothing,
-}
-
-/// Sends the response to one request. Holds the request's share of the quotas.
-#[derive(Debug)]
-pub(crate) struct Responder {
-    pub(super) request_id: u64,
-    outgoing: mpsc::UnboundedSender<Outgoing>,
-    permit: Permit,
-    /// Data for the metrics. None if the request could not be decoded, or was counted before.
-    start: Option<RequestStart>,
-}
-
-impl Responder {
-    /// Whether the connection has ended, so that nobody gets the response.
-    pub(super) fn is_closed(&self) -> bool {
-        self.outgoing.is_closed()
-    }
-
-    /// Sends the response.
-    pub(super) fn send(self, header: Header, body: Result<Reply, RequestError>) {
-        self.respond(PreparedResponse::Response(Response { header, body }));
-    }
-
-    /// Sends the response, or an error if there is no room for it. It is dropped if the connection
-    /// has ended.
-    pub(super) fn respond(self, response: PreparedResponse) {
-        let Self {
-            request_id,
-            outgoing,
-            mut permit,
-            start,
-        } = self;
-        let response = if permit.grow_to(content_bytes(&response)) {
-            response
-        } else {
-            without_capacity(response)
-        };
-        let _ = outgoing.send(Outgoing {
-            request_id,
-            response,
-            held: Held::Request(permit, start),
-        });
-    }
-}
-
-/// About how much memory the key-values in a response take. Other requests have counted their
-/// largest reply already.
-fn content_bytes(response: &PreparedResponse) -> usize {
-    let body = match response {
-        PreparedResponse::Applied(_, reply) => return reply.byte_count(),
-        PreparedResponse::Response(response) => &response.body,
-    };
-    match body {
-        Ok(Reply::Query(found)) => found_bytes(found),
-        Ok(Reply::Transaction(Ok(reply))) => read_bytes(&reply.steps),
-        Ok(Reply::Command(CommandReply::Custom(reply))) => reply.len(),
-        _ => 0,
-    }
-}
-
-fn found_bytes(found: &QueryReply) -> usize {
-    let sizes = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
-    sizes.sum()
-}
-
-/// The size of the replies to the steps of a transaction that only reads.
-fn read_bytes(steps: &[StepReply]) -> usize {
-    let content = steps.iter().map(|step| match step {
-        StepReply::Got(found) => found_bytes(found),
-        StepReply::Transaction { steps, .. } => read_bytes(steps),
-        StepReply::Put { .. } | StepReply::Deleted { .. } => 0,
-    });
-    size_of_val(steps) + content.sum::<usize>()
-}
-
-/// The error for a client that has too many unread replies. A command was applied, so the client
-/// has to repeat it with the same number.
-fn without_capacity(response: PreparedResponse) -> PreparedResponse {
-    let (header, error) = match response {
-        PreparedResponse::Applied(header, _) => (header, RequestError::Unknown),
-        PreparedResponse::Response(Response { header, body }) => match body {
-            Ok(Reply::Command(_)) => (header, RequestError::Unknown),
-            _ => (header, RequestError::Busy),
-        },
-    };
-    let body = Err(error);
-    PreparedResponse::Response(Response { header, body })
-}
-
 /// The requests of one batch of frames that go to the node loop.
-#[derive(Default)]
-struct Batch {
-    writes: Vec<(Bytes, ClientWrite)>,
-    reads: Vec<ReadRequest<ClientRead>>,
-    statuses: Vec<Responder>,
+struct Batch<S: Service> {
+    writes: Vec<Write<S>>,
+    reads: Vec<ReadRequest<ClientRead<S>>>,
+    statuses: Vec<Responder<S>>,
+}
+
+impl<S: Service> Default for Batch<S> {
+    fn default() -> Self {
+        Self {
+            writes: Vec::new(),
+            reads: Vec::new(),
+            statuses: Vec::new(),
+        }
+    }
 }
 
 /// A request that has arrived.
-pub(super) struct Arrived {
+pub(super) struct Arrived<P: Protocol> {
     pub(super) request_id: u64,
-    pub(super) request: Result<Request, RequestError>,
+    pub(super) request: Result<Request<P>, RequestError<P::Error>>,
     /// The command as the log will hold it, if the request has one.
     pub(super) command: Bytes,
     /// The size of the request, in bytes.
@@ -160,11 +62,12 @@ pub(super) struct Arrived {
 }
 
 /// Where the requests of a connection come from.
-pub(super) trait Source {
+pub(super) trait Source<P: Protocol> {
     /// Waits for the next requests. None if there will be no more. The iterator decodes them, so
     /// that nothing is decoded for a client that is refused.
-    fn next(&mut self)
-    -> impl Future<Output = Option<impl Iterator<Item = Arrived> + Send>> + Send;
+    fn next(
+        &mut self,
+    ) -> impl Future<Output = Option<impl Iterator<Item = Arrived<P>> + Send>> + Send;
 }
 
 /// Why a connection ends.
@@ -178,24 +81,21 @@ pub(super) enum End {
 
 /// Waits until a client may do nothing: its user was removed or is not known, or its token was
 /// revoked or has ended.
-async fn locked_out(
-    machine: MachineKind,
+async fn locked_out<A: Admit>(
     caller: Option<Caller>,
-    mut rules: watch::Receiver<Option<Arc<Rules>>>,
+    mut rules: watch::Receiver<Option<Arc<A::Rules>>>,
 ) {
     let Some(caller) = caller else {
         // The first request gets the answer that says why, and nothing else.
         return sleep(REASON_MAX).await;
     };
-    if !machine.is_store() && has_no_user(&caller) {
-        return std::future::pending().await;
-    }
+
     // Whether this node had time to learn of the user.
     let mut had_time = false;
     loop {
         let is_known = {
             let rules = rules.borrow_and_update();
-            rules.as_ref().is_some_and(|rules| rules.knows(&caller))
+            rules.as_ref().is_some_and(|rules| A::knows(rules, &caller))
         };
         match (is_known, caller.token) {
             (true, None) => drop(rules.changed().await),
@@ -213,30 +113,31 @@ async fn locked_out(
 }
 
 /// Processes the requests of a connection.
-pub(super) struct Connection {
+pub(super) struct Connection<S: Service> {
     /// None if the client has not proven who it is.
     caller: Option<Caller>,
-    service: Arc<Service>,
+    clients: Arc<Clients<S>>,
     quota: ConnectionQuota,
-    inbox: RequestQueue,
-    watcher: ConnectionWatches,
-    outgoing: mpsc::UnboundedSender<Outgoing>,
+    inbox: RequestQueue<S>,
+    streams: S::Connection,
+    _announcements: Subscription<S>,
+    outgoing: Outlet<S>,
 }
 
 /// The node has stopped, or no more responses can be sent.
 struct Closed;
 
-impl Connection {
+impl<S: Service> Connection<S> {
     /// `outgoing` takes the responses. Returns none if the node stops, or if the user has too many
     /// connections.
     pub(super) async fn open(
-        service: Arc<Service>,
-        inbox: RequestQueue,
+        clients: Arc<Clients<S>>,
+        inbox: RequestQueue<S>,
         caller: Option<Caller>,
-        outgoing: mpsc::UnboundedSender<Outgoing>,
+        outgoing: Outlet<S>,
     ) -> Option<Self> {
-        let mut closing = service.closing.clone();
-        let mut rules = service.rules.subscribe();
+        let mut closing = clients.closing.clone();
+        let mut rules = clients.rules.subscribe();
         // The access rules are unknown until the first round of the node loop.
         tokio::select! {
             _ = rules.wait_for(Option::is_some) => {}
@@ -246,34 +147,33 @@ impl Connection {
         let user = caller
             .as_ref()
             .map_or(Bytes::from_static(b"?"), |caller| caller.user.clone());
-        let quota = ConnectionQuota::new(service.quota.clone(), user);
+        let quota = ConnectionQuota::new(clients.quota.clone(), user);
         if !quota.has_slot() {
             return None;
         }
-        let header = service.observed().header;
-        let may_know_members = service.may_know_members(caller.as_ref());
-        let watches = &service.watch_streams;
+
         Some(Self {
             quota,
-            watcher: watches.connect(header, outgoing.clone(), caller.clone(), may_know_members),
+            streams: clients.service.connect(outgoing.clone()),
+            _announcements: Subscription::new(&clients, outgoing.clone(), caller.clone()),
             caller,
-            service,
+            clients,
             inbox,
             outgoing,
         })
     }
 
     /// Processes requests until the connection ends.
-    pub(super) async fn run(&self, source: &mut impl Source) -> End {
-        let mut closing = self.service.closing.clone();
-        let rules = self.service.rules.subscribe();
-        let locked_out = locked_out(self.service.machine, self.caller.clone(), rules);
+    pub(super) async fn run(&self, source: &mut impl Source<S::Protocol>) -> End {
+        let mut closing = self.clients.closing.clone();
+        let rules = self.clients.rules.subscribe();
+        let locked_out = locked_out::<S>(self.caller.clone(), rules);
         let mut locked_out = pin!(locked_out);
         loop {
             let requests = tokio::select! {
                 requests = source.next() => requests,
                 _ = closing.wait_for(|closing| *closing) => return End::Stopped,
-                // This also ends the watches of the connection.
+                // This also ends the streams of the connection.
                 () = &mut locked_out => return End::LockedOut,
             };
             let Some(requests) = requests else {
@@ -292,14 +192,17 @@ impl Connection {
     }
 
     /// Passes requests to the node loop, or answers them at once.
-    async fn process(&self, requests: impl Iterator<Item = Arrived>) -> Result<(), Closed> {
+    async fn process(
+        &self,
+        requests: impl Iterator<Item = Arrived<S::Protocol>>,
+    ) -> Result<(), Closed> {
         let mut batch = Batch {
             writes: Vec::with_capacity(requests.size_hint().0),
             ..Batch::default()
         };
         let now = Instant::now();
         // Without a caller, a denial does not depend on the rules.
-        let may_lack_user = self.caller.is_some() && self.service.may_lack_users();
+        let may_lack_user = self.caller.is_some() && self.clients.may_lack_users();
         for Arrived {
             request_id,
             request,
@@ -308,7 +211,7 @@ impl Connection {
         } in requests
         {
             let rules = self.rules();
-            let kind = request.as_ref().ok().map(Kind::of);
+            let kind = request.as_ref().ok().map(S::kind);
             let admission = self.admission(&rules);
             let mut admitted = admission.and_then(|admission| admission.admit(command, request?));
             let bytes = bytes + admitted.as_ref().map_or(0, Admitted::reply_bytes);
@@ -327,12 +230,8 @@ impl Connection {
                 }
             };
             let busy = permit.is_busy();
-            let responder = Responder {
-                request_id,
-                outgoing: self.outgoing.clone(),
-                permit,
-                start: kind.map(|kind| RequestStart { kind, at: now }),
-            };
+            let start = kind.map(|kind| RequestStart { kind, at: now });
+            let responder = Responder::new(request_id, self.outgoing.clone(), permit, start);
 
             let is_stranger = matches!(&admitted, Err(error) if error.is_about_stranger());
             if may_lack_user && admitted.as_ref().is_err_and(RequestError::is_denial) {
@@ -341,12 +240,12 @@ impl Connection {
             match admitted {
                 // Answer once, then close. A stranger must not keep the node busy.
                 Err(error) if is_stranger => {
-                    responder.send(self.service.observed().header, Err(error));
+                    responder.send(self.clients.observed().header, Err(error));
                     self.forward(batch).await?;
                     return Err(Closed);
                 }
                 _ if busy => {
-                    responder.send(self.service.observed().header, Err(RequestError::Busy));
+                    responder.send(self.clients.observed().header, Err(RequestError::Busy));
                 }
                 admitted => self.pass_on(admitted, responder, &mut batch).await?,
             }
@@ -357,9 +256,9 @@ impl Connection {
     /// Adds a request to the batch for the node loop, or begins to answer it.
     async fn pass_on(
         &self,
-        admitted: Result<Admitted, RequestError>,
-        responder: Responder,
-        batch: &mut Batch,
+        admitted: Result<Admitted<S>, ErrorOf<S>>,
+        responder: Responder<S>,
+        batch: &mut Batch<S>,
     ) -> Result<(), Closed> {
         match admitted {
             Ok(Admitted::Write(payload)) => {
@@ -374,50 +273,22 @@ impl Connection {
                 min_applied,
                 waiter: self.reader(request, responder),
             }),
+            Ok(Admitted::Confirm {
+                freshness,
+                min_applied,
+            }) => batch.reads.push(ReadRequest {
+                freshness,
+                min_applied,
+                waiter: ClientRead::Confirm(responder),
+            }),
             Ok(Admitted::Status) => batch.statuses.push(responder),
             // These two may take long. They run in other tasks, so the connection keeps serving
             // requests.
             Ok(Admitted::Admin(admin)) => self.administer(admin, responder),
             Ok(Admitted::Backup { id, offset, base }) => self.back_up(id, offset, base, responder),
-            Ok(Admitted::Watch(watch)) => {
-                self.service.traffic.watched();
-                // It is counted now, and not when it is answered.
-                let responder = Responder {
-                    start: None,
-                    ..responder
-                };
-                let caller = self.caller();
-                let begin = WatchChange::Begin {
-                    caller,
-                    watch,
-                    responder,
-                };
-                self.pass_watch(begin).await?;
-            }
-            Ok(Admitted::Unwatch { request }) => {
-                // The answer is the last message of the watch.
-                let last = Responder {
-                    request_id: request,
-                    start: None,
-                    ..responder
-                };
-                self.pass_watch(WatchChange::End { responder: last })
-                    .await?;
-            }
-            Ok(Admitted::WatchProgress { request, revision }) => {
-                // Progress is a message of the watch, so it has the id of that request.
-                let responder = Responder {
-                    request_id: request,
-                    ..responder
-                };
-                let progress = WatchChange::Progress {
-                    responder,
-                    revision,
-                };
-                self.pass_watch(progress).await?;
-            }
+            Ok(Admitted::Stream(request)) => self.pass_stream(request, responder).await?,
             Err(error) => {
-                let header = self.service.observed().header;
+                let header = self.clients.observed().header;
                 responder.send(header, Err(error));
             }
         }
@@ -425,21 +296,21 @@ impl Connection {
     }
 
     /// The newest rules that this node knows.
-    fn rules(&self) -> Arc<Rules> {
-        self.service.rules.borrow().clone().unwrap_or_default()
+    fn rules(&self) -> Arc<S::Rules> {
+        let rules = self.clients.rules();
+        rules.expect("a connection opens after the first round")
     }
 
-    fn admission<'a>(&'a self, rules: &'a Rules) -> Result<Admission<'a>, RequestError> {
+    fn admission<'a>(&'a self, rules: &'a S::Rules) -> Result<Admission<'a, S>, ErrorOf<S>> {
         let caller = self.caller.as_ref();
         Ok(Admission {
             caller: caller.ok_or(RequestError::Unauthenticated)?,
             rules,
-            observed: *self.service.observed(),
-            machine: self.service.machine,
+            observed: *self.clients.observed(),
         })
     }
 
-    fn reader(&self, request: StoreRead, responder: Responder) -> ClientRead {
+    fn reader(&self, request: S::Read, responder: Responder<S>) -> ClientRead<S> {
         ClientRead::Client(PendingRead {
             request,
             user: self.user(),
@@ -458,50 +329,60 @@ impl Connection {
         caller.map_or_else(Bytes::new, |caller| caller.user.clone())
     }
 
-    /// Passes a request about watches to the node loop, which has the store. So the requests of a
-    /// client take effect in order.
-    async fn pass_watch(&self, change: WatchChange) -> Result<(), Closed> {
-        let watches = self.watcher.handle();
-        let request = LoopRequest::Watch(WatchRequest { watches, change });
+    /// Passes a request about a stream to the node loop, which has the state.
+    async fn pass_stream(
+        &self,
+        request: S::Stream,
+        mut responder: Responder<S>,
+    ) -> Result<(), Closed> {
+        // A stream has no final answer, so it is counted now.
+        if S::opens_stream(&request)
+            && let Some(start) = responder.start.take()
+        {
+            self.clients.traffic.opened_stream(start.kind);
+        }
+
+        let change = S::request_stream(&self.streams, self.caller(), request, responder);
+        let request = LoopRequest::Stream(change);
         self.inbox.send(request).await.map_err(|_| Closed)
     }
 
     /// Runs a command of an operator in a separate task, because it may take long.
-    fn administer(&self, admin: Admin, responder: Responder) {
-        let service = self.service.clone();
+    fn administer(&self, admin: Admin, responder: Responder<S>) {
+        let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
         tokio::spawn(async move {
             // Each command depends on the members that the one before has left.
-            let turn = service.operator.lock().await;
-            let done = admin::run(&service, &inbox, &caller, admin).await;
+            let turn = clients.operator.lock().await;
+            let done = admin::run(&clients, &inbox, &caller, admin).await;
             drop(turn);
-            let header = service.observed().header;
+            let header = clients.observed().header;
             responder.send(header, done.map(Reply::Admin));
         });
     }
 
     /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
     /// yet.
-    fn back_up(&self, id: u64, offset: u64, base: u64, responder: Responder) {
-        let service = self.service.clone();
+    fn back_up(&self, id: u64, offset: u64, base: u64, responder: Responder<S>) {
+        let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
         tokio::spawn(async move {
-            let chunk = service
+            let chunk = clients
                 .backups
                 .chunk(&inbox, caller, id, offset, base)
                 .await;
             if chunk.as_ref().is_ok_and(|chunk| chunk.end) {
-                service.traffic.backed_up();
+                clients.traffic.backed_up();
             }
-            let header = service.observed().header;
+            let header = clients.observed().header;
             responder.send(header, chunk.map(Reply::Backup));
         });
     }
 
     /// Passes a batch to the node loop. Waits while the loop's queue is full.
-    async fn forward(&self, batch: Batch) -> Result<(), Closed> {
+    async fn forward(&self, batch: Batch<S>) -> Result<(), Closed> {
         let Batch {
             writes,
             reads,
@@ -515,7 +396,7 @@ impl Connection {
             // Measured here, because the node loop must not wait for the disk.
             let request = LoopRequest::Status(StatusRequest {
                 user: self.user(),
-                disk_bytes: self.service.disk_use.bytes().await,
+                disk_bytes: self.clients.disk_use.bytes().await,
                 responders: statuses,
             });
             self.inbox.send(request).await.map_err(|_| Closed)?;
@@ -525,159 +406,5 @@ impl Connection {
             return Err(Closed);
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-pub(super) mod tests {
-    use super::super::quota::Quota;
-    use super::super::watch_streams::WatchStreams;
-    use super::*;
-    use crate::access::Token;
-    use crate::api::{KeyRange, KeyValue, Watch};
-    use crate::node::NodeConfig;
-    use crate::store::{Settings, Store};
-
-    pub(in super::super) fn responder(
-        request_id: u64,
-        outgoing: &mpsc::UnboundedSender<Outgoing>,
-    ) -> Responder {
-        let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), Bytes::new());
-        Responder {
-            request_id,
-            outgoing: outgoing.clone(),
-            permit: quota.try_take(0).unwrap(),
-            start: None,
-        }
-    }
-
-    /// Otherwise, small commands that return large values could fill the memory of the node.
-    #[test]
-    fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
-        let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), "eve".into());
-        let (outgoing, mut responses) = mpsc::unbounded_channel();
-        let header = Header::default();
-        let value = Bytes::from(vec![0; 1 << 20]);
-        let ask = |response| {
-            let responder = Responder {
-                request_id: 7,
-                outgoing: outgoing.clone(),
-                permit: quota.try_take(0).unwrap(),
-                start: None,
-            };
-            responder.respond(response);
-        };
-        for _ in 0..100 {
-            ask(PreparedResponse::Applied(header, value.clone().into()));
-            let found = KeyValue {
-                key: "k".into(),
-                value: value.clone(),
-                create_revision: 2,
-                mod_revision: 2,
-                version: 1,
-                lease: 0,
-            };
-            let reply = Reply::Query(QueryReply {
-                kvs: vec![found],
-                ..QueryReply::default()
-            });
-            let body = Ok(reply);
-            ask(PreparedResponse::Response(Response { header, body }));
-        }
-        let unread: Vec<Outgoing> = std::iter::from_fn(|| responses.try_recv().ok()).collect();
-        let errors: Vec<_> = unread
-            .iter()
-            .filter_map(|all| all.response.error())
-            .collect();
-        assert_eq!((unread.len(), errors.len()), (200, 104));
-        // The command was applied, and the read can be repeated.
-        assert_eq!(errors[..2], [&RequestError::Unknown, &RequestError::Busy]);
-
-        drop(unread);
-        ask(PreparedResponse::Applied(header, value.into()));
-        assert_eq!(responses.try_recv().unwrap().response.error(), None);
-    }
-
-    /// Otherwise, a client could send them faster than the node loop processes them.
-    #[tokio::test]
-    async fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
-        let (_closing, closing) = watch::channel(false);
-        let service = Service::new(
-            &NodeConfig::joining(1, "", ""),
-            Duration::from_secs(1),
-            &Store::new(Settings::default()),
-            closing,
-            mpsc::channel(1).0,
-        );
-        service.rules.send_replace(Some(Arc::default()));
-        let (inbox, mut arrivals) = mpsc::channel(1);
-        let (outgoing, _responses) = mpsc::unbounded_channel();
-        let caller = Some(Caller::default());
-        let connection = Connection::open(Arc::new(service), inbox, caller, outgoing).await;
-        let connection = connection.unwrap();
-        let progress = Request::WatchProgress {
-            request: 1,
-            revision: 0,
-        };
-        let arrived = Arrived {
-            request_id: 2,
-            request: Ok(progress),
-            command: Bytes::new(),
-            bytes: 0,
-        };
-        assert!(connection.process([arrived].into_iter()).await.is_ok());
-        let is_free = || connection.quota.try_take(1 << 30).is_some();
-        assert!(!is_free());
-        drop(arrivals.try_recv().ok().unwrap());
-        assert!(is_free());
-    }
-
-    /// Otherwise, a client that does not read its answers could fill the memory of the node.
-    #[test]
-    fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
-        let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), Bytes::new());
-        let is_free = || quota.try_take(1 << 30).is_some();
-        let (outgoing, mut responses) = mpsc::unbounded_channel();
-        let responder = || Responder {
-            request_id: 7,
-            outgoing: outgoing.clone(),
-            permit: quota.try_take(0).unwrap(),
-            start: None,
-        };
-        let streams = WatchStreams::new(Duration::from_secs(5));
-        let header = Header::default();
-        let watcher = streams.connect(header, outgoing.clone(), None, false);
-        let handle = watcher.handle();
-        let store = Store::new(Settings::default());
-        let begin = |caller: &Caller| {
-            let watch = Watch {
-                keys: KeyRange::Key("a".into()),
-                from: 0,
-                want_previous: false,
-            };
-            handle.begin(responder(), caller, watch, &store, header);
-        };
-
-        let revoked = Caller {
-            user: "eve".into(),
-            token: Some(Token::generate("eve").unwrap().hash()),
-            is_node: false,
-        };
-        begin(&revoked);
-        assert!(!is_free());
-        let refusal = responses.try_recv().unwrap();
-        assert!(refusal.response.error().is_some());
-        drop(refusal);
-        assert!(is_free());
-
-        // A watch that has started gets no answer, only changes.
-        begin(&Caller::default());
-        assert!(is_free() && responses.try_recv().is_err());
-        assert_eq!(streams.count(), 1);
-        handle.end(responder(), header);
-        assert!(!is_free());
-        assert_eq!(responses.try_recv().unwrap().request_id, 7);
-        assert!(is_free());
-        assert_eq!(streams.count(), 0);
     }
 }

@@ -1,26 +1,27 @@
-//! Clients in the process of the node: of the program that runs it, of the etcd API, and of the
-//! status page. Their requests to this node need no socket, and are not encoded.
+//! Clients in the process of the node: of the program that runs it, and of its HTTP server.
+//! Their requests to this node need no socket, and are not encoded.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use raft_net_tcp::Transport;
+use raft_node_client::{Client, ConnectError, LocalNode, Options, Respond};
+use raft_node_protocol::access::{Caller, NODE, Token};
+use raft_node_protocol::{LeaderHint, Protocol, Readability, Request, wire};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::Service;
-use super::connection::{Arrived, Connection, Held, Outgoing, Source};
+use super::Clients;
+use super::connection::{Arrived, Connection, Source};
 use super::metrics::Traffic;
 use super::requests::RequestQueue;
-use crate::access::{Caller, NODE, Token};
-use crate::api::{LeaderHint, Readability, Request};
-use crate::client::{Client, ConnectError, LocalNode, Options, Respond};
-use crate::node::NodeConfig;
-use crate::node::config::reachable;
-use crate::node::security::NodeSecurity;
-use crate::node::status::ClusterView;
-use crate::wire;
+use super::responder::{Held, Outgoing};
+use crate::config::{NodeConfig, reachable};
+use crate::monitoring::status::ClusterView;
+use crate::port::security::NodeSecurity;
+use crate::service::Service;
 
 /// The most requests that are processed together.
 const REQUESTS_MAX: usize = 256;
@@ -29,57 +30,76 @@ const REQUESTS_MAX: usize = 256;
 const RESPONSES_MAX: usize = 32;
 
 /// Makes clients in this process.
-#[derive(Clone)]
-pub(crate) struct LocalClients {
+pub struct LocalClients<S: Service> {
     node: u64,
     /// The address at which this process reaches the node.
-    pub(crate) address: String,
+    pub address: String,
     /// Not held, because the node waits until its last connection has ended.
-    service: Weak<Service>,
-    inbox: RequestQueue,
-    pub(crate) security: Arc<NodeSecurity>,
+    clients: Weak<Clients<S>>,
+    inbox: RequestQueue<S>,
+    pub security: Arc<NodeSecurity>,
     /// The newest view of the cluster.
-    pub(crate) view: watch::Receiver<ClusterView>,
-    pub(crate) readability: watch::Receiver<Readability>,
+    pub view: watch::Receiver<ClusterView>,
+    pub readability: watch::Receiver<Readability>,
 }
 
-impl LocalClients {
-    /// Finds the salts of passwords in the rules that this node knows.
-    #[cfg(feature = "etcd")]
-    pub(crate) fn password_salts(&self) -> Arc<crate::etcd::PasswordSalt> {
-        let service = self.service.clone();
-        Arc::new(move |user: &str| {
-            let rules = service.upgrade()?.rules.borrow().clone();
-            rules?.password_salt(user)
-        })
+impl<S: Service> Clone for LocalClients<S> {
+    fn clone(&self) -> Self {
+        Self {
+            node: self.node,
+            address: self.address.clone(),
+            clients: self.clients.clone(),
+            inbox: self.inbox.clone(),
+            security: self.security.clone(),
+            view: self.view.clone(),
+            readability: self.readability.clone(),
+        }
     }
+}
 
+impl<S: Service> LocalClients<S> {
     pub(crate) fn new(
         config: &NodeConfig,
         local_addr: SocketAddr,
-        service: &Arc<Service>,
-        inbox: &RequestQueue,
+        clients: &Arc<Clients<S>>,
+        inbox: &RequestQueue<S>,
         security: &Arc<NodeSecurity>,
-        view: &watch::Receiver<ClusterView>,
+        view: watch::Receiver<ClusterView>,
     ) -> Self {
         Self {
             node: config.id,
             address: reachable(local_addr).to_string(),
-            service: Arc::downgrade(service),
+            clients: Arc::downgrade(clients),
             inbox: inbox.clone(),
             security: security.clone(),
-            view: view.clone(),
-            readability: service.readability.subscribe(),
+            view,
+            readability: clients.readability.subscribe(),
         }
+    }
+
+    /// The rules that this node knows. None before its first round, and after its end.
+    pub fn rules(&self) -> Option<Arc<S::Rules>> {
+        self.clients.upgrade()?.rules()
     }
 
     /// Makes a client for the user in `options`, or for the node itself if there is none. Must be
     /// called in a tokio runtime.
-    pub(crate) fn connect(
+    pub fn connect(
         &self,
         endpoints: Vec<String>,
         options: Options,
-    ) -> Result<Client, ConnectError> {
+    ) -> Result<Client<S::Protocol>, ConnectError> {
+        let node = self.local_node(&options);
+        Client::in_process(node, self.transport(), endpoints, options)
+    }
+
+    /// How a client of this process reaches the other nodes.
+    pub fn transport(&self) -> Arc<dyn Transport> {
+        self.security.transport.clone()
+    }
+
+    /// This node, for a client with these options.
+    pub fn local_node(&self, options: &Options) -> Arc<dyn LocalNode<S::Protocol>> {
         let user = options.machine.user.clone();
         let caller = match (user.is_empty(), self.security.uses_tls()) {
             (false, _) => Caller {
@@ -94,18 +114,11 @@ impl LocalClients {
             },
             (true, false) => Caller::default(),
         };
-        let node = Arc::new(ForCaller {
-            clients: self.clone(),
-            caller,
-        });
-        let transport = self.security.transport.clone();
-        Client::in_process(node, transport, endpoints, options)
-    }
 
-    /// [`connect`](Self::connect) as a function.
-    pub(crate) fn connector(&self) -> impl Fn(Vec<String>, Options) -> Option<Client> + use<> {
-        let clients = self.clone();
-        move |endpoints, options| clients.connect(endpoints, options).ok()
+        Arc::new(ForCaller {
+            local: self.clone(),
+            caller,
+        })
     }
 
     /// Whether an address is that of this node, as far as it knows.
@@ -117,34 +130,34 @@ impl LocalClients {
 }
 
 /// The node, for the clients of one caller.
-struct ForCaller {
-    clients: LocalClients,
+struct ForCaller<S: Service> {
+    local: LocalClients<S>,
     caller: Caller,
 }
 
 #[async_trait]
-impl LocalNode for ForCaller {
+impl<S: Service> LocalNode<S::Protocol> for ForCaller<S> {
     fn cluster_at(&self, address: &str) -> Option<[u8; 16]> {
-        let service = self.clients.service.upgrade();
-        let service = service.filter(|_| self.clients.is_here(address))?;
-        Some(service.observed().header.cluster)
+        let clients = self.local.clients.upgrade();
+        let clients = clients.filter(|_| self.local.is_here(address))?;
+        Some(clients.observed().header.cluster)
     }
 
     async fn serve(
         &self,
-        mut requests: mpsc::UnboundedReceiver<(u64, Request)>,
-        respond: Box<Respond>,
+        mut requests: mpsc::UnboundedReceiver<(u64, Request<S::Protocol>)>,
+        respond: Box<Respond<S::Protocol>>,
     ) {
         // The node has stopped. Its own clients must not keep it alive, so they hold it weakly.
-        let Some(service) = self.clients.service.upgrade() else {
+        let Some(clients) = self.local.clients.upgrade() else {
             return;
         };
-        let traffic = service.traffic.clone();
+        let traffic = clients.traffic.clone();
         let (outgoing, responses) = mpsc::unbounded_channel();
-        let inbox = self.clients.inbox.clone();
+        let inbox = self.local.inbox.clone();
         let caller = Some(self.caller.clone());
         let served = async {
-            if let Some(connection) = Connection::open(service, inbox, caller, outgoing).await {
+            if let Some(connection) = Connection::open(clients, inbox, caller, outgoing).await {
                 connection.run(&mut requests).await;
             }
         };
@@ -152,8 +165,8 @@ impl LocalNode for ForCaller {
     }
 }
 
-impl Source for mpsc::UnboundedReceiver<(u64, Request)> {
-    async fn next(&mut self) -> Option<impl Iterator<Item = Arrived>> {
+impl<P: Protocol> Source<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
+    async fn next(&mut self) -> Option<impl Iterator<Item = Arrived<P>>> {
         let mut received = Vec::new();
         if self.recv_many(&mut received, REQUESTS_MAX).await == 0 {
             return None;
@@ -176,17 +189,17 @@ impl Source for mpsc::UnboundedReceiver<(u64, Request)> {
 }
 
 /// Passes responses to the client until no further one is possible.
-async fn pass_on(
-    mut responses: mpsc::UnboundedReceiver<Outgoing>,
+async fn pass_on<S: Service>(
+    mut responses: mpsc::UnboundedReceiver<Outgoing<S>>,
     traffic: &Traffic,
-    respond: &Respond,
+    respond: &Respond<S::Protocol>,
 ) {
     let mut batch = Vec::new();
     while responses.recv_many(&mut batch, RESPONSES_MAX).await > 0 {
         let now = Instant::now();
-        let ready = |outgoing: Outgoing| {
+        let ready = |outgoing: Outgoing<S>| {
             if let Held::Request(_, Some(start)) = &outgoing.held {
-                traffic.answered(*start, &outgoing.response, now);
+                traffic.answered::<S>(*start, &outgoing.response, now);
             }
             (outgoing.request_id, outgoing.response.decoded())
         };

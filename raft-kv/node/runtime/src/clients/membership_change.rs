@@ -3,13 +3,11 @@
 use raft_core::{
     ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
 };
+use raft_node_protocol::PAUSE_MS_MAX;
+use raft_node_replica::unstarted::{UNSTARTED, is_unstarted};
+use raft_node_replica::{NotDone, convert, pause_replacements};
 
-use crate::api::PAUSE_MS_MAX;
-use crate::convert;
-use crate::node::peers::FoundNode;
-use crate::node::replica::{NotDone, pause_replacements};
-use crate::node::unstarted::{UNSTARTED, is_unstarted};
-use crate::wire::MemberContext;
+use crate::peers::FoundNode;
 
 /// A change that an operator asks for.
 #[derive(Clone, Debug)]
@@ -384,7 +382,6 @@ fn check_address_unused(now: &Membership, node: NodeId, address: &str) -> Result
 mod tests {
     use raft_core::{Incarnation, MembershipParts};
 
-    use super::NewRole::{Learner, Standby, Voter};
     use super::*;
 
     const HERE: &str = "127.0.0.1:7103";

@@ -6,62 +6,37 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_net_tcp::HEADER_BYTES;
+use raft_node_protocol::{Protocol, Reply, Request, RequestError, SessionReply};
 use tokio::time::Instant;
 
 use super::response::PreparedResponse;
-use crate::api::{Operation, Request, RequestError};
-use crate::node::histogram::{AtomicHistogram, Histogram};
+use crate::monitoring::{AtomicHistogram, Histogram};
+use crate::service::Service;
 
 /// The kind of a request, for the label `kind`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     Read,
     Write,
-    Watch,
-    Lease,
+    /// The kind at this position in [`Admit::KINDS`](crate::Admit::KINDS).
+    Service(usize),
     Admin,
 }
 
 impl Kind {
-    const ALL: [Self; 5] = [
-        Self::Read,
-        Self::Write,
-        Self::Watch,
-        Self::Lease,
-        Self::Admin,
-    ];
-
-    pub(super) fn of(request: &Request) -> Self {
+    /// The kind of a request, if the application has no kinds of its own.
+    pub fn of<P: Protocol>(request: &Request<P>) -> Self {
         match request {
-            Request::Write(command) => match command.operation {
-                Some(Operation::Grant(_) | Operation::Revoke(_)) => Self::Lease,
-                _ => Self::Write,
-            },
-            Request::Read { .. } | Request::ReadTransaction { .. } => Self::Read,
-            Request::Lease(_) => Self::Lease,
-            Request::Watch(_) | Request::Unwatch { .. } | Request::WatchProgress { .. } => {
-                Self::Watch
-            }
-            Request::Status | Request::Admin(_) | Request::Backup { .. } | Request::Access => {
-                Self::Admin
-            }
-        }
-    }
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Watch => "watch",
-            Self::Lease => "lease",
-            Self::Admin => "admin",
+            Request::Write(_) => Self::Write,
+            Request::Confirm { .. } | Request::App(_) => Self::Read,
+            Request::Status | Request::Admin(_) | Request::Backup { .. } => Self::Admin,
         }
     }
 }
 
 /// The kind of a request and the time of its arrival. It is counted when its response is sent.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RequestStart {
+pub struct RequestStart {
     pub(super) kind: Kind,
     pub(super) at: Instant,
 }
@@ -80,62 +55,61 @@ struct Requests {
 
 /// Counters shared by all client connections of a node.
 #[derive(Debug, Default)]
-pub(crate) struct Traffic {
+pub struct Traffic {
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
     last_backup_seconds: AtomicU64,
     read: Requests,
     write: Requests,
-    watch: Requests,
-    lease: Requests,
+    /// The kinds of the service, with their names.
+    of_service: Vec<(&'static str, Requests)>,
     admin: Requests,
 }
 
 /// Metrics of the requests of one kind.
 #[derive(Debug)]
-pub(crate) struct KindMetrics {
-    pub(crate) kind: Kind,
+pub struct KindMetrics {
+    pub kind: Kind,
+    /// The value of the label `kind`.
+    pub name: &'static str,
     /// The number of requests by result.
-    pub(crate) results: [(&'static str, u64); 4],
-    pub(crate) times: Histogram,
+    pub results: [(&'static str, u64); 4],
+    pub times: Histogram,
 }
 
 /// The values of [`Traffic`] at one moment.
 #[derive(Debug)]
-pub(crate) struct TrafficMetrics {
-    pub(crate) received_bytes: u64,
-    pub(crate) sent_bytes: u64,
+pub struct TrafficMetrics {
+    pub received_bytes: u64,
+    pub sent_bytes: u64,
     /// Unix time of the last complete backup that a client fetched; 0 for none.
-    pub(crate) last_backup_seconds: u64,
-    pub(crate) requests: Vec<KindMetrics>,
-}
-
-/// Values from the state machine and its clients. Those about keys and leases are 0 for a state
-/// machine other than the key-value store.
-#[derive(Debug)]
-pub(crate) struct StoreMetrics {
-    pub(crate) revision: u64,
-    pub(crate) keys: usize,
-    /// The memory of all keys and values.
-    pub(crate) state_bytes: u64,
-    /// The limit on `state_bytes` while this node leads; 0 for none.
-    pub(crate) state_max: u64,
-    /// The highest percentage of its share of the data that any user has used.
-    pub(crate) share_percent: u64,
-    pub(crate) leases: usize,
-    pub(crate) sessions: usize,
-    pub(crate) watches: usize,
-    pub(crate) traffic: TrafficMetrics,
+    pub last_backup_seconds: u64,
+    pub requests: Vec<KindMetrics>,
 }
 
 impl Traffic {
-    fn of(&self, kind: Kind) -> &Requests {
+    /// `kinds` are the names of the kinds of the service.
+    pub fn new(kinds: &[&'static str]) -> Self {
+        Self {
+            of_service: kinds
+                .iter()
+                .map(|&name| (name, Requests::default()))
+                .collect(),
+            ..Self::default()
+        }
+    }
+
+    /// The name and the counters of a kind.
+    fn of(&self, kind: Kind) -> (&'static str, &Requests) {
         match kind {
-            Kind::Read => &self.read,
-            Kind::Write => &self.write,
-            Kind::Watch => &self.watch,
-            Kind::Lease => &self.lease,
-            Kind::Admin => &self.admin,
+            Kind::Read => ("read", &self.read),
+            Kind::Write => ("write", &self.write),
+            Kind::Service(position) => {
+                let found = self.of_service.get(position);
+                let (name, requests) = found.expect("a service lists all of its kinds");
+                (name, requests)
+            }
+            Kind::Admin => ("admin", &self.admin),
         }
     }
 
@@ -152,10 +126,15 @@ impl Traffic {
     }
 
     /// Counts an answered request, and the time that it took.
-    pub(super) fn answered(&self, start: RequestStart, response: &PreparedResponse, now: Instant) {
-        let requests = self.of(start.kind);
+    pub(super) fn answered<S: Service>(
+        &self,
+        start: RequestStart,
+        response: &PreparedResponse<S::Protocol>,
+        now: Instant,
+    ) {
+        let (_, requests) = self.of(start.kind);
         let result = match response.error() {
-            None if response.is_refusal() => &requests.refused,
+            None if is_refusal::<S>(response) => &requests.refused,
             None => &requests.ok,
             Some(RequestError::Unknown) => &requests.unknown,
             Some(
@@ -175,9 +154,10 @@ impl Traffic {
             .record(now.saturating_duration_since(start.at));
     }
 
-    /// Counts a new watch. Its duration is not recorded, because a watch has no final answer.
-    pub(super) fn watched(&self) {
-        self.watch.ok.fetch_add(1, Ordering::Relaxed);
+    /// Counts a new stream. Its duration is not recorded, because a stream has no final answer.
+    pub(super) fn opened_stream(&self, kind: Kind) {
+        let (_, requests) = self.of(kind);
+        requests.ok.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that a client has fetched a complete backup.
@@ -187,12 +167,13 @@ impl Traffic {
             .store(now.as_secs(), Ordering::Relaxed);
     }
 
-    pub(crate) fn metrics(&self) -> TrafficMetrics {
+    pub fn metrics(&self) -> TrafficMetrics {
         let load = |number: &AtomicU64| number.load(Ordering::Relaxed);
         let metrics = |kind| {
-            let requests = self.of(kind);
+            let (name, requests) = self.of(kind);
             KindMetrics {
                 kind,
+                name,
                 results: [
                     ("ok", load(&requests.ok)),
                     ("refused", load(&requests.refused)),
@@ -202,11 +183,27 @@ impl Traffic {
                 times: requests.times.histogram(),
             }
         };
+
+        let of_service = (0..self.of_service.len()).map(Kind::Service);
+        let kinds = [Kind::Read, Kind::Write].into_iter().chain(of_service);
         TrafficMetrics {
             received_bytes: load(&self.received_bytes),
             sent_bytes: load(&self.sent_bytes),
             last_backup_seconds: load(&self.last_backup_seconds),
-            requests: Kind::ALL.into_iter().map(metrics).collect(),
+            requests: kinds.chain([Kind::Admin]).map(metrics).collect(),
+        }
+    }
+}
+
+/// Whether the state machine or its sessions refused a command.
+fn is_refusal<S: Service>(response: &PreparedResponse<S::Protocol>) -> bool {
+    match response {
+        PreparedResponse::Applied(_, output) => S::is_refusal(output),
+        PreparedResponse::Response(response) => {
+            matches!(
+                response.body,
+                Ok(Reply::Session(SessionReply::TooManyOutstanding))
+            )
         }
     }
 }
@@ -214,7 +211,8 @@ impl Traffic {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{Header, Response};
+    use crate::any_service::AnyService;
+    use raft_node_protocol::{Header, Response};
 
     /// A client sends such a request again, so it was not refused.
     #[test]
@@ -226,7 +224,7 @@ mod tests {
             body: Err(RequestError::NotNow("the rights have changed".into())),
         });
         let kind = Kind::Read;
-        traffic.answered(RequestStart { kind, at }, &response, at);
+        traffic.answered::<AnyService>(RequestStart { kind, at }, &response, at);
         let results = traffic.metrics().requests[0].results;
         assert!(results.contains(&("unavailable", 1)), "{results:?}");
     }

@@ -5,131 +5,125 @@
 //! request gets exactly one response, unless the connection ends before.
 //!
 //! Clients connect over the network (`socket`), or from the process of the node (`in_process`): the
-//! etcd API, the status page, and programs that run a node. Both kinds use the same `connection`.
-//!
-//! All nodes use this code. The key-value store also answers queries, leases and watches. Other
-//! state machines refuse those (`MachineKind`).
+//! HTTP server, and programs that run a node. Both kinds use the same `connection`.
 
-#[cfg(test)]
-mod access_tests;
 mod admin;
 pub(crate) mod admission;
+mod announcements;
 mod backup;
 mod connection;
-mod data_limit;
-mod fair_queue;
-mod in_process;
-mod long_reads;
-mod long_writes;
-mod membership_change;
+pub(crate) mod in_process;
+pub(crate) mod membership_change;
 pub(crate) mod metrics;
-mod quota;
-pub(crate) mod reads;
+pub(crate) mod quota;
 pub(crate) mod requests;
+pub(crate) mod responder;
 pub(crate) mod response;
-mod socket;
+pub(crate) mod socket;
+pub mod testing;
 #[cfg(test)]
 mod tests;
-mod value_reads;
-mod watch_streams;
-pub(crate) mod watchers;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use raft_node_machine::StateMachine;
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::{Header, NodeStatus, Readability, Reply};
+use raft_node_replica::Freshness;
+use raft_node_replica::ticks::ticks_in;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::disk_use::DiskUse;
-use super::network::client_connections_max;
-use super::peers::Dialer;
-use super::replica::Freshness;
-use super::security::was_closed;
-use super::status::{Inspection, access_state};
-use super::ticks::{TICK, ticks_in};
-use super::{NodeConfig, NodeMachine, StateMachine, status};
-use crate::access::{Caller, Rules, may_monitor};
-use crate::api::{Header, MemberAddresses, Readability, Reply, Request, RequestError};
-use crate::store::{CLOCK_STEP_MS, Store};
-pub(super) use admin::authorize_admin;
-use admission::{Admission, MachineKind, Observed};
+use crate::config::NodeConfig;
+use crate::peers::Dialer;
+use crate::port::security::was_closed;
+use crate::service::{Access, MachineOf, ReplicaOf, Service};
+use crate::threads::disk_use::DiskUse;
+use admission::Observed;
+use announcements::Announcements;
 use backup::Backups;
-pub(super) use in_process::LocalClients;
-use long_reads::LongReads;
-pub(super) use long_writes::LongWrites;
-pub(super) use membership_change::MemberCommand;
-use metrics::{StoreMetrics, Traffic};
+use metrics::Traffic;
 use quota::Quota;
-pub(super) use requests::{ClientRead, ClientWrite};
-use requests::{Context, PendingRead, RequestQueue, StatusRequest};
-pub(super) use socket::serve;
-use value_reads::{ValueRead, ValueReads};
-use watch_streams::WatchStreams;
-
-// When the store decides whether a lease has expired, it allows for a clock that is late by one
-// tick.
-const _: () = assert!(TICK.as_millis() <= CLOCK_STEP_MS as u128);
+use requests::{Context, LoopRequest, RequestQueue, StatusRequest};
+use response::header;
 
 /// The pause between the attempts of a node to catch up after its start.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long a stopped node waits until its last responses are sent.
+const LAST_RESPONSES_MAX: Duration = Duration::from_millis(300);
+
+/// Ends all connections of clients, also when it is dropped.
+pub(crate) struct Closer {
+    close: watch::Sender<bool>,
+    connections: mpsc::Receiver<Infallible>,
+}
+
+impl Closer {
+    /// Ends the connections, and waits until they have sent their last responses.
+    pub(crate) async fn close(mut self) {
+        let _ = self.close.send(true);
+        // Nothing is ever sent on this channel. It closes when the last connection has ended.
+        let _ = timeout(LAST_RESPONSES_MAX, self.connections.recv()).await;
+    }
+}
+
 /// The state that all client connections share.
 #[derive(Debug)]
-pub(crate) struct Service {
-    pub(super) machine: MachineKind,
-    /// The limit on the data while this node leads; 0 for none.
-    pub(super) state_max: u64,
+pub(crate) struct Clients<S: Service> {
+    pub(crate) service: Arc<S>,
     quota: Arc<Quota>,
     disk_use: DiskUse,
     /// A member that has been silent for longer does not count as reachable.
-    pub(super) unreachable_after_ticks: u64,
+    pub(crate) unreachable_after_ticks: u64,
     /// Connects to other nodes. Set at the start, before the first request.
-    pub(super) dialer: OnceLock<Dialer>,
+    pub(crate) dialer: OnceLock<Dialer>,
     backups: Arc<Backups>,
     /// Held while a command of an operator runs, so that only one runs at a time.
     operator: tokio::sync::Mutex<()>,
     observed: Mutex<Observed>,
     /// See [`Observed::has_caught_up`].
     has_caught_up: AtomicBool,
-    /// See [`Service::may_lack_users`].
+    /// See [`Self::may_lack_users`].
     may_lack_users: AtomicBool,
     /// Whether access was closed when the node last stopped.
     was_closed: bool,
     /// Whether the node showed its own state after the last round of its loop.
     readability: watch::Sender<Readability>,
     /// The rules after the last round of the node's loop. None before the first round.
-    rules: watch::Sender<Option<Arc<Rules>>>,
-    watch_streams: WatchStreams,
-    long_reads: LongReads,
-    value_reads: ValueReads,
-    traffic: Arc<Traffic>,
+    rules: watch::Sender<Option<Arc<S::Rules>>>,
+    announcements: Mutex<Announcements<S>>,
+    pub(crate) traffic: Arc<Traffic>,
     closing: watch::Receiver<bool>,
-    /// Each connection holds the service, and with it this sender. The receiver notices when the
+    /// Each connection holds this sender. The receiver notices when the
     /// last one is dropped.
     _alive: mpsc::Sender<Infallible>,
 }
 
-impl Service {
+impl<S: Service> Clients<S> {
     /// `machine` is the initial state machine. The version in force is never lower than its
     /// version, and clients may connect before the first round of the node loop.
-    pub(super) fn new(
+    pub(crate) fn new(
         config: &NodeConfig,
-        unreachable_after: Duration,
-        machine: &impl StateMachine,
-        closing: watch::Receiver<bool>,
-        alive: mpsc::Sender<Infallible>,
-    ) -> Self {
+        service: Arc<S>,
+        machine: &MachineOf<S>,
+        connections_max: usize,
+    ) -> (Self, Closer) {
         // Without TLS, and if access was open at the last stop, this node cannot miss any rights.
         let was_closed = was_closed(&config.data_dir);
         let has_caught_up = config.tls_dir.is_none() && !was_closed;
-        Self {
-            machine: MachineKind::of(machine),
-            state_max: config.state_max,
-            quota: Arc::new(Quota::new(client_connections_max(config))),
+        let has_users = S::access(service.rules(machine)).is_some();
+
+        let (close, closing) = watch::channel(false);
+        let (alive, connections) = mpsc::channel(1);
+        let clients = Self {
+            service,
+            quota: Arc::new(Quota::new(connections_max)),
             disk_use: DiskUse::new(config.data_dir.clone()),
-            unreachable_after_ticks: ticks_in(unreachable_after),
+            unreachable_after_ticks: ticks_in(config.election_timeout * 2),
             dialer: OnceLock::new(),
             backups: Arc::default(),
             operator: tokio::sync::Mutex::new(()),
@@ -141,21 +135,20 @@ impl Service {
                 has_caught_up,
             }),
             has_caught_up: AtomicBool::new(has_caught_up),
-            may_lack_users: AtomicBool::new(!has_caught_up && MachineKind::of(machine).is_store()),
+            may_lack_users: AtomicBool::new(!has_caught_up && has_users),
             was_closed,
             readability: watch::Sender::new(Readability::CatchingUp),
             rules: watch::Sender::new(None),
-            watch_streams: WatchStreams::new(config.watch_progress_notify_interval),
-            long_reads: LongReads::default(),
-            value_reads: ValueReads::default(),
-            traffic: Arc::default(),
+            announcements: Mutex::default(),
+            traffic: Arc::new(Traffic::new(S::KINDS)),
             closing,
             _alive: alive,
-        }
+        };
+        (clients, Closer { close, connections })
     }
 
     /// Tries until this node has applied everything that was committed.
-    async fn catch_up(&self, inbox: &RequestQueue) {
+    async fn catch_up(&self, inbox: &RequestQueue<S>) {
         while !self.has_caught_up.load(Ordering::Relaxed) {
             match admin::read(inbox, Freshness::LinearizableHere, |_| ()).await {
                 Ok(()) => self.has_caught_up.store(true, Ordering::Relaxed),
@@ -164,258 +157,136 @@ impl Service {
         }
     }
 
-    /// Wakes the node loop when it can send more changes to watchers, or have more long reads
-    /// answered. Without this, they would wait for the next tick.
-    async fn wake_loop(&self, inbox: &RequestQueue) {
+    /// Wakes the node loop when the service can continue its work. Without this, the work would wait
+    /// for the next tick.
+    async fn wake_loop(&self, inbox: &RequestQueue<S>) {
         loop {
-            tokio::select! {
-                () = self.watch_streams.has_capacity() => {}
-                () = self.long_reads.ready() => {}
-            }
+            self.service.has_work().await;
             // An empty request starts a round.
-            if inbox.send(requests::LoopRequest::Wake).await.is_err() {
+            if inbox.send(LoopRequest::Wake).await.is_err() {
                 return;
             }
         }
     }
 
     /// Never poisoned, because no code panics while it holds the lock.
-    fn observed(&self) -> MutexGuard<'_, Observed> {
+    pub(crate) fn observed(&self) -> MutexGuard<'_, Observed> {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a client may learn the addresses of the members, as in the status.
-    fn may_know_members(&self, caller: Option<&Caller>) -> bool {
-        let rules = self.rules.borrow().clone().unwrap_or_default();
-        let observed = *self.observed();
-        caller.is_some_and(|caller| {
-            let admission = Admission {
-                caller,
-                rules: &rules,
-                observed,
-                machine: self.machine,
-            };
-            admission.authorize(&Request::Status).is_ok()
-        })
+    /// The newest rules that this node knows. None before the first round of the node loop.
+    fn rules(&self) -> Option<Arc<S::Rules>> {
+        self.rules.borrow().clone()
     }
 
     /// Passes the rules to the connections. Logs whether access is open or closed.
-    fn observe_rules(&self, store: Option<&Store>) {
+    fn observe_rules(&self, now: &Arc<S::Rules>) {
         self.rules.send_if_modified(|known| {
-            let rules = match (store.map(Store::rules), &*known) {
-                // The rules are replaced as a whole, so the same pointer means no change.
-                (Some(now), Some(before)) if Arc::ptr_eq(now, before) => return false,
-                (Some(now), _) => now.clone(),
-                (None, Some(_)) => return false,
-                // Other state machines have no users.
-                (None, None) => Arc::new(Rules::only_admin()),
-            };
-            let was_closed = known.as_ref().is_some_and(|before| before.is_closed());
-            if store.is_some() && rules.is_closed() != was_closed {
-                let version = rules.version();
-                let state = access_state(&rules);
+            // The rules are replaced as a whole, so the same pointer means no change.
+            if known
+                .as_ref()
+                .is_some_and(|before| Arc::ptr_eq(now, before))
+            {
+                return false;
+            }
+
+            let before = known.as_deref().and_then(S::access);
+            let was_closed = before.is_some_and(|access| access.is_closed);
+            if let Some(Access { version, is_closed }) = S::access(now)
+                && is_closed != was_closed
+            {
+                let state = if is_closed { "closed" } else { "open" };
                 tracing::info!(version, "access is {state} now");
             }
-            *known = Some(rules);
+
+            *known = Some(now.clone());
             true
         });
     }
 }
 
 /// What the node calls.
-impl Service {
-    /// Called by the node loop after each round, before [`observe`](Self::observe).
-    pub(super) fn set_readability(&self, now: Readability) {
-        self.readability
-            .send_if_modified(|known| std::mem::replace(known, now) != now);
-    }
-
+impl<S: Service> Clients<S> {
     /// Called by the node loop after each round, with the node's current state. Returns whether it
     /// should be called again soon, even if nothing happens.
-    pub(super) fn observe(&self, context: &Context<'_, NodeMachine>) -> bool {
-        let store = context.machine.store();
-        let header = status::header(&context.view, context.machine.store());
-        let readability = *self.readability.borrow();
+    pub(crate) fn observe(
+        &self,
+        context: &Context<'_, S::Storage>,
+        readability: Readability,
+    ) -> bool {
+        self.readability
+            .send_if_modified(|known| std::mem::replace(known, readability) != readability);
 
         // If nobody has ever defined a user, there are no rights that a replay could miss.
-        let has_no_users = !self.was_closed && store.is_some_and(|it| it.rules().version() == 0);
+        let rules = self.service.rules(context.machine);
+        let has_no_users = !self.was_closed && S::access(rules).is_some_and(|it| it.version == 0);
         let needs_no_leader = has_no_users && readability == Readability::Readable;
         *self.observed() = Observed {
-            header,
+            header: header::<S>(&context.view, context.machine),
             cluster_version: context.machine.version(),
-            leads: store.is_some_and(Store::leads),
+            leads: S::leads(context.machine),
             hears_leader: context.view.hears_leader,
             has_caught_up: needs_no_leader || self.has_caught_up.load(Ordering::Relaxed),
         };
-        self.observe_rules(store);
-        let Some(store) = store else { return false };
-        self.long_reads.begin(store, context.archive, context.view);
-        // This node may not know yet who was removed. Clients continue their watches elsewhere.
-        let may_miss_rights = store.rules().is_closed() && !context.view.hears_leader;
-        if may_miss_rights || readability == Readability::Removed {
-            self.watch_streams.end_all(header);
-        }
-        self.watch_streams.notify(store, context.archive, header)
+        self.observe_rules(rules);
+
+        self.service.observe(context, readability)
     }
 
-    /// Answers a read from the current state, or has it answered by a thread. `has_time` tells
-    /// whether the round may still work for clients. Returns the read if it has to wait until
-    /// another command is applied. That is the renewal of a long lease, because the state must
-    /// first record the full time.
-    #[must_use]
-    pub(super) fn answer_read(
+    /// Answers requests for the status. `node` lacks only the size of the data directory.
+    pub(crate) fn report_status(
         &self,
-        read: ClientRead,
-        context: &mut Context<'_, NodeMachine>,
-        has_time: impl FnOnce() -> bool,
-    ) -> Option<ClientRead> {
-        match (read, context.machine.store()) {
-            (ClientRead::Client(pending), Some(store))
-                if pending.request.is_long(store, has_time) =>
-            {
-                self.long_reads.add(pending);
-            }
-            (ClientRead::Client(pending), _) => {
-                let view = &context.view;
-                let machine = &mut *context.machine;
-                let (body, evicted) = pending.read(view.term, machine.store_mut(), context.archive);
-                let header = status::header(view, machine.store());
-                match body {
-                    // Only the renewal of a long lease is busy here. It is tried again after the
-                    // next entry.
-                    Err(RequestError::Busy) => return Some(ClientRead::Client(pending)),
-                    Ok(Reply::Query(reply)) if !evicted.is_empty() => {
-                        self.value_reads.add(ValueRead {
-                            pending,
-                            header,
-                            reply,
-                            evicted,
-                        });
-                    }
-                    // The missing values may decide which branch is executed, so the thread starts
-                    // again.
-                    Ok(Reply::Transaction(_)) if !evicted.is_empty() => {
-                        self.long_reads.add(pending);
-                    }
-                    body => pending.responder.send(header, body),
-                }
-            }
-            (read, _) => read.done(context, Ok(())),
-        }
-        None
-    }
-
-    /// Answers requests for the status.
-    pub(super) fn report_status(
-        &self,
-        request: StatusRequest,
-        inspection: &Inspection<'_, NodeMachine, ClientWrite, ClientRead>,
+        request: StatusRequest<S>,
+        mut node: NodeStatus,
+        replica: &ReplicaOf<S>,
     ) {
-        let machine = inspection.replica.machine();
-        let store = machine.store();
-        let disk_bytes = request.disk_bytes;
-        let (header, mut node) =
-            status::of_machine(inspection, machine, store, disk_bytes, self.state_max);
+        node.disk_bytes = request.disk_bytes;
         let has_caught_up = self.observed().has_caught_up;
-        // With a hash of the whole state, a user could check a guess of a secret value.
-        let is_secret = |store: &Store| store.rules().is_closed() || !has_caught_up;
-        let is_secret = store.is_some_and(is_secret);
-        let is_admin = store.is_some_and(|store| store.rules().is_admin(&request.user));
-        if is_secret && !is_admin {
-            node.hashes.clear();
-        }
-        if is_secret && !is_admin && !may_monitor(&request.user) {
-            node.hide_sizes();
-        }
+        S::hide_secrets(&mut node, replica.machine(), &request.user, has_caught_up);
+
+        let header = header::<S>(&replica.view(), replica.machine());
         for responder in request.responders {
             responder.send(header, Ok(Reply::Status(Box::new(node.clone()))));
         }
     }
 
-    /// Sends the addresses of the members to the clients. Called after a membership change is
-    /// committed.
-    pub(super) fn announce_members(&self, members: MemberAddresses) {
-        let header = self.observed().header;
-        let may_know = |caller: Option<&Caller>| self.may_know_members(caller);
-        self.watch_streams
-            .announce_members(header, members, may_know);
-    }
-
-    /// Ends all watches. Called once, when the node starts to shut down. Open requests are still
-    /// answered.
-    pub(super) fn stop(&self, context: &Context<'_, NodeMachine>) {
-        self.watch_streams
-            .stop(status::header(&context.view, context.machine.store()));
-    }
-
-    /// Refuses the long reads that are left. Called after the last round.
-    pub(super) fn end(&self, context: &mut Context<'_, NodeMachine>) {
-        let view = context.view;
-        if let Some(store) = context.machine.store_mut() {
-            self.long_reads.stop(store, view);
-        }
-    }
-
     /// Whether only known users may do anything. Then connections need TLS. None if the node does
     /// not know it yet.
-    pub(super) fn is_closed(&self, machine: &NodeMachine) -> Option<bool> {
-        let Some(store) = machine.store() else {
+    pub(crate) fn is_closed(&self, machine: &MachineOf<S>) -> Option<bool> {
+        let Some(Access { is_closed, .. }) = S::access(self.service.rules(machine)) else {
             return Some(false);
         };
-        let is_closed = store.rules().is_closed();
+
         // A snapshot may be from before the closing.
         let knows = is_closed || self.has_caught_up.load(Ordering::Relaxed);
         knows.then_some(is_closed)
     }
 
     /// Called by the node loop after [`observe`](Self::observe), if the replica has caught up.
-    pub(super) fn note_caught_up(&self) {
+    pub(crate) fn note_caught_up(&self) {
         self.may_lack_users.store(false, Ordering::Release);
     }
 
     /// Whether the rules may lack users, tokens and rights from before the start of this node. Then
     /// a client that they deny is told to try again. Ask this before you look at the rules.
-    pub(super) fn may_lack_users(&self) -> bool {
+    pub(crate) fn may_lack_users(&self) -> bool {
         self.may_lack_users.load(Ordering::Acquire)
     }
 
     /// Whether a client may send requests now: its user is known, and its token is valid.
-    pub(super) fn admits(&self, caller: &Caller) -> bool {
-        let rules = self.rules.borrow().clone();
-        rules.is_some_and(|rules| {
+    pub(crate) fn admits(&self, caller: &Caller) -> bool {
+        self.rules().is_some_and(|rules| {
             if self.has_caught_up.load(Ordering::Relaxed) {
-                rules.knows(caller)
+                S::knows(&rules, caller)
             } else {
                 // This node may not know a new user yet.
-                rules.admit(caller).is_ok()
+                S::may_know(&rules, caller)
             }
         })
     }
 
-    /// The highest percentage of its share of the data that any user has used. Visits all users.
-    pub(super) fn share_percent(&self, machine: &NodeMachine) -> u64 {
-        let store = machine.store();
-        store.map_or(0, |store| store.share_percent_max(self.state_max))
-    }
-
-    /// Metrics of the state machine and the clients.
-    pub(super) fn metrics(&self, machine: &NodeMachine, share_percent: u64) -> StoreMetrics {
-        let store = machine.store();
-        StoreMetrics {
-            revision: store.map_or(0, Store::revision),
-            keys: store.map_or(0, Store::key_count),
-            state_bytes: store.map_or(0, |store| store.used_bytes(self.state_max)),
-            state_max: self.state_max,
-            share_percent,
-            leases: store.map_or(0, Store::lease_count),
-            sessions: machine.session_count(),
-            watches: self.watch_streams.count(),
-            traffic: self.traffic.metrics(),
-        }
-    }
-
     /// Called once, when the node starts to accept connections. Ends when the node stops.
-    pub(super) async fn run(self: Arc<Self>, inbox: RequestQueue) {
+    pub(crate) async fn run(self: Arc<Self>, inbox: RequestQueue<S>) {
         let mut closing = self.closing.clone();
         let tasks = async { tokio::join!(self.catch_up(&inbox), self.wake_loop(&inbox)) };
         tokio::select! {

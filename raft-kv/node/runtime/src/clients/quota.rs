@@ -20,9 +20,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use raft_node_protocol::access::{has_limited_share, is_fair};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::access::{has_limited_share, is_fair};
 
 /// Common limit for all connections, in bytes.
 const BYTES_MAX: usize = 256 << 20;
@@ -234,7 +233,7 @@ fn cost(request_bytes: usize) -> (usize, u32) {
 
 /// The permit of a request. It is given back when dropped, which is when the response is sent.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub struct Permit {
     _permits: [OwnedSemaphorePermit; 2],
     common: Option<CommonPermit>,
 }

@@ -2,62 +2,61 @@
 
 use bytes::Bytes;
 use raft_core::{LogId, NodeId, Status, Term};
+use raft_node_machine::wire::SnapshotHead;
+use raft_node_machine::{EntryReply, Hosted};
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::{FileCheck, Header, Reply};
+use raft_node_replica::{NotDone, ReadRequest, Replica, Storage, View, WriteFailure};
 use tokio::sync::{mpsc, oneshot};
 
-use super::connection::Responder;
-use super::long_writes;
 use super::membership_change::MemberCommand;
-use super::reads::{self, StoreRead};
-use super::response;
-use super::watch_streams::WatchRequest;
-use crate::access::Caller;
-use crate::api::{FileCheck, Reply, RequestError};
-use crate::node::ReplicaState;
-use crate::node::history::Archive;
-use crate::node::replica::{NotDone, ReadRequest, Replica, View, WriteFailure};
-use crate::node::{EntryReply, NodeMachine, StateSnapshot, status};
-use crate::store::large_value::without_evicted;
-use crate::store::{Item, Store};
-use crate::wire::SnapshotHead;
+use super::responder::Responder;
+use super::response::{for_command, header, not_done};
+use crate::service::{ErrorOf, MachineOf, Service};
 
 /// The queue of the node loop for requests.
-pub(crate) type RequestQueue = mpsc::Sender<LoopRequest>;
+pub(crate) type RequestQueue<S> = mpsc::Sender<LoopRequest<S>>;
 
 /// The node as an answer sees it. The answer to a read may change what the state machine keeps
 /// besides the replicated state.
-pub struct Context<'a, S> {
-    pub machine: &'a mut S,
+pub struct Context<'a, T: Storage> {
+    pub machine: &'a mut T::Machine,
     pub view: View,
-    /// The history files of the key-value store.
-    pub archive: &'a Archive,
+    /// What the state keeps beside its snapshot.
+    pub storage: &'a T,
 }
 
-impl<'a, S: ReplicaState> Context<'a, S> {
-    pub(crate) fn of<W, R>(replica: &'a mut Replica<S, W, R>) -> Self {
+impl<'a, T: Storage> Context<'a, T> {
+    pub fn of<W, R>(replica: &'a mut Replica<T, W, R>) -> Self {
         let view = replica.view();
-        let (machine, archive) = replica.machine_with_archive();
+        let (machine, storage) = replica.machine_and_storage();
         Self {
             machine,
             view,
-            archive,
+            storage,
         }
     }
 }
 
+/// A command as the log holds it, and who waits for its result.
+pub type Write<S> = (Bytes, ClientWrite<S>);
+
+/// A copy of the state for a backup. None while a snapshot replaces the state.
+pub(crate) type BackupState<S> = Option<(SnapshotHead, <MachineOf<S> as Hosted>::Image)>;
+
 /// What the node loop has to do for clients or operators.
-pub(crate) enum LoopRequest {
+pub(crate) enum LoopRequest<S: Service> {
     /// Apply commands, and read.
     Batch {
-        writes: Vec<(Bytes, ClientWrite)>,
-        reads: Vec<ReadRequest<ClientRead>>,
+        writes: Vec<Write<S>>,
+        reads: Vec<ReadRequest<ClientRead<S>>>,
     },
-    Watch(WatchRequest),
-    Status(StatusRequest),
-    /// Copy the state for a backup, if the rights in it allow that to the caller. Without a state,
-    /// a snapshot is replacing it.
+    Stream(S::StreamChange),
+    Status(StatusRequest<S>),
+    /// Copy the state for a backup, if the rights in it allow that to the caller.
     Backup {
         caller: Caller,
-        answer: oneshot::Sender<Result<Option<(SnapshotHead, StateSnapshot)>, RequestError>>,
+        answer: oneshot::Sender<Result<BackupState<S>, ErrorOf<S>>>,
     },
     /// Change the membership.
     Change {
@@ -74,13 +73,13 @@ pub(crate) enum LoopRequest {
         caller: Caller,
         /// Whether to start one first.
         start: bool,
-        answer: oneshot::Sender<Result<Option<FileCheck>, RequestError>>,
+        answer: oneshot::Sender<Result<Option<FileCheck>, ErrorOf<S>>>,
     },
     /// Begin a round, because there is work that had to wait.
     Wake,
 }
 
-impl LoopRequest {
+impl<S: Service> LoopRequest<S> {
     /// The number of requests in it.
     pub(crate) fn count(&self) -> usize {
         match self {
@@ -91,11 +90,11 @@ impl LoopRequest {
 }
 
 /// Requests of one client for the status of the node.
-pub(crate) struct StatusRequest {
+pub(crate) struct StatusRequest<S: Service> {
     pub(super) user: Bytes,
     /// The size of the data directory, in bytes.
     pub(super) disk_bytes: u64,
-    pub(super) responders: Vec<Responder>,
+    pub(super) responders: Vec<Responder<S>>,
 }
 
 /// The outcome of a membership change.
@@ -113,113 +112,72 @@ pub(crate) enum ChangeOutcome {
 
 /// Someone who waits for the result of a command.
 #[derive(Debug)]
-pub(crate) enum ClientWrite {
+pub enum ClientWrite<S: Service> {
     /// A client.
-    Client(Responder),
-    /// A client whose write has found no space. It waits for the command that makes the store full,
-    /// so that it finds the alarm when it has the error.
-    NoSpace(Responder),
+    Client(Responder<S>),
+    /// A client that gets this error when another command has ended. So it sees what that command
+    /// has changed.
+    Refused(Box<(Responder<S>, ErrorOf<S>)>),
     /// A write that has its turn.
-    Long(Box<ClientWrite>, long_writes::Permit),
+    Holding(Box<ClientWrite<S>>, S::Turn),
     /// A function of this process.
     Process(oneshot::Sender<Result<(LogId, EntryReply), WriteFailure>>),
 }
 
 /// A function that gets the state, or the reason why it cannot be read.
-pub(crate) type ReadCallback = Box<dyn FnOnce(Result<&NodeMachine, NotDone>) + Send>;
+pub type ReadCallback<S> = Box<dyn FnOnce(Result<&MachineOf<S>, NotDone>) + Send>;
 
 /// Someone who waits for a read.
-#[allow(
-    clippy::large_enum_variant,
-    reason = "nearly all reads are from clients, and a box would cost each an allocation"
-)]
-pub(crate) enum ClientRead {
-    /// A client that waits for the answer from the store.
-    Client(PendingRead),
+pub enum ClientRead<S: Service> {
+    /// A client that waits for the answer of the service.
+    Client(PendingRead<S>),
+    /// A client that only asks whether a read succeeds.
+    Confirm(Responder<S>),
     /// A function of this process.
-    Process(ReadCallback),
+    Process(ReadCallback<S>),
 }
 
 /// The read of a client, until it is answered.
 #[derive(Debug)]
-pub(crate) struct PendingRead {
-    pub(super) request: StoreRead,
-    pub(super) user: Bytes,
-    pub(super) responder: Responder,
+pub struct PendingRead<S: Service> {
+    pub request: S::Read,
+    /// Empty without TLS.
+    pub user: Bytes,
+    pub responder: Responder<S>,
 }
 
-impl PendingRead {
-    /// Reads without waiting for the disk. Returns the items whose values the reply lacks, too.
-    pub(super) fn read(
-        &self,
-        term: Term,
-        store: Option<&mut Store>,
-        archive: &Archive,
-    ) -> (Result<Reply, RequestError>, Vec<Item>) {
-        without_evicted(|fetch| {
-            reads::read_store_with(term, store, archive, &self.user, &self.request, fetch)
-        })
-    }
-
-    /// Answers from the state, or passes the error on.
-    pub(super) fn answer(
-        self,
-        view: &View,
-        mut store: Option<&mut Store>,
-        archive: &Archive,
-        result: Result<(), NotDone>,
-    ) {
-        let term = view.term;
-        let user = &self.user;
-        let body = reads::read_store(
-            term,
-            store.as_deref_mut(),
-            archive,
-            user,
-            &self.request,
-            result,
-        );
-        self.responder
-            .send(status::header(view, store.as_deref()), body);
-    }
-}
-
-impl ClientWrite {
+impl<S: Service> ClientWrite<S> {
     /// Whether the client's connection has ended, so that nobody gets the result.
-    pub(super) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         matches!(self, Self::Client(client) if client.is_closed())
     }
 
     /// Passes the result on.
-    pub(crate) fn done(
-        self,
-        context: &Context<'_, NodeMachine>,
-        result: Result<(LogId, EntryReply), WriteFailure>,
-    ) {
-        let header = status::header(&context.view, context.machine.store());
+    pub(crate) fn done(self, header: Header, result: Result<(LogId, EntryReply), WriteFailure>) {
         match self {
-            Self::Client(client) if context.machine.store().is_some() => {
-                client.respond(response::for_command(header, result));
+            Self::Client(client) => client.respond(for_command::<S>(header, result)),
+            Self::Refused(refused) => {
+                let (client, error) = *refused;
+                client.send(header, Err(error));
             }
-            Self::Client(client) => client.respond(response::for_custom(header, result)),
-            Self::NoSpace(client) => client.send(header, Err(RequestError::StateFull)),
-            // Dropping the permit lets the next long write begin.
-            Self::Long(write, _permit) => write.done(context, result),
+            // Dropping the turn lets the next write begin.
+            Self::Holding(write, _turn) => write.done(header, result),
             Self::Process(waits) => drop(waits.send(result)),
         }
     }
 
     /// The client that waits, or the function of this process.
-    pub(super) fn into_client(self) -> Result<Responder, Self> {
+    pub fn into_client(self) -> Result<Responder<S>, Self> {
         match self {
-            Self::Client(client) | Self::NoSpace(client) => Ok(client),
-            Self::Long(write, _permit) => write.into_client(),
+            Self::Client(client) => Ok(client),
+            Self::Refused(refused) => Ok(refused.0),
+            Self::Holding(write, _turn) => write.into_client(),
             Self::Process(_) => Err(self),
         }
     }
 }
 
-impl ClientRead {
+impl<S: Service> ClientRead<S> {
     /// A waiter that only reports whether the read succeeds.
     pub(crate) fn notify(whether: oneshot::Sender<Result<(), NotDone>>) -> Self {
         Self::Process(Box::new(move |state| {
@@ -227,18 +185,37 @@ impl ClientRead {
         }))
     }
 
-    /// Answers from the state machine, or passes the error on.
-    pub(crate) fn done(self, context: &mut Context<'_, NodeMachine>, result: Result<(), NotDone>) {
+    /// Answers from the current state. Returns the read if it has to wait for the next entry. See
+    /// [`Service::answer_read`].
+    #[must_use]
+    pub(crate) fn answer(
+        self,
+        service: &S,
+        context: &mut Context<'_, S::Storage>,
+        has_time: impl FnOnce() -> bool,
+    ) -> Option<Self> {
         match self {
-            Self::Client(pending) => {
-                pending.answer(
-                    &context.view,
-                    context.machine.store_mut(),
-                    context.archive,
-                    result,
-                );
+            Self::Client(read) => {
+                return service
+                    .answer_read(read, context, has_time)
+                    .map(Self::Client);
             }
-            Self::Process(inspect) => inspect(result.map(|()| &*context.machine)),
+            Self::Confirm(client) => {
+                let header = header::<S>(&context.view, context.machine);
+                client.send(header, Ok(Reply::Confirmed));
+            }
+            Self::Process(inspect) => inspect(Ok(context.machine)),
+        }
+        None
+    }
+
+    /// Passes an error on.
+    pub(crate) fn fail(self, header: Header, why: NotDone) {
+        match self {
+            Self::Client(PendingRead { responder, .. }) | Self::Confirm(responder) => {
+                responder.send(header, Err(not_done(why)));
+            }
+            Self::Process(inspect) => inspect(Err(why)),
         }
     }
 }

@@ -4,17 +4,21 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use raft_net_tcp::{Frame, HEADER_BYTES, Link, SendError, Sender};
+use raft_node_client::machine::End;
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::{Protocol, wire};
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::connection::{Arrived, Connection, End, Held, Outgoing, Source};
+use super::backup::CHUNK_BYTES;
+use super::connection::{Arrived, Connection, Source};
 use super::metrics::Traffic;
 use super::requests::RequestQueue;
-use super::{Service, admission};
-use crate::access::Caller;
-use crate::wire::{self, kind};
+use super::responder::{Held, Outgoing};
+use super::{Clients, admission};
+use crate::service::Service;
 
 /// How many responses are encoded before other tasks get a turn.
 const RESPONSES_MAX: usize = 256;
@@ -28,15 +32,19 @@ const HOLD_FROM_BYTES: usize = 4 << 10;
 const COPY_BELOW_BYTES: usize = 1024;
 
 /// Serves a connection until either side ends it.
-pub(crate) async fn serve(service: Arc<Service>, mut link: Link, inbox: RequestQueue) {
-    // Needs no limit, because the requests and the watches of a connection have limits.
+pub(crate) async fn serve<S: Service>(
+    clients: Arc<Clients<S>>,
+    mut link: Link,
+    inbox: RequestQueue<S>,
+) {
+    // Needs no limit, because the requests and the streams of a connection have limits.
     let (outgoing, responses) = mpsc::unbounded_channel();
-    let traffic = service.traffic.clone();
+    let traffic = clients.traffic.clone();
     // In a task of its own, so that a slow client does not stop the processing of its requests.
     let sending = send_responses(responses, link.sender.clone(), traffic.clone());
     tokio::spawn(sending);
     let caller = identify(&link);
-    let Some(connection) = Connection::open(service, inbox, caller, outgoing).await else {
+    let Some(connection) = Connection::open(clients, inbox, caller, outgoing).await else {
         return link.sender.close();
     };
     let mut frames = Frames {
@@ -58,10 +66,13 @@ struct Frames<'a> {
     traffic: &'a Traffic,
 }
 
-impl Source for Frames<'_> {
-    async fn next(&mut self) -> Option<impl Iterator<Item = Arrived>> {
+impl<P: Protocol> Source<P> for Frames<'_> {
+    async fn next(&mut self) -> Option<impl Iterator<Item = Arrived<P>>> {
         let frames = self.link.receiver.recv_many().await.ok()?;
-        if let Some(frame) = frames.iter().find(|frame| frame.kind != kind::REQUEST) {
+        if let Some(frame) = frames
+            .iter()
+            .find(|frame| frame.kind != wire::kind::REQUEST)
+        {
             let remote = self.link.remote;
             let kind = frame.kind;
             debug!(%remote, kind, "a client sent a frame that is not a request");
@@ -74,7 +85,7 @@ impl Source for Frames<'_> {
 }
 
 /// The requests in frames.
-fn decode(frames: Vec<Frame>) -> impl Iterator<Item = Arrived> {
+fn decode<P: Protocol>(frames: Vec<Frame>) -> impl Iterator<Item = Arrived<P>> {
     let mut buffer = CommandBuffer::for_all(frames.iter().map(|frame| &frame.body));
     frames.into_iter().map(move |frame| Arrived {
         request_id: frame.request_id,
@@ -149,8 +160,8 @@ fn identify(link: &Link) -> Option<Caller> {
 
 /// Sends responses until the connection ends, no further response is possible, or one cannot be
 /// sent. Then closes the connection. It must not stay open without answering requests.
-async fn send_responses(
-    responses: mpsc::UnboundedReceiver<Outgoing>,
+async fn send_responses<S: Service>(
+    responses: mpsc::UnboundedReceiver<Outgoing<S>>,
     sender: Sender,
     traffic: Arc<Traffic>,
 ) {
@@ -161,19 +172,19 @@ async fn send_responses(
 }
 
 /// A part of a response, with what it keeps until it is sent.
-struct HeldChunk {
+struct HeldChunk<H> {
     bytes: Bytes,
-    _held: Held,
+    _held: H,
 }
 
-impl AsRef<[u8]> for HeldChunk {
+impl<H> AsRef<[u8]> for HeldChunk<H> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 /// Binds `held` to the memory of a large response. Returns it if the response is small.
-fn hold_until_sent(body: &mut [Bytes], held: Held) -> Option<Held> {
+fn hold_until_sent<H: Send + 'static>(body: &mut [Bytes], held: H) -> Option<H> {
     let longest = body.iter_mut().max_by_key(|chunk| chunk.len());
     let Some(chunk) = longest.filter(|chunk| chunk.len() >= HOLD_FROM_BYTES) else {
         return Some(held);
@@ -184,8 +195,8 @@ fn hold_until_sent(body: &mut [Bytes], held: Held) -> Option<Held> {
 }
 
 /// Encodes responses and queues them for sending. Waits while the connection's queue is full.
-async fn try_send_responses(
-    mut responses: mpsc::UnboundedReceiver<Outgoing>,
+async fn try_send_responses<S: Service>(
+    mut responses: mpsc::UnboundedReceiver<Outgoing<S>>,
     sender: &Sender,
     traffic: &Traffic,
 ) -> Result<(), SendError> {
@@ -204,12 +215,12 @@ async fn try_send_responses(
         } in batch.drain(..)
         {
             if let Held::Request(_, Some(start)) = &held {
-                traffic.answered(*start, &response, now);
+                traffic.answered::<S>(*start, &response, now);
             }
             let mut body = response.encode();
             bytes += HEADER_BYTES + body.iter().map(Bytes::len).sum::<usize>();
             let held = hold_until_sent(&mut body, held);
-            sender.send(kind::RESPONSE, request_id, body).await?;
+            sender.send(wire::kind::RESPONSE, request_id, body).await?;
             // Only now, because the response takes memory until it is queued.
             drop(held);
         }
@@ -223,8 +234,8 @@ async fn try_send_responses(
 
 #[cfg(test)]
 mod tests {
-    use super::super::quota::{ConnectionQuota, Quota};
     use super::*;
+    use crate::clients::quota::{ConnectionQuota, Quota};
 
     /// Otherwise, a user with many connections could keep a large value in each of their queues.
     #[test]

@@ -11,25 +11,25 @@ const FIRST: Duration = Duration::from_micros(100);
 
 /// A histogram that threads can update at the same time. An update takes two relaxed additions.
 #[derive(Debug, Default)]
-pub(crate) struct AtomicHistogram {
+pub struct AtomicHistogram {
     counts: [AtomicU64; RANGES],
     micros: AtomicU64,
 }
 
 /// The values of a histogram at one moment.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Histogram {
+pub struct Histogram {
     /// The end of the first range. Each further range ends at twice the time, and the last one has
     /// no end.
-    pub(crate) first: Duration,
+    pub first: Duration,
     /// The number of durations in each range.
-    pub(crate) counts: Vec<u64>,
+    pub counts: Vec<u64>,
     /// The sum of all durations.
-    pub(crate) total: Duration,
+    pub total: Duration,
 }
 
 impl AtomicHistogram {
-    pub(crate) fn record(&self, duration: Duration) {
+    pub fn record(&self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         // The number of bits says how often to double the end of the first range.
         let units = micros.saturating_sub(1) / FIRST.as_micros() as u64;
@@ -40,7 +40,7 @@ impl AtomicHistogram {
         }
     }
 
-    pub(crate) fn histogram(&self) -> Histogram {
+    pub fn histogram(&self) -> Histogram {
         let counts = self.counts.iter();
         Histogram {
             first: FIRST,
@@ -52,7 +52,7 @@ impl AtomicHistogram {
 
 impl Histogram {
     /// 99 % took no longer than this. It is the end of a range: the true value may be half of it.
-    pub(crate) fn p99(&self) -> Option<Duration> {
+    pub fn p99(&self) -> Option<Duration> {
         let all: u64 = self.counts.iter().sum();
         let mut count = 0;
         let mut end = self.first;

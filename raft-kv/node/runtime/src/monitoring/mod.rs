@@ -1,21 +1,30 @@
 //! Values for health checks, metrics and the status page.
 
+mod histogram;
+pub(crate) mod status;
+
+pub use crate::clients::metrics::{Kind, KindMetrics, Traffic, TrafficMetrics};
+pub use histogram::*;
+
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raft_core::{ClusterId, Index, NodeId, Slowness};
 use raft_log::Counters;
+use raft_node_protocol::{FileKind, NodeStatus, Readability};
+use raft_node_replica::{Freshness, NotDone};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::histogram::Histogram;
-use super::replica::{Freshness, NotDone};
-use super::server::metrics::StoreMetrics;
-use crate::api::{FileKind, NodeStatus, Readability};
+use crate::monitoring::Histogram;
+
+/// Sends a question to the node loop. The question is dropped if the loop has ended.
+pub type SendRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;
 
 /// A request to the node loop.
 #[derive(Debug)]
-pub(crate) enum MonitorRequest {
+pub enum MonitorRequest {
     /// Get the state of the node, for health checks and the status.
     State(oneshot::Sender<NodeState>),
     /// Get the values of the metrics.
@@ -24,125 +33,131 @@ pub(crate) enum MonitorRequest {
     Read(Freshness, oneshot::Sender<Result<(), NotDone>>),
     /// Free the space of everything that is compacted at an entry. The answer is whether that has
     /// succeeded.
-    #[cfg_attr(
-        not(feature = "etcd"),
-        allow(dead_code, reason = "only etcd's clients ask for it")
-    )]
     Defragment(Index, oneshot::Sender<bool>),
 }
 
 /// The state of the node, read by the node loop.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeState {
+pub struct NodeState {
     /// The status that clients get, without the size of the data directory.
-    pub(crate) node: NodeStatus,
+    pub node: NodeStatus,
     /// Time until the node starts an election, unless it hears from a leader. None on a leader and
     /// on a node that may not campaign.
-    pub(crate) election_in: Option<Duration>,
+    pub election_in: Option<Duration>,
     /// The first entry of each term among the newest entries, as index and term.
-    pub(crate) recent: Vec<(u64, u64)>,
+    pub recent: Vec<(u64, u64)>,
     /// The index of the membership that contains the node. None if it is not a member.
-    pub(crate) member_by: Option<u64>,
-    pub(crate) cluster: ClusterId,
+    pub member_by: Option<u64>,
+    pub cluster: ClusterId,
     /// Which nodes it waits for, in words, while its cluster is not formed.
-    pub(crate) waits_for: Option<String>,
+    pub waits_for: Option<String>,
     /// The last leaders that it has seen, newest first.
-    pub(crate) leaders: Vec<SeenLeader>,
+    pub leaders: Vec<SeenLeader>,
     /// How long the node has known the same leader, or has known none.
-    pub(crate) same_leader_for: Duration,
+    pub same_leader_for: Duration,
     /// How long ago the node heard of the oldest committed entry that it has not applied. None
     /// until it has applied what was committed before its start.
-    pub(crate) behind_for: Option<Duration>,
-    pub(crate) readability: Readability,
+    pub behind_for: Option<Duration>,
+    pub readability: Readability,
     /// Whether the node was told to stop.
-    pub(crate) stopping: bool,
+    pub stopping: bool,
 }
 
 /// A leader, as this node saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SeenLeader {
-    pub(crate) node: u64,
-    pub(crate) term: u64,
+pub struct SeenLeader {
+    pub node: u64,
+    pub term: u64,
     /// How long ago this node first knew it to lead.
-    pub(crate) ago: Duration,
+    pub ago: Duration,
     /// How long this node had known no leader before. None for the first leader since its start.
-    pub(crate) after: Option<Duration>,
+    pub after: Option<Duration>,
 }
 
 /// Values from the node's loop.
 #[derive(Debug)]
-pub(crate) struct NodeMetrics {
-    pub(crate) node: NodeStatus,
-    pub(crate) cluster: ClusterId,
-    pub(crate) leader_changes: u64,
-    pub(crate) proposals_failed: u64,
-    pub(crate) proposals_pending: usize,
+pub struct NodeMetrics {
+    pub node: NodeStatus,
+    pub cluster: ClusterId,
+    pub leader_changes: u64,
+    pub proposals_failed: u64,
+    pub proposals_pending: usize,
     /// Replacements of dead voters that this node has begun.
-    pub(crate) replacements: u64,
+    pub replacements: u64,
     /// None unless this node leads.
-    pub(crate) ready_standbys: Option<usize>,
-    pub(crate) log: Counters,
-    pub(crate) peers: Vec<PeerMetrics>,
+    pub ready_standbys: Option<usize>,
+    pub log: Counters,
+    pub peers: Vec<PeerMetrics>,
     /// On a leader: the members that are much slower than a majority.
-    pub(crate) slow_members: Vec<(NodeId, Slowness)>,
+    pub slow_members: Vec<(NodeId, Slowness)>,
     /// The share of the last second in which the node could not run.
-    pub(crate) processor_wait_percent: u8,
+    pub processor_wait_percent: u8,
     /// Open connections, by role.
-    pub(crate) connections: [(&'static str, u64); 3],
+    pub connections: [(&'static str, u64); 3],
     /// Open connections without TLS.
-    pub(crate) plain_connections: u64,
+    pub plain_connections: u64,
     /// When the node's certificate ends, as Unix time in seconds. None without TLS.
-    pub(crate) certificate_ends: Option<u64>,
+    pub certificate_ends: Option<u64>,
     /// Whether there are new certificates that cannot be used.
-    pub(crate) certificates_failed: bool,
+    pub certificates_failed: bool,
     /// Whether clients cannot connect to the node.
-    pub(crate) unusable: bool,
+    pub unusable: bool,
     /// Whether the node has found damage, at its start or since.
-    pub(crate) repaired: bool,
+    pub repaired: bool,
     /// The number of repaired files of each kind.
-    pub(crate) repairs: Vec<(FileKind, u64)>,
+    pub repairs: Vec<(FileKind, u64)>,
     /// The number of damaged files that are not repaired yet.
-    pub(crate) damaged_files: usize,
+    pub damaged_files: usize,
     /// The age of the oldest disk operation, if it hangs. Otherwise 0.
-    pub(crate) hanging_seconds: u64,
-    pub(crate) tasks: Vec<TaskMetrics>,
+    pub hanging_seconds: u64,
+    pub tasks: Vec<TaskMetrics>,
     /// Whether the node still lacks entries that it has lost to damage.
-    pub(crate) lacks_entries: bool,
-    pub(crate) store: StoreMetrics,
-    pub(crate) history: HistoryMetrics,
-    /// The number and the size of the data files.
-    pub(crate) data_files: (usize, u64),
+    pub lacks_entries: bool,
+    pub sessions: usize,
+    pub traffic: TrafficMetrics,
+    /// The metrics of the service.
+    pub gauges: Vec<Gauge>,
+}
+
+/// A metric of a service.
+#[derive(Clone, Copy, Debug)]
+pub struct Gauge {
+    /// The names under which it is reported.
+    pub names: &'static [&'static str],
+    pub help: &'static str,
+    /// None if it has no value at present.
+    pub value: Option<u64>,
+}
+
+/// How close the state is to its limits.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StateSize {
+    pub bytes: u64,
+    /// The limit while this node leads; 0 for none.
+    pub bytes_max: u64,
+    /// The highest percentage of its share that any user has used.
+    pub share_percent: u64,
 }
 
 /// Values for a task in the background.
 #[derive(Clone, Debug)]
-pub(crate) struct TaskMetrics {
-    pub(crate) name: &'static str,
-    pub(crate) is_failing: bool,
+pub struct TaskMetrics {
+    pub name: &'static str,
+    pub is_failing: bool,
     /// The number of its failures since the start.
-    pub(crate) failures: u64,
+    pub failures: u64,
 }
 
 /// Values for another node.
 #[derive(Debug)]
-pub(crate) struct PeerMetrics {
-    pub(crate) node: u64,
-    pub(crate) sent_bytes: u64,
-    pub(crate) dropped_frames: u64,
-    pub(crate) received_bytes: u64,
-    pub(crate) round_trips: Option<Histogram>,
+pub struct PeerMetrics {
+    pub node: u64,
+    pub sent_bytes: u64,
+    pub dropped_frames: u64,
+    pub received_bytes: u64,
+    pub round_trips: Option<Histogram>,
     /// On a leader: the number of entries that the node lacks.
-    pub(crate) lag: Option<u64>,
-}
-
-/// The history of the key-value store.
-#[derive(Debug)]
-pub(crate) struct HistoryMetrics {
-    /// The size of its files, and the limit in force.
-    pub(crate) bytes: u64,
-    pub(crate) bytes_max: u64,
-    pub(crate) oldest_revision: u64,
-    pub(crate) compacted_revision: u64,
+    pub lag: Option<u64>,
 }
 
 /// A loop that completes no round for this time hangs. Even an idle loop completes one a second.
@@ -150,13 +165,19 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The time of the loop's last round. The loop writes it, and other threads read it.
 #[derive(Debug)]
-pub(crate) struct Liveness {
+pub struct Liveness {
     started: Instant,
     last_round_ms: AtomicU64,
 }
 
+impl Default for Liveness {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Liveness {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             started: Instant::now(),
             last_round_ms: AtomicU64::new(0),
@@ -164,20 +185,20 @@ impl Liveness {
     }
 
     /// Records that the loop has completed a round.
-    pub(crate) fn record_round(&self, at: Instant) {
+    pub fn record_round(&self, at: Instant) {
         let since = at.saturating_duration_since(self.started);
         let since_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
         self.last_round_ms.store(since_ms, Ordering::Relaxed);
     }
 
     /// Time since the last round.
-    pub(crate) fn since_last_round(&self) -> Duration {
+    pub fn since_last_round(&self) -> Duration {
         let turned = Duration::from_millis(self.last_round_ms.load(Ordering::Relaxed));
         self.started.elapsed().saturating_sub(turned)
     }
 
     /// Whether the loop works. If not, only a restart helps.
-    pub(crate) fn is_live(&self) -> bool {
+    pub fn is_live(&self) -> bool {
         self.since_last_round() < SILENCE_MAX
     }
 }

@@ -2,18 +2,13 @@
 
 use raft_core::{PeerStatus, RoleName, Status};
 use raft_log::Counters;
-
-use super::replica::{Replica, View, standbys};
-use super::ticks::millis;
-use super::{ReplicaState, Sessions, StateMachine};
-use crate::access::Rules;
-use crate::api::{Activity, Header, LeaderHint, MemberStatus, NodeStatus};
-use crate::convert;
-use crate::store::Store;
-use crate::wire::Encoded;
+use raft_node_machine::StateMachine;
+use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeStatus};
+use raft_node_replica::ticks::millis;
+use raft_node_replica::{Replica, Storage, convert, standbys};
 
 /// What a node knows of its cluster. See
-/// [`NodeHandle::watch_cluster`](super::NodeHandle::watch_cluster).
+/// [`NodeControl::watch_cluster`](crate::NodeControl::watch_cluster).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterView {
     /// The leader, if this node knows one.
@@ -27,7 +22,7 @@ pub struct ClusterView {
 }
 
 /// The state of the node for a status report.
-pub struct Inspection<'a, S: ReplicaState, W, R> {
+pub struct Inspection<'a, S: Storage, W, R> {
     pub replica: &'a Replica<S, W, R>,
     pub counters: Counters,
     /// Problems with this node and with others, in words.
@@ -38,28 +33,12 @@ pub struct Inspection<'a, S: ReplicaState, W, R> {
     pub certificate_days: Option<u64>,
     /// Whether connections without TLS are possible.
     pub takes_plain: bool,
-    /// As in [`NodeStatus`](crate::api::NodeStatus). Finding it out visits all users.
+    /// As in [`NodeStatus`]. Finding it out visits all users.
     pub share_percent: u64,
 }
 
-/// The header of every response. Without a store, the node runs another state machine.
-pub fn header(view: &View, store: Option<&Store>) -> Header {
-    Header {
-        cluster: view.cluster.0,
-        node: view.node.0,
-        revision: store.map_or(0, Store::revision),
-        applied: view.applied.0,
-        term: view.term.0,
-    }
-}
-
-/// Whether access is open or closed, in a word.
-pub(crate) fn access_state(rules: &Rules) -> &'static str {
-    if rules.is_closed() { "closed" } else { "open" }
-}
-
 /// The status of a node, without the parts for its state machine and its data directory.
-pub(crate) fn of_node<S: ReplicaState, W, R>(inspection: &Inspection<'_, S, W, R>) -> NodeStatus {
+pub fn status_of_node<S: Storage, W, R>(inspection: &Inspection<'_, S, W, R>) -> NodeStatus {
     let replica = inspection.replica;
     let view = replica.view();
     let identity = replica.identity();
@@ -100,7 +79,7 @@ pub(crate) fn of_node<S: ReplicaState, W, R>(inspection: &Inspection<'_, S, W, R
             node.commit = status.commit.0;
             node.first = status.first.0;
             node.last = status.last.index.0;
-            node.members = members(&status);
+            node.members = member_statuses(&status);
             node.replacements = replica.replacement_notes(&status).join("\n");
             node.error = problems.join("\n");
         }
@@ -118,56 +97,6 @@ pub(crate) fn of_node<S: ReplicaState, W, R>(inspection: &Inspection<'_, S, W, R
     node
 }
 
-/// The answer to a status request. `sessions` are those of the node's state machine, and `store` is
-/// this machine, if it is the key-value store.
-pub fn of_machine<S: ReplicaState, W, R, M: StateMachine<Output = Encoded> + ?Sized>(
-    inspection: &Inspection<'_, S, W, R>,
-    sessions: &Sessions<M>,
-    store: Option<&Store>,
-    disk_bytes: u64,
-    state_max: u64,
-) -> (Header, NodeStatus) {
-    let header = header(&inspection.replica.view(), store);
-    let mut node = NodeStatus {
-        disk_bytes,
-        ..of_node(inspection)
-    };
-    add_machine(&mut node, sessions, store, state_max);
-    (header, node)
-}
-
-/// Adds the state machine's part to the status.
-pub(crate) fn add_machine<M: StateMachine<Output = Encoded> + ?Sized>(
-    node: &mut NodeStatus,
-    sessions: &Sessions<M>,
-    store: Option<&Store>,
-    state_max: u64,
-) {
-    node.hashes = sessions.hashes().map(|(at, hash)| (at.0, hash)).collect();
-    let Some(store) = store else {
-        return;
-    };
-    node.keys = Some(store.key_count() as u64);
-    node.state_bytes = store.used_bytes(state_max);
-    node.state_max = state_max;
-    let rules = store.rules();
-    // Version 0 means that nobody has set an access document.
-    if rules.version() > 0 {
-        node.access = access_state(rules).into();
-    }
-    node.alarms = store.alarms().collect();
-    let alarm = store.alarms().map(|alarm| alarm.kind).max();
-    let alarm = alarm.map(|kind| kind.to_string());
-    for problem in node.state_warning().into_iter().chain(alarm) {
-        let others = std::mem::take(&mut node.error);
-        let all = [others, problem].into_iter();
-        node.error = all
-            .filter(|line| !line.is_empty())
-            .collect::<Vec<_>>()
-            .join("\n");
-    }
-}
-
 fn role(role: RoleName) -> &'static str {
     match role {
         // Operators only need to know that the node asks for votes.
@@ -176,7 +105,7 @@ fn role(role: RoleName) -> &'static str {
     }
 }
 
-pub(crate) fn members(status: &Status) -> Vec<MemberStatus> {
+pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
     let me = status.identity.member;
     let standbys: Vec<_> = standbys(&status.membership).collect();
     status

@@ -3,40 +3,43 @@
 use raft_core::{Event, PersistJob};
 use raft_log::OsFiles;
 use raft_log::writer::SubmitError;
+use raft_node_disk::Task;
+use raft_node_machine::StateMachine;
+use raft_node_replica::{Action, Exit, Freshness, Notice, PeerMessage, ReadRequest};
 use tokio::time::Instant;
 
 use super::{NodeLoop, Parts, failures, log};
-use crate::node::disk::restored_state;
-use crate::node::replica::{Action, Freshness, Notice, ReadRequest, SnapshotAction};
-use crate::node::server::requests::Context;
-use crate::node::server::{ClientRead, ClientWrite};
-use crate::node::workers::Task;
-use crate::node::{EntryReply, Exit, StateMachine};
+use crate::clients::requests::{ClientRead, ClientWrite, Context};
+use crate::service::Service;
 
-impl NodeLoop {
+impl<S: Service> NodeLoop<S> {
     pub(super) fn carry_out(
         &mut self,
-        action: Action<EntryReply, ClientWrite, ClientRead>,
+        action: Action<S::Storage, ClientWrite<S>, ClientRead<S>>,
     ) -> Result<(), Exit> {
         match action {
-            Action::Send(envelope) => {
-                self.counts.sent(&envelope, self.parts.replica.ticks());
-                self.parts.peers.send(&envelope);
+            Action::Send { to, message } => {
+                if let PeerMessage::Raft(envelope) = &message {
+                    self.counts.sent(envelope, self.parts.replica.ticks());
+                }
+                self.parts.peers.send(to, &message);
             }
-            Action::SendBootstrap { to, message } => self.parts.peers.send_bootstrap(to, &message),
-            Action::SendPing { to, message } => self.parts.peers.send_ping(to, &message),
-            Action::SendFetch { to, message } => self.parts.peers.send_fetch(to, &message),
             Action::CloseBulk { to } => self.parts.peers.close_bulk(to),
             Action::Persist(job) => self.persist(job)?,
             Action::Fetch(job) => {
                 let gone = |_| Exit::Log("the thread that reads the log has stopped".into());
-                self.parts.fetches.send(job).map_err(gone)?;
+                self.parts.threads.fetches.send(job).map_err(gone)?;
             }
-            Action::Snapshot(action) => self.on_snapshot_action(action),
-            Action::History(task) => self.parts.workers.submit(Task::History(task)),
+            Action::Work(job) => self.parts.threads.workers.submit(Task::Job(job)),
+            Action::Restore { file } => {
+                // The current state machine stays in use until the new one is complete.
+                let machine = self.parts.replica.machine().empty();
+                let task = Task::Restore { file, machine };
+                self.parts.threads.workers.submit(task);
+            }
             // If the writer has stopped, the next start compacts the log.
-            Action::CompactLog { up_to } => drop(self.parts.writer.compact(up_to.0)),
-            Action::RetireSegments => self.parts.writer.retire_segments(),
+            Action::CompactLog { up_to } => drop(self.parts.threads.writer.compact(up_to.0)),
+            Action::RetireSegments => self.parts.threads.writer.retire_segments(),
             Action::Peers(nodes) => {
                 // First, because the handshakes of the new connections need this list.
                 let replica = &self.parts.replica;
@@ -54,32 +57,17 @@ impl NodeLoop {
                 let addresses = members.addresses.clone();
                 self.parts.view.send_modify(|view| view.members = addresses);
                 // Clients need the members to find another node if theirs is removed.
-                self.parts.service.announce_members(members);
+                self.parts.clients.announce_members(members);
             }
             Action::Written { waiter, at, output } => {
-                waiter.done(&self.context(), Ok((at, output)));
+                waiter.done(self.header(), Ok((at, output)));
             }
             Action::WriteFailed { waiter, why } => {
                 self.counts.write_failed(&why);
-                waiter.done(&self.context(), Err(why));
+                waiter.done(self.header(), Err(why));
             }
-            Action::ReadReady(waiter) => {
-                let Parts {
-                    replica, service, ..
-                } = &mut self.parts;
-                let context = &mut Context::of(replica);
-                let view = context.view;
-                let has_time = || Instant::now() < self.round.ends;
-                if let Some(waiter) = service.answer_read(waiter, context, has_time) {
-                    replica.read(vec![ReadRequest {
-                        // Its leadership is confirmed already.
-                        freshness: Freshness::Stale,
-                        min_applied: view.applied.plus(1),
-                        waiter,
-                    }]);
-                }
-            }
-            Action::ReadFailed { waiter, why } => waiter.done(&mut self.context(), Err(why)),
+            Action::ReadReady(waiter) => self.answer_read(waiter),
+            Action::ReadFailed { waiter, why } => waiter.fail(self.header(), why),
             Action::Changed { id, outcome } => self.on_changed(id, outcome),
             Action::Notice(notice) => self.on_notice(&notice),
             Action::Fatal(why) => return Err(Exit::Fatal(why)),
@@ -89,7 +77,7 @@ impl NodeLoop {
 
     fn persist(&mut self, job: PersistJob) -> Result<(), Exit> {
         let batch = self.parts.replica.log_batch(job);
-        match self.parts.writer.try_submit(batch) {
+        match self.parts.threads.writer.try_submit(batch) {
             // The writer stops by itself only when it fails, and reports why through the inbox.
             // That ends the loop. Until then, nothing becomes durable, so nothing is acknowledged.
             Ok(()) | Err(SubmitError::Closed(_)) => Ok(()),
@@ -99,18 +87,21 @@ impl NodeLoop {
         }
     }
 
-    fn on_snapshot_action(&mut self, action: SnapshotAction) {
-        match action {
-            SnapshotAction::Do(job) => self.parts.workers.submit(Task::Job(job)),
-            SnapshotAction::Restore { file } => {
-                // The current state machine stays in use until the new one is complete.
-                let machine = self.parts.replica.machine().empty();
-                let task = Task::Restore { file, machine };
-                self.parts.workers.submit(task);
-            }
-            SnapshotAction::Send { to, message } => {
-                self.parts.peers.send_snapshot_message(to, &message);
-            }
+    fn answer_read(&mut self, waiter: ClientRead<S>) {
+        let Parts {
+            replica, clients, ..
+        } = &mut self.parts;
+        let context = &mut Context::of(replica);
+        let applied = context.view.applied;
+        let has_time = || Instant::now() < self.round.ends;
+
+        if let Some(waiter) = waiter.answer(&clients.service, context, has_time) {
+            replica.read(vec![ReadRequest {
+                // Its leadership is confirmed already.
+                freshness: Freshness::Stale,
+                min_applied: applied.plus(1),
+                waiter,
+            }]);
         }
     }
 

@@ -4,11 +4,14 @@
 
 use std::time::Duration;
 
+use raft_node_disk::{ExpectedFiles, StorageFiles};
+use raft_node_protocol::FileCheck;
+use raft_node_replica::ticks::ticks_in;
+
 use super::NodeLoop;
-use crate::api::FileCheck;
-use crate::node::disk::check::{CheckJob, ExpectedFiles};
-use crate::node::inbox::CheckEvent;
-use crate::node::ticks::ticks_in;
+use super::inbox::CheckEvent;
+use crate::service::Service;
+use crate::threads::checks::CheckJob;
 
 const REGULAR_MIB_PER_SECOND: u32 = 8;
 const OPERATOR_MIB_PER_SECOND: u32 = 64;
@@ -102,21 +105,20 @@ impl Checks {
     }
 }
 
-impl NodeLoop {
-    pub(super) fn expected_files(&self) -> ExpectedFiles {
+impl<S: Service> NodeLoop<S> {
+    pub(super) fn expected_files(&self) -> ExpectedFiles<S::Storage> {
         let replica = &self.parts.replica;
         let members_from = self.checks.members_from;
         ExpectedFiles {
-            archive: replica.history().archive().clone(),
+            storage: replica.storage().expected(),
             has_members: members_from.is_some_and(|from| replica.ticks() >= from),
         }
     }
 
     pub(super) fn poll_checks(&mut self) {
-        // The check would miss the history files until the node has listed them.
+        // The check would miss the files of the storage until the node has listed them.
         let replica = &self.parts.replica;
-        let has_history = replica.raft().is_some() && replica.machine().store().is_some();
-        if has_history && replica.history().listed_files().is_none() {
+        if replica.raft().is_some() && !replica.storage().knows_its_files() {
             return;
         }
 
@@ -126,7 +128,7 @@ impl NodeLoop {
             None => return,
         };
         // If the thread has ended, the node stops.
-        let _ = self.parts.checks.send(CheckJob {
+        let _ = self.parts.threads.checks.send(CheckJob {
             number: self.checks.number,
             mib_per_second,
             expected: self.expected_files(),

@@ -3,27 +3,27 @@
 use std::time::Duration;
 
 use raft_log::writer::CloseError;
+use raft_node_replica::Exit;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
 use super::{NodeLoop, Parts};
-use crate::node::Exit;
+use crate::service::Service;
+use crate::threads::DiskThreads;
 
 /// How long a node may take to stop after an election timeout, in which it transfers leadership.
 /// The last answers to clients take up to 0.3 s more, which makes 5 s. If the log is not closed by
 /// then, the disk does not respond.
 pub(super) const CLOSE_MAX: Duration = Duration::from_millis(4700);
 
-impl NodeLoop {
+impl<S: Service> NodeLoop<S> {
     /// Writes what the writer has, and closes the log cleanly.
     pub(super) async fn close(self) -> Exit {
-        let Parts {
-            writer,
-            workers,
-            port,
-            ..
-        } = self.parts;
+        let Parts { threads, port, .. } = self.parts;
+        let DiskThreads {
+            writer, workers, ..
+        } = threads;
         let ends_by = self.ends_by.unwrap_or_else(|| Instant::now() + CLOSE_MAX);
         let left = ends_by.saturating_duration_since(Instant::now());
         let exit = close_within(left, move || writer.close()).await;
@@ -39,7 +39,9 @@ impl NodeLoop {
             );
         }
         // Let HTTP requests in progress finish. Then the port is free.
-        let _ = timeout_at(ends_by, port.http_ended).await;
+        if let Some(http_ended) = port.http_ended {
+            let _ = timeout_at(ends_by, http_ended).await;
+        }
         let _ = timeout_at(ends_by, port.handshakes.stop()).await;
         exit
     }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use raft_core::{Envelope, Event, Message, NodeId, RequestId, Term};
+use raft_node_replica::{NotDone, Notice, WriteFailure};
 use tokio::time::Instant;
 
-use crate::node::histogram::{AtomicHistogram, Histogram};
-use crate::node::replica::{NotDone, Notice, WriteFailure};
+use crate::monitoring::{AtomicHistogram, Histogram};
 
 /// After this number of ticks, a heartbeat without an answer counts as lost.
 const RESPONSE_TICKS_MAX: u64 = 500;

@@ -4,16 +4,15 @@
 //! operators. A file counts as repaired when the next start would no longer need the damaged one.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use raft_core::Raft;
+use raft_node_disk::StorageFiles;
+use raft_node_protocol::{DamagedFile, FILE_DAMAGED, FileCheck, FileKind, counted};
+use raft_node_replica::{DiskEvent, FoundDamage, WorkerResult, convert};
 use tracing::{info, warn};
 
 use super::{NodeLoop, Parts};
-use crate::api::{DamagedFile, FILE_DAMAGED, FileCheck, FileKind, counted};
-use crate::convert;
-use crate::node::NodeMachine;
-use crate::node::replica::events::{DiskEvent, FoundDamage, WorkerResult};
+use crate::service::Service;
 
 /// The status names at most this number of files.
 const SHOWN_MAX: usize = 3;
@@ -75,12 +74,6 @@ impl DamagedFiles {
             },
         );
         true
-    }
-
-    fn add_all(&mut self, kind: FileKind, files: &[(PathBuf, String)]) {
-        for (path, what) in files {
-            self.add(FoundDamage::new(kind, path, what.clone()));
-        }
     }
 
     fn remove_repaired(&mut self, is_repaired: impl Fn(&Unrepaired) -> bool) {
@@ -155,10 +148,10 @@ fn listed(found: &FoundDamage) -> DamagedFile {
     }
 }
 
-impl NodeLoop {
+impl<S: Service> NodeLoop<S> {
     /// Records the damage or the repair that an event reports. Returns whether the replica needs
     /// the event.
-    pub(super) fn observe_damage(&mut self, event: &DiskEvent<NodeMachine>) -> bool {
+    pub(super) fn observe_damage(&mut self, event: &DiskEvent<S::Storage>) -> bool {
         match event {
             // Each report orders a write, and these must not pile up behind a call that hangs.
             DiskEvent::Damage(found) if found.kind == FileKind::Members => {
@@ -167,7 +160,7 @@ impl NodeLoop {
             DiskEvent::Damage(found) | DiskEvent::DamagedEntry { found, .. } => {
                 self.add_damage_of_log(found.clone());
             }
-            DiskEvent::Snapshot(WorkerResult::Verified {
+            DiskEvent::Worker(WorkerResult::Verified {
                 file,
                 sound: Err(what),
             }) => self.add_damage_of_log(FoundDamage::in_snapshot(*file, what.clone())),
@@ -175,7 +168,7 @@ impl NodeLoop {
                 file.found.kind == FileKind::Superblock && !file.is_set_aside
             }),
             // The new snapshot has the name of the damaged one.
-            DiskEvent::Snapshot(WorkerResult::Taken {
+            DiskEvent::Worker(WorkerResult::Taken {
                 finished: Ok(finished),
                 ..
             }) => {
@@ -183,7 +176,11 @@ impl NodeLoop {
                 self.damage.remove_repaired(|it| it.found.snapshot == taken);
             }
             // This may replace a file whose damage is less than a tick old.
-            DiskEvent::Snapshot(WorkerResult::History(_)) => self.poll_damage(),
+            DiskEvent::Worker(WorkerResult::Storage(result))
+                if S::Storage::may_replace_file(result) =>
+            {
+                self.poll_damage()
+            }
             _ => {}
         }
         true
@@ -196,37 +193,35 @@ impl NodeLoop {
         }
     }
 
-    /// Finds the damage that readers of data files and history files have marked, and the repairs
+    /// Finds the damage that the storage has marked in its files, and the repairs
     /// that no event reports.
     pub(super) fn poll_damage(&mut self) {
         let replica = &self.parts.replica;
-        let history = replica.history().damaged_files();
-        let data = replica.catalog().damaged_files();
-        self.damage.add_all(FileKind::Data, &data);
-        self.damage
-            .add_all(FileKind::History, history.as_deref().unwrap_or_default());
+        for found in replica.storage().damaged_files() {
+            self.damage.add(found);
+        }
 
         let is_whole = replica.raft().and_then(Raft::claim).is_none();
-        self.damage
-            .remove_repaired(|file| match (file.found.kind, &history) {
-                _ if file.is_set_aside => is_whole,
-                (FileKind::History, Some(damaged)) => !damaged
-                    .iter()
-                    .any(|(path, _)| path.ends_with(&file.found.name)),
-                _ => is_replaced(&self.parts, &file.found),
-            });
+        self.damage.remove_repaired(|file| {
+            if file.is_set_aside {
+                is_whole
+            } else {
+                is_replaced(&self.parts, &file.found)
+            }
+        });
     }
 }
 
-/// Whether a file is no longer in use. Always false for files whose replacement has the same name.
-fn is_replaced(parts: &Parts, found: &FoundDamage) -> bool {
+/// Whether a file is no longer in use. Always false for the superblock and the file `members`,
+/// whose replacements have the same names.
+fn is_replaced<S: Service>(parts: &Parts<S>, found: &FoundDamage) -> bool {
     match found.kind {
         FileKind::Segment => {
             let in_use = parts.reader.segment_files();
             !in_use.iter().any(|path| path.ends_with(&found.name))
         }
         FileKind::Snapshot => parts.reader.snapshot().map(convert::snapshot_file) != found.snapshot,
-        FileKind::Data => !parts.replica.catalog().has_file(&found.name),
-        FileKind::Superblock | FileKind::History | FileKind::Members => false,
+        FileKind::Data | FileKind::History => parts.replica.storage().is_repaired(found),
+        FileKind::Superblock | FileKind::Members => false,
     }
 }

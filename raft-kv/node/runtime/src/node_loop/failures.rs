@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use raft_core::{Index, Raft};
+use raft_node_disk::StorageFiles;
+use raft_node_protocol::TASK_FAILED;
+use raft_node_replica::{DiskEvent, WorkerResult, Written};
 
 use super::damage::DamagedFiles;
-use crate::api::TASK_FAILED;
-use crate::node::history::HistoryResult;
-use crate::node::monitoring::TaskMetrics;
-use crate::node::replica::events::{DiskEvent, WorkerResult, Written};
+use crate::monitoring::TaskMetrics;
 
 /// How long a failure is shown if its task may never run again, in ticks.
 const SHOWN_TICKS: u64 = 1_500;
@@ -24,7 +24,8 @@ pub(super) enum Task {
     Transfer,
     /// Store the snapshot of another node.
     Receive,
-    History,
+    /// Save the files of the storage.
+    Storage,
     /// Find the files intact.
     Check,
     /// Write a small file or the audit log, or remove any file.
@@ -36,7 +37,7 @@ const TASKS: [(Task, &str); 7] = [
     (Task::Send, "send"),
     (Task::Transfer, "transfer"),
     (Task::Receive, "receive"),
-    (Task::History, "history"),
+    (Task::Storage, "history"),
     (Task::Check, "check"),
     (Task::Files, "files"),
 ];
@@ -81,13 +82,13 @@ impl Failures {
     }
 
     /// Records the failure or the success that an event reports.
-    pub(super) fn observe<S>(&mut self, event: &DiskEvent<S>, now: u64) {
-        if let DiskEvent::Snapshot(result) = event {
+    pub(super) fn observe<S: StorageFiles>(&mut self, event: &DiskEvent<S>, now: u64) {
+        if let DiskEvent::Worker(result) = event {
             self.observe_result(result, now);
         }
     }
 
-    fn observe_result<S>(&mut self, result: &WorkerResult<S>, now: u64) {
+    fn observe_result<S: StorageFiles>(&mut self, result: &WorkerResult<S>, now: u64) {
         match result {
             WorkerResult::Taken { last, finished } => match finished {
                 Ok(_) => self.succeed(Task::Snapshot),
@@ -109,7 +110,11 @@ impl Failures {
                 let why = format!("cannot write the file `members`: {why}");
                 self.add(Task::Files, why, now);
             }
-            WorkerResult::History(result) => self.observe_history(result, now),
+            WorkerResult::Storage(result) => match S::outcome(result) {
+                Some(Ok(())) => self.succeed(Task::Storage),
+                Some(Err(why)) => self.add(Task::Storage, why, now),
+                None => {}
+            },
             _ => {}
         }
     }
@@ -122,23 +127,6 @@ impl Failures {
                 let why = format!("cannot store a snapshot, so this node stays behind: {why}");
                 self.add_until(Task::Receive, why, End::Committed(last));
             }
-        }
-    }
-
-    fn observe_history(&mut self, result: &HistoryResult, now: u64) {
-        match result {
-            HistoryResult::Opened(Ok(_))
-            | HistoryResult::Written(Ok(_))
-            | HistoryResult::Compacted(Ok(_))
-            | HistoryResult::Received(Ok(Some(_))) => self.succeed(Task::History),
-            HistoryResult::Opened(Err(error))
-            | HistoryResult::Written(Err(error))
-            | HistoryResult::Compacted(Err(error))
-            | HistoryResult::Received(Err(error)) => {
-                let why = format!("cannot save the history: {error}");
-                self.add(Task::History, why, now);
-            }
-            HistoryResult::Received(Ok(None)) | HistoryResult::Removed => {}
         }
     }
 
@@ -182,7 +170,7 @@ impl Failures {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::NodeStatus;
+    use raft_node_protocol::NodeStatus;
 
     fn status(failures: &Failures) -> NodeStatus {
         NodeStatus {

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft_core::{Envelope, Index, Message, NodeId, Term};
+use raft_node_replica::ticks::tick_times;
 
-use crate::node::monitoring::SeenLeader;
-use crate::node::ticks::tick_times;
+use crate::monitoring::SeenLeader;
 
 /// How many of the last leaders are remembered.
 const LEADERS_MAX: usize = 4;

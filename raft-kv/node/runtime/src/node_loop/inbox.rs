@@ -2,20 +2,17 @@
 //! threads, and each source has its own queue.
 //!
 //! No queue grows without limit. A request waits in the task of its connection while the queue is
-//! full, and `server::quota` limits the number and size of requests. Messages of other nodes hold
+//! full, and `clients::quota` limits the number and size of requests. Messages of other nodes hold
 //! permits for their size. The node's threads send one answer for each job.
 
-use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::thread::{self, JoinHandle};
+use std::sync::Arc;
 
+use raft_node_replica::{DiskEvent, PeerEvent, Storage};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::NodeMachine;
-use super::monitoring::MonitorRequest;
-use super::replica::events::{DiskEvent, PeerEvent};
-use super::replica::panic_message;
-use super::server::requests::{LoopRequest, RequestQueue};
+use crate::clients::requests::{LoopRequest, RequestQueue};
+use crate::monitoring::{MonitorRequest, SendRequest};
+use crate::service::Service;
 
 /// Limit on the number of request batches in the queue, and on that of messages.
 const WAITING_MAX: usize = 1024;
@@ -31,8 +28,8 @@ pub(crate) struct QueuedPeerEvent {
     clippy::large_enum_variant,
     reason = "nearly all events are from the disk"
 )]
-pub(crate) enum LocalEvent {
-    Disk(DiskEvent<NodeMachine>),
+pub(crate) enum LocalEvent<T: Storage> {
+    Disk(DiskEvent<T>),
     /// A question of the HTTP server. It is not a [`LoopRequest`], because those wait while the
     /// disk lags, and then the answers matter most.
     Monitor(MonitorRequest),
@@ -52,38 +49,44 @@ pub(crate) enum CheckEvent {
     MembersIntact,
 }
 
+/// The queue of the node loop for events from its process.
+pub(crate) type LocalQueue<T> = mpsc::UnboundedSender<LocalEvent<T>>;
+
 /// The sending ends of the queues.
-#[derive(Clone)]
-pub(crate) struct Inbox {
-    pub requests: RequestQueue,
+pub(crate) struct Inbox<S: Service> {
+    pub requests: RequestQueue<S>,
     pub peers: mpsc::Sender<QueuedPeerEvent>,
-    pub local: mpsc::UnboundedSender<LocalEvent>,
+    pub local: LocalQueue<S::Storage>,
+}
+
+impl<S: Service> Clone for Inbox<S> {
+    fn clone(&self) -> Self {
+        Self {
+            requests: self.requests.clone(),
+            peers: self.peers.clone(),
+            local: self.local.clone(),
+        }
+    }
+}
+
+impl<S: Service> Inbox<S> {
+    /// A function that asks the node loop.
+    pub(crate) fn monitor(&self) -> SendRequest {
+        let local = self.local.clone();
+        // If the node loop has ended, the request is dropped, and its sender notices that.
+        Arc::new(move |ask| drop(local.send(LocalEvent::Monitor(ask))))
+    }
 }
 
 /// The receiving ends of the queues, for the node loop.
-pub(crate) struct InboxReceivers {
-    pub requests: mpsc::Receiver<LoopRequest>,
+pub(crate) struct InboxReceivers<S: Service> {
+    pub requests: mpsc::Receiver<LoopRequest<S>>,
     pub peers: mpsc::Receiver<QueuedPeerEvent>,
-    pub local: mpsc::UnboundedReceiver<LocalEvent>,
-}
-
-/// Starts a thread that the node cannot do without. If it panics, the node stops.
-pub(crate) fn spawn_thread(
-    name: &'static str,
-    events: mpsc::UnboundedSender<LocalEvent>,
-    work: impl FnOnce() + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(name.into()).spawn(move || {
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
-            let why = format!("thread {name}: {}", panic_message(&*panic));
-            // This fails only if the node has stopped.
-            let _ = events.send(LocalEvent::Disk(DiskEvent::Panicked(why)));
-        }
-    })
+    pub local: mpsc::UnboundedReceiver<LocalEvent<S::Storage>>,
 }
 
 /// Creates the queues of a node.
-pub(crate) fn inbox() -> (Inbox, InboxReceivers) {
+pub(crate) fn inbox<S: Service>() -> (Inbox<S>, InboxReceivers<S>) {
     let (requests, requests_in) = mpsc::channel(WAITING_MAX);
     let (peers, peers_in) = mpsc::channel(WAITING_MAX);
     // Needs no limit, because most of it answers the jobs of this node.

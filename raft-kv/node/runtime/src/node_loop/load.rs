@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft_log::Counters;
+use raft_node_protocol::Activity;
+use raft_node_replica::ticks::tick_times;
 
-use crate::api::Activity;
-use crate::node::histogram::Histogram;
-use crate::node::server::metrics::{Kind, KindMetrics, StoreMetrics};
-use crate::node::ticks::tick_times;
+use crate::clients::metrics::{Kind, KindMetrics, TrafficMetrics};
+use crate::monitoring::Histogram;
 
 /// Time between two samples, in ticks: one second.
 const SAMPLE_TICKS: u64 = 100;
@@ -44,9 +44,9 @@ impl Load {
             .is_none_or(|last| now >= last.at + SAMPLE_TICKS)
     }
 
-    pub(super) fn sample(&mut self, now: u64, store: &StoreMetrics, log: &Counters) {
+    pub(super) fn sample(&mut self, now: u64, traffic: &TrafficMetrics, log: &Counters) {
         let of = |kind| {
-            let mut kinds = store.traffic.requests.iter();
+            let mut kinds = traffic.requests.iter();
             kinds.find(|requests| requests.kind == kind)
         };
         let (Some(reads), Some(writes)) = (of(Kind::Read), of(Kind::Write)) else {
@@ -61,9 +61,7 @@ impl Load {
             sync_time: log.sync_time,
         };
         self.activity = Activity {
-            watches: store.watches as u64,
-            leases: store.leases as u64,
-            last_backup_seconds: Some(store.traffic.last_backup_seconds).filter(|at| *at > 0),
+            last_backup_seconds: Some(traffic.last_backup_seconds).filter(|at| *at > 0),
             ..Activity::default()
         };
         if let Some(first) = self.samples.front() {
@@ -114,9 +112,9 @@ fn rate(count: u64, time: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::server::metrics::Traffic;
+    use crate::clients::metrics::Traffic;
 
-    fn metrics(writes: u64, slow: u64) -> StoreMetrics {
+    fn metrics(writes: u64, slow: u64) -> TrafficMetrics {
         let mut traffic = Traffic::default().metrics();
         let kinds = &mut traffic.requests;
         let of_writes = kinds.iter_mut().find(|kind| kind.kind == Kind::Write);
@@ -129,17 +127,7 @@ mod tests {
         ];
         of_writes.times.counts[0] = writes - slow;
         of_writes.times.counts[3] = slow;
-        StoreMetrics {
-            revision: 1,
-            keys: 1,
-            state_bytes: 0,
-            state_max: 0,
-            share_percent: 0,
-            leases: 2,
-            sessions: 3,
-            watches: 4,
-            traffic,
-        }
+        traffic
     }
 
     #[test]
@@ -150,7 +138,7 @@ mod tests {
         load.sample(0, &metrics(1_000, 1_000), &log);
         assert!(!load.is_due(99) && load.is_due(100));
         let first = load.activity();
-        assert_eq!((first.writes, first.watches, first.leases), (0, 4, 2));
+        assert_eq!(first.writes, 0);
         assert_eq!(first.last_backup_seconds, None);
 
         load.sample(100, &metrics(1_500, 1_000), &log);

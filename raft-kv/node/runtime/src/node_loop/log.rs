@@ -1,13 +1,13 @@
 //! Log messages about the decisions of the replica.
 
 use raft_core::{Event, MemberId, NodeId, RoleName};
+use raft_node_protocol::access::AUDIT;
+use raft_node_replica::Notice;
+use raft_node_replica::ticks::tick_times;
+use raft_node_replica::unstarted::UNSTARTED;
 use tracing::{debug, info, warn};
 
 use super::problems::slow_member;
-use crate::node::replica::Notice;
-use crate::node::ticks::tick_times;
-use crate::node::unstarted::UNSTARTED;
-use crate::store::AUDIT;
 
 /// Logs a notice.
 pub(super) fn notice(notice: &Notice) {

@@ -1,19 +1,20 @@
 //! Changes the membership for operators, and answers them.
 
 use raft_core::{Outcome, ProposalId, RoleName};
+use raft_node_replica::NotDone;
+use raft_node_replica::unstarted::unstarted_addresses;
 use tokio::sync::oneshot;
 
 use super::NodeLoop;
-use crate::node::peers::FoundNode;
-use crate::node::replica::NotDone;
-use crate::node::server::MemberCommand;
-use crate::node::server::requests::ChangeOutcome;
-use crate::node::unstarted::unstarted_addresses;
+use crate::clients::membership_change::MemberCommand;
+use crate::clients::requests::ChangeOutcome;
+use crate::peers::FoundNode;
+use crate::service::Service;
 
-impl NodeLoop {
+impl<S: Service> NodeLoop<S> {
     /// Changes the membership as planned on the one in force.
     pub(super) fn change(&mut self, change: MemberCommand, answer: oneshot::Sender<ChangeOutcome>) {
-        let unreachable_after_ticks = self.parts.service.unreachable_after_ticks;
+        let unreachable_after_ticks = self.parts.clients.unreachable_after_ticks;
         let is_connected = |node| self.parts.peers.found(node).is_some();
         let replica = &mut self.parts.replica;
         if let MemberCommand::Add { node, .. } = &change {

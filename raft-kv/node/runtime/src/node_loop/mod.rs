@@ -1,5 +1,5 @@
-//! The node loop in production. It receives events, passes them to the [`Replica`], and carries out
-//! the resulting actions. The replica makes the decisions, and the simulator drives the same code.
+//! The node loop in production. It receives events, passes them to the replica, and carries out the
+//! resulting actions. The replica makes the decisions, and the simulator drives the same code.
 //!
 //! A round takes everything that has arrived. So one write to the log, one append for each follower
 //! and one round of reads cover all of it.
@@ -13,6 +13,7 @@ mod counts;
 mod damage;
 mod failures;
 mod health;
+pub(crate) mod inbox;
 mod load;
 mod log;
 mod membership;
@@ -30,34 +31,33 @@ use std::time::Duration;
 use raft_core::{FetchJob, ProposalId};
 use raft_log::Reader;
 use raft_log::writer::Writer;
+use raft_node_disk::{Task, WatchedFiles};
+use raft_node_protocol::{Header, Readability};
+use raft_node_replica::ticks::tick_times;
+use raft_node_replica::{Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage};
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::accept::Port;
-use super::disk::check::{CheckJob, ExpectedFiles};
-use super::handshake::HandshakePolicy;
-use super::inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
-use super::marker_file::MarkerFile;
-use super::monitoring::Liveness;
-use super::peers::Peers;
-use super::processor_wait::ProcessorMonitor;
-use super::replica::events::{DiskEvent, FoundDamage, PeerEvent};
-use super::replica::{Action, Replica};
-use super::server::requests::{ChangeOutcome, Context, LoopRequest};
-use super::server::{ClientRead, ClientWrite, LongWrites, Service, authorize_admin};
-use super::status::ClusterView;
-use super::ticks::tick_times;
-use super::watched_files::WatchedFiles;
-use super::workers::{Task, Workers};
-use super::{EntryReply, Exit, NodeMachine};
-use crate::api::Readability;
+use crate::clients::Clients;
+use crate::clients::requests::{ChangeOutcome, ClientRead, ClientWrite, Context, LoopRequest};
+use crate::clients::response::header;
+use crate::monitoring::status::ClusterView;
+use crate::monitoring::{Liveness, StateSize};
+use crate::peers::Peers;
+use crate::port::Port;
+use crate::port::handshake::HandshakePolicy;
+use crate::service::{ReplicaOf, Service};
+use crate::threads::DiskThreads;
+use crate::threads::marker_file::MarkerFile;
+use crate::threads::processor_wait::ProcessorMonitor;
 use checks::Checks;
 use close::CLOSE_MAX;
 use counts::Counts;
 use damage::DamagedFiles;
 use failures::Failures;
 use health::Health;
+use inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
 use load::Load;
 use problems::Problems;
 use watchdog::Watchdog;
@@ -70,24 +70,18 @@ const REQUESTS_MAX: usize = 4096;
 const CLIENTS_TIME: Duration = Duration::from_millis(5);
 
 /// What the loop works with.
-pub(crate) struct Parts {
-    pub(crate) replica: Replica<NodeMachine, ClientWrite, ClientRead>,
-    pub(crate) arrivals: InboxReceivers,
-    pub(crate) service: Arc<Service>,
+pub(crate) struct Parts<S: Service> {
+    pub(crate) replica: ReplicaOf<S>,
+    pub(crate) arrivals: InboxReceivers<S>,
+    pub(crate) clients: Arc<Clients<S>>,
     pub(crate) peers: Peers,
     pub(crate) handshake: Arc<HandshakePolicy>,
     pub(crate) files: WatchedFiles,
-    pub(crate) writer: Writer<WatchedFiles>,
     pub(crate) reader: Reader<WatchedFiles>,
-    pub(crate) fetches: mpsc::Sender<FetchJob>,
-    pub(crate) workers: Workers,
+    pub(crate) threads: DiskThreads<S::Storage>,
     /// Set while the data directory holds a restored state. The file with that state is removed
     /// when the cluster is formed.
     pub(crate) restored_state_in: Option<PathBuf>,
-    /// The thread that checks the files ends when this is dropped.
-    pub(crate) checks: mpsc::Sender<CheckJob>,
-    /// Starts a check that the files are still there.
-    pub(crate) name_checks: mpsc::SyncSender<ExpectedFiles>,
     /// The damaged files that this start has found.
     pub(crate) damage_at_start: Vec<FoundDamage>,
     /// Exists while this node knows that it was removed.
@@ -99,25 +93,26 @@ pub(crate) struct Parts {
 }
 
 /// What has arrived since the last round.
-struct Round {
-    local: Vec<LocalEvent>,
+struct Round<S: Service> {
+    local: Vec<LocalEvent<S::Storage>>,
     peers: Vec<QueuedPeerEvent>,
     /// The first request. The others stay in their queue until there is time for them.
-    request: Option<LoopRequest>,
+    request: Option<LoopRequest<S>>,
     takes_requests: bool,
     /// When the time for clients ends.
     ends: Instant,
 }
 
-pub(crate) struct NodeLoop {
-    parts: Parts,
-    round: Round,
+pub(crate) struct NodeLoop<S: Service> {
+    parts: Parts<S>,
+    round: Round<S>,
     started: Instant,
     /// The time since a member last sent a message. It counts only while a member is connected.
     silent_ticks: u64,
     /// Whether the service has more to do than one round had time for.
     service_is_busy: bool,
-    long_writes: LongWrites,
+    /// The writes that the service holds back.
+    waiting_writes: S::Writes,
     problems: Problems,
     failures: Failures,
     checks: Checks,
@@ -126,8 +121,8 @@ pub(crate) struct NodeLoop {
     health: Health,
     counts: Counts,
     load: Load,
-    /// See [`Inspection`](super::status::Inspection).
-    share_percent: u64,
+    /// As of the last sample.
+    state_size: StateSize,
     /// The operators who wait for a change of the membership.
     changes: BTreeMap<ProposalId, oneshot::Sender<ChangeOutcome>>,
     /// The operators who wait for the end of a defragmentation.
@@ -136,8 +131,8 @@ pub(crate) struct NodeLoop {
     ends_by: Option<Instant>,
 }
 
-impl NodeLoop {
-    pub(crate) fn new(mut parts: Parts, check_interval: Duration) -> Self {
+impl<S: Service> NodeLoop<S> {
+    pub(crate) fn new(mut parts: Parts<S>, check_interval: Duration) -> Self {
         Self {
             checks: Checks::new(check_interval),
             damage: DamagedFiles::after_start(std::mem::take(&mut parts.damage_at_start)),
@@ -152,14 +147,14 @@ impl NodeLoop {
             started: Instant::now(),
             silent_ticks: 0,
             service_is_busy: false,
-            long_writes: LongWrites::default(),
+            waiting_writes: S::Writes::default(),
             problems: Problems::default(),
             failures: Failures::default(),
             watchdog: Watchdog::default(),
             health: Health::default(),
             counts: Counts::default(),
             load: Load::default(),
-            share_percent: 0,
+            state_size: StateSize::default(),
             changes: BTreeMap::new(),
             defragmenting: Vec::new(),
             ends_by: None,
@@ -175,20 +170,25 @@ impl NodeLoop {
             result = self.on_events().and_then(|()| self.carry_out_all());
         }
         // Everyone who still waits gets an answer.
-        self.parts.replica.write(self.long_writes.end());
+        self.parts
+            .replica
+            .write(S::end_writes(&mut self.waiting_writes));
         self.parts.replica.stop();
         while let Some(action) = self.parts.replica.next_action() {
             let _ = self.carry_out(action);
         }
-        let service = self.parts.service.clone();
-        service.end(&mut self.context());
+        let parts = &mut self.parts;
+        parts
+            .clients
+            .service
+            .end(&mut Context::of(&mut parts.replica));
         // No new connections. Those that are open still send their last responses.
         self.parts.port.acceptor.abort();
         match result {
             Ok(()) => self.close().await,
             Err(failed) => {
                 // Dropping the writer waits for its thread, which may hang in a disk that failed.
-                std::thread::spawn(move || drop(self.parts.writer));
+                std::thread::spawn(move || drop(self.parts.threads.writer));
                 failed
             }
         }
@@ -199,8 +199,9 @@ impl NodeLoop {
         let replica = &mut self.parts.replica;
         let wake = self.started + replica.wakes_at(self.started.elapsed());
         let takes_requests = replica.takes_requests();
-        let is_busy =
-            replica.has_work_left() || self.service_is_busy || self.long_writes.is_ready();
+        let is_busy = replica.has_work_left()
+            || self.service_is_busy
+            || S::has_ready_write(&mut self.waiting_writes);
         let Round {
             local,
             peers,
@@ -279,19 +280,24 @@ impl NodeLoop {
                     all_writes.append(&mut writes);
                     all_reads.append(&mut reads);
                 }
-                LoopRequest::Watch(watch) => {
-                    let parts = &self.parts;
-                    parts.service.on_watch(watch, &parts.replica);
+                LoopRequest::Stream(change) => {
+                    let Parts {
+                        clients, replica, ..
+                    } = &self.parts;
+                    let header = clients.observed().header;
+                    clients.service.change_stream(change, header, replica);
                 }
                 LoopRequest::Status(request) => {
-                    let service = &self.parts.service;
-                    service.report_status(request, &self.inspection());
+                    let Parts {
+                        clients, replica, ..
+                    } = &self.parts;
+                    clients.report_status(request, self.status(), replica);
                 }
                 LoopRequest::Backup { caller, answer } => {
                     let replica = &self.parts.replica;
                     // Checked against the state that is copied, because the rights may have changed
                     // since admission.
-                    let allowed = authorize_admin(replica.machine(), &caller);
+                    let allowed = S::authorize_admin(replica.machine(), &caller);
                     let backup = || Some((replica.backup_head()?, replica.machine().backup()));
                     let _ = answer.send(allowed.map(|()| backup()));
                 }
@@ -304,7 +310,7 @@ impl NodeLoop {
                     start,
                     answer,
                 } => {
-                    let allowed = authorize_admin(self.parts.replica.machine(), &caller);
+                    let allowed = S::authorize_admin(self.parts.replica.machine(), &caller);
                     let _ = answer.send(allowed.map(|()| self.check_for_operator(start)));
                 }
                 // It has begun a round, which is all that it is for.
@@ -312,19 +318,15 @@ impl NodeLoop {
             }
         }
         let parts = &mut self.parts;
-        if let Some(store) = parts.replica.machine().store() {
-            // This adds long writes of earlier rounds, so it must run before the data limit is
-            // checked.
-            self.long_writes.take_turns(&mut all_writes, store);
-            parts.service.limit_data(&mut all_writes, &parts.replica);
-        }
+        let service = &parts.clients.service;
+        service.select_writes(&mut self.waiting_writes, &mut all_writes, &parts.replica);
         parts.replica.write(all_writes);
-        self.parts.replica.read(all_reads);
+        parts.replica.read(all_reads);
     }
 
     /// Takes the next request, unless the round has no more time. `count` is the number of requests
     /// that it has taken.
-    fn next_request(&mut self, count: usize) -> Option<LoopRequest> {
+    fn next_request(&mut self, count: usize) -> Option<LoopRequest<S>> {
         let round = &mut self.round;
         if let Some(first) = round.request.take() {
             return Some(first);
@@ -334,7 +336,7 @@ impl NodeLoop {
         takes_more.then(|| self.parts.arrivals.requests.try_recv().ok())?
     }
 
-    fn on_disk_event(&mut self, event: DiskEvent<NodeMachine>) -> Result<(), Exit> {
+    fn on_disk_event(&mut self, event: DiskEvent<S::Storage>) -> Result<(), Exit> {
         if let DiskEvent::Full(full) = event {
             self.problems.full(full);
         }
@@ -344,16 +346,17 @@ impl NodeLoop {
         self.failures.observe(&event, self.parts.replica.ticks());
         if let Some(replaced) = event.pass_to(&mut self.parts.replica)? {
             // Dropping the old state may take long, so another thread does it.
-            self.parts.workers.submit(Task::Forget(replaced));
+            self.parts.threads.workers.submit(Task::Forget(replaced));
         }
         Ok(())
     }
 
     fn on_peer_message(&mut self, message: PeerEvent) {
         match &message {
-            PeerEvent::Envelope(envelope)
-                if self.parts.replica.listens_to(envelope.from.member.node) =>
-            {
+            PeerEvent::Message {
+                message: PeerMessage::Raft(envelope),
+                ..
+            } if self.parts.replica.listens_to(envelope.from.member.node) => {
                 self.silent_ticks = 0;
                 self.health.hear(envelope);
                 self.counts.heard(envelope);
@@ -391,22 +394,25 @@ impl NodeLoop {
         let readability = self.parts.replica.readability();
         let is_removed = readability == Readability::Removed;
         self.parts.removed.set(is_removed, &self.parts.files);
-        let service = self.parts.service.clone();
-        service.set_readability(readability);
-        self.service_is_busy = service.observe(&self.context());
-        if self.parts.replica.has_caught_up() {
-            service.note_caught_up();
+
+        let Parts {
+            clients,
+            replica,
+            port,
+            files,
+            ..
+        } = &mut self.parts;
+        self.service_is_busy = clients.observe(&Context::of(replica), readability);
+        if replica.has_caught_up() {
+            clients.note_caught_up();
         }
-        if let Some(is_closed) = service.is_closed(self.parts.replica.machine()) {
-            self.parts
-                .port
-                .security
-                .set_closed(is_closed, &self.parts.files);
+        if let Some(is_closed) = clients.is_closed(replica.machine()) {
+            port.security.set_closed(is_closed, files);
         }
         Ok(())
     }
 
-    fn next_action(&mut self) -> Option<Action<EntryReply, ClientWrite, ClientRead>> {
+    fn next_action(&mut self) -> Option<Action<S::Storage, ClientWrite<S>, ClientRead<S>>> {
         let replica = &mut self.parts.replica;
         let started = self.started;
         replica
@@ -414,8 +420,10 @@ impl NodeLoop {
             .or_else(|| replica.next_deferred_action(|| started.elapsed()))
     }
 
-    fn context(&mut self) -> Context<'_, NodeMachine> {
-        Context::of(&mut self.parts.replica)
+    /// The header of a response at this moment.
+    fn header(&self) -> Header {
+        let replica = &self.parts.replica;
+        header::<S>(&replica.view(), replica.machine())
     }
 
     fn begin_shutdown(&mut self) {
@@ -427,8 +435,9 @@ impl NodeLoop {
         // Time to transfer leadership, and then to close the log.
         let patience = tick_times(election_timeout.into()) + CLOSE_MAX;
         self.ends_by = Some(Instant::now() + patience);
-        // Ends the watches, so that clients continue them on other nodes.
-        let service = self.parts.service.clone();
-        service.stop(&self.context());
+
+        // Ends the streams, so that clients continue them on other nodes.
+        let parts = &mut self.parts;
+        parts.clients.service.stop(&Context::of(&mut parts.replica));
     }
 }

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_core::{Index, MemberId, NodeId, Raft, Slowness};
+use raft_node_protocol::{DISK_IS_FULL, NodeStatus, state_percent};
+use raft_node_replica::repair::NotFound;
 use tracing::{info, warn};
-
-use crate::api::{DISK_IS_FULL, NodeStatus, state_percent};
-use crate::node::replica::repair::NotFound;
 
 /// After this time, a node without a cluster logs what it waits for. Most clusters are formed at
 /// once.

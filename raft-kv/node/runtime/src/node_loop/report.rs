@@ -1,21 +1,19 @@
 //! What a node reports about itself: its status, its metrics, and problems with other nodes.
 
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
+use raft_node_disk::{StorageFiles, Task};
+use raft_node_machine::StateMachine;
+use raft_node_protocol::{LeaderHint, NodeStatus, Readability};
+use raft_node_replica::ticks::tick_times;
+use raft_node_replica::unstarted::{UNSTARTED, started_members};
+use raft_node_replica::{Defragmentation, ReadRequest, convert, standbys};
 
 use super::NodeLoop;
-use super::failures::Task;
 use super::problems::slow_member;
-use crate::api::{LeaderHint, NodeStatus, Readability, days_until};
-use crate::convert;
-use crate::node::monitoring::{
-    HistoryMetrics, MonitorRequest, NodeMetrics, NodeState, PeerMetrics,
-};
-use crate::node::replica::{Defragmentation, ReadRequest, standbys};
-use crate::node::server::{ClientRead, ClientWrite};
-use crate::node::status::Inspection;
-use crate::node::ticks::tick_times;
-use crate::node::unstarted::{UNSTARTED, started_members};
-use crate::node::{NodeMachine, StateMachine, status};
+use crate::clients::requests::{ClientRead, ClientWrite};
+use crate::monitoring::status::{Inspection, status_of_node};
+use crate::monitoring::{MonitorRequest, NodeMetrics, NodeState, PeerMetrics};
+use crate::service::Service;
 
 /// A node warns that no member reaches it after this number of election timeouts in which it heard
 /// no message, although it was connected to a member.
@@ -24,7 +22,7 @@ const UNHEARD_TIMEOUTS: u64 = 3;
 /// The number of newest entries whose terms `/status.json` shows.
 const RECENT_ENTRIES: u64 = 16;
 
-impl NodeLoop {
+impl<S: Service> NodeLoop<S> {
     /// Updates the report after the clock has moved on by `elapsed` ticks.
     pub(super) fn on_tick(&mut self, elapsed: u32) {
         let ticks = self.parts.replica.ticks();
@@ -77,13 +75,16 @@ impl NodeLoop {
         let now = self.parts.replica.ticks();
         if self.load.is_due(now) {
             self.parts.processor.watch_this_thread();
-            let service = &self.parts.service;
-            let machine = self.parts.replica.machine();
-            self.share_percent = service.share_percent(machine);
-            let store = service.metrics(machine, self.share_percent);
+            let clients = &self.parts.clients;
+            let size = clients.service.state_size(self.parts.replica.machine());
+            self.state_size = size;
             self.problems
-                .state_size(store.state_bytes, store.state_max, store.share_percent);
-            self.load.sample(now, &store, &self.parts.reader.counters());
+                .state_size(size.bytes, size.bytes_max, size.share_percent);
+            self.load.sample(
+                now,
+                &clients.traffic.metrics(),
+                &self.parts.reader.counters(),
+            );
             self.problems.sync_time(self.load.sync_time());
             self.parts.port.security.check_certificate();
             let unusable = self.parts.port.security.unusable();
@@ -116,10 +117,10 @@ impl NodeLoop {
     }
 
     /// Clients may ask for this without a pause, so it must take only microseconds.
-    pub(super) fn inspection(&self) -> Inspection<'_, NodeMachine, ClientWrite, ClientRead> {
+    fn inspection(&self) -> Inspection<'_, S::Storage, ClientWrite<S>, ClientRead<S>> {
         let problems = self.problems.problems().chain(self.peer_problems());
-        let missing_changes = self.parts.replica.history().missing_changes();
-        let damage = self.damage.problems().chain(missing_changes);
+        let of_storage = self.parts.replica.storage().file_problem();
+        let damage = self.damage.problems().chain(of_storage);
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         let problems = problems
             .chain(self.watchdog.problem())
@@ -131,7 +132,7 @@ impl NodeLoop {
             activity: self.load.activity(),
             certificate_days: self.parts.port.security.certificate_ends().map(days_until),
             takes_plain: self.parts.port.security.takes_plain(),
-            share_percent: self.share_percent,
+            share_percent: self.state_size.share_percent,
         }
     }
 
@@ -170,11 +171,11 @@ impl NodeLoop {
     }
 
     /// The status that clients get, without the size of the data directory.
-    fn status(&self) -> NodeStatus {
-        let mut node = status::of_node(&self.inspection());
+    pub(super) fn status(&self) -> NodeStatus {
+        let mut node = status_of_node(&self.inspection());
         let machine = self.parts.replica.machine();
-        let state_max = self.parts.service.state_max;
-        status::add_machine(&mut node, machine, machine.store(), state_max);
+        node.hashes = machine.hashes().map(|(at, hash)| (at.0, hash)).collect();
+        self.parts.clients.service.add_status(&mut node, machine);
         node
     }
 
@@ -247,24 +248,9 @@ impl NodeLoop {
             hanging_seconds: self.watchdog.hanging_seconds(),
             tasks: self.failures.metrics(&self.damage),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
-            history: self.history_metrics(),
-            data_files: replica.catalog().size(),
-            store: self
-                .parts
-                .service
-                .metrics(replica.machine(), self.share_percent),
-        }
-    }
-
-    fn history_metrics(&self) -> HistoryMetrics {
-        let replica = &self.parts.replica;
-        let keeper = replica.history();
-        let store = replica.machine().store();
-        HistoryMetrics {
-            bytes: keeper.archive().bytes(),
-            bytes_max: keeper.bytes_max(),
-            oldest_revision: store.map_or(0, |store| keeper.archive().oldest(store.history())),
-            compacted_revision: store.map_or(0, |store| store.history().compacted()),
+            sessions: replica.machine().session_count(),
+            traffic: self.parts.clients.traffic.metrics(),
+            gauges: self.parts.clients.service.gauges(replica, self.state_size),
         }
     }
 

@@ -6,19 +6,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
+use raft_node_machine::{AnyMachine, ApplyError, StateMachine, StateSnapshot};
+use raft_node_protocol::RequestError;
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::wire::Encoded;
+use raft_node_replica::{Freshness, NotDone, ReadRequest};
 
 use super::*;
-use crate::access::Caller;
-use crate::api::RequestError;
-use crate::node::inbox::spawn_thread;
-use crate::node::launch::{Running, launch};
-use crate::node::monitoring::MonitorRequest;
-use crate::node::replica::{Freshness, NotDone, ReadRequest};
-use crate::node::server::requests::ReadCallback;
-use crate::node::{
-    ApplyError, NodeConfig, NodeMachine, SessionSettings, Sessions, StateMachine, StateSnapshot,
-};
-use crate::wire::{Encoded, SnapshotHead};
+use crate::any_service::AnyService;
+use crate::clients::requests::{BackupState, ReadCallback};
+use crate::config::NodeConfig;
+use crate::launch::{Running, launch};
+use crate::monitoring::MonitorRequest;
+use crate::service::MachineOf;
+use crate::threads::spawn_thread;
 
 /// It only takes time.
 struct Nothing;
@@ -47,14 +48,17 @@ impl StateMachine for Nothing {
     }
 }
 
-type BackupState = Result<Option<(SnapshotHead, StateSnapshot)>, RequestError>;
+type Request = LoopRequest<AnyService>;
+type Copied = Result<BackupState<AnyService>, RequestError>;
 
 /// A read that calls `callback` when it is answered.
-fn read(callback: impl FnOnce(Result<&NodeMachine, NotDone>) + Send + 'static) -> LoopRequest {
+fn read(
+    callback: impl FnOnce(Result<&MachineOf<AnyService>, NotDone>) + Send + 'static,
+) -> Request {
     batch(vec![Box::new(callback)])
 }
 
-fn batch(callbacks: Vec<ReadCallback>) -> LoopRequest {
+fn batch(callbacks: Vec<ReadCallback<AnyService>>) -> Request {
     let reads = callbacks.into_iter().map(|callback| ReadRequest {
         freshness: Freshness::Stale,
         min_applied: Index::ZERO,
@@ -66,31 +70,27 @@ fn batch(callbacks: Vec<ReadCallback>) -> LoopRequest {
     }
 }
 
-fn backup() -> (LoopRequest, oneshot::Receiver<BackupState>) {
+fn backup() -> (Request, oneshot::Receiver<Copied>) {
     let (answer, state) = oneshot::channel();
     let caller = Caller::default();
     (LoopRequest::Backup { caller, answer }, state)
 }
 
-async fn start(dir: &Path, closing: watch::Receiver<bool>) -> Running {
+async fn start(dir: &Path) -> Running<AnyService> {
     let config = NodeConfig {
         segment_bytes: 1 << 20,
         listen: "127.0.0.1:0".into(),
         ..NodeConfig::new(1, dir, BTreeMap::from([(1, "127.0.0.1:1".to_owned())]))
     };
-    let alive = tokio::sync::mpsc::channel(1).0;
-    let second = Duration::from_secs(1);
-    let service = Service::new(&config, second, &Nothing, closing, alive);
-    let machine = Sessions::of_any(Nothing, SessionSettings::default());
-    launch(config, machine, Arc::new(service)).await.unwrap()
+    let application = AnyService::application(AnyMachine::new(Nothing));
+    launch(config, application).await.unwrap()
 }
 
 /// Sends requests to a node, with an event before them. Returns whether the loop has processed the
 /// event before the last request, so not all of them in one round.
-async fn gives_turns(requests: impl IntoIterator<Item = LoopRequest>) -> bool {
+async fn gives_turns(requests: impl IntoIterator<Item = Request>) -> bool {
     let home = tempfile::tempdir().unwrap();
-    let (_closing, closing) = watch::channel(false);
-    let node = start(home.path(), closing).await;
+    let node = start(home.path()).await;
     let inbox = &node.inbox.requests;
     let local = node.inbox.local.clone();
     // Until the node answers reads.
@@ -124,7 +124,7 @@ async fn gives_turns(requests: impl IntoIterator<Item = LoopRequest>) -> bool {
 /// Otherwise, other events would wait until all requests are carried out.
 #[tokio::test]
 async fn a_round_takes_a_limited_number_of_requests() {
-    let nothing = |_| -> ReadCallback { Box::new(|_| {}) };
+    let nothing = |_| -> ReadCallback<AnyService> { Box::new(|_| {}) };
     let many = batch((0..REQUESTS_MAX).map(nothing).collect());
     assert!(gives_turns([many]).await);
 }
@@ -137,8 +137,7 @@ async fn a_round_takes_requests_for_a_limited_time() {
 #[tokio::test]
 async fn a_node_stops_if_one_of_its_threads_panics() {
     let home = tempfile::tempdir().unwrap();
-    let (_closing, closing) = watch::channel(false);
-    let node = start(home.path(), closing).await;
+    let node = start(home.path()).await;
     spawn_thread("history", node.inbox.local.clone(), || panic!("a bug")).unwrap();
     let why = "thread history: a bug".into();
     assert_eq!(node.exit.await.unwrap(), Exit::Panicked(why));

@@ -3,12 +3,13 @@
 //!
 //! `docs/operations.md` lists all waits.
 
+use raft_node_disk::{Call, Lane, StorageFiles};
+use raft_node_protocol::DISK_HANGS;
+use raft_node_replica::ticks::tick_times;
 use tracing::{info, warn};
 
 use super::NodeLoop;
-use crate::api::DISK_HANGS;
-use crate::node::ticks::tick_times;
-use crate::node::watched_files::Call;
+use crate::service::Service;
 
 /// How often a node checks that its files are still there, in ticks.
 const NAME_CHECK_TICKS: u64 = 200;
@@ -68,13 +69,15 @@ impl Watchdog {
     }
 }
 
-impl NodeLoop {
+impl<S: Service> NodeLoop<S> {
     /// Looks at the calls in progress, after the clock has moved on by `elapsed` ticks.
     pub(super) fn watch_disk(&mut self, elapsed: u32) {
         let replica = &mut self.parts.replica;
+        let storage = replica.storage();
+        let machine = replica.machine();
         let awaited = Awaited {
-            checkpoint: replica.apply_waits_for_checkpoint(),
-            history: replica.waits_for_history(),
+            checkpoint: storage.holds_requests(Lane::Take, machine),
+            history: storage.holds_requests(Lane::History, machine),
         };
         // A node that sleeps always wakes up slightly late, so a pause is longer than that.
         let awake = elapsed.min(2 * replica.sleep_ticks_max());
@@ -88,7 +91,11 @@ impl NodeLoop {
         if replica.ticks() >= self.watchdog.check_names_at {
             self.watchdog.check_names_at = replica.ticks() + NAME_CHECK_TICKS;
             // This fails while an earlier check still waits.
-            let _ = self.parts.name_checks.try_send(self.expected_files());
+            let _ = self
+                .parts
+                .threads
+                .name_checks
+                .try_send(self.expected_files());
         }
     }
 }

@@ -11,11 +11,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use raft_core::{Boot, Identity, MemberId, NodeId};
 use raft_net_tcp::{Hello, Local, Policy, Refusal, Role};
-
-use super::bootstrap::NodeAddresses;
-use crate::access::{Caller, Token, decode_hello};
-use crate::release::Release;
-use crate::{convert, wire};
+use raft_node_protocol::access::{Caller, Token, decode_hello};
+use raft_node_protocol::release::Release;
+use raft_node_protocol::wire;
+use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::convert;
+use raft_node_replica::wire::encode_node_info;
 
 /// Refusal code: the node is not a member.
 const NOT_A_MEMBER: u16 = 1;
@@ -30,7 +31,7 @@ const CLUSTER_WITHOUT_NODE: u16 = 3;
 const NOT_CAUGHT_UP: u16 = 4;
 
 /// What a node says instead of a denial, until it has caught up after its start.
-pub(crate) const MAY_LACK_USERS: &str =
+pub const MAY_LACK_USERS: &str =
     "this node has not caught up yet, and may not know your user, token or rights; try again soon";
 
 /// Whether a refusal says that a cluster exists, and that the refused node is no member of it.
@@ -47,7 +48,7 @@ const BOOTS_MAX: usize = 1024;
 const INCARNATIONS_MAX: usize = 8;
 
 /// Whether a client may send requests now.
-pub(crate) type Admits = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
+pub type Admits = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
 
 /// The policy, shared by the listener and all outgoing connections of a node.
 pub struct HandshakePolicy {
@@ -84,12 +85,12 @@ impl HandshakePolicy {
     }
 
     /// Sets which clients may send requests. With a valid token, they need no certificate.
-    pub(crate) fn with_clients(self, admits: Admits) -> Self {
+    pub fn with_clients(self, admits: Admits) -> Self {
         Self { admits, ..self }
     }
 
     /// Sets what answers [`may_lack_users`](Self::may_lack_users).
-    pub(crate) fn with_catch_up(self, may_lack_users: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
+    pub fn with_catch_up(self, may_lack_users: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
         Self {
             may_lack_users,
             ..self
@@ -98,17 +99,17 @@ impl HandshakePolicy {
 
     /// Whether a client that is not admitted may be valid, because this node has not caught up.
     /// Ask this first.
-    pub(crate) fn may_lack_users(&self) -> bool {
+    pub fn may_lack_users(&self) -> bool {
         (self.may_lack_users)()
     }
 
     /// Whether a client may send requests now: its user is known, and its token is valid.
-    pub(crate) fn admits(&self, caller: &Caller) -> bool {
+    pub fn admits(&self, caller: &Caller) -> bool {
         (self.admits)(caller)
     }
 
     /// Whether a token is valid now.
-    pub(crate) fn has_token(&self, token: &Token) -> bool {
+    pub fn has_token(&self, token: &Token) -> bool {
         self.admits(&Caller {
             user: token.user().to_owned().into(),
             token: Some(token.hash()),
@@ -120,7 +121,7 @@ impl HandshakePolicy {
     pub fn local(&self) -> Local {
         let state = self.state();
         Local {
-            application: wire::encode_node_info(&self.release, &state.address),
+            application: encode_node_info(&self.release, &state.address),
             ..Local::new(wire::PROTOCOL, convert::identity_to_net(state.identity))
         }
     }
@@ -274,7 +275,6 @@ mod tests {
     use raft_core::{ClusterId, Incarnation};
 
     use super::*;
-    use crate::access::encode_hello;
 
     const OURS: ClusterId = ClusterId([1; 16]);
 

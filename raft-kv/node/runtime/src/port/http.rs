@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::handshake::HandshakePolicy;
 use super::security::NodeSecurity;
-use crate::clients::LocalClients;
+use crate::clients::in_process::LocalClients;
 use crate::config::NodeConfig;
 use crate::monitoring::{Liveness, SendRequest};
 use crate::service::Service;

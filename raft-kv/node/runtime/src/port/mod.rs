@@ -1,5 +1,11 @@
-//! Accepts connections. Messages of other nodes become events of the node loop, and clients are
-//! passed to [`server`].
+//! The one port of a node. Messages of other nodes become events of the node loop, and clients are
+//! passed to [`clients`](crate::clients).
+
+pub(crate) mod handshake;
+pub(crate) mod http;
+pub(crate) mod listen;
+pub(crate) mod network;
+pub(crate) mod security;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,18 +20,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tracing::warn;
 
-use super::config::check_address;
-use super::handshake_thread::HandshakeThread;
-use super::inbox::{Inbox, QueuedPeerEvent};
-use super::replica::events::PeerEvent;
-use super::security::NodeSecurity;
-use super::server::{self, Service};
-use crate::convert;
-use crate::wire::{self, DecodeError, kind};
-
-/// Limit on the bytes of one peer's frames that wait for the node loop. Beyond it, its connection
-/// is not read.
-const PEER_BYTES_MAX: u32 = 16 << 20;
+use crate::clients::{Clients, socket};
+use crate::node_loop::inbox::Inbox;
+use crate::peers::incoming::serve_peer;
+use crate::service::Service;
+use crate::threads::handshakes::HandshakeThread;
+use security::NodeSecurity;
 
 /// The open port of a node.
 pub(crate) struct Port {
@@ -33,20 +33,20 @@ pub(crate) struct Port {
     pub acceptor: JoinHandle<()>,
     pub connections: Arc<Connections>,
     /// Returns an error when the HTTP thread has ended. It ends after the acceptor.
-    pub http_ended: oneshot::Receiver<Infallible>,
+    pub http_ended: Option<oneshot::Receiver<Infallible>>,
     pub handshakes: HandshakeThread,
     pub security: Arc<NodeSecurity>,
 }
 
 impl Port {
     /// Starts to accept connections.
-    pub(super) fn open(
+    pub(crate) fn open<S: Service>(
         listener: Listener,
-        http_ended: oneshot::Receiver<Infallible>,
+        http_ended: Option<oneshot::Receiver<Infallible>>,
         handshakes: HandshakeThread,
         security: Arc<NodeSecurity>,
-        inbox: &Inbox,
-        service: &Arc<Service>,
+        inbox: &Inbox<S>,
+        clients: &Arc<Clients<S>>,
     ) -> Self {
         security.log(listener.local_addr());
         let connections = Arc::new(Connections::default());
@@ -54,12 +54,12 @@ impl Port {
             listener,
             security.clone(),
             inbox.clone(),
-            service.clone(),
+            clients.clone(),
             connections.clone(),
         );
         // Not on the thread of the node loop, which must not wait for files or certificates.
         handshakes.runtime.spawn(security.clone().watch_files());
-        tokio::spawn(service.clone().run(inbox.requests.clone()));
+        tokio::spawn(clients.clone().run(inbox.requests.clone()));
         Self {
             acceptor: tokio::spawn(accepting),
             connections,
@@ -76,11 +76,11 @@ impl Port {
 }
 
 /// Accepts connections until the task is dropped. `security` has the transport of the listener.
-async fn accept(
+async fn accept<S: Service>(
     mut listener: Listener,
     security: Arc<NodeSecurity>,
-    inbox: Inbox,
-    service: Arc<Service>,
+    inbox: Inbox<S>,
+    clients: Arc<Clients<S>>,
     connections: Arc<Connections>,
 ) {
     loop {
@@ -92,7 +92,7 @@ async fn accept(
             Role::Client => {
                 link.security = security.of_client(link.security);
                 let client = link.security.clone();
-                let served = server::serve(service.clone(), link, inbox.requests.clone());
+                let served = socket::serve(clients.clone(), link, inbox.requests.clone());
                 let outdated = async move { security.client_outdated(&client).await };
                 tokio::spawn(async move {
                     tokio::select! {
@@ -128,173 +128,6 @@ async fn close_when(outdated: impl Future<Output = ()>, sender: Sender) {
     outdated.await;
     sender.close();
     std::future::pending::<()>().await;
-}
-
-/// Passes the messages of a peer to the node loop until the connection ends or a message cannot be
-/// decoded.
-async fn serve_peer(mut link: Link, peers: mpsc::Sender<QueuedPeerEvent>, received: &AtomicU64) {
-    // First, because the replica has to know the release before it hears anything else of this
-    // boot.
-    let event = node_info(&link.hello, link.remote.ip());
-    if peers
-        .send(QueuedPeerEvent {
-            event,
-            _permit: None,
-        })
-        .await
-        .is_err()
-    {
-        return;
-    }
-    let Some(reason) = forward_frames(&mut link, &peers, received).await else {
-        return;
-    };
-    if let Some(event) = disconnected_event(link.hello.role, &link.hello.identity, &reason) {
-        // This fails only if the node has stopped.
-        let _ = peers
-            .send(QueuedPeerEvent {
-                event,
-                _permit: None,
-            })
-            .await;
-    }
-}
-
-/// Passes frames on until the connection ends. Returns the reason, or none if this side ended it.
-async fn forward_frames(
-    link: &mut Link,
-    peers: &mpsc::Sender<QueuedPeerEvent>,
-    received: &AtomicU64,
-) -> Option<CloseReason> {
-    // Limits the memory of messages that wait. When it is full, nothing is read, and TCP slows the
-    // peer down.
-    let capacity = Arc::new(Semaphore::new(PEER_BYTES_MAX as usize));
-    loop {
-        let frames = match link.receiver.recv_many().await {
-            Ok(frames) => frames,
-            Err(reason) => return Some(reason),
-        };
-        let bytes = frames.iter().map(|frame| HEADER_BYTES + frame.body.len());
-        received.fetch_add(bytes.sum::<usize>() as u64, Ordering::Relaxed);
-        for frame in frames {
-            let permit = reserve(&capacity, frame.body.len()).await;
-            match decode_frame(&link.hello.identity, frame) {
-                Ok(event) => {
-                    if peers
-                        .send(QueuedPeerEvent {
-                            event,
-                            _permit: permit,
-                        })
-                        .await
-                        .is_err()
-                    {
-                        return None;
-                    }
-                }
-                Err(error) => {
-                    // Returning closes the connection. The peer connects again, with a longer
-                    // back-off each time.
-                    warn!(who = %link.hello.identity, remote = %link.remote, %error, "cannot decode a frame from a peer");
-                    return None;
-                }
-            }
-        }
-    }
-}
-
-/// Waits until there is room for a frame. A frame larger than the limit takes all of it.
-async fn reserve(capacity: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
-    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(PEER_BYTES_MAX);
-    capacity.clone().acquire_many_owned(bytes).await.ok()
-}
-
-/// The release and the address that a peer's handshake contains.
-fn node_info(hello: &raft_net_tcp::Hello, remote: IpAddr) -> PeerEvent {
-    let (release, address) = convert::node_info(hello);
-    PeerEvent::NodeInfo {
-        from: convert::member_from_net(&hello.identity),
-        boot: Boot(hello.identity.boot),
-        release,
-        address: peer_address(address, remote),
-    }
-}
-
-/// The address of a peer that listens on `address` and connected from `remote`.
-fn peer_address(address: String, remote: IpAddr) -> Option<String> {
-    match address.parse::<SocketAddr>() {
-        // The peer listens on all of its addresses. Only the connection shows one of them.
-        Ok(all) if all.ip().is_unspecified() => {
-            Some(SocketAddr::new(remote.to_canonical(), all.port()).to_string())
-        }
-        // The text comes from the network, and this node will connect to it.
-        _ => check_address(&address).is_ok().then_some(address),
-    }
-}
-
-/// Returns an event if the end of a connection suggests that the peer's process has ended. A silent
-/// connection does not: the silence may be shorter than an election timeout.
-pub fn disconnected_event(
-    role: Role,
-    named: &raft_net_tcp::Identity,
-    reason: &CloseReason,
-) -> Option<PeerEvent> {
-    let ended = matches!(
-        reason,
-        CloseReason::Ended
-            | CloseReason::Truncated { .. }
-            | CloseReason::Remote(Refusal::Finished)
-            | CloseReason::Io(ErrorKind::ConnectionReset)
-    );
-    // The extra connection for bulk data also ends when it is not needed any more.
-    (role == Role::Peer && ended).then(|| PeerEvent::Disconnected {
-        from: convert::member_from_net(named),
-    })
-}
-
-/// Decodes a frame of a peer. `named` is the identity in the handshake of the connection.
-///
-/// # Errors
-/// The frame is malformed, or its sender does not match the handshake.
-pub fn decode_frame(
-    named: &raft_net_tcp::Identity,
-    frame: Frame,
-) -> Result<PeerEvent, DecodeError> {
-    match frame.kind {
-        kind::ENVELOPE => {
-            let envelope = wire::decode_envelope(frame.body)?;
-            let from = envelope.from;
-            // Otherwise, a node could vote in the name of another one.
-            if from.member != convert::member_from_net(named) || from.boot.0 != named.boot {
-                let detail = "the sender does not match the handshake";
-                return Err(DecodeError::Malformed {
-                    what: "envelope",
-                    detail,
-                });
-            }
-            Ok(PeerEvent::Envelope(envelope))
-        }
-        kind::BOOTSTRAP => Ok(PeerEvent::Bootstrap {
-            // These messages take their sender from the handshake, so it cannot be forged in them.
-            from: convert::member_from_net(named),
-            message: wire::decode_bootstrap(frame.body)?,
-        }),
-        kind::FETCH => Ok(PeerEvent::Fetch {
-            from: convert::member_from_net(named),
-            message: wire::decode_fetch(frame.body)?,
-        }),
-        kind::SNAPSHOT => Ok(PeerEvent::Snapshot {
-            from: convert::member_from_net(named),
-            message: wire::decode_snapshot_message(frame.body)?,
-        }),
-        kind::PING => Ok(PeerEvent::Ping {
-            from: convert::member_from_net(named),
-            message: wire::decode_ping(frame.body)?,
-        }),
-        kind => Err(DecodeError::UnknownKind {
-            what: "frame between nodes",
-            kind,
-        }),
-    }
 }
 
 /// Limit on the number of nodes whose received bytes are counted. Former members may connect too,
@@ -360,53 +193,5 @@ impl Connections {
     /// Never poisoned, because no code panics while it holds the lock.
     fn received(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<AtomicU64>>> {
         self.received.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn a_peer_on_a_wildcard_address_is_reached_at_its_connection_address() {
-        let at = |address: &str, remote: &str| {
-            let reached = peer_address(address.to_owned(), remote.parse().unwrap());
-            reached.unwrap_or_default()
-        };
-        assert_eq!(at("0.0.0.0:7101", "10.0.0.5"), "10.0.0.5:7101");
-        assert_eq!(at("[::]:7101", "::ffff:10.0.0.5"), "10.0.0.5:7101");
-        assert_eq!(at("[::]:7101", "fe80::1"), "[fe80::1]:7101");
-        assert_eq!(at("10.0.0.6:7101", "10.0.0.5"), "10.0.0.6:7101");
-        assert_eq!(at("node-1:7101", "10.0.0.5"), "node-1:7101");
-        assert_eq!(at("", "10.0.0.5"), "");
-        assert_eq!(at("a\u{7}:1", "10.0.0.5"), "");
-    }
-
-    #[test]
-    fn only_the_end_of_a_process_counts_as_disconnected() {
-        let identity = raft_net_tcp::Identity::default();
-        let is_reported = |role, reason| disconnected_event(role, &identity, &reason).is_some();
-        assert!(is_reported(Role::Peer, CloseReason::Ended));
-        assert!(is_reported(
-            Role::Peer,
-            CloseReason::Io(ErrorKind::ConnectionReset)
-        ));
-        assert!(is_reported(
-            Role::Peer,
-            CloseReason::Truncated { have: 1, need: 9 }
-        ));
-        assert!(is_reported(
-            Role::Peer,
-            CloseReason::Remote(Refusal::Finished)
-        ));
-        let after = Duration::from_millis(500);
-        assert!(!is_reported(Role::Peer, CloseReason::Silence { after }));
-        assert!(!is_reported(
-            Role::Peer,
-            CloseReason::Remote(Refusal::Silence)
-        ));
-        assert!(!is_reported(Role::PeerBulk, CloseReason::Ended));
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use raft_net_tcp::Backoff;
+use raft_node_protocol::wire::CLIENT_FRAME_BYTES_MAX;
 
-use super::config::NodeConfig;
-use crate::wire::CLIENT_FRAME_BYTES_MAX;
+use crate::config::NodeConfig;
 
 /// The number of files that connections leave to the rest of the node. A log that cannot open a
 /// file stops it.
@@ -14,26 +14,19 @@ const FILES_RESERVED: u64 = 200;
 /// The least time for an attempt to connect with TLS, which takes more round trips.
 const TLS_CONNECT_MAX: Duration = Duration::from_millis(500);
 
-/// The limit on the connections of all clients.
-pub(super) fn client_connections_max(config: &NodeConfig) -> usize {
-    network_with(config, false).client.connections_max
-}
-
-/// Network settings for a node with or without TLS.
-pub(super) fn network_with(config: &NodeConfig, tls: bool) -> raft_net_tcp::Config {
+/// Network settings for a node. Its storage keeps at most `open_files` files open.
+pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp::Config {
     let mut net = network(config.election_timeout, config.heartbeat);
-    if tls {
+    if config.tls_dir.is_some() {
         net.connect_timeout = net.connect_timeout.max(TLS_CONNECT_MAX);
     }
-    // A data file stays open. At worst, there is one for each 16 MiB of the state.
-    let data_files = Some(config.state_max >> 24).filter(|_| config.state_max > 0);
     let open_files_max = open_files_max();
-    let data_files = data_files.unwrap_or(u64::MAX).min(open_files_max / 4);
-    limit_sockets(&mut net, open_files_max - data_files);
+    let open_files = open_files.min(open_files_max / 4);
+    limit_sockets(&mut net, open_files_max - open_files);
     net
 }
 
-/// Adapts the limits on connections to that on open files. Clients, those of etcd, which have the
+/// Adapts the limits on connections to that on open files. Clients, those of HTTP, which have the
 /// same limit, and handshakes together leave room for the other nodes.
 fn limit_sockets(net: &mut raft_net_tcp::Config, open_files_max: u64) {
     let sockets = open_files_max.saturating_sub(FILES_RESERVED);

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use raft_core::{MemberId, Membership};
 use raft_net_tcp::{OnlyTls, Plain, Security, Transport};
+use raft_node_disk::WatchedFiles;
+use raft_node_protocol::{CERTIFICATES_UNUSED, days_until, ends_in};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-use super::config::{NodeConfig, NodeConfigError};
-use super::marker_file::MarkerFile;
-use super::watched_files::WatchedFiles;
-use crate::api::{CERTIFICATES_UNUSED, days_until, ends_in};
+use crate::config::{NodeConfig, NodeConfigError};
+use crate::threads::marker_file::MarkerFile;
 
 /// How often a node looks for new certificates.
 const RELOAD_EVERY: Duration = Duration::from_secs(10);
@@ -52,7 +52,6 @@ trait Files: Send + Sync {
     fn last_plain(&self) -> Option<(Duration, IpAddr)>;
 
     /// Whether the certificate is valid for a host name.
-    #[cfg(feature = "http")]
     fn is_named(&self, host: &str) -> bool;
 }
 
@@ -74,7 +73,6 @@ impl Files for raft_net_tcp::tls::Tls {
         self.last_plain()
     }
 
-    #[cfg(feature = "http")]
     fn is_named(&self, host: &str) -> bool {
         let own = self.own_certificate();
         own.is_some_and(|certificate| certificate.is_for(host))
@@ -82,8 +80,8 @@ impl Files for raft_net_tcp::tls::Tls {
 }
 
 /// The transport of a node.
-pub(crate) struct NodeSecurity {
-    pub(crate) transport: Arc<dyn Transport>,
+pub struct NodeSecurity {
+    pub transport: Arc<dyn Transport>,
     /// None without TLS.
     files: Option<Arc<dyn Files>>,
     /// Whether the settings allow connections without TLS.
@@ -115,10 +113,11 @@ struct Failure {
 }
 
 impl NodeSecurity {
-    /// Loads the certificates, if the settings name any.
-    pub(crate) fn load(config: &NodeConfig) -> Result<Self, NodeConfigError> {
+    /// Loads the certificates, if the settings name any. `http` names the versions of HTTP that the
+    /// node offers with TLS.
+    pub fn load(config: &NodeConfig, http: &[&str]) -> Result<Self, NodeConfigError> {
         match &config.tls_dir {
-            Some(dir) => Self::with_tls(dir, config),
+            Some(dir) => Self::with_tls(dir, config, http),
             None => Ok(Self::new(Arc::new(Plain), None, config, true)),
         }
     }
@@ -147,13 +146,7 @@ impl NodeSecurity {
     }
 
     #[cfg(feature = "tls")]
-    fn with_tls(dir: &Path, config: &NodeConfig) -> Result<Self, NodeConfigError> {
-        // The etcd API uses gRPC, which needs HTTP/2.
-        let http: &[&str] = match (cfg!(feature = "etcd"), cfg!(feature = "http")) {
-            (true, _) => &["h2", "http/1.1"],
-            (false, true) => &["http/1.1"],
-            (false, false) => &[],
-        };
+    fn with_tls(dir: &Path, config: &NodeConfig, http: &[&str]) -> Result<Self, NodeConfigError> {
         let tls = raft_net_tcp::tls::Tls::for_node(dir, config.id, config.tls_migrate, http);
         let tls = Arc::new(tls.map_err(|error| NodeConfigError::Tls(error.to_string()))?);
         Ok(Self::new(
@@ -165,27 +158,29 @@ impl NodeSecurity {
     }
 
     #[cfg(not(feature = "tls"))]
-    fn with_tls(_: &Path, _: &NodeConfig) -> Result<Self, NodeConfigError> {
-        Err(NodeConfigError::Tls(crate::release::NO_TLS.into()))
+    fn with_tls(_: &Path, _: &NodeConfig, _: &[&str]) -> Result<Self, NodeConfigError> {
+        Err(NodeConfigError::Tls(
+            raft_node_protocol::release::NO_TLS.into(),
+        ))
     }
 
     /// Whether the node has certificates.
-    pub(crate) fn uses_tls(&self) -> bool {
+    pub fn uses_tls(&self) -> bool {
         self.files.is_some()
     }
 
     /// Whether access is closed.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         *self.closed.borrow()
     }
 
     /// Whether connections without TLS are possible.
-    pub(crate) fn takes_plain(&self) -> bool {
+    pub fn takes_plain(&self) -> bool {
         self.allows_plain && !self.is_closed()
     }
 
     /// Notes whether access is closed. If so, connections without TLS end.
-    pub(crate) fn set_closed(&self, closed: bool, disk: &WatchedFiles) {
+    pub fn set_closed(&self, closed: bool, disk: &WatchedFiles) {
         self.closed_file.set(closed, disk);
 
         // This is called after each round, but access is rarely closed or opened.
@@ -200,7 +195,7 @@ impl NodeSecurity {
 
     /// Notes the members, if node `me` is one of them. Their certificates are good for clients,
     /// too.
-    pub(crate) fn set_members(&self, me: MemberId, members: &Membership) {
+    pub fn set_members(&self, me: MemberId, members: &Membership) {
         // A node that joins still applies the memberships from before.
         if !members.contains(me) {
             return;
@@ -216,7 +211,7 @@ impl NodeSecurity {
 
     /// How the connection of a client is secured. The certificate of a node that is not a member
     /// proves nothing.
-    pub(crate) fn of_client(&self, security: Security) -> Security {
+    pub fn of_client(&self, security: Security) -> Security {
         if is_other_node(&self.members.borrow(), &security) {
             Security {
                 certificate: None,
@@ -228,7 +223,7 @@ impl NodeSecurity {
     }
 
     /// Waits until a client is a node that is not a member any more.
-    pub(crate) async fn removed(&self, client: &Security) {
+    pub async fn removed(&self, client: &Security) {
         let mut members = self.members.subscribe();
         // This cannot fail, because the sender is in `self`.
         let _ = members.wait_for(|now| is_other_node(now, client)).await;
@@ -236,7 +231,7 @@ impl NodeSecurity {
 
     /// Waits until the connection of a client should end: it may not be secure any more, or the
     /// client is a node that was removed.
-    pub(crate) async fn client_outdated(&self, client: &Security) {
+    pub async fn client_outdated(&self, client: &Security) {
         tokio::select! {
             () = self.transport.outdated(client) => {}
             () = self.removed(client) => {}
@@ -244,8 +239,7 @@ impl NodeSecurity {
     }
 
     /// Waits until access is closed. Never returns if it is closed already.
-    #[cfg(feature = "http")]
-    pub(crate) async fn closes(&self) {
+    pub async fn closes(&self) {
         let mut closed = self.closed.subscribe();
         while closed.changed().await.is_ok() {
             if *closed.borrow_and_update() {
@@ -255,14 +249,13 @@ impl NodeSecurity {
     }
 
     /// Whether the node has a certificate for a host name.
-    #[cfg(feature = "http")]
-    pub(crate) fn is_named(&self, host: &str) -> bool {
+    pub fn is_named(&self, host: &str) -> bool {
         let files = self.files.as_ref();
         files.is_some_and(|files| files.is_named(host))
     }
 
     /// Checks the node's own certificate. Call it once a second, because the clock may change.
-    pub(crate) fn check_certificate(&self) {
+    pub fn check_certificate(&self) {
         let Some(files) = &self.files else { return };
         let check = CertificateCheck {
             ends: files.certificate_ends(),
@@ -278,7 +271,7 @@ impl NodeSecurity {
     }
 
     /// When the certificate of the node ends, as Unix time in seconds. None without TLS.
-    pub(crate) fn certificate_ends(&self) -> Option<u64> {
+    pub fn certificate_ends(&self) -> Option<u64> {
         self.own_certificate().ends
     }
 
@@ -286,7 +279,7 @@ impl NodeSecurity {
     ///
     /// If the clock is wrong, the node's own certificate seems invalid, too. Then the node refuses
     /// the certificates of clients.
-    pub(crate) fn unusable(&self) -> Option<String> {
+    pub fn unusable(&self) -> Option<String> {
         let why = match &self.files {
             Some(_) => self.own_certificate().refusal.clone()?,
             None => self.is_closed().then(|| NEEDS_TLS.to_owned())?,
@@ -295,7 +288,7 @@ impl NodeSecurity {
     }
 
     /// Logs who can connect to this node.
-    pub(crate) fn log(&self, listen: SocketAddr) {
+    pub fn log(&self, listen: SocketAddr) {
         if self.is_closed() && !self.uses_tls() {
             return error!("{NEEDS_TLS}");
         }
@@ -313,7 +306,7 @@ impl NodeSecurity {
     }
 
     /// Looks for new certificates from time to time, and warns before the one in use ends.
-    pub(crate) async fn watch_files(self: Arc<Self>) {
+    pub async fn watch_files(self: Arc<Self>) {
         let mut warned: Option<Instant> = None;
         while self.uses_tls() {
             if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
@@ -328,7 +321,7 @@ impl NodeSecurity {
     }
 
     /// Loads new certificates, if there are any.
-    pub(crate) async fn reload(self: Arc<Self>) {
+    pub async fn reload(self: Arc<Self>) {
         let Some(files) = self.files.clone() else {
             return;
         };
@@ -371,14 +364,14 @@ impl NodeSecurity {
     }
 
     /// Whether new certificates are there that cannot be used.
-    pub(crate) fn has_failed(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         failure.is_some()
     }
 
     /// What an operator has to do, for the status. `plain` is the number of connections without
     /// TLS.
-    pub(crate) fn problems(&self, plain: u64) -> impl Iterator<Item = String> {
+    pub fn problems(&self, plain: u64) -> impl Iterator<Item = String> {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         let failure = failure.as_ref();
         let unused = failure.map(|failure| format!("{CERTIFICATES_UNUSED}: {}", failure.why));
@@ -400,7 +393,7 @@ impl NodeSecurity {
 }
 
 /// Whether access was closed when the node with this data directory was stopped.
-pub(crate) fn was_closed(data_dir: &Path) -> bool {
+pub fn was_closed(data_dir: &Path) -> bool {
     data_dir.join(CLOSED_FILE).exists()
 }
 
@@ -442,10 +435,7 @@ fn is_other_node(members: &Option<Membership>, security: &Security) -> bool {
 }
 
 /// Refuses an address that other machines can reach, unless the settings allow it.
-pub(crate) fn check_exposure(
-    config: &NodeConfig,
-    address: SocketAddr,
-) -> Result<(), NodeConfigError> {
+pub fn check_exposure(config: &NodeConfig, address: SocketAddr) -> Result<(), NodeConfigError> {
     let allowed = config.tls_dir.is_some() || config.insecure;
     // `::ffff:127.0.0.1` is a loopback address, too.
     if allowed || address.ip().to_canonical().is_loopback() {
@@ -483,7 +473,6 @@ mod tests {
             None
         }
 
-        #[cfg(feature = "http")]
         fn is_named(&self, _: &str) -> bool {
             false
         }

@@ -17,7 +17,7 @@ use std::{fs, io, thread};
 
 use raft_core::ProcessorWait;
 
-use super::random;
+use crate::random;
 
 const SLEEP_MICROS_MAX: u64 = 20_000;
 

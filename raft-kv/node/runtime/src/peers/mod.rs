@@ -1,5 +1,7 @@
-//! Outgoing connections to the other nodes. Each carries messages in one direction only, and is
-//! opened again when it ends.
+//! Connections to the other nodes. Each carries messages in one direction only. This node opens
+//! those for its own messages, and opens them again when they end.
+
+pub(crate) mod incoming;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,14 +11,14 @@ use raft_core::{Boot, Envelope, Incarnation, MemberId, NodeId};
 use raft_net_tcp::{
     CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Role, Transport,
 };
+use raft_node_machine::wire::MEMBERS_MAX;
+use raft_node_protocol::release::Release;
+use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::{PeerMessage, convert};
 use tokio::runtime::Handle;
 use tracing::{debug, trace};
 
-use super::bootstrap::{BootstrapMessage, NodeAddresses};
-use super::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
-use crate::convert;
-use crate::release::Release;
-use crate::wire::{self, FetchMessage, MEMBERS_MAX, PingMessage, SnapshotMessage, kind};
+use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 
 /// How a node connects to others.
 #[derive(Clone)]
@@ -233,8 +235,8 @@ impl Peers {
         Peer::spawn(address, dial, overflow, self.seed ^ node.0)
     }
 
-    /// Sends a request for blocks, or a response. The member asks again if either is lost.
-    pub(crate) fn send_fetch(&mut self, to: NodeId, message: &FetchMessage) {
+    /// Sends a message. The replica tolerates its loss.
+    pub(crate) fn send(&mut self, to: NodeId, message: &PeerMessage) {
         let bulk = message.is_bulk();
         if bulk && !self.bulk.contains_key(&to) {
             if self.address(to).is_none() {
@@ -252,9 +254,9 @@ impl Peers {
         }
         let peers = if bulk { &self.bulk } else { &self.peers };
         let Some(peer) = peers.get(&to) else { return };
-        let body = wire::encode_fetch(message);
-        if let Err(error) = peer.try_send(kind::FETCH, 0, body) {
-            trace!(%to, %error, "a fetch message was not sent");
+        let (kind, body) = message.encode();
+        if let Err(error) = peer.try_send(kind, 0, body) {
+            trace!(%to, kind, %error, "a message was not sent");
         }
     }
 
@@ -308,49 +310,6 @@ impl Peers {
             }
         }
         nodes
-    }
-
-    /// Sends a Raft message. Raft tolerates its loss.
-    pub(crate) fn send(&self, envelope: &Envelope) {
-        let Some(peer) = self.peers.get(&envelope.to.node) else {
-            return;
-        };
-        let body = wire::encode_envelope(envelope);
-        if let Err(error) = peer.try_send(kind::ENVELOPE, 0, body) {
-            trace!(to = %envelope.to, %error, "an envelope was not sent");
-        }
-    }
-
-    /// Sends a message about a snapshot. A lost message is sent again.
-    pub(crate) fn send_snapshot_message(&self, to: NodeId, message: &SnapshotMessage) {
-        let Some(peer) = self.peers.get(&to) else {
-            return;
-        };
-        let body = wire::encode_snapshot_message(message);
-        if let Err(error) = peer.try_send(kind::SNAPSHOT, 0, body) {
-            trace!(%to, %error, "a snapshot message was not sent");
-        }
-    }
-
-    /// Sends a bootstrap message. A lost message is sent again.
-    pub(crate) fn send_bootstrap(&self, to: NodeId, message: &BootstrapMessage) {
-        let Some(peer) = self.peers.get(&to) else {
-            return;
-        };
-        let body = wire::encode_bootstrap(message);
-        if let Err(error) = peer.try_send(kind::BOOTSTRAP, 0, body) {
-            debug!(%to, %error, "a bootstrap message was not sent");
-        }
-    }
-
-    /// Sends a ping or its answer. The next ping replaces a lost one.
-    pub(crate) fn send_ping(&self, to: NodeId, message: &PingMessage) {
-        let Some(peer) = self.peers.get(&to) else {
-            return;
-        };
-        if let Err(error) = peer.try_send(kind::PING, 0, wire::encode_ping(message)) {
-            trace!(%to, %error, "a ping message was not sent");
-        }
     }
 
     /// Describes problems with the nodes for which `matters` is true: a new data directory, another

@@ -1,0 +1,129 @@
+//! Sends the addresses of the members to all clients. A client needs them to find another node if
+//! its own is removed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::{MemberAddresses, Reply, Request, Response, wire};
+
+use super::Clients;
+use super::admission::Admission;
+use super::responder::{Held, Outgoing, Outlet};
+use super::response::PreparedResponse;
+use crate::service::Service;
+
+/// The open connections, and what they were told.
+#[derive(Debug)]
+pub(super) struct Announcements<S: Service> {
+    subscribers: BTreeMap<u64, Subscriber<S>>,
+    last_number: u64,
+    /// The addresses in the newest membership that this node has applied. None before the first.
+    members: Option<MemberAddresses>,
+}
+
+#[derive(Debug)]
+struct Subscriber<S: Service> {
+    outlet: Outlet<S>,
+    /// None if the client has not proven who it is.
+    caller: Option<Caller>,
+}
+
+impl<S: Service> Default for Announcements<S> {
+    fn default() -> Self {
+        Self {
+            subscribers: BTreeMap::new(),
+            last_number: 0,
+            members: None,
+        }
+    }
+}
+
+impl<S: Service> Clients<S> {
+    /// Sends the addresses to every client that may know them. Called after a membership change is
+    /// committed.
+    pub(crate) fn announce_members(&self, members: MemberAddresses) {
+        let mut announcements = self.announcements();
+        for subscriber in announcements.subscribers.values() {
+            self.tell(subscriber, &members);
+        }
+
+        // For clients that connect later.
+        announcements.members = Some(members);
+    }
+
+    /// Sends the addresses if the client may learn them, as in the status.
+    fn tell(&self, subscriber: &Subscriber<S>, members: &MemberAddresses) {
+        let (Some(caller), Some(rules)) = (&subscriber.caller, self.rules()) else {
+            return;
+        };
+        let observed = *self.observed();
+        let admission = Admission::<S> {
+            caller,
+            rules: &rules,
+            observed,
+        };
+        if admission.authorize(&Request::Status).is_err() {
+            return;
+        }
+
+        let response = Response {
+            header: observed.header,
+            body: Ok(Reply::Addresses(members.clone())),
+        };
+        // This fails only if the connection has ended.
+        let _ = subscriber.outlet.send(Outgoing {
+            request_id: wire::NOT_ASKED,
+            response: PreparedResponse::Response(response),
+            held: Held::Nothing,
+        });
+    }
+
+    /// Never poisoned, because no code panics while it holds the lock.
+    fn announcements(&self) -> MutexGuard<'_, Announcements<S>> {
+        self.announcements
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A connection gets the announcements until this is dropped.
+pub(super) struct Subscription<S: Service> {
+    clients: Arc<Clients<S>>,
+    number: u64,
+}
+
+impl<S: Service> Subscription<S> {
+    pub(super) fn new(
+        clients: &Arc<Clients<S>>,
+        outlet: Outlet<S>,
+        caller: Option<Caller>,
+    ) -> Self {
+        let subscriber = Subscriber { outlet, caller };
+        let mut announcements = clients.announcements();
+        // The client may only know old addresses.
+        if let Some(members) = &announcements.members {
+            clients.tell(&subscriber, members);
+        }
+
+        announcements.last_number += 1;
+        let number = announcements.last_number;
+        announcements.subscribers.insert(number, subscriber);
+        Self {
+            clients: clients.clone(),
+            number,
+        }
+    }
+}
+
+impl<S: Service> Drop for Subscription<S> {
+    fn drop(&mut self) {
+        let subscriber = self
+            .clients
+            .announcements()
+            .subscribers
+            .remove(&self.number);
+        // After the lock is released, because the messages in the channel may be dropped with it.
+        drop(subscriber);
+    }
+}

@@ -1,0 +1,124 @@
+//! The way of a response from the node loop to its connection.
+
+use raft_node_protocol::{Header, Protocol, Reply, RequestError, Response};
+use tokio::sync::mpsc;
+
+use super::metrics::RequestStart;
+use super::quota::Permit;
+use super::response::PreparedResponse;
+use crate::service::{ErrorOf, Service};
+
+/// The channel for the responses of a connection.
+pub type Outlet<S> = mpsc::UnboundedSender<Outgoing<S>>;
+
+/// A response for the task that encodes and sends it.
+#[derive(Debug)]
+pub struct Outgoing<S: Service> {
+    pub request_id: u64,
+    pub response: PreparedResponse<S::Protocol>,
+    pub held: Held<S>,
+}
+
+/// What a response keeps until it is sent.
+#[derive(Debug)]
+pub enum Held<S: Service> {
+    /// The request's share of the quotas, and its data for the metrics.
+    Request(Permit, Option<RequestStart>),
+    /// What the service counts for a message of a stream.
+    Stream(S::InFlight),
+    /// Nothing, because the response is small and sent only once.
+    Nothing,
+}
+
+/// Sends the response to one request. Holds the request's share of the quotas.
+#[derive(Debug)]
+pub struct Responder<S: Service> {
+    pub request_id: u64,
+    outgoing: Outlet<S>,
+    permit: Permit,
+    /// Data for the metrics. None if the request could not be decoded, or was counted before.
+    pub(super) start: Option<RequestStart>,
+}
+
+impl<S: Service> Responder<S> {
+    pub(super) fn new(
+        request_id: u64,
+        outgoing: Outlet<S>,
+        permit: Permit,
+        start: Option<RequestStart>,
+    ) -> Self {
+        Self {
+            request_id,
+            outgoing,
+            permit,
+            start,
+        }
+    }
+
+    /// Leaves the request out of the metrics.
+    #[must_use]
+    pub fn uncounted(self) -> Self {
+        Self {
+            start: None,
+            ..self
+        }
+    }
+
+    /// Whether the connection has ended, so that nobody gets the response.
+    pub fn is_closed(&self) -> bool {
+        self.outgoing.is_closed()
+    }
+
+    /// Sends the response.
+    pub fn send(self, header: Header, body: Result<Reply<S::Protocol>, ErrorOf<S>>) {
+        self.respond(PreparedResponse::Response(Response { header, body }));
+    }
+
+    /// Sends the response, or an error if there is no room for it. It is dropped if the connection
+    /// has ended.
+    pub fn respond(self, response: PreparedResponse<S::Protocol>) {
+        let Self {
+            request_id,
+            outgoing,
+            mut permit,
+            start,
+        } = self;
+        let response = if permit.grow_to(content_bytes::<S>(&response)) {
+            response
+        } else {
+            without_capacity(response)
+        };
+        let _ = outgoing.send(Outgoing {
+            request_id,
+            response,
+            held: Held::Request(permit, start),
+        });
+    }
+}
+
+/// About how much memory the content of a response takes. Other requests have counted their largest
+/// reply already.
+fn content_bytes<S: Service>(response: &PreparedResponse<S::Protocol>) -> usize {
+    match response {
+        PreparedResponse::Applied(_, output) => output.byte_count(),
+        PreparedResponse::Response(Response {
+            body: Ok(Reply::App(reply)),
+            ..
+        }) => S::content_bytes(reply),
+        PreparedResponse::Response(_) => 0,
+    }
+}
+
+/// The error for a client that has too many unread replies. A command was applied, so the client
+/// has to repeat it with the same number.
+fn without_capacity<P: Protocol>(response: PreparedResponse<P>) -> PreparedResponse<P> {
+    let (header, error) = match response {
+        PreparedResponse::Applied(header, _) => (header, RequestError::Unknown),
+        PreparedResponse::Response(Response { header, body }) => match body {
+            Ok(Reply::Command(_) | Reply::Session(_)) => (header, RequestError::Unknown),
+            _ => (header, RequestError::Busy),
+        },
+    };
+    let body = Err(error);
+    PreparedResponse::Response(Response { header, body })
+}

@@ -1,0 +1,273 @@
+//! Controls a running node and its cluster, whatever state it replicates.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_node_client::{AdminError, Client, Comparison, Overview};
+use raft_node_disk::WatchedFiles;
+use raft_node_protocol::{
+    Admin, AdminReply, MemberStatus, NodeStatus, Opaque, Protocol, RequestError,
+};
+use raft_node_replica::Exit;
+use tokio::sync::{oneshot, watch};
+
+use crate::config::reachable;
+use crate::monitoring::status::ClusterView;
+use crate::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
+use crate::port::security::NodeSecurity;
+
+/// Controls a running node and its cluster: status, members, leadership, and the end of the node.
+///
+/// Every node accepts every request. Those of operators go to the leader. They are repeated until
+/// they succeed or their time is over, 10 s by default.
+pub struct NodeControl<P: Protocol = Opaque> {
+    pub(crate) node: Arc<Shared<P>>,
+    pub(crate) timeout: Duration,
+}
+
+/// What all handles of a node share. The node stops when it is dropped.
+pub(crate) struct Shared<P: Protocol> {
+    pub(crate) stop: Box<dyn Fn() + Send + Sync>,
+    pub(crate) monitor: SendRequest,
+    pub(crate) liveness: Arc<Liveness>,
+    pub(crate) local_addr: SocketAddr,
+    pub(crate) security: Arc<NodeSecurity>,
+    pub(crate) files: WatchedFiles,
+    pub(crate) view: watch::Receiver<ClusterView>,
+    /// None while the node runs.
+    pub(crate) exit: watch::Receiver<Option<Exit>>,
+    /// A client of the cluster that this node belongs to.
+    pub(crate) client: Client<P>,
+}
+
+impl<P: Protocol> Drop for Shared<P> {
+    fn drop(&mut self) {
+        (self.stop)();
+    }
+}
+
+impl<P: Protocol> fmt::Debug for NodeControl<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeControl")
+            .field("local_addr", &self.node.local_addr)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Why a request to a node failed.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NodeError {
+    /// The request is not possible. Nothing was changed, and trying again does not help.
+    #[error("{0}")]
+    Refused(RequestError),
+    /// The request timed out. Nothing was changed, and nothing will be.
+    #[error("not done: {0}")]
+    NotDone(String),
+    /// The request timed out, or the result was lost. A command may have been applied, or may be
+    /// applied later, but only once.
+    #[error("outcome unknown, it may have been done: {0}")]
+    Unknown(String),
+    /// This node has stopped. A command that was in progress may have been applied.
+    #[error("the node has stopped: {0}")]
+    Stopped(Exit),
+}
+
+/// The node itself.
+impl<P: Protocol> NodeControl<P> {
+    /// Tells the node to stop. It accepts no further requests, answers open ones, and closes its
+    /// log. [`ended`](Self::ended) waits for the end.
+    pub fn stop(&self) {
+        (self.node.stop)();
+    }
+
+    /// Waits until the node has stopped, and says why. Without a call of [`stop`](Self::stop), a
+    /// node stops only after an error, so end the process then.
+    pub async fn ended(&self) -> Exit {
+        let mut exit = self.node.exit.clone();
+        let ended = exit.wait_for(Option::is_some).await;
+        let exit = ended.ok().and_then(|exit| exit.clone());
+        exit.unwrap_or(Exit::RuntimeEnded)
+    }
+
+    /// The address on which the node listens.
+    #[must_use]
+    pub fn local_addr(&self) -> SocketAddr {
+        self.node.local_addr
+    }
+
+    /// Looks for new certificates in [`NodeConfig::tls_dir`] now. The node also does it every ten
+    /// seconds.
+    pub async fn reload_certificates(&self) {
+        self.node.security.clone().reload().await;
+    }
+
+    /// Reports that the program cannot write a file of its own, such as an audit log. For 15 s, the
+    /// status shows `why`, and `/health` fails. The metrics count a failure of the task `files`.
+    pub fn report_file_failure(&self, why: String) {
+        self.node.files.report_failure(why);
+    }
+
+    /// Whether the node loop works, as at `/livez`. If not, only a restart helps.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.node.liveness.is_live()
+    }
+
+    /// The state of the node in a few words, such as `follows node 2`. None if it has stopped.
+    pub async fn summary(&self) -> Option<String> {
+        let (answer, state) = oneshot::channel();
+        (self.node.monitor)(MonitorRequest::State(answer));
+        let NodeState { node, .. } = state.await.ok()?;
+        Some(match &node.leader {
+            _ if node.is_forming() => node.error,
+            _ if node.is_leader() => format!("leader in term {}", node.term),
+            Some(leader) => format!("follows node {}", leader.node),
+            None => format!("no leader in term {}", node.term),
+        })
+    }
+}
+
+/// The cluster. `raft-cli` can do all this, too.
+impl<P: Protocol> NodeControl<P> {
+    /// The status of this node. It is the same as in `raft-cli status`.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn status(&self) -> Result<NodeStatus, NodeError> {
+        let address = reachable(self.node.local_addr).to_string();
+        let status = self.client().status(&address).await;
+        status.map_err(|why| self.not_done(&why))
+    }
+
+    /// The status of all members that answer.
+    pub async fn overview(&self) -> Overview {
+        self.client().overview().await
+    }
+
+    /// Watches the leader, the members and the version. The receiver always has the newest view,
+    /// and `changed` waits for the next one.
+    #[must_use]
+    pub fn watch_cluster(&self) -> watch::Receiver<ClusterView> {
+        self.node.view.clone()
+    }
+
+    /// Adds the node that runs at `address` with [`NodeConfig::joining`], now or later. It votes as
+    /// soon as it has caught up. If a member with this id lost its disk, the node replaces it, and
+    /// must run already. Returns all members.
+    ///
+    /// # Errors
+    /// See [`NodeError`]. It is refused if a member with this id still answers.
+    pub async fn add_member(
+        &self,
+        id: u64,
+        address: impl Into<String>,
+    ) -> Result<Vec<MemberStatus>, NodeError> {
+        let address = address.into();
+        let voter = true;
+        let add = Admin::AddMember {
+            id,
+            address,
+            voter,
+            standby: false,
+            force: false,
+        };
+        self.change_members(add).await
+    }
+
+    /// Removes a member. Returns the others.
+    ///
+    /// # Errors
+    /// See [`NodeError`]. It is refused if the remaining voters had no majority that answers.
+    pub async fn remove_member(&self, id: u64) -> Result<Vec<MemberStatus>, NodeError> {
+        let remove = Admin::RemoveMember { id, force: false };
+        self.change_members(remove).await
+    }
+
+    /// Changes the address of a member, which must already answer there. Returns all members.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn move_member(
+        &self,
+        id: u64,
+        address: impl Into<String>,
+    ) -> Result<Vec<MemberStatus>, NodeError> {
+        let address = address.into();
+        let force = false;
+        let update = Admin::UpdateMember { id, address, force };
+        self.change_members(update).await
+    }
+
+    async fn change_members(&self, admin: Admin) -> Result<Vec<MemberStatus>, NodeError> {
+        match self.admin(admin).await? {
+            AdminReply::Members { members, .. } => Ok(members),
+            other => Err(NodeError::Unknown(format!("unexpected answer: {other:?}"))),
+        }
+    }
+
+    /// Transfers leadership to a member, or to the most suitable one. Returns its id. It leads a
+    /// moment later.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, NodeError> {
+        // In the request, 0 lets the leader choose.
+        if to == Some(0) {
+            let why = "there is no node 0".to_owned();
+            return Err(NodeError::Refused(RequestError::Invalid(why)));
+        }
+
+        let to = to.unwrap_or(0);
+        match self.admin(Admin::TransferLeadership { to }).await? {
+            AdminReply::Transferring { to } => Ok(to),
+            other => Err(NodeError::Unknown(format!("unexpected answer: {other:?}"))),
+        }
+    }
+
+    /// Sends any request of an operator to the leader.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, NodeError> {
+        let done = self.client().admin(admin).await;
+        done.map_err(|error| self.exit().map_or(error.into(), NodeError::Stopped))
+    }
+
+    /// Compares the states of all members after the same log entry. They differ only if `apply` is
+    /// not deterministic, or after a hardware error.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn compare_states(&self) -> Result<Comparison, NodeError> {
+        let compared = self.client().compare_states().await;
+        compared.map_err(|error| self.not_done(&error))
+    }
+
+    /// The error for a request that changes nothing.
+    pub(crate) fn not_done(&self, why: &dyn fmt::Display) -> NodeError {
+        let why = NodeError::NotDone(why.to_string());
+        self.exit().map_or(why, NodeError::Stopped)
+    }
+
+    /// Why the node has stopped, if it has.
+    fn exit(&self) -> Option<Exit> {
+        self.node.exit.borrow().clone()
+    }
+
+    pub(crate) fn client(&self) -> Client<P> {
+        self.node.client.timeout(self.timeout)
+    }
+}
+
+impl From<AdminError> for NodeError {
+    fn from(error: AdminError) -> Self {
+        match error {
+            AdminError::Refused(why) => Self::Refused(why),
+            AdminError::NotApplied(why) => Self::NotDone(why.to_string()),
+            AdminError::Unknown(why) => Self::Unknown(why.to_string()),
+        }
+    }
+}

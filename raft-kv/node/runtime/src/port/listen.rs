@@ -1,0 +1,91 @@
+//! Binds the address of a node, and listens on it.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use raft_net_tcp::{Listener, Secured};
+use tokio::net::{TcpSocket, lookup_host};
+use tokio::sync::mpsc;
+
+use super::handshake::SharedHandshakePolicy;
+use super::security::check_exposure;
+use crate::config::{NodeConfig, NodeConfigError};
+use crate::peers::Dialer;
+
+/// Limit on the connections that wait in the kernel.
+const BACKLOG: u32 = 1024;
+
+/// Reserves the address, without accepting connections. The node may need time to load its state,
+/// and clients should try others meanwhile.
+///
+/// # Errors
+/// Others can reach the address, and there is no TLS. The inner error means that the address cannot
+/// be used. [`listen`] reports it, after any problem with the data directory.
+pub(crate) async fn bind(config: &NodeConfig) -> Result<io::Result<TcpSocket>, NodeConfigError> {
+    let found = match lookup_host(&config.listen).await {
+        Ok(found) => found,
+        Err(error) => return Ok(Err(error)),
+    };
+    let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
+    // A name can have several addresses, and some may not be usable here.
+    for address in found {
+        result = reserve(address);
+        if let Ok((address, _)) = &result {
+            check_exposure(config, *address)?;
+            break;
+        }
+    }
+    Ok(result.map(|(_, socket)| socket))
+}
+
+/// Binds a socket. Returns its address too, which has the real port.
+fn reserve(address: SocketAddr) -> io::Result<(SocketAddr, TcpSocket)> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        // `[::]` means all addresses on every machine, so that one configuration suits all.
+        SocketAddr::V6(_) if address.ip().is_unspecified() => {
+            let Ok(socket) = TcpSocket::new_v6() else {
+                return reserve((Ipv4Addr::UNSPECIFIED, address.port()).into());
+            };
+            rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+            socket
+        }
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+
+    // Otherwise, a node could not start again while connections of the last start linger.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok((socket.local_addr()?, socket))
+}
+
+/// Starts to listen. The handshakes run on their own thread. Without `http`, the listener refuses HTTP
+/// connections.
+pub(crate) fn listen(
+    config: &NodeConfig,
+    socket: io::Result<TcpSocket>,
+    dialer: &Dialer,
+    http: Option<mpsc::Sender<Secured>>,
+) -> Result<Listener, raft_net_tcp::BindError> {
+    let failed = |source| raft_net_tcp::BindError::Io {
+        address: config.listen.clone(),
+        source,
+    };
+    // A socket and its tasks belong to the runtime in which they are created.
+    let _entered = dialer.runtime.enter();
+    let socket = socket.and_then(|socket| socket.listen(BACKLOG));
+    let local = dialer.handshake.clone();
+    let listener = Listener::from_tcp(
+        socket.map_err(failed)?,
+        dialer.config.clone(),
+        dialer.transport.clone(),
+        move || local.local(),
+        SharedHandshakePolicy(dialer.handshake.clone()),
+        http,
+    )?;
+    // With port 0, only the listener knows the real port.
+    let address = config.advertise.clone();
+    let address = address.unwrap_or_else(|| listener.local_addr().to_string());
+    dialer.handshake.announce(address);
+    Ok(listener)
+}

@@ -1,0 +1,71 @@
+//! The threads that write and read the log.
+
+use std::sync::{Arc, mpsc};
+
+use raft_core::{FetchJob, Index, JobId};
+use raft_log::writer::{Completion, Writer, WriterOptions};
+use raft_log::{Log, Reader, Space};
+use raft_node_disk::{OpenedDirectory, WatchedFiles};
+use raft_node_replica::{DiskEvent, Storage};
+
+use super::spawn_thread;
+use crate::node_loop::inbox::{LocalEvent, LocalQueue};
+
+/// Starts the thread that writes the log. It reports through `answers` what is durable, and whether
+/// it failed.
+pub(crate) fn spawn_writer<T: Storage>(
+    log: Log<WatchedFiles>,
+    dir: Arc<OpenedDirectory>,
+    answers: LocalQueue<T>,
+) -> std::io::Result<Writer<WatchedFiles>> {
+    let mut was_full = false;
+    // The queue needs no limit: `Replica::takes_requests` limits the commands of clients, and the
+    // core limits the entries from the leader.
+    let options = WriterOptions {
+        queue_batches_max: usize::MAX,
+        queue_bytes_max: usize::MAX,
+        ..WriterOptions::default()
+    };
+    Writer::spawn_with(log, options, move |completion| {
+        let (event, space) = match completion {
+            Completion::Durable(commit) => {
+                let durable = DiskEvent::Durable {
+                    job: JobId(commit.job),
+                    took: commit.took,
+                };
+                (Some(durable), Some(commit.space))
+            }
+            Completion::Failed { error, .. } => (Some(dir.failed(error.to_string())), None),
+            Completion::Retired { last } => (Some(DiskEvent::SegmentsRetired(Index(last))), None),
+            Completion::Full { .. } => (None, Some(Space::Full)),
+            Completion::Space(space) => (None, Some(space)),
+            _ => (None, None),
+        };
+        let full = space.map(|space| space == Space::Full);
+        // Each sync reports the space, but the node only needs the changes.
+        let changed = full.filter(|&full| std::mem::replace(&mut was_full, full) != full);
+        for event in event.into_iter().chain(changed.map(DiskEvent::Full)) {
+            // This fails only if the node has stopped.
+            let _ = answers.send(LocalEvent::Disk(event));
+        }
+    })
+}
+
+/// Starts the thread that reads the log. It ends when the returned sender is dropped.
+pub(crate) fn spawn_reader<T: Storage>(
+    reader: Reader<WatchedFiles>,
+    dir: Arc<OpenedDirectory>,
+    answers: LocalQueue<T>,
+) -> std::io::Result<mpsc::Sender<FetchJob>> {
+    let (jobs, inbox) = mpsc::channel::<FetchJob>();
+    spawn_thread("log-reader", answers.clone(), move || {
+        for job in inbox {
+            let answer = raft_node_disk::fetch(&reader, job).unwrap_or_else(|why| dir.failed(why));
+            // The node loop has ended.
+            if answers.send(LocalEvent::Disk(answer)).is_err() {
+                return;
+            }
+        }
+    })?;
+    Ok(jobs)
+}

@@ -1,0 +1,95 @@
+//! Empty files in the data directory, for facts that a node must know at once after its start.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use raft_node_disk::{WatchedFiles, write_marker};
+use tokio::task::spawn_blocking;
+use tracing::error;
+
+/// The pause after a failure.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// A file that exists while a fact holds.
+#[derive(Debug)]
+pub(crate) struct MarkerFile {
+    /// Locked while the file is created or removed.
+    path: Mutex<PathBuf>,
+    is_set: AtomicBool,
+    /// Set after a failure, until the next attempt begins.
+    retry_at: Mutex<Option<Instant>>,
+}
+
+impl MarkerFile {
+    pub(crate) fn open(data_dir: &Path, name: &str) -> Arc<Self> {
+        let path = data_dir.join(name);
+        Arc::new(Self {
+            is_set: AtomicBool::new(path.exists()),
+            path: Mutex::new(path),
+            retry_at: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::Relaxed)
+    }
+
+    fn retry_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.retry_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Creates or removes the file, if the fact has changed or the last attempt has failed. Call it
+    /// after each round. Another thread does the work, because the disk may hang.
+    pub(crate) fn set(self: &Arc<Self>, is_set: bool, disk: &WatchedFiles) {
+        let has_changed = is_set != self.is_set();
+        let retry = self.retry_at().take_if(|at| *at <= Instant::now());
+        if !has_changed && retry.is_none() {
+            return;
+        }
+        self.is_set.store(is_set, Ordering::Relaxed);
+
+        let marker = self.clone();
+        let disk = disk.clone();
+        spawn_blocking(move || {
+            let path = marker.path.lock().unwrap_or_else(PoisonError::into_inner);
+            // There may be several of these calls, and the last one sees the last state.
+            if let Err(error) = write_marker(&disk, &path, marker.is_set()) {
+                let what = format!("cannot create or remove {}", path.display());
+                if has_changed {
+                    error!(%error, "{what}; trying again each second");
+                }
+                disk.report_failure(format!("{what}: {error}"));
+                *marker.retry_at() = Some(Instant::now() + RETRY_AFTER);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sets the marker again and again, as the node loop does.
+    async fn set_until(marker: &Arc<MarkerFile>, disk: &WatchedFiles, is_done: impl Fn() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !is_done() {
+            assert!(Instant::now() < deadline, "it never happened");
+            marker.set(true, disk);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_that_cannot_be_created_is_reported_and_created_later() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("missing");
+        let marker = MarkerFile::open(&dir, "marker");
+        let disk = WatchedFiles::default();
+
+        set_until(&marker, &disk, || disk.take_failure().is_some()).await;
+        std::fs::create_dir(&dir).unwrap();
+        set_until(&marker, &disk, || dir.join("marker").exists()).await;
+    }
+}
