@@ -10,13 +10,12 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use raft_kv_api::access::Caller;
 use raft_kv_api::{
-    AccessReply, Command, CommandReply, Header, KvReply, KvRequest, KvStatus, LeaderHint,
-    LeaseReply, LeaseRequest, MemberStatus, NodeStatus, Operation, Reply, Request, RequestError,
-    Response, Watch, WatchReply, validate_command, validate_query, validate_range, wire,
+    Command, Header, KvReply, KvRequest, KvStatus, LeaderHint, LeaseReply, LeaseRequest,
+    MemberStatus, NodeStatus, Operation, Reply, Request, RequestError, Response, Watch, WatchReply,
+    validate_command, validate_query, validate_range, wire,
 };
 use raft_kv_files::history::Archive;
 use raft_kv_service::watchers::{Notification, Watchers};
-use raft_kv_store;
 use raft_kv_store::large_value::without_evicted;
 use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
 use raft_net_tcp::{
@@ -90,7 +89,7 @@ impl FakeCluster {
     pub async fn start(nodes: u64) -> FakeCluster {
         let shared = FakeState {
             cluster: *b"fake cluster 1.0",
-            store: store::with_sessions(Settings::default()),
+            store: with_sessions(Settings::default()),
             user: Bytes::new(),
             term: 1,
             leader: Some(1),
@@ -343,9 +342,9 @@ fn answer(
         return true;
     }
     match request {
-        Request::Watch(watch) => shared.watch(connection, frame.request_id, watch),
-        Request::Unwatch { request } => shared.unwatch(connection, request),
-        Request::WatchProgress { request, revision } => {
+        Request::App(KvRequest::Watch(watch)) => shared.watch(connection, frame.request_id, watch),
+        Request::App(KvRequest::Unwatch { request }) => shared.unwatch(connection, request),
+        Request::App(KvRequest::WatchProgress { request, revision }) => {
             let id = (connection, request);
             shared.watchers.watches.request_progress(id, revision);
         }
@@ -382,41 +381,11 @@ impl FakeState {
         let leads = self.leader == Some(node);
         match request {
             Request::Status => Fate::answer(Ok(Reply::Status(Box::new(self.status(node))))),
-            Request::Read { stale: false, .. } | Request::ReadTransaction { stale: false, .. }
-                if !leads =>
-            {
-                Fate::answer(Err(self.not_leader()))
+            Request::Confirm { stale, min_applied } => {
+                let early = self.before_read(node, stale, min_applied);
+                early.unwrap_or_else(|| Fate::answer(Ok(Reply::Confirmed)))
             }
-            // A real node waits until it has applied the entry.
-            Request::Read { min_applied, .. } | Request::ReadTransaction { min_applied, .. }
-                if self.store.applied().0 < min_applied =>
-            {
-                Fate::Silence
-            }
-            Request::ReadTransaction { transaction, .. } => {
-                let (reply, _) =
-                    without_evicted(|fetch| self.store.read_transaction(&transaction, fetch));
-                Fate::answer(
-                    transaction
-                        .validate_read()
-                        .map(|()| Reply::Transaction(reply)),
-                )
-            }
-            Request::Read { query, .. } => Fate::answer(match validate_query(&query) {
-                Ok(()) => self
-                    .store
-                    .query(&query, REPLY_BYTES_MAX)
-                    .map(Reply::Query)
-                    .map_err(Into::into),
-                Err(error) => Err(error),
-            }),
-            Request::Lease(_) if !leads => Fate::answer(Err(self.not_leader())),
-            Request::Lease(request) => Fate::answer(self.lease_request(&request)),
-            Request::Watch(_) | Request::Unwatch { .. } | Request::WatchProgress { .. } => {
-                Fate::Silence
-            }
-            Request::Access if !leads => Fate::answer(Err(self.not_leader())),
-            Request::Access => Fate::answer(Ok(Reply::Access(AccessReply::of(&self.store)))),
+            Request::App(request) => self.read(node, request),
             Request::Backup { .. } if self.faults.front() == Some(&Fault::LoseRequest) => {
                 self.faults.pop_front();
                 Fate::HangUp
@@ -435,6 +404,49 @@ impl FakeState {
         }
     }
 
+    /// What happens to a read that this node cannot answer. None if it can.
+    fn before_read(&self, node: u64, stale: bool, min_applied: u64) -> Option<Fate> {
+        if !stale && self.leader != Some(node) {
+            return Some(Fate::answer(Err(self.not_leader())));
+        }
+
+        // A real node waits until it has applied the entry.
+        (self.store.applied().0 < min_applied).then_some(Fate::Silence)
+    }
+
+    fn read(&mut self, node: u64, request: KvRequest) -> Fate {
+        let early = match request {
+            KvRequest::Read {
+                stale, min_applied, ..
+            }
+            | KvRequest::ReadTransaction {
+                stale, min_applied, ..
+            } => self.before_read(node, stale, min_applied),
+            _ => self.before_read(node, false, 0),
+        };
+        if let Some(fate) = early {
+            return fate;
+        }
+
+        let reply = match request {
+            KvRequest::Read { query, .. } => validate_query(&query)
+                .and_then(|()| Ok(KvReply::Query(self.store.query(&query, REPLY_BYTES_MAX)?))),
+            KvRequest::ReadTransaction { transaction, .. } => {
+                let (reply, _) =
+                    without_evicted(|fetch| self.store.read_transaction(&transaction, fetch));
+                transaction
+                    .validate_read()
+                    .map(|()| KvReply::Transaction(reply))
+            }
+            KvRequest::Lease(request) => self.lease_request(&request).map(KvReply::Lease),
+            KvRequest::Access => Ok(KvReply::Access(self.store.access_reply())),
+            KvRequest::Watch(_) | KvRequest::Unwatch { .. } | KvRequest::WatchProgress { .. } => {
+                return Fate::Silence;
+            }
+        };
+        Fate::answer(reply.map(Reply::App))
+    }
+
     fn write(&mut self, command: &Command) -> Fate {
         let registers = command.operation.is_none();
         // Faults are only for writes, and not for opening a session.
@@ -444,7 +456,7 @@ impl FakeState {
             self.faults.pop_front()
         };
         match fault {
-            None | Some(Fault::Nothing) => Fate::answer(Ok(Reply::Command(self.apply(command)))),
+            None | Some(Fault::Nothing) => Fate::answer(Ok(self.apply(command))),
             Some(Fault::LoseResponse) => {
                 self.apply(command);
                 Fate::HangUp
@@ -465,12 +477,12 @@ impl FakeState {
                     principal: self.user.clone(),
                     ..Command::end_session(command.session)
                 });
-                Fate::answer(Ok(Reply::Command(self.apply(command))))
+                Fate::answer(Ok(self.apply(command)))
             }
         }
     }
 
-    fn apply(&mut self, command: &Command) -> CommandReply {
+    fn apply(&mut self, command: &Command) -> Reply {
         let at = LogId {
             index: Index(self.store.applied().0 + 1),
             term: Term(self.term),
@@ -514,7 +526,8 @@ impl FakeState {
             // For a silent member, longer than the election timeout below.
             silent_ms: leads.then_some(if self.is_cut_off(id) { 12_345 } else { 1 }),
         };
-        NodeStatus {
+
+        let mut status = NodeStatus {
             id: node,
             incarnation: node * 10,
             boot: 1,
@@ -525,13 +538,14 @@ impl FakeState {
             applied,
             first: 1,
             last: applied,
-            keys: Some(self.store.key_count() as u64),
             version: "0.0.0-fake".to_owned(),
             cluster_version: 1,
             election_timeout_ms: 1_000,
             members: self.addresses.iter().map(member).collect(),
             ..NodeStatus::default()
-        }
+        };
+        status.set_counts(self.store.key_count() as u64, 0, 0);
+        status
     }
 }
 
@@ -608,13 +622,13 @@ fn leaders(operation: Operation) -> Command {
 
 impl FakeState {
     /// Answers a request about leases, as the leader.
-    fn lease_request(&mut self, request: &LeaseRequest) -> Result<Reply, RequestError> {
+    fn lease_request(&mut self, request: &LeaseRequest) -> Result<LeaseReply, RequestError> {
         let listed = |limit: u64| match usize::try_from(limit) {
             Ok(0) | Err(_) => LISTED_MAX,
             Ok(limit) => limit.min(LISTED_MAX),
         };
         let store = &mut self.store;
-        Ok(Reply::Lease(match request {
+        Ok(match request {
             LeaseRequest::Info { lease, after } => {
                 LeaseReply::Info(store.lease(*lease, after, 1 << 20))
             }
@@ -625,7 +639,7 @@ impl FakeState {
             LeaseRequest::KeepAlive { lease } => LeaseReply::KeptAlive {
                 ttl_ms: store.keep_alive(*lease, Term(self.term))?,
             },
-        }))
+        })
     }
 
     fn watch(&mut self, connection: u64, request_id: u64, watch: Watch) {
@@ -646,7 +660,7 @@ impl FakeState {
     fn unwatch(&mut self, connection: u64, request_id: u64) {
         let watch_id = (connection, request_id);
         self.watchers.watches.end(watch_id);
-        self.send(watch_id, Ok(Reply::Watch(WatchReply::Ended)));
+        self.send(watch_id, Ok(KvReply::Watch(WatchReply::Ended).into()));
     }
 
     /// Sends new changes to the watchers.
@@ -659,7 +673,7 @@ impl FakeState {
                     .watches
                     .poll(&self.store, &Archive::default(), now);
             for (watch, Notification { body, bytes }) in notifications {
-                self.send(watch, body.map(Reply::Watch));
+                self.send(watch, body.map(|reply| KvReply::Watch(reply).into()));
                 self.watchers.watches.taken(watch.0, bytes);
             }
             if !more {
