@@ -3,10 +3,10 @@
 use std::io::{self, Write};
 
 use raft_kv_store::Store;
-use raft_node_machine::{Hosted, Sessions, SessionsImage, StateMachine};
+use raft_node_machine::{Hosted, Sessions, SessionsImage};
 
 /// A state that contains the store: its sessions in a node, or a stand-in of the simulator.
-pub trait HoldsStore: StateMachine {
+pub trait HoldsStore: Hosted {
     fn store(&self) -> &Store;
 
     fn store_mut(&mut self) -> &mut Store;

@@ -12,7 +12,7 @@ use std::iter::Peekable;
 use bytes::Bytes;
 use raft_kv_api::{KeyRange, Query, QueryReply, RequestError, Revision};
 use raft_kv_store::large_value::{Fetch, with_evicted};
-use raft_kv_store::{Item, SORTED_MAX, Store};
+use raft_kv_store::{Item, SORTED_MAX, Store, answer};
 
 use super::Archive;
 use super::file::{HistoryFile, IndexBlock, IndexEntry, Record, Span};
@@ -87,7 +87,7 @@ impl Archive {
             let next = items.next();
             next.map_err(|error| failure = Some(error)).ok().flatten()
         });
-        let reply = query.answer(items, count, reply_bytes_max, fetch);
+        let reply = answer(query, items, count, reply_bytes_max, fetch);
         failure.map_or(Ok(reply), Err)
     }
 }

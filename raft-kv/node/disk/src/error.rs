@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use raft_core::{LogId, NodeId};
 use raft_log::OpenError;
-use raft_node_protocol::DecodeError;
+use raft_node_protocol::wire::DecodeError;
 
 use crate::{DiskError, NoRepair};
 

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use raft_core::Incarnation;
 use raft_log::{Failure, Files, FinishedSnapshot, Snapshots};
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
-use raft_node_machine::{StateMachine, StateSnapshot};
+use raft_node_machine::{Hosted, Image};
 use raft_node_replica::wire::{BlockId, FetchRequest};
 use raft_node_replica::{Garbage, InMemory, WorkerResult};
 
 use crate::snapshot::{catch_panic, write_draft};
 use crate::{Lane, PartReceiver, StorageFiles, StorageWorker, TakeError};
 
-impl<M: StateMachine> StorageFiles for InMemory<M> {
+impl<M: Hosted> StorageFiles for InMemory<M> {
     type FileConfig = ();
     type Open<F: Files> = ();
     type Worker<F: Files> = InMemoryWorker;
@@ -42,7 +42,7 @@ impl<M: StateMachine> StorageFiles for InMemory<M> {
 #[derive(Debug)]
 pub struct InMemoryWorker;
 
-impl<M: StateMachine, F: Files> StorageWorker<InMemory<M>, F> for InMemoryWorker {
+impl<M: Hosted, F: Files> StorageWorker<InMemory<M>, F> for InMemoryWorker {
     type Held = ();
 
     fn new((): ()) -> Self {
@@ -57,7 +57,7 @@ impl<M: StateMachine, F: Files> StorageWorker<InMemory<M>, F> for InMemoryWorker
         &self,
         snapshots: &Snapshots<F>,
         head: &SnapshotHead,
-        image: StateSnapshot,
+        image: M::Image,
         _: Garbage,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<FinishedSnapshot, TakeError<Infallible>> {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft_core::{ClusterId, Entry, Index, LogId, Membership, Payload, Term};
 use raft_node_machine::wire::{PAYLOAD_MEMBERSHIP, SnapshotFile, SnapshotHead};
-use raft_node_protocol::DecodeError;
+use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::FormedDisk;
 use raft_node_replica::convert::{self, entries};
 use raft_node_replica::wire::{self, Metadata};

@@ -8,7 +8,7 @@ mod receive;
 use std::io::{self, Read, Write};
 
 use raft_core::LogId;
-use raft_log::{Files, SnapshotDraft, Snapshots};
+use raft_log::{Files, SnapshotWriter, Snapshots};
 use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotFile, SnapshotHead};
 use raft_node_replica::convert::snapshot_id;
@@ -24,7 +24,7 @@ pub fn write_draft<F: Files>(
     last: LogId,
     is_cancelled: &dyn Fn() -> bool,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> io::Result<SnapshotDraft<F>> {
+) -> io::Result<SnapshotWriter<F>> {
     let mut draft = snapshots.create(last.index.0, last.term.0)?;
     let out = Cancellable {
         inner: &mut draft,
