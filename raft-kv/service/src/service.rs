@@ -45,7 +45,7 @@ pub struct KvService {
 
 impl KvService {
     /// Everything that a node needs to run the store. The settings must be
-    /// [valid](StoreConfig::validate).
+    /// [valid](StoreConfig::validate). Set [`Application::http2`] if the HTTP server speaks that.
     pub fn application(config: &StoreConfig, http: Option<ServeHttp<Self>>) -> Application<Self> {
         let service = Self {
             state_max: config.state_max,
@@ -62,6 +62,7 @@ impl KvService {
             file_config: data,
             open_files: config.open_files(),
             http,
+            http2: false,
         }
     }
 }

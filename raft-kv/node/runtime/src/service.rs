@@ -22,7 +22,7 @@ use crate::clients::metrics::Kind;
 use crate::clients::requests::{ClientRead, ClientWrite, Context, PendingRead, Write};
 use crate::clients::responder::{Outlet, Responder};
 use crate::clients::response::PreparedResponse;
-use crate::monitoring::{Gauge, StateSize};
+use crate::monitoring::{Figure, Gauge, StateSize};
 
 /// The replicated state of a node: the state machine inside its sessions.
 pub type MachineOf<S> = Sessions<<S as Service>::Machine>;
@@ -114,6 +114,9 @@ pub trait Service: Admit {
     type Writes: Default + Send;
     /// What a write keeps until it has its result, see [`ClientWrite::Holding`].
     type Turn: Debug + Send;
+
+    /// The figures of [`add_status`](Self::add_status) that the status page shows.
+    const FIGURES: &'static [Figure] = &[];
 
     // The state, as connections see it.
 
