@@ -1,38 +1,37 @@
 //! Connections of etcd's clients.
 
+#[cfg(test)]
+mod stranger_tests;
+
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{Either, Full};
+use http_body_util::{BodyExt, Either, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use raft_core::Index;
-use raft_net_tcp::{Security, Stream};
-use tokio::io::BufReader;
+use raft_kv_api::Readability;
+use raft_kv_client::{Client, Options, raw};
+use raft_kv_etcd::{
+    Body, ClientConnection, FairIo, FrontEnd, GroupSlot, Groups, Identity, Login, PasswordSalt,
+};
+use raft_kv_service::KvService;
+use raft_net_tcp::Security;
+use raft_node_http::{
+    BoxFuture, Connection, HEAD_BYTES_MAX, Handler, LAST_RESPONSE_MAX, Respond, Site, UNKNOWN_HOST,
+    is_about_health, text,
+};
+use raft_node_runtime::monitoring::MonitorRequest;
+use raft_node_runtime::{HandshakePolicy, HttpPort, NodeSecurity};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
-
-use super::cluster::Connect;
-use super::host::KnownHosts;
-use super::routes::{self, SendRequest, UNKNOWN_HOST};
-use super::{Connection, HEAD_BYTES_MAX, LAST_RESPONSE_MAX, Site};
-use crate::api::Readability;
-use crate::client::Options;
-use crate::etcd::{
-    Body, ClientConnection, FairIo, FrontEnd, Groups, Identity, Login, PasswordSalt,
-};
-use crate::node::config::NodeConfig;
-use crate::node::handshake::HandshakePolicy;
-use crate::node::monitoring::MonitorRequest;
-use crate::node::network::client_connections_max;
-use crate::node::security::NodeSecurity;
 
 /// How long a connection may be unused, and how long a client may take for the head of a request.
 /// Clients keep connections open between requests; Patroni for 10 s.
@@ -51,14 +50,15 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// What a client may send before the node processes it, in bytes.
 const UNREAD_MAX: u32 = 256 << 10;
 
-/// The etcd API of a node that runs the key-value store.
+/// Makes a client for these endpoints, or none if that is not possible.
+type Connect = dyn Fn(Vec<String>, Options) -> Option<Client> + Send + Sync;
+
+/// The etcd API of a node.
 pub(crate) struct Etcd {
     node: u64,
-    added_hosts: Vec<String>,
     /// The addresses of the cluster, with this node first.
     endpoints: Vec<String>,
     handshake: Arc<HandshakePolicy>,
-    security: Arc<NodeSecurity>,
     connect: Arc<Connect>,
     password_salt: Arc<PasswordSalt>,
     readability: watch::Receiver<Readability>,
@@ -69,44 +69,48 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// `endpoints` are the addresses of the cluster, with this node first.
-    pub(crate) fn new(
-        config: &NodeConfig,
-        endpoints: Vec<String>,
-        handshake: Arc<HandshakePolicy>,
-        security: Arc<NodeSecurity>,
-        connect: Arc<Connect>,
-        password_salt: Arc<PasswordSalt>,
-        readability: watch::Receiver<Readability>,
-    ) -> Self {
+    /// The etcd API of a running node.
+    pub(crate) fn of(port: &HttpPort<KvService>, progress_interval: Duration) -> Self {
+        let config = &port.config;
+        // This node comes first, because it is reached without a socket.
+        let mut endpoints = vec![port.clients.address.clone()];
+        let others = config.cluster.iter().filter(|(id, _)| **id != config.id);
+        endpoints.extend(others.map(|(_, address)| address.clone()));
+
+        let clients = port.clients.clone();
+        let connect = move |endpoints: Vec<String>, options: Options| {
+            let node = clients.local_node(&options);
+            raw::in_process(node, clients.transport(), endpoints, options).ok()
+        };
+        let clients = port.clients.clone();
+        let password_salt = move |user: &str| clients.rules()?.password_salt(user);
+
         Self {
             node: config.id,
-            added_hosts: config.http_hosts.clone(),
             endpoints,
-            handshake,
-            security,
-            connect,
-            password_salt,
-            readability,
+            handshake: port.handshake.clone(),
+            connect: Arc::new(connect),
+            password_salt: Arc::new(password_salt),
+            readability: port.clients.readability.clone(),
             front_end: OnceLock::new(),
-            connections: Arc::new(Groups::new(client_connections_max(config))),
-            progress_interval: config.watch_progress_notify_interval,
+            connections: Arc::new(Groups::new(port.client_connections_max)),
+            progress_interval,
         }
     }
 
-    /// `send` reaches the node's loop.
-    fn front_end(&self, send: &SendRequest) -> Option<Arc<FrontEnd>> {
+    fn front_end(&self, site: &Site) -> Option<Arc<FrontEnd>> {
         let make = || {
-            let send = send.clone();
+            let send = site.send().clone();
             let defragment = Box::new(move |from, done| {
                 send(MonitorRequest::Defragment(Index(from), done));
             });
+
             let groups = self.connections.clone();
             let readability = self.readability.clone();
             let interval = self.progress_interval;
             FrontEnd::new(
                 self.node,
-                self.login(),
+                self.login(site),
                 defragment,
                 groups,
                 interval,
@@ -117,20 +121,16 @@ impl Etcd {
         self.front_end.get_or_init(make).clone()
     }
 
-    fn login(&self) -> Login {
+    fn login(&self, site: &Site) -> Login {
         let handshake = self.handshake.clone();
         let endpoints = self.endpoints.clone();
-        let security = || self.security.clone();
-        let closed = security();
-        let plain = security();
+        let closed = site.security().clone();
+        let plain = site.security().clone();
         let connect = self.connect.clone();
-        let hosts = KnownHosts {
-            handshake: handshake.clone(),
-            security: security(),
-            added: self.added_hosts.clone(),
-        };
+        let hosts = site.hosts().clone();
         let users = handshake.clone();
         let starting = handshake.clone();
+
         // Functions, because the answers change while the node runs, and the etcd API does not know
         // the types of the node.
         Login {
@@ -163,26 +163,53 @@ impl Etcd {
     }
 }
 
-/// Whether a connection starts with a request for the etcd API. Later requests may be of the other
-/// kind: both kinds of connections answer all requests.
-pub(super) fn is_start(start: &[u8]) -> bool {
-    // The first one is HTTP/2, which gRPC uses.
-    let firsts = [&b"PRI "[..], b"POST /v3", b"GET /version"];
-    firsts.iter().any(|first| start.starts_with(first))
+impl Handler for Etcd {
+    fn takes(&self, start: &[u8]) -> bool {
+        // The first one is HTTP/2, which gRPC uses.
+        let firsts = [&b"PRI "[..], b"POST /v3", b"GET /version"];
+        firsts.iter().any(|first| start.starts_with(first))
+    }
+
+    fn serve(
+        self: Arc<Self>,
+        site: Arc<Site>,
+        connection: Connection,
+        closing: watch::Receiver<()>,
+        is_proven: Arc<AtomicBool>,
+    ) -> BoxFuture<()> {
+        Box::pin(serve(self, site, connection, closing, is_proven))
+    }
+
+    fn responder(
+        self: Arc<Self>,
+        site: Arc<Site>,
+        connection: &mut Connection,
+        closing: watch::Receiver<()>,
+        has_slot: bool,
+    ) -> Respond {
+        let client = client_of(connection, closing, Arc::default(), GroupSlot::default());
+        Box::new(move |request| {
+            let answer = answer(
+                self.clone(),
+                site.clone(),
+                client.clone(),
+                request,
+                has_slot,
+            );
+            Box::pin(async { answer.await.map(BodyExt::boxed_unsync) })
+        })
+    }
 }
 
 /// Answers any request.
-pub(super) async fn answer(
+async fn answer(
+    etcd: Arc<Etcd>,
     site: Arc<Site>,
     client: Arc<ClientConnection>,
     mut request: Request<Incoming>,
     has_slot: bool,
 ) -> Response<Either<Full<Bytes>, Body>> {
-    let front_end = site
-        .etcd
-        .as_ref()
-        .and_then(|etcd| etcd.front_end(&site.send));
-    match front_end {
+    match etcd.front_end(&site) {
         Some(front_end) if FrontEnd::serves(&request) => {
             let answer = front_end.answer(request, &client).await;
             answer.map(Either::Right)
@@ -191,7 +218,7 @@ pub(super) async fn answer(
         // once.
         front_end => match client.own_slot() {
             Some(_slot) => {
-                let needs_user = !routes::is_about_health(request.uri().path());
+                let needs_user = !is_about_health(request.uri().path());
                 if let Some(front_end) = front_end.filter(|_| needs_user) {
                     Box::pin(front_end.replace_password(request.headers_mut(), &client)).await;
                 }
@@ -202,20 +229,25 @@ pub(super) async fn answer(
             }
             None => {
                 let why = "this connection has too many open requests";
-                routes::text(StatusCode::SERVICE_UNAVAILABLE, why).map(Either::Left)
+                text(StatusCode::SERVICE_UNAVAILABLE, why).map(Either::Left)
             }
         },
     }
 }
 
-/// Notes the address of a client, so that addresses can take turns with their passwords.
-pub(super) fn with_remote(
-    mut stream: BufReader<Box<dyn Stream>>,
-    mut client: ClientConnection,
-) -> (BufReader<Box<dyn Stream>>, Arc<ClientConnection>) {
-    let remote = stream.get_mut().socket().remote();
+/// What the requests of a connection have in common.
+fn client_of(
+    connection: &mut Connection,
+    closing: watch::Receiver<()>,
+    is_proven: Arc<AtomicBool>,
+    group: GroupSlot,
+) -> Arc<ClientConnection> {
+    let mut client = ClientConnection::new(connection.security.clone(), closing, is_proven, group);
+
+    // Addresses take turns with their passwords.
+    let remote = connection.stream.get_mut().socket().remote();
     client.remote = remote.map(|remote| remote.ip());
-    (stream, Arc::new(client))
+    Arc::new(client)
 }
 
 /// Waits until a connection should end, because it may not be secure any more.
@@ -230,31 +262,64 @@ async fn outdated(node: &NodeSecurity, security: &Security) {
 
 /// Serves one connection of an etcd client until either side ends it. `is_proven` tells whether the
 /// client has proven who it is, and is updated.
-pub(super) async fn serve(
-    Connection {
-        mut stream,
-        security,
-    }: Connection,
+async fn serve(
+    etcd: Arc<Etcd>,
     site: Arc<Site>,
+    mut connection: Connection,
     mut closing: watch::Receiver<()>,
     is_proven: Arc<AtomicBool>,
 ) {
     let is_known = is_proven.load(Ordering::Relaxed);
-    let group = site.etcd.as_ref().map(|etcd| &etcd.connections);
-    let Some(group) = group.and_then(|all| all.join(&security, is_known)) else {
+    let Some(group) = etcd.connections.join(&connection.security, is_known) else {
         return debug!("an etcd client was refused, because too many connections are open");
     };
-    if let Err(error) = stream.get_mut().socket().end_after_silence(SILENCE_MAX) {
+    if let Err(error) = connection
+        .stream
+        .get_mut()
+        .socket()
+        .end_after_silence(SILENCE_MAX)
+    {
         return debug!(%error, "the connection of an etcd client has ended");
     }
-    let client = ClientConnection::new(security, closing.clone(), is_proven.clone(), group.clone());
-    let (stream, client) = with_remote(stream, client);
-    let stream = FairIo::new(stream, is_proven, group);
+
+    let client = client_of(
+        &mut connection,
+        closing.clone(),
+        is_proven.clone(),
+        group.clone(),
+    );
+    let stream = FairIo::new(connection.stream, is_proven, group);
     let answer = service_fn(|request| {
         client.begin_request();
-        let answer = answer(site.clone(), client.clone(), request, true);
+        let answer = answer(etcd.clone(), site.clone(), client.clone(), request, true);
         async { Ok::<_, Infallible>(answer.await) }
     });
+    let builder = builder();
+    let connection = builder.serve_connection(TokioIo::new(stream), answer);
+    tokio::pin!(connection);
+
+    tokio::select! {
+        // An error only concerns this client.
+        _ = connection.as_mut() => return,
+        _ = closing.changed() => {}
+        () = outdated(site.security(), &client.security) => {}
+        () = client.sends_unproven(UNPROVEN_MAX) => {}
+        () = client.stops_reading() => {
+            return debug!("an etcd client was disconnected, because it did not read an answer");
+        }
+    }
+
+    // Open requests get a limited time to finish.
+    connection.as_mut().graceful_shutdown();
+    tokio::select! {
+        _ = timeout(LAST_RESPONSE_MAX, connection) => {}
+        // The client keeps sending requests, although it was told to open another connection.
+        () = client.sends_unproven(2 * UNPROVEN_MAX) => {}
+    }
+}
+
+/// The limits of a connection, in both versions of HTTP.
+fn builder() -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -272,23 +337,5 @@ pub(super) async fn serve(
         .initial_stream_window_size(UNREAD_MAX)
         .initial_connection_window_size(UNREAD_MAX)
         .keep_alive_interval(CHECK_AFTER);
-    let connection = builder.serve_connection(TokioIo::new(stream), answer);
-    tokio::pin!(connection);
-    tokio::select! {
-        // An error only concerns this client.
-        _ = connection.as_mut() => return,
-        _ = closing.changed() => {}
-        () = outdated(&site.node_security, &client.security) => {}
-        () = client.sends_unproven(UNPROVEN_MAX) => {}
-        () = client.stops_reading() => {
-            return debug!("an etcd client was disconnected, because it did not read an answer");
-        }
-    }
-    // Open requests get a limited time to finish.
-    connection.as_mut().graceful_shutdown();
-    tokio::select! {
-        _ = timeout(LAST_RESPONSE_MAX, connection) => {}
-        // The client keeps sending requests, although it was told to open another connection.
-        () = client.sends_unproven(2 * UNPROVEN_MAX) => {}
-    }
+    builder
 }

@@ -1,0 +1,172 @@
+//! A running node of the store.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use raft_kv_api::{Admin, AdminReply, NodeStatus};
+use raft_kv_service::{KvService, StoreConfig, StoreConfigError};
+use raft_kv_store::backup::{BackupState, Summary};
+use raft_node_runtime::{Handle, ServeHttp};
+use tokio::sync::watch;
+
+use crate::{ClusterView, Exit, NodeError, NodeStartError, ServerConfig};
+
+/// A running node of the key-value store. A [`Client`](crate::client::Client) reads and writes its
+/// keys.
+///
+/// Clones refer to the same node. It stops when the last one is dropped. Before you start a server
+/// on the same directory again, call [`stop`](Self::stop), and wait for [`ended`](Self::ended).
+#[derive(Clone, Debug)]
+pub struct Server(Handle<KvService>);
+
+/// Why a server cannot start.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// A setting of the store is invalid.
+    #[error(transparent)]
+    Store(#[from] StoreConfigError),
+    /// The node cannot start, because of its settings, its directory or its address.
+    #[error(transparent)]
+    Node(#[from] NodeStartError),
+}
+
+raft_node_protocol::debug_like_display!(StartError);
+
+impl Server {
+    /// Starts a node, and returns when it runs. [`ready`](Self::ready) waits for the cluster. Must
+    /// be called in a tokio runtime with its time and I/O drivers enabled.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub async fn start(config: impl Into<ServerConfig>) -> Result<Self, StartError> {
+        Self::start_with(config.into()).await
+    }
+
+    /// Not generic, so that the caller does not compile the node again.
+    async fn start_with(config: ServerConfig) -> Result<Self, StartError> {
+        let store = config.store();
+        store.validate()?;
+
+        let mut application = KvService::application(&store, serve_http(&store));
+        // gRPC uses HTTP/2.
+        application.http2 = cfg!(feature = "etcd");
+        Ok(Self(Handle::start(config.node, application).await?))
+    }
+
+    /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
+    /// was acknowledged before. That may take as long as it takes to start the other nodes.
+    ///
+    /// # Errors
+    /// The node has stopped.
+    pub async fn ready(&self) -> Result<(), Exit> {
+        self.0.ready().await
+    }
+
+    /// Tells the node to stop. It accepts no further requests, answers open ones, and closes its
+    /// log. [`ended`](Self::ended) waits for the end.
+    pub fn stop(&self) {
+        self.0.stop();
+    }
+
+    /// Waits until the node has stopped, and says why. Without a call of [`stop`](Self::stop), a
+    /// node stops only after an error, so end the process then.
+    pub async fn ended(&self) -> Exit {
+        self.0.ended().await
+    }
+
+    /// The address on which the node listens.
+    #[must_use]
+    pub fn local_addr(&self) -> SocketAddr {
+        self.0.local_addr()
+    }
+
+    /// Looks for new certificates in [`tls_dir`](crate::NodeConfig::tls_dir) now. The node also
+    /// does it every ten seconds.
+    pub async fn reload_certificates(&self) {
+        self.0.reload_certificates().await;
+    }
+
+    /// Reports that the program cannot write a file of its own, such as an audit log. For 15 s, the
+    /// status shows `why`, and `/health` fails. The metrics count a failure of the task `files`.
+    pub fn report_file_failure(&self, why: String) {
+        self.0.report_file_failure(why);
+    }
+
+    /// Whether the node loop works, as at `/livez`. If not, only a restart helps.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.0.is_live()
+    }
+
+    /// The state of the node in a few words, such as `follows node 2`. None if it has stopped.
+    pub async fn summary(&self) -> Option<String> {
+        self.0.summary().await
+    }
+
+    /// Watches the leader, the members and the version. The receiver always has the newest view,
+    /// and `changed` waits for the next one.
+    #[must_use]
+    pub fn watch_cluster(&self) -> watch::Receiver<ClusterView> {
+        self.0.watch_cluster()
+    }
+
+    /// Returns a handle whose requests may take this long, all attempts together. Default 10 s.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self(self.0.timeout(timeout))
+    }
+
+    /// The status of this node. It is the same as in `raft-cli status`.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn status(&self) -> Result<NodeStatus, NodeError> {
+        self.0.status().await
+    }
+
+    /// Sends a request of an operator to the leader, such as a change of the membership.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, NodeError> {
+        self.0.admin(admin).await
+    }
+
+    /// Saves a backup to a new file. It contains all writes that were acknowledged before this
+    /// call. [`restore`](crate::backup::restore) creates a new cluster from it.
+    ///
+    /// # Errors
+    /// See [`NodeError`]. Then there is no file.
+    pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
+        self.0.backup_as::<BackupState>(file).await
+    }
+}
+
+/// Serves health checks, metrics, the status page and the etcd API.
+#[cfg(feature = "etcd")]
+fn serve_http(store: &StoreConfig) -> Option<ServeHttp<KvService>> {
+    let progress_interval = store.watch_progress_notify_interval;
+    Some(Box::new(move |port| {
+        let etcd = crate::etcd_port::Etcd::of(&port, progress_interval);
+        let site = raft_node_http::Site::of(&port).with_handler(std::sync::Arc::new(etcd));
+        raft_node_http::spawn(site, port.connections, &port.runtime)
+    }))
+}
+
+/// Serves health checks, metrics and the status page.
+#[cfg(all(feature = "http", not(feature = "etcd")))]
+fn serve_http(_: &StoreConfig) -> Option<ServeHttp<KvService>> {
+    Some(Box::new(|port| {
+        let why = "this raft-kv was built without the feature `etcd`";
+        let site = raft_node_http::Site::of(&port).with_absent("/v3", why);
+        raft_node_http::spawn(site, port.connections, &port.runtime)
+    }))
+}
+
+/// Without a server, the node refuses HTTP connections.
+#[cfg(not(feature = "http"))]
+fn serve_http(_: &StoreConfig) -> Option<ServeHttp<KvService>> {
+    None
+}
