@@ -198,7 +198,7 @@ mod tests {
 
     /// The envelopes in the golden files of raft-kv.
     fn golden_envelopes() -> Vec<Vec<u8>> {
-        let source = include_str!("../../../../raft-kv/tests/wire_samples/envelopes.rs");
+        let source = include_str!("../../../../raft-kv/node/replica/tests/wire/samples/envelopes.rs");
         let texts = source.split('"').skip(1).step_by(2);
         let envelopes = texts.filter(|text| text.starts_with("01 "));
         let decode = |text: &str| {

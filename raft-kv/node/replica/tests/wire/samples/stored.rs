@@ -1,27 +1,6 @@
-//! Values in data directories and snapshots, and messages of a snapshot transfer.
+//! Values in data directories, and messages of a snapshot transfer.
 
 use super::*;
-
-/// A membership that uses all fields.
-fn full_membership() -> Membership {
-    let mut voter = Member::new(Incarnation(0x11), Bytes::new());
-    voter.priority = 7;
-    let mut learner = Member::new(Incarnation(0x33), Bytes::new());
-    learner.promote = true;
-    Membership::from_parts(MembershipParts {
-        members: vec![
-            (NodeId(1), voter),
-            (NodeId(2), Member::new(Incarnation(0x22), Bytes::new())),
-            (NodeId(3), learner),
-        ],
-        voters: vec![NodeId(1)],
-        outgoing: vec![NodeId(1), NodeId(2)],
-        demoted: vec![NodeId(2)],
-        replaced: vec![member(3, 0x99)],
-        removed: vec![NodeId(9), NodeId(4)],
-    })
-    .expect("it is a membership")
-}
 
 const FILE: SnapshotFile = SnapshotFile {
     last: LogId::new(9, 4),
@@ -56,24 +35,6 @@ pub(super) fn transfers() -> Vec<Sample> {
             "snapshot not stored",
             progress(SnapshotProgress::NotStored),
             "01 0900000000000000 0400000000000000 e803000000000000 04030201 01 04",
-        ),
-        (
-            "snapshot head",
-            Value::SnapshotHead(SnapshotHead {
-                cluster: ClusterId(*b"cluster-identity"),
-                initial_membership: membership(),
-                snapshot: Snapshot {
-                    last: LogId::new(9, 4),
-                    membership: Membership::of_voters([(member(1, 0x11), "a:1".into())])
-                        .expect("one voter"),
-                    membership_at: LogId::new(6, 3),
-                },
-            }),
-            "01 000000 67000000 636c75737465722d6964656e74697479 0900000000000000 0400000000000000 \
-                0600000000000000 0300000000000000 1f000000 \
-                01 03 0111 03613a31 0000 0222 03623a32 0000 0333 00 0000 \
-                02 01 02 01 01 00 00 00 \
-                10000000 01 01 0111 03613a31 0000 01 01 00 00 00 00",
         ),
     ]
 }
@@ -130,14 +91,9 @@ fn hello(restored: Option<RestoredState>) -> BootstrapMessage {
     })
 }
 
-/// Values that only exist in restored clusters and backups.
+/// Values that only exist in restored clusters.
 pub(super) fn backups() -> Vec<Sample> {
     let restored = restored();
-    let restored_state_head = RestoredStateHead {
-        source_cluster: ClusterId(*b"cluster-identity"),
-        source: restored.source,
-        initial_members: [(NodeId(1), "a:1".into()), (NodeId(2), "b:2".into())].into(),
-    };
     let identity = DirectoryIdentity {
         restored: true,
         node: NodeId(1),
@@ -145,36 +101,11 @@ pub(super) fn backups() -> Vec<Sample> {
     };
     vec![
         (
-            "backup",
-            Value::Request(Request::Backup {
-                id: 7,
-                offset: 512,
-                base: 3,
-            }),
-            "01010407800403",
-        ),
-        (
-            "backup reply",
-            respond(Ok(Reply::Backup(BackupChunk {
-                id: 7,
-                offset: 512,
-                bytes: "piece".into(),
-                end: true,
-            }))),
-            "01636c75737465722d6964656e7469747901020304000607800405706965636501",
-        ),
-        (
             "hello of a restored node",
             Value::Bootstrap(hello(Some(restored))),
             "01 03 0000 7800000000000000 0300000000000000 0002000000000000 efbeadde \
                 c800000000000000 0100000000000000 0102000000000000 0df0adba \
                 01 ac02 02 01 03613a31 02 03623a32 01 02 22",
-        ),
-        (
-            "head of a restored state",
-            Value::RestoredStateHead(restored_state_head),
-            "01 000000 37000000 636c75737465722d6964656e74697479 \
-                7800000000000000 0300000000000000 0002000000000000 efbeadde 020103613a310203623a32",
         ),
         (
             "identity of a restored directory",
@@ -220,18 +151,6 @@ pub(super) fn stored() -> Vec<Sample> {
                 01 03 0111 03613a31 0000 0222 03623a32 0000 0333 00 0000 \
                 02 01 02 01 01 00 00 00 \
                 10000000 01 01 0111 03613a31 0000 01 01 00 00 00 00",
-        ),
-        (
-            "membership",
-            Value::Membership(Payload::Membership(membership())),
-            "01 03 0111 03613a31 0000 0222 03623a32 0000 0333 00 0000 \
-                02 01 02 01 01 00 00 00",
-        ),
-        (
-            "membership with all there is",
-            Value::Membership(Payload::Membership(full_membership())),
-            "01 03 0111 00 0700 0222 00 0000 0333 00 0001 \
-                01 01 02 01 02 01 02 01 03 9901 02 09 04",
         ),
         (
             "metadata",

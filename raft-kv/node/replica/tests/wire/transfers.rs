@@ -1,12 +1,14 @@
 //! The messages that move data between nodes, and pings, can be decoded. The values go up to the
-//! limits that their senders keep. `wire_roundtrip.rs` has the other messages.
+//! limits that their senders keep. `roundtrip.rs` has the other messages.
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::{Incarnation, LogId, MemberId, NodeId, Term};
-use raft_kv::wire::{
+use raft_node_machine::wire::{MEMBERS_MAX, SnapshotFile};
+use raft_node_protocol::wire::LIST_MAX;
+use raft_node_replica::wire::{
     self, BlockId, EntryRun, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, Inventory,
-    LIST_MAX, ListedSnapshot, MEMBERS_MAX, PingMessage, SnapshotFile, SnapshotMessage,
+    ListedSnapshot, PingMessage, SnapshotMessage,
     SnapshotProgress,
 };
 

@@ -1,7 +1,7 @@
 //! Access control.
 
-use raft_kv::access::TokenHash;
-use raft_kv::api::*;
+use raft_kv_api::access::TokenHash;
+use raft_kv_api::*;
 
 use super::{Sample, Value, command, reply, respond};
 
@@ -42,11 +42,11 @@ pub(super) fn access() -> Vec<Sample> {
                 5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5aac0201ad02000114010172010000016b000103 \
                 6f6c64",
         ),
-        ("ask for access", Value::Request(Request::Access), "010108"),
+        ("ask for access", Value::Request(Request::App(KvRequest::Access)), "010201 04"),
         (
             "access is set",
             reply(CommandReply::AccessSet(300)),
-            "01636c75737465722d6964656e746974790102030400000bac02",
+            "0100 636c75737465722d6964656e7469747901020304 0bac02",
         ),
     ]
 }
@@ -62,37 +62,32 @@ pub(super) fn refusals() -> Vec<Sample> {
         (
             "may not write",
             refused(Refusal::Forbidden(denied(DeniedAction::Write(keys())))),
-            "01636c75737465722d6964656e746974790102030400000107037765620200016b",
+            "0100 636c75737465722d6964656e7469747901020304 0107037765620200016b",
         ),
         (
             "access was changed",
             refused(Refusal::AccessChanged { version: 300 }),
-            "01636c75737465722d6964656e746974790102030400000108ac02",
+            "0100 636c75737465722d6964656e7469747901020304 0108ac02",
         ),
         (
             "a user is missing",
             refused(Refusal::UserForgotten("web".into())),
-            "01636c75737465722d6964656e74697479010203040000010903776562",
+            "0100 636c75737465722d6964656e7469747901020304 010903776562",
         ),
         (
             "may not read",
-            respond(Err(RequestError::Forbidden(denied(DeniedAction::Read(
+            respond(Err(RequestError::App(KvError::Forbidden(denied(DeniedAction::Read(
                 keys(),
-            ))))),
-            "01636c75737465722d6964656e7469747901020304010d037765620100016b",
-        ),
-        (
-            "nobody",
-            respond(Err(RequestError::Unauthenticated)),
-            "01636c75737465722d6964656e7469747901020304010c",
+            )))))),
+            "0101 636c75737465722d6964656e7469747901020304 010c02 037765620100016b",
         ),
         (
             "too much data",
-            respond(Err(RequestError::ShareUsed {
+            respond(Err(RequestError::App(KvError::ShareUsed {
                 user: "web".into(),
                 bytes: 300,
-            })),
-            "01636c75737465722d6964656e7469747901020304010f03776562ac02",
+            }))),
+            "0101 636c75737465722d6964656e7469747901020304 010c04 03776562ac02",
         ),
     ]
 }

@@ -1,6 +1,6 @@
 //! Transactions, leases and watches.
 
-use raft_kv::api::*;
+use raft_kv_api::*;
 
 use super::{Sample, Value, command, key_value, reply, respond};
 
@@ -122,18 +122,19 @@ pub(super) fn replies() -> Vec<Sample> {
                 revision: 300,
                 steps,
             })),
-            "01636c75737465722d6964656e746974790102030400000501ac02030001016b036f6c6402ac020400010201 \
-                017004676f6e6502ac0204000201017105666f756e6402ac020400ac0201",
+            "0100 636c75737465722d6964656e7469747901020304 \
+                0501ac02030001016b036f6c6402ac020400010201017004676f6e6502ac0204000201017105666f \
+                756e6402ac020400ac0201",
         ),
         (
             "granted",
             reply(CommandReply::Granted(GrantReply { lease: 300 })),
-            "01636c75737465722d6964656e7469747901020304000006ac02",
+            "0100 636c75737465722d6964656e7469747901020304 06ac02",
         ),
         (
             "leases are recorded",
             reply(CommandReply::LeasesRecorded),
-            "01636c75737465722d6964656e746974790102030400000c",
+            "0100 636c75737465722d6964656e7469747901020304 0c",
         ),
         (
             "revoked",
@@ -141,7 +142,7 @@ pub(super) fn replies() -> Vec<Sample> {
                 count: 2,
                 revision: 300,
             })),
-            "01636c75737465722d6964656e746974790102030400000702ac02",
+            "0100 636c75737465722d6964656e7469747901020304 0702ac02",
         ),
         (
             "compacted",
@@ -149,7 +150,7 @@ pub(super) fn replies() -> Vec<Sample> {
                 oldest: 300,
                 compacted: true,
             })),
-            "01636c75737465722d6964656e7469747901020304000008ac0201",
+            "0100 636c75737465722d6964656e7469747901020304 08ac0201",
         ),
     ]
 }
@@ -158,29 +159,29 @@ pub(super) fn read_transactions() -> Vec<Sample> {
     vec![
         (
             "transaction that only reads",
-            Value::Request(Request::ReadTransaction {
+            Value::Request(Request::App(KvRequest::ReadTransaction {
                 transaction: Transaction {
                     conditions: vec![Condition::exists("k")],
                     ..Transaction::default()
                 },
                 stale: true,
                 min_applied: 300,
-            }),
-            "01010a 0100016b030300 00 00 01 ac02",
+            })),
+            "010201 06 0100016b030300000001ac02",
         ),
         (
             "reply to a transaction that only reads",
-            respond(Ok(Reply::Transaction(Ok(TransactionReply {
+            respond(Ok(Reply::App(KvReply::Transaction(Ok(TransactionReply {
                 succeeded: true,
                 revision: 300,
                 steps: Vec::new(),
-            })))),
-            "01636c75737465722d6964656e7469747901020304 00 09 00 01ac0200",
+            }))))),
+            "0101 636c75737465722d6964656e7469747901020304 000604 0001ac0200",
         ),
         (
             "refusal of a transaction that only reads",
-            respond(Ok(Reply::Transaction(Err(Refusal::ReplyTooLarge)))),
-            "01636c75737465722d6964656e7469747901020304 00 09 01 04",
+            respond(Ok(Reply::App(KvReply::Transaction(Err(Refusal::ReplyTooLarge))))),
+            "0101 636c75737465722d6964656e7469747901020304 000604 0104",
         ),
     ]
 }
@@ -191,44 +192,44 @@ pub(super) fn refusals() -> Vec<Sample> {
         (
             "too many leases",
             refused(Refusal::TooManyLeases),
-            "01636c75737465722d6964656e746974790102030400000102",
+            "0100 636c75737465722d6964656e7469747901020304 0102",
         ),
         (
             "future",
             refused(Refusal::FutureRevision),
-            "01636c75737465722d6964656e746974790102030400000103",
+            "0100 636c75737465722d6964656e7469747901020304 0103",
         ),
         (
             "answer too large",
             refused(Refusal::ReplyTooLarge),
-            "01636c75737465722d6964656e746974790102030400000104",
+            "0100 636c75737465722d6964656e7469747901020304 0104",
         ),
         (
             "revision is compacted",
             respond(Err(RevisionError::Compacted { oldest: 300 }.into())),
-            "01636c75737465722d6964656e7469747901020304010a00ac02",
+            "0101 636c75737465722d6964656e7469747901020304 010c00 00ac02",
         ),
         (
             "revision is yet to come",
             respond(Err(RevisionError::Future { newest: 300 }.into())),
-            "01636c75737465722d6964656e7469747901020304010a01ac02",
+            "0101 636c75737465722d6964656e7469747901020304 010c00 01ac02",
         ),
         (
             "no such lease",
-            respond(Err(RequestError::NoSuchLease)),
-            "01636c75737465722d6964656e7469747901020304010b",
+            respond(Err(RequestError::App(KvError::NoSuchLease))),
+            "0101 636c75737465722d6964656e7469747901020304 010c01",
         ),
         (
             "too many watches",
-            respond(Err(RequestError::TooManyWatches)),
-            "01636c75737465722d6964656e7469747901020304010e",
+            respond(Err(RequestError::App(KvError::TooManyWatches))),
+            "0101 636c75737465722d6964656e7469747901020304 010c03",
         ),
     ]
 }
 
 pub(super) fn questions() -> Vec<Sample> {
-    let ask = |name, question, golden| (name, Value::Request(Request::Lease(question)), golden);
-    let answer = |name, answer, golden| (name, respond(Ok(Reply::Lease(answer))), golden);
+    let ask = |name, question, golden| (name, Value::Request(Request::App(KvRequest::Lease(question))), golden);
+    let answer = |name, answer, golden| (name, respond(Ok(Reply::App(KvReply::Lease(answer)))), golden);
     vec![
         ask(
             "ask a lease",
@@ -236,7 +237,7 @@ pub(super) fn questions() -> Vec<Sample> {
                 lease: 300,
                 after: "k".into(),
             },
-            "01010500ac02016b",
+            "010201 01 00ac02016b",
         ),
         ask(
             "ask for leases",
@@ -244,12 +245,12 @@ pub(super) fn questions() -> Vec<Sample> {
                 after: 300,
                 limit: 10,
             },
-            "01010501ac020a",
+            "010201 01 01ac020a",
         ),
         ask(
             "keep alive",
             LeaseRequest::KeepAlive { lease: 300 },
-            "01010502ac02",
+            "010201 01 02ac02",
         ),
         answer(
             "a lease",
@@ -260,12 +261,12 @@ pub(super) fn questions() -> Vec<Sample> {
                 keys: vec!["k".into()],
                 more: false,
             })),
-            "01636c75737465722d6964656e746974790102030400040001ac02904e01f40301016b00",
+            "0101 636c75737465722d6964656e7469747901020304 000601 0001ac02904e01f40301016b00",
         ),
         answer(
             "no lease",
             LeaseReply::Info(None),
-            "01636c75737465722d6964656e746974790102030400040000",
+            "0101 636c75737465722d6964656e7469747901020304 000601 0000",
         ),
         answer(
             "leases",
@@ -273,12 +274,12 @@ pub(super) fn questions() -> Vec<Sample> {
                 leases: vec![(1, 10_000), (300, 5)],
                 more: true,
             },
-            "01636c75737465722d6964656e74697479010203040004010201904eac020501",
+            "0101 636c75737465722d6964656e7469747901020304 000601 010201904eac020501",
         ),
         answer(
             "kept alive",
             LeaseReply::KeptAlive { ttl_ms: 10_000 },
-            "01636c75737465722d6964656e7469747901020304000402904e",
+            "0101 636c75737465722d6964656e7469747901020304 000601 02904e",
         ),
     ]
 }
@@ -290,9 +291,9 @@ pub(super) fn watches() -> Vec<Sample> {
             from: 300,
             want_previous: true,
         };
-        (name, Value::Request(Request::Watch(watch)), golden)
+        (name, Value::Request(Request::App(KvRequest::Watch(watch))), golden)
     };
-    let told = |name, reply, golden| (name, respond(Ok(Reply::Watch(reply))), golden);
+    let told = |name, reply, golden| (name, respond(Ok(Reply::App(KvReply::Watch(reply)))), golden);
     let events = vec![
         Event::Put {
             kv: key_value("k", "new"),
@@ -306,20 +307,20 @@ pub(super) fn watches() -> Vec<Sample> {
         watch(
             "watch keys",
             KeyRange::Prefix("p".into()),
-            "010106010170ac0201",
+            "010201 02 010170ac0201",
         ),
         (
             "unwatch",
-            Value::Request(Request::Unwatch { request: 300 }),
-            "010107ac02",
+            Value::Request(Request::App(KvRequest::Unwatch { request: 300 })),
+            "010201 03 ac02",
         ),
         (
             "progress of a watch",
-            Value::Request(Request::WatchProgress {
+            Value::Request(Request::App(KvRequest::WatchProgress {
                 request: 300,
                 revision: 301,
-            }),
-            "010109ac02ad02",
+            })),
+            "010201 05 ac02ad02",
         ),
         told(
             "changes",
@@ -330,18 +331,19 @@ pub(super) fn watches() -> Vec<Sample> {
                 }],
                 unfinished: true,
             },
-            "01636c75737465722d6964656e746974790102030400050001ac020200016b036e657702ac02040001016b03 \
-                6f6c6402ac02040001017004676f6e6502ac02040001",
+            "0101 636c75737465722d6964656e7469747901020304 000602 \
+                0001ac020200016b036e657702ac02040001016b036f6c6402ac02040001017004676f6e6502ac02 \
+                040001",
         ),
         told(
             "progress",
             WatchReply::Progress { revision: 300 },
-            "01636c75737465722d6964656e7469747901020304000501ac02",
+            "0101 636c75737465722d6964656e7469747901020304 000602 01ac02",
         ),
         told(
             "watch ended",
             WatchReply::Ended,
-            "01636c75737465722d6964656e7469747901020304000502",
+            "0101 636c75737465722d6964656e7469747901020304 000602 02",
         ),
     ]
 }

@@ -1,0 +1,5 @@
+//! The encodings of this crate.
+
+mod checks;
+mod roundtrip;
+mod samples;

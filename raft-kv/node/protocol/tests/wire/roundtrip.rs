@@ -1,0 +1,46 @@
+//! Encoding and decoding returns the same value. Payloads are not copied.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use raft_node_protocol::*;
+
+use super::checks::join;
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
+
+    #[test]
+    fn errors(text in ".{0,60}", node in any::<u64>(), kind in 0..6) {
+        let error = match kind {
+            0 => RequestError::Invalid(text),
+            1 => RequestError::NotFormed(text),
+            2 => RequestError::TooLarge { what: text, bytes: node, max: 7 },
+            3 => RequestError::NotLeader { leader: Some(LeaderHint { node, address: text }) },
+            4 => RequestError::DiskFull,
+            _ => RequestError::Busy,
+        };
+        let response = Response::<Opaque> { header: Header::default(), body: Err(error) };
+        let decoded = wire::decode_response(join(&wire::encode_response(&response)));
+        prop_assert_eq!(decoded, Ok(response));
+    }
+}
+
+#[test]
+fn the_header_of_a_command_can_be_read_alone() {
+    let header = wire::command_header(&[9, 2, 1, 0xff]).unwrap();
+    assert_eq!((header.format, header.cluster_version), (9, 0x0102));
+    assert!(wire::command_header(&[9, 2]).is_err());
+}
+
+#[test]
+fn an_output_that_is_encoded_already_gives_the_same_response() {
+    let header = Header::default();
+    for length in [0, 3, 5000] {
+        let output = Bytes::from(vec![7; length]);
+        let applied = wire::encode_applied(&header, &output.clone().into());
+
+        let body = Ok(Reply::<Opaque>::Command(output));
+        let plain = wire::encode_response(&Response { header, body });
+        assert_eq!(join(&applied), join(&plain));
+    }
+}

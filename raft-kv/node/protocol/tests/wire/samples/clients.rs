@@ -1,0 +1,350 @@
+//! Requests and responses.
+
+use super::*;
+
+pub(super) fn requests() -> Vec<Sample> {
+vec![
+(
+            "register session",
+            Value::Command(Command::register_session()),
+            "0101000000000000",
+        ),
+(
+            "end session",
+            Value::Command(Command::end_session(300)),
+            "010100ac0200000000",
+        ),
+("status", Value::Request(Request::Status), "010100 01"),
+(
+            "a command of another state machine",
+            Value::Request(Request::Write(command(Custom {
+                version: 2,
+                command: "cmd".into(),
+            }))),
+            "010000 01020005ac0202026d6501636d64",
+        ),
+("confirm", Value::Request(Request::Confirm { stale: true, min_applied: 300 }), "010100 00 01 ac02"),
+]
+}
+
+pub(super) fn command_replies() -> Vec<Sample> {
+vec![
+(
+            "registered",
+            respond(Ok(Reply::Session(SessionReply::Registered {
+                session: 300,
+            }))),
+            "0101 636c75737465722d6964656e7469747901020304 0000 00ac02",
+        ),
+(
+            "ended",
+            respond(Ok(Reply::Session(SessionReply::Ended))),
+            "0101 636c75737465722d6964656e7469747901020304 0000 01",
+        ),
+(
+            "hashed",
+            respond(Ok(Reply::Session(SessionReply::Hashed))),
+            "0101 636c75737465722d6964656e7469747901020304 0000 05",
+        ),
+(
+            "session expired",
+            respond(Ok(Reply::Session(SessionReply::Expired))),
+            "0101 636c75737465722d6964656e7469747901020304 0000 02",
+        ),
+(
+            "forgotten",
+            respond(Ok(Reply::Session(SessionReply::Forgotten))),
+            "0101 636c75737465722d6964656e7469747901020304 0000 03",
+        ),
+(
+            "refused: too many outstanding",
+            respond(Ok(Reply::Session(SessionReply::TooManyOutstanding))),
+            "0101 636c75737465722d6964656e7469747901020304 0000 04",
+        ),
+(
+            "reply of another state machine",
+            reply("out".into()),
+            "0100 636c75737465722d6964656e7469747901020304 6f7574",
+        ),
+("confirmed", respond(Ok(Reply::Confirmed)), "0101 636c75737465722d6964656e7469747901020304 0001"),
+]
+}
+
+pub(super) fn other_replies() -> Vec<Sample> {
+    let too_large = RequestError::TooLarge {
+        what: "the key".into(),
+        bytes: 5000,
+        max: 4096,
+    };
+vec![
+(
+            "status reply",
+            respond(Ok(Reply::Status(Box::new(status())))),
+            "0101 636c75737465722d6964656e7469747901020304 0002 \
+                010203066c6561646572010203623a320405060708046f70656eac02b81780808080080c0207ac02 \
+                08ad020b03302e310102386e6f646520332072756e732072656c6561736520302e312e302c207768 \
+                69636820666f6c6c6f777320757020746f2076657273696f6e203101720165e8070c0d010e011101 \
+                120101022203623a3201000008011401030001046b6579730a",
+        ),
+(
+            "not leader",
+            respond(Err(RequestError::NotLeader {
+                leader: Some(hint()),
+            })),
+            "0101 636c75737465722d6964656e7469747901020304 0100 010203623a32",
+        ),
+(
+            "no leader",
+            respond(Err(RequestError::NotLeader { leader: None })),
+            "0101 636c75737465722d6964656e7469747901020304 0100 00",
+        ),
+(
+            "busy",
+            respond(Err(RequestError::Busy)),
+            "0101 636c75737465722d6964656e7469747901020304 0101",
+        ),
+(
+            "not formed",
+            respond(Err(RequestError::NotFormed("why".into()))),
+            "0101 636c75737465722d6964656e7469747901020304 0104 03776879",
+        ),
+(
+            "unknown",
+            respond(Err(RequestError::Unknown)),
+            "0101 636c75737465722d6964656e7469747901020304 0105",
+        ),
+(
+            "read failed",
+            respond(Err(RequestError::ReadFailed)),
+            "0101 636c75737465722d6964656e7469747901020304 0106",
+        ),
+(
+            "invalid",
+            respond(Err(RequestError::Invalid("why".into()))),
+            "0101 636c75737465722d6964656e7469747901020304 0107 03776879",
+        ),
+(
+            "too large",
+            respond(Err(too_large)),
+            "0101 636c75737465722d6964656e7469747901020304 0109 07746865206b657988278020",
+        ),
+(
+            "nobody",
+            respond(Err(RequestError::Unauthenticated)),
+            "0101 636c75737465722d6964656e7469747901020304 010a",
+        ),
+("unknown user", respond(Err(RequestError::UnknownUser("web".into()))), "0101 636c75737465722d6964656e7469747901020304 010b 03776562"),
+]
+}
+
+pub(super) fn backups() -> Vec<Sample> {
+vec![
+(
+            "backup",
+            Value::Request(Request::Backup {
+                id: 7,
+                offset: 512,
+                base: 3,
+            }),
+            "010100 03 07800403",
+        ),
+(
+            "backup reply",
+            respond(Ok(Reply::Backup(BackupChunk {
+                id: 7,
+                offset: 512,
+                bytes: "piece".into(),
+                end: true,
+            }))),
+            "0101 636c75737465722d6964656e7469747901020304 0004 07800405706965636501",
+        ),
+]
+}
+
+fn hint() -> LeaderHint {
+    LeaderHint {
+        node: 2,
+        address: "b:2".into(),
+    }
+}
+
+fn status() -> NodeStatus {
+    NodeStatus {
+        alarms: vec![Alarm {
+            member: 3,
+            kind: AlarmKind::NoSpace,
+        }],
+        id: 1,
+        incarnation: 2,
+        boot: 3,
+        role: "leader".into(),
+        leader: Some(hint()),
+        term: 4,
+        commit: 5,
+        applied: 6,
+        first: 7,
+        last: 8,
+        access: "open".into(),
+        disk_bytes: 300,
+        figures: vec![("keys".into(), 10)],
+        state_bytes: 3000,
+        state_max: 2 << 30,
+        share_percent: 12,
+        hashes: vec![(7, 300), (8, 301)],
+        syncs: 11,
+        version: "0.1".into(),
+        cluster_version: 1,
+        cluster_version_max: 2,
+        held_back: "node 3 runs release 0.1.0, which follows up to version 1".into(),
+        replacements: "r".into(),
+        error: "e".into(),
+        election_timeout_ms: 1000,
+        activity: Activity {
+            reads: 12,
+            writes: 13,
+            write_p99_us: Some(14),
+            last_backup_seconds: Some(17),
+        },
+        certificate_days: Some(18),
+        takes_plain: true,
+        members: vec![MemberStatus {
+            id: 2,
+            incarnation: 34,
+            address: "b:2".into(),
+            voter: true,
+            promotable: false,
+            standby: false,
+            match_index: 8,
+            silent_ms: Some(20),
+        }],
+    }
+}
+
+pub(super) fn admin() -> Vec<Sample> {
+    let ask = |name, admin, golden| (name, Value::Request(Request::Admin(admin)), golden);
+    let address = "b:2".to_owned();
+    vec![
+        ask(
+            "admin add",
+            Admin::AddMember {
+                id: 300,
+                address: address.clone(),
+                voter: true,
+                standby: false,
+                force: false,
+            },
+            "010100 02 00ac0203623a32010000",
+        ),
+        ask(
+            "admin promote",
+            Admin::PromoteMember { id: 2 },
+            "010100 02 0102",
+        ),
+        ask(
+            "admin update",
+            Admin::UpdateMember {
+                id: 2,
+                address,
+                force: true,
+            },
+            "010100 02 020203623a3201",
+        ),
+        ask(
+            "admin remove",
+            Admin::RemoveMember { id: 2, force: true },
+            "010100 02 030201",
+        ),
+        ask(
+            "admin move",
+            Admin::TransferLeadership { to: 3 },
+            "010100 02 0403",
+        ),
+        ask("admin hash state", Admin::HashState, "010100 02 05"),
+        ask(
+            "admin standby",
+            Admin::SetStandby {
+                id: 2,
+                standby: true,
+            },
+            "010100 02 060201",
+        ),
+        ask(
+            "admin pause",
+            Admin::PauseReplacements { pause_ms: 300 },
+            "010100 02 07ac02",
+        ),
+        (
+            "members",
+            respond(Ok(Reply::Admin(AdminReply::Members {
+                changed: true,
+                members: status().members,
+            }))),
+            "0101 636c75737465722d6964656e7469747901020304 0003 \
+                000101022203623a32010000080114",
+        ),
+        (
+            "moving",
+            respond(Ok(Reply::Admin(AdminReply::Transferring { to: 3 }))),
+            "0101 636c75737465722d6964656e7469747901020304 0003 0103",
+        ),
+        (
+            "hashing",
+            respond(Ok(Reply::Admin(AdminReply::Hashing { at: 300 }))),
+            "0101 636c75737465722d6964656e7469747901020304 0003 02ac02",
+        ),
+    ]
+}
+
+pub(super) fn no_room() -> Vec<Sample> {
+    vec![
+        (
+            "disk full",
+            respond(Err(RequestError::DiskFull)),
+            "0101 636c75737465722d6964656e7469747901020304 0102",
+        ),
+        (
+            "not now",
+            respond(Err(RequestError::NotNow("why".into()))),
+            "0101 636c75737465722d6964656e7469747901020304 0108 03776879",
+        ),
+    ]
+}
+
+pub(super) fn announcements() -> Vec<Sample> {
+    vec![(
+        "member addresses",
+        respond(Ok(Reply::Addresses(MemberAddresses {
+            at: 300,
+            addresses: vec!["a:1".into(), "b:2".into()],
+        }))),
+        "0101 636c75737465722d6964656e7469747901020304 0005 ac020203613a3103623a32",
+    )]
+}
+
+pub(super) fn file_check() -> Vec<Sample> {
+    let check = FileCheck {
+        has_read_all: true,
+        files: 7,
+        bytes: 9,
+        damaged: 1,
+        repaired: 0,
+        damaged_files: vec![DamagedFile {
+            kind: FileKind::History,
+            name: "a".into(),
+            what: "b".into(),
+            is_repaired: false,
+        }],
+    };
+    vec![
+        (
+            "admin check files",
+            Value::Request(Request::Admin(Admin::CheckFiles { start: true })),
+            "010100 02 0801",
+        ),
+        (
+            "file check",
+            respond(Ok(Reply::Admin(AdminReply::FileCheck(Some(check))))),
+            "0101 636c75737465722d6964656e7469747901020304 0003 0301010709010001040161016200",
+        ),
+    ]
+}

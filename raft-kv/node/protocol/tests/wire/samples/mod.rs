@@ -1,0 +1,88 @@
+//! A value of every type that has an encoding, with its exact bytes.
+
+mod clients;
+
+use bytes::Bytes;
+use raft_node_protocol::wire::DecodeError;
+use raft_node_protocol::*;
+
+use super::checks::{Crafted, Sample, join};
+
+/// A value that can be encoded.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) enum Value {
+    Command(Command<Custom>),
+    Request(Request<Opaque>),
+    Response(Response<Opaque>),
+}
+
+impl Value {
+    pub(crate) fn encode(&self) -> Vec<Bytes> {
+        match self {
+            Self::Command(command) => vec![wire::encode_command(command)],
+            Self::Request(request) => wire::encode_request(request),
+            Self::Response(response) => wire::encode_response(response),
+        }
+    }
+
+    /// Decodes the bytes as the type of this value.
+    pub(crate) fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
+        Ok(match self {
+            Self::Command(_) => Self::Command(wire::decode_command(bytes)?),
+            Self::Request(_) => Self::Request(wire::decode_request(bytes)?),
+            Self::Response(_) => Self::Response(wire::decode_response(bytes)?),
+        })
+    }
+
+    /// The length of the last field, if it contains all remaining bytes. Then only the length and
+    /// the checksum of the frame reveal a missing or additional byte.
+    pub(crate) fn open_tail(&self) -> Option<usize> {
+match self {
+Self::Request(Request::Write(command)) => Some(command.operation.as_ref()?.command.len()),
+Self::Response(Response { body: Ok(Reply::Command(output)), .. }) => Some(output.len()),
+_ => None,
+}
+}
+}
+
+fn command(operation: Custom) -> Command<Custom> {
+    Command {
+        session: 5,
+        sequence: 300,
+        first_outstanding: 2,
+        principal: "me".into(),
+        operation: Some(operation),
+    }
+}
+
+fn respond(body: Result<Reply<Opaque>, RequestError>) -> Value {
+    let header = Header {
+        cluster: *b"cluster-identity",
+        node: 1,
+        revision: 2,
+        applied: 3,
+        term: 4,
+    };
+    Value::Response(Response { header, body })
+}
+
+fn reply(reply: Bytes) -> Value {
+    respond(Ok(Reply::Command(reply)))
+}
+
+/// All samples.
+pub(crate) fn samples() -> Vec<Sample> {
+[clients::requests(), clients::admin(), clients::file_check(), clients::command_replies(), clients::other_replies(), clients::no_room(), clients::announcements(), clients::backups()].concat()
+}
+
+/// The most elements that a response may have, and one more.
+pub(crate) fn crafted() -> Vec<Crafted> {
+    let addresses = |(count, good)| {
+        let addresses = vec![String::new(); count];
+        let value = respond(Ok(Reply::Addresses(MemberAddresses { at: 0, addresses })));
+        let bytes = join(&value.encode()).to_vec();
+        (value, bytes, good)
+    };
+    let max = wire::RESPONSE_LIST_MAX;
+    [(max, true), (max + 1, false)].map(addresses).into()
+}

@@ -1,0 +1,302 @@
+//! Encoding and decoding returns the same value. Payloads are not copied.
+
+use bytes::Bytes;
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::*;
+use raft_core::{AppendResult, Boot, ClusterId, Entry, Envelope, HardState, Incarnation, Index, LogId, MemberId, Message, NodeId, Payload, RequestId, Sender, Snapshot, Term};
+use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
+use raft_node_protocol::release::Release;
+use raft_node_protocol::wire::DecodeError;
+use raft_node_replica::wire::{self, BootstrapMessage, Formed, Hello, Metadata};
+
+use super::checks::{hex, join};
+use super::strategies::{membership, payload};
+
+fn member() -> impl Strategy<Value = MemberId> {
+    any::<(u64, u64)>().prop_map(|(node, incarnation)| MemberId {
+        node: NodeId(node),
+        incarnation: Incarnation(incarnation),
+    })
+}
+
+fn log_id() -> impl Strategy<Value = LogId> {
+    any::<(u64, u64)>().prop_map(|(index, term)| LogId::new(index, term))
+}
+
+fn delays(random: u64) -> raft_core::Delays {
+    raft_core::Delays {
+        sync_micros: (random % 3 == 1).then_some(random as u32),
+        processor: raft_core::ProcessorWait {
+            time_percent: (random >> 32) as u8,
+            slowdown_percent: (random >> 40) as u16,
+        },
+    }
+}
+
+fn message() -> impl Strategy<Value = Message> {
+    let id = any::<(u64, u64)>().prop_map(|(boot, number)| RequestId {
+        boot: Boot(boot),
+        number,
+    });
+    let entries = vec(
+        (log_id(), payload()).prop_map(|(id, payload)| Entry { id, payload }),
+        0..12,
+    );
+    let append = (log_id(), entries, any::<u64>());
+    let snapshot =
+        (log_id(), log_id(), membership()).prop_map(|(last, membership_at, membership)| Snapshot {
+            last,
+            membership,
+            membership_at,
+        });
+    (id, log_id(), any::<u64>(), any::<bool>(), append, snapshot).prop_flat_map(
+        |(id, last, number, granted, (prev, entries, commit), snapshot)| {
+            let index = Index(number);
+            let conflict = AppendResult::Conflict {
+                prev: index,
+                hint: last,
+                has_claim: granted,
+            };
+            prop_oneof![
+                Just(Message::PreVoteRequest { id, last }),
+                Just(Message::PreVoteResponse { id, granted }),
+                Just(Message::VoteRequest {
+                    id,
+                    last,
+                    transfer: granted
+                }),
+                Just(Message::TimeoutNow {
+                    id,
+                    slow: (id.number % 2 == 1).then_some(raft_core::SlowLeader {
+                        commit_rate: index.0 as u32,
+                        transfers: id.number as u8
+                    })
+                }),
+                Just(Message::NotAMember { id, at: last }),
+                Just(Message::VoteResponse { id, granted }),
+                Just(Message::AppendRequest {
+                    id,
+                    prev,
+                    entries: entries.into(),
+                    commit: Index(commit)
+                }),
+                Just(Message::AppendResponse {
+                    id,
+                    result: AppendResult::Matched(index)
+                }),
+                Just(Message::AppendResponse {
+                    id,
+                    result: conflict
+                }),
+                Just(Message::SnapshotRequest { id, snapshot }),
+                Just(Message::ReadRequest { id }),
+                Just(Message::ReadResponse {
+                    id,
+                    index: granted.then_some(index)
+                }),
+                Just(Message::HeartbeatRequest { id, commit: index }),
+                Just(Message::HeartbeatResponse {
+                    id,
+                    match_index: index,
+                    full: granted,
+                    unusable: index.0 % 2 == 1,
+                    stalls: raft_core::Stalls {
+                        log_ticks: index.0 as u32,
+                        driver_ticks: id.number as u32
+                    },
+                    delays: delays(number)
+                }),
+                Just(Message::AppendResponse {
+                    id,
+                    result: AppendResult::Full(index)
+                }),
+            ]
+        },
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
+
+    #[test]
+    fn envelopes(
+        cluster in any::<[u8; 16]>(),
+        from in member(),
+        to in member(),
+        (boot, term) in any::<(u64, u64)>(),
+        message in message(),
+    ) {
+        let from = Sender { member: from, boot: Boot(boot) };
+        let envelope =
+            Envelope { cluster: ClusterId(cluster), from, to, term: Term(term), message };
+        let decoded = wire::decode_envelope(join(&wire::encode_envelope(&envelope)));
+        prop_assert_eq!(decoded, Ok(envelope));
+    }
+
+    #[test]
+    fn bootstrap(
+        from in member(),
+        initial_members in btree_map(any::<u64>().prop_map(NodeId), ".{0,20}", 0..8),
+        known in btree_map(any::<u64>().prop_map(NodeId), any::<u64>().prop_map(Incarnation), 0..8),
+        membership in membership(),
+        current in membership(),
+    ) {
+        let node = from.node.0;
+        let incarnation = from.incarnation.0;
+        let hello = BootstrapMessage::Hello(Hello {
+            from,
+            initial_members,
+            known,
+            restored: (node % 2 == 0).then(|| RestoredState {
+                source: SnapshotFile {
+                    last: LogId::new(node, incarnation),
+                    bytes: incarnation,
+                    checksum: 7,
+                },
+                file: SnapshotFile {
+                    last: LogId::new(incarnation, 1),
+                    bytes: node,
+                    checksum: 8,
+                },
+            }),
+        });
+        prop_assert_eq!(wire::decode_bootstrap(wire::encode_bootstrap(&hello)), Ok(hello));
+        let cluster = cluster_id(&membership);
+        let formed = BootstrapMessage::Formed(Formed {
+            cluster,
+            initial_membership: membership,
+            current,
+            current_at: LogId::new(node, incarnation),
+        });
+        prop_assert_eq!(wire::decode_bootstrap(wire::encode_bootstrap(&formed)), Ok(formed));
+    }
+
+    #[test]
+    fn metadata(
+        cluster in any::<[u8; 16]>(),
+        term in any::<u64>(),
+        voted_for in prop::option::of(member()),
+        commit in any::<u64>(),
+        claim in prop::option::of(log_id()),
+        is_only_voter in any::<bool>(),
+    ) {
+        let hard_state = HardState { term: Term(term), voted_for, commit: Index(commit), claim };
+        let metadata = Metadata { cluster: ClusterId(cluster), hard_state };
+        prop_assert_eq!(wire::decode_metadata(wire::encode_metadata(&metadata)), Ok(metadata));
+        let fallback = wire::Fallback { metadata, is_only_voter };
+        prop_assert_eq!(wire::decode_fallback(wire::encode_fallback(&fallback)), Ok(fallback));
+    }
+}
+
+/// Whether the inner bytes are a part of the outer ones in memory.
+fn shares(inner: &Bytes, outer: &Bytes) -> bool {
+    outer.as_ptr_range().contains(&inner.as_ptr())
+}
+
+#[test]
+fn large_payloads_are_shared_and_small_ones_copied() {
+    let large = Bytes::from(vec![7; 1024]);
+    let small = Bytes::from(vec![8; 1023]);
+    let entry = |payload: &Bytes| Entry {
+        id: LogId::new(1, 1),
+        payload: Payload::Command(payload.clone()),
+    };
+    let member = MemberId {
+        node: NodeId(1),
+        incarnation: Incarnation(1),
+    };
+    let chunks = wire::encode_envelope(&Envelope {
+        cluster: ClusterId::UNKNOWN,
+        from: Sender {
+            member,
+            boot: Boot(1),
+        },
+        to: member,
+        term: Term(1),
+        message: Message::AppendRequest {
+            id: RequestId {
+                boot: Boot(1),
+                number: 1,
+            },
+            prev: LogId::ZERO,
+            entries: vec![entry(&small), entry(&small), entry(&large), entry(&small)].into(),
+            commit: Index(0),
+        },
+    });
+    assert_eq!(
+        chunks.len(),
+        3,
+        "header with two small ones, the large one, the last small one"
+    );
+    assert!(shares(&chunks[1], &large));
+}
+
+#[test]
+fn the_context_of_a_member_begins_with_its_address() {
+    let countdown = wire::Countdown {
+        set_after: 9,
+        pause_ms: 300,
+        wait_ms: 4,
+    };
+    for (standby, countdown, golden) in [
+        (false, wire::Countdown::default(), "623a32"),
+        (true, wire::Countdown::default(), "623a32000101000000"),
+        (false, countdown, "623a3200010009ac0204"),
+    ] {
+        let context = wire::MemberContext {
+            address: "b:2".into(),
+            standby,
+            countdown,
+        };
+        let bytes = context.encode();
+        assert_eq!(hex(&bytes), golden);
+        assert_eq!(wire::MemberContext::decode(&bytes), Ok(context));
+        for length in 4..bytes.len() {
+            assert!(wire::MemberContext::decode(&bytes.slice(..length)).is_err());
+        }
+    }
+}
+
+/// An older release must understand the handshake of a newer one.
+#[test]
+fn the_release_of_a_newer_node_can_be_read() {
+    let release = Release {
+        name: "1.2.0".into(),
+        version_max: 513,
+    };
+    let bytes = wire::encode_node_info(&release, "b:2");
+    assert_eq!(hex(&bytes), "01010205312e322e300300623a32");
+    let mut later = bytes.to_vec();
+    later[0] = 7;
+    later.extend_from_slice(b"more");
+    for bytes in [bytes, later.into()] {
+        let expected = (release.clone(), "b:2".to_owned());
+        assert_eq!(wire::decode_node_info(bytes), Ok(expected));
+    }
+    for cut in [
+        "",
+        "01",
+        "010102",
+        "01010205312e",
+        "01010205312e322e300300623a",
+    ] {
+        let bytes: Vec<u8> = (0..cut.len() / 2)
+            .map(|at| u8::from_str_radix(&cut[2 * at..2 * at + 2], 16).unwrap())
+            .collect();
+        let error = wire::decode_node_info(bytes.into());
+        assert!(
+            matches!(error, Err(DecodeError::Truncated { .. })),
+            "{error:?}"
+        );
+    }
+    // The name is written to this node's log and to terminals.
+    let loud = Release {
+        name: format!("a\x1b[31m{}", "é".repeat(100)),
+        version_max: 1,
+    };
+    let (read, _) = wire::decode_node_info(wire::encode_node_info(&loud, "")).unwrap();
+    assert!(
+        read.name.starts_with("a[31m") && read.name.len() <= 64,
+        "{read:?}"
+    );
+}
