@@ -19,6 +19,8 @@ pub mod range_ends;
 mod range_set;
 mod status;
 pub mod wire;
+#[cfg(doc)]
+pub mod wire_format;
 
 pub use access::{
     Access, AccessToken, Denied, DeniedAction, KeyGrant, Rights, Role, User, WouldRefuse,
@@ -57,3 +59,8 @@ pub type Revision = u64;
 
 /// The id of a lease: usually the log index of the entry that granted it. 0 is none.
 pub type LeaseId = u64;
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -15,6 +15,8 @@ mod sessions;
 mod state;
 mod state_machine;
 pub mod wire;
+#[cfg(doc)]
+pub mod wire_format;
 
 pub use hosted::{AnyMachine, Hosted, Image, Validator};
 pub use sessions::{

@@ -44,3 +44,8 @@ pub use status::{
     state_percent,
 };
 pub use text::{bytes_text, counted, escape, escape_json, host_of, unescape};
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -16,6 +16,8 @@ mod storage;
 pub mod ticks;
 pub mod unstarted;
 pub mod wire;
+#[cfg(doc)]
+pub mod wire_format;
 
 /// Lets damaged nodes complete each other's logs, without a leader.
 pub mod repair {

@@ -1,4 +1,7 @@
-//! The exact bytes of every encoding. They must not change, because raft_node_protocol::wire::DecodeError;
+//! The exact bytes of every encoding. They must not change, because they are in stored logs and
+//! sent by other releases.
+
+use raft_node_protocol::wire::DecodeError;
 
 use super::{hex, join, samples};
 
