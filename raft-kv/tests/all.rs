@@ -36,6 +36,7 @@ mod metrics;
 mod node_embedded;
 mod node_snapshots;
 mod node_upgrade;
+mod own_state;
 mod serve_binary;
 mod serve_clients;
 mod serve_cluster;

@@ -1,9 +1,9 @@
 //! The program of the README: accounts that are replicated on three nodes.
 //!
-//! Run `cargo run -p raft-kv --example bank -- 1` in one terminal, and the same with 2 and 3 in two
-//! others.
+//! Run `cargo run -p raft-node --example bank -- 1` in one terminal, and the same with 2 and 3 in
+//! two others.
 
-use raft_kv::{NodeConfig, Replicated, State};
+use raft_node::{NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -1,13 +1,10 @@
 //! A state machine with its own encoding: three nodes of a counter in one process.
 //!
-//! `cargo run -p raft-kv --example counter`
+//! `cargo run -p raft-node --example counter`
 
 use std::io::{self, Read};
 
-use bytes::Bytes;
-use raft_core::LogId;
-use raft_kv::node::{ApplyError, Node, NodeConfig, StateMachine, StateSnapshot};
-use raft_kv::wire::Encoded;
+use raft_node::{ApplyError, Bytes, Encoded, LogId, Node, NodeConfig, StateMachine, StateSnapshot};
 
 /// Adds up the bytes of all commands.
 #[derive(Default)]
@@ -55,6 +52,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let read = node.read(|counter| counter.0).await?;
         println!("+{command} makes {total}; read back: {read}");
     }
+
     for node in nodes {
         node.stop();
         println!("{}", node.ended().await);

@@ -1,1 +1,83 @@
-//! Replicates any state machine with Raft.
+//! Replicates any state machine with Raft. It combines raft-core, raft-log and raft-net-tcp into a
+//! node.
+//!
+//! Implement [`State`], and start a node on each machine:
+//!
+//! ```no_run
+//! use raft_node::{NodeConfig, Replicated, State};
+//!
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Counter(u64);
+//!
+//! impl State for Counter {
+//!     type Command = u64;
+//!     type Output = u64;
+//!
+//!     fn apply(&mut self, add: u64) -> u64 {
+//!         self.0 += add;
+//!         self.0
+//!     }
+//! }
+//!
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! let nodes = [(1, "127.0.0.1:7101"), (2, "127.0.0.1:7102"), (3, "127.0.0.1:7103")];
+//! let counter = Replicated::<Counter>::start(NodeConfig::new(1, "data", nodes)).await?;
+//! let count = counter.apply(3).await?;
+//! assert!(counter.read(|counter| counter.0).await? >= count);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The README shows the whole way, with three processes and a rolling upgrade. For your own
+//! encoding, implement [`StateMachine`], and start it with [`Node::start`].
+//!
+//! The handle of a node also changes the members ([`NodeControl`]) and saves backups
+//! ([`NodeHandle::backup`]). [`restore`] creates a new cluster from one.
+//!
+//! # Features
+//!
+//! - `http`: the status page, health checks and metrics on the port of a node.
+//! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
+
+mod node;
+mod replicated;
+mod restore;
+
+// A state with serde.
+pub use raft_node_machine::{
+    Machine, OldState, State, StateError, assert_convertible, assert_deterministic,
+};
+pub use replicated::{Replicated, StateChanges};
+
+// A state machine with its own encoding.
+pub use bytes::Bytes;
+pub use raft_core::{Index, LogId, Term};
+pub use raft_node_machine::{AppliedCommand, ApplyError, StateMachine, StateSnapshot};
+pub use raft_node_protocol::release::Release;
+pub use raft_node_protocol::wire::Encoded;
+
+// The node.
+pub use node::{Node, NodeHandle};
+pub use raft_node_runtime::{COMMAND_BYTES_MAX, Changes, ClusterView, NodeConfig, NodeControl};
+
+// Its cluster.
+pub use raft_node_client::{Comparison, Member, Overview};
+pub use raft_node_protocol::{Admin, AdminReply, LeaderHint, MemberStatus, NodeStatus};
+
+// Backups.
+pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, Summary};
+pub use restore::{RestoreError, restore};
+
+// Errors.
+pub use raft_node_disk::DirectoryError;
+pub use raft_node_protocol::RequestError;
+pub use raft_node_replica::bootstrap::InitialMembersError;
+pub use raft_node_replica::{Exit, Fatal, ReplicaError};
+pub use raft_node_runtime::{AddressError, NodeConfigError, NodeError, StartError};
+
+raft_node_protocol::debug_like_display!(RestoreError);
+
+/// Compiles the examples of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

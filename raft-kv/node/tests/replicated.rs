@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::api::Admin;
-use raft_kv::backup::recover_state;
-use raft_kv::node::replica::Fatal;
-use raft_kv::node::{Exit, NodeConfig, NodeError, StartError};
-use raft_kv::{Machine, Replicated, State, assert_convertible};
+use raft_node::{
+    Admin, Exit, Fatal, NodeConfig, NodeError, Replicated, StartError, State, assert_convertible,
+};
+use raft_node_client::{Client, Options};
+use raft_node_protocol::Opaque;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::free_ports::port;
-use crate::nodes::{PATIENCE, client_of, configs, found, restore_node, soon};
+use crate::nodes::{PATIENCE, configs, found, soon};
 
 /// The first version of a program, and the second one, which can also transfer.
 mod v1 {
@@ -47,7 +47,7 @@ mod v1 {
 }
 
 mod v2 {
-    use raft_kv::{OldState, StateError};
+    use raft_node::{OldState, StateError};
 
     use super::*;
 
@@ -305,7 +305,7 @@ impl State for Limited {
         0
     }
 
-    fn convert(old: &raft_kv::OldState<'_>) -> Result<Self, raft_kv::StateError> {
+    fn convert(old: &raft_node::OldState<'_>) -> Result<Self, raft_node::StateError> {
         let v1::Bank(accounts) = old.decode()?;
         Ok(Self(100, accounts))
     }
@@ -408,10 +408,7 @@ async fn a_comparison_finds_states_that_differ() {
 }
 
 /// Waits until a node's view of the cluster is as wanted.
-async fn sees<T: State>(
-    node: &Replicated<T>,
-    wanted: impl FnMut(&raft_kv::node::ClusterView) -> bool,
-) {
+async fn sees<T: State>(node: &Replicated<T>, wanted: impl FnMut(&raft_node::ClusterView) -> bool) {
     let mut view = node.watch_cluster();
     soon(view.wait_for(wanted)).await.unwrap();
 }
@@ -424,12 +421,10 @@ async fn members_are_added_moved_replaced_and_removed() {
     nodes[0].apply(v1::deposit(7)).await.unwrap();
     let joins = |id: u64, dir: &str| {
         let address = format!("127.0.0.1:{}", port());
-        let config = NodeConfig {
-            election_timeout: configs[0].election_timeout,
-            heartbeat: configs[0].heartbeat,
-            segment_bytes: configs[0].segment_bytes,
-            ..NodeConfig::joining(id, home.path().join(dir), &*address)
-        };
+        let mut config = NodeConfig::joining(id, home.path().join(dir), &*address);
+        config.election_timeout = configs[0].election_timeout;
+        config.heartbeat = configs[0].heartbeat;
+        config.segment_bytes = configs[0].segment_bytes;
         (address, config)
     };
     let first = nodes[0].clone();
@@ -438,7 +433,9 @@ async fn members_are_added_moved_replaced_and_removed() {
     let (address, config) = joins(4, "4");
     let fourth = tokio::spawn(start::<v1::Bank>(config));
     // If a client knows only this node, the error says what it waits for.
-    let stranger = client_of(&address).timeout(Duration::from_millis(200));
+    let stranger = Client::<Opaque>::connect([&*address], Options::default())
+        .unwrap()
+        .timeout(Duration::from_millis(200));
     let says_it = async {
         let ask = || stranger.admin(Admin::TransferLeadership { to: 0 });
         while !ask()
@@ -467,10 +464,8 @@ async fn members_are_added_moved_replaced_and_removed() {
     // Node 2 moves.
     stop(nodes.remove(1)).await;
     let address = format!("127.0.0.1:{}", port());
-    let moved = NodeConfig {
-        listen: address.clone(),
-        ..configs[1].clone()
-    };
+    let mut moved = configs[1].clone();
+    moved.listen = address.clone();
     let second = tokio::spawn(start::<v1::Bank>(moved));
     first.move_member(2, &address).await.unwrap();
     let second = soon(second).await.unwrap();
@@ -505,33 +500,17 @@ async fn members_are_added_moved_replaced_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backups_and_remaining_disks_become_other_clusters() {
+async fn a_backup_becomes_another_cluster() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 3);
     let nodes = start_all::<v1::Bank>(&configs).await;
     nodes[0].apply(v1::deposit(7)).await.unwrap();
     let backup = home.path().join("backup.snap");
-    let summary = nodes[1].backup(&backup).await.unwrap();
-    assert_eq!((summary.revision, summary.keys), (None, None));
+    nodes[1].backup(&backup).await.unwrap();
     assert!(nodes[1].backup(&backup).await.is_err(), "the file exists");
 
     assert_eq!(nodes[0].apply(v1::deposit(2)).await, Ok(9));
     assert_eq!(restored(backup).await.apply(v1::deposit(1)).await, Ok(8));
-
-    // Two nodes are lost.
-    assert_eq!(nodes[2].read(|bank| bank.0["ann"]).await, Ok(9));
-    for node in nodes {
-        stop(node).await;
-    }
-    let recovered = home.path().join("recovered.snap");
-    let machine = Machine::<v1::Bank>::default();
-    let left = [configs[2].data_dir.clone()];
-    let result = recover_state(machine, &left, &recovered, false).unwrap();
-    assert_eq!((result.missing().count(), result.backup.keys), (2, None));
-    assert_eq!(
-        restored(recovered).await.apply(v1::deposit(1)).await,
-        Ok(10)
-    );
 }
 
 /// Starts a new cluster of one node from a backup.
@@ -539,7 +518,7 @@ async fn restored(backup: PathBuf) -> Replicated<v1::Bank> {
     let data_dir = backup.with_extension("dir");
     let cluster = BTreeMap::from([(1, format!("127.0.0.1:{}", port()))]);
     let config = NodeConfig::new(1, data_dir, cluster);
-    restore_node(&config, &backup, &[]);
+    raft_node::restore(&config, &backup).unwrap();
     start(config).await
 }
 
@@ -562,17 +541,14 @@ impl State for Pile {
 async fn a_snapshot_of_the_largest_state_causes_no_election() {
     const CHUNKS: u64 = 64;
     let home = tempfile::tempdir().unwrap();
-    let configs: Vec<NodeConfig> = configs(home.path(), 3)
-        .into_iter()
-        .map(|config| NodeConfig {
-            snapshot_every: CHUNKS + 10,
-            snapshot_tail: 1,
-            segment_bytes: 16 << 20,
-            election_timeout: Duration::from_secs(1),
-            heartbeat: Duration::from_millis(100),
-            ..config
-        })
-        .collect();
+    let mut configs = configs(home.path(), 3);
+    for config in &mut configs {
+        config.snapshot_every = CHUNKS + 10;
+        config.snapshot_tail = 1;
+        config.segment_bytes = 16 << 20;
+        config.election_timeout = Duration::from_secs(1);
+        config.heartbeat = Duration::from_millis(100);
+    }
     let nodes = start_all::<Pile>(&configs).await;
     let leader = &nodes[leader(&nodes).await];
     for _ in 0..CHUNKS {
@@ -600,7 +576,7 @@ fn squeeze(code: &str) -> String {
         .fold(code, |code, end| code.replace(end, &end[1..]))
 }
 
-/// The program at the beginning of the README's chapter.
+/// The program at the beginning of the README.
 fn program_of_the_readme() -> &'static str {
     let readme = include_str!("../README.md");
     let begin = readme.find("#[derive(Default").unwrap();

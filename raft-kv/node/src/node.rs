@@ -1,0 +1,202 @@
+//! Runs a node for any [`StateMachine`].
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+use std::path::Path;
+use std::pin::Pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_node_machine::backup_file::{EncodedState, Summary};
+use raft_node_machine::{AnyMachine, Sessions, StateMachine};
+use raft_node_protocol::wire::Encoded;
+use raft_node_replica::Exit;
+use raft_node_runtime::{
+    AnyService, Changes, Handle, MachineOf, NodeConfig, NodeControl, NodeError, StartError,
+};
+
+/// Starts nodes, see [`Node::start`].
+#[derive(Clone, Copy, Debug)]
+pub struct Node;
+
+/// A running node. Clones refer to the same node. It stops when the last one is dropped. Before you
+/// start a node on the same directory again, call [`stop`](NodeControl::stop), and wait for
+/// [`ended`](NodeControl::ended).
+///
+/// Every node accepts every request. Commands and requests of operators go to the leader, and reads
+/// are answered from the state of this node. All of them are repeated until they succeed or their
+/// [time](Self::timeout) is over, 10 s by default. That is safe: a command is applied at most once.
+///
+/// It has all methods of [`NodeControl`] too, for the members and for the end of the node.
+pub struct NodeHandle<M> {
+    handle: Handle<AnyService>,
+    machine: PhantomData<fn(&M)>,
+}
+
+impl Node {
+    /// Starts a node that replicates `machine` with the other nodes in `config.cluster`. `machine`
+    /// must not have applied anything, because the node applies the whole log to it.
+    ///
+    /// This returns when the node runs. [`NodeHandle::ready`] waits for the cluster. Must be called
+    /// in a tokio runtime with its time and I/O drivers enabled.
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`].
+    pub async fn start<M: StateMachine<Output = Encoded>>(
+        config: NodeConfig,
+        machine: M,
+    ) -> Result<NodeHandle<M>, StartError> {
+        Ok(NodeHandle::of(
+            start_any(config, AnyMachine::new(machine)).await?,
+        ))
+    }
+}
+
+type Starting = Pin<Box<dyn Future<Output = Result<Handle<AnyService>, StartError>> + Send>>;
+
+/// Neither generic nor inlined, so that the node is compiled with this crate, and not again with
+/// each program.
+#[inline(never)]
+fn start_any(config: NodeConfig, machine: AnyMachine) -> Starting {
+    let application = AnyService::application(machine);
+    #[cfg(feature = "http")]
+    let application = raft_node_runtime::Application {
+        http: Some(Box::new(raft_node_http::serve)),
+        ..application
+    };
+    Box::pin(Handle::start(config, application))
+}
+
+impl<M> NodeHandle<M> {
+    fn of(handle: Handle<AnyService>) -> Self {
+        Self {
+            handle,
+            machine: PhantomData,
+        }
+    }
+}
+
+impl<M: StateMachine> NodeHandle<M> {
+    /// Returns a handle whose requests may take this long, all attempts together.
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self::of(self.handle.timeout(timeout))
+    }
+
+    /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
+    /// was acknowledged before. That may take as long as it takes to start the other nodes.
+    ///
+    /// # Errors
+    /// Why the node has stopped.
+    pub async fn ready(&self) -> Result<(), Exit> {
+        self.handle.ready().await
+    }
+
+    /// Replicates a command and returns the output of the state machine.
+    ///
+    /// # Errors
+    /// See [`NodeError`]. If the future is dropped, the command may still be applied.
+    pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Bytes, NodeError> {
+        self.propose_for(1, command.into()).await
+    }
+
+    /// Like [`propose`](Self::propose), for a command that the state machine knows since this
+    /// version. Waits until the version is in force.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn propose_for(&self, version: u16, command: Bytes) -> Result<Bytes, NodeError> {
+        self.handle.propose_for(version, command).await
+    }
+
+    /// Reads the state. The read is linearizable: `inspect` sees all commands that were
+    /// acknowledged on any node before this call. It runs in the node loop, so it should take less
+    /// than a millisecond.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    ///
+    /// # Panics
+    /// If `inspect` panics. The node continues.
+    pub async fn read<T, F>(&self, inspect: F) -> Result<T, NodeError>
+    where
+        T: Send + 'static,
+        F: FnOnce(&M) -> T + Send + 'static,
+    {
+        self.handle.read(|machine| inspect(state_of(machine))).await
+    }
+
+    /// Reads the state that this node has now. It may lack the newest commands. This asks no other
+    /// node, so it also works without a leader. After a start, it waits until the node has applied
+    /// its log, and has caught up with the leader if there is one. It fails on a removed node.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    ///
+    /// # Panics
+    /// If `inspect` panics. The node continues.
+    pub async fn read_local<T, F>(&self, inspect: F) -> Result<T, NodeError>
+    where
+        T: Send + 'static,
+        F: FnOnce(&M) -> T + Send + 'static,
+    {
+        self.handle
+            .read_local(|machine| inspect(state_of(machine)))
+            .await
+    }
+
+    /// Reads the state of this node like [`read`](Self::read), and returns it with all commands
+    /// that this node applies afterwards. So a program can react to changes, or keep a view of the
+    /// state up to date.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    ///
+    /// # Panics
+    /// If `inspect` panics. The node continues.
+    pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), NodeError>
+    where
+        T: Send + 'static,
+        F: FnOnce(&M) -> T + Send + 'static,
+    {
+        self.handle
+            .follow(|machine| inspect(state_of(machine)))
+            .await
+    }
+
+    /// Saves a backup of the state to a new file. It contains all commands that were acknowledged
+    /// before this call. [`restore`](crate::restore) creates a new cluster from it.
+    ///
+    /// # Errors
+    /// See [`NodeError`]. Then there is no file.
+    pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
+        self.handle.backup_as::<Sessions<EncodedState>>(file).await
+    }
+}
+
+fn state_of<M: StateMachine>(machine: &MachineOf<AnyService>) -> &M {
+    machine.downcast_ref().expect("the node runs an `M`")
+}
+
+impl<M> Clone for NodeHandle<M> {
+    fn clone(&self) -> Self {
+        Self::of(self.handle.clone())
+    }
+}
+
+impl<M> Deref for NodeHandle<M> {
+    type Target = NodeControl;
+
+    fn deref(&self) -> &NodeControl {
+        &self.handle
+    }
+}
+
+impl<M> fmt::Debug for NodeHandle<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeHandle")
+            .field("local_addr", &self.local_addr())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,63 @@
+//! The store's tools for stopped nodes, on the state of another program.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use raft_kv::backup::recover_state;
+use raft_node::{Machine, NodeConfig, Replicated, State};
+use serde::{Deserialize, Serialize};
+
+use crate::free_ports::port;
+use crate::nodes::{PATIENCE, configs, restore_node, soon, stop};
+
+#[derive(Default, Serialize, Deserialize)]
+struct Sum(u64);
+
+impl State for Sum {
+    type Command = u64;
+    type Output = u64;
+
+    fn apply(&mut self, add: u64) -> u64 {
+        self.0 += add;
+        self.0
+    }
+}
+
+async fn start(config: &NodeConfig) -> Replicated<Sum> {
+    let node = soon(Replicated::start(config.clone())).await;
+    node.unwrap().timeout(PATIENCE)
+}
+
+/// Starts a new cluster of one node from a backup.
+async fn restored(backup: PathBuf) -> Replicated<Sum> {
+    let cluster = BTreeMap::from([(1, format!("127.0.0.1:{}", port()))]);
+    let config = NodeConfig::new(1, backup.with_extension("dir"), cluster);
+    restore_node(&config, &backup, &[]);
+    start(&config).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_and_remaining_disks_become_other_clusters() {
+    let home = tempfile::tempdir().unwrap();
+    let configs = configs(home.path(), 3);
+    let (first, second, third) =
+        tokio::join!(start(&configs[0]), start(&configs[1]), start(&configs[2]));
+    first.apply(7).await.unwrap();
+    let backup = home.path().join("backup.snap");
+    second.backup(&backup).await.unwrap();
+
+    assert_eq!(first.apply(2).await, Ok(9));
+    assert_eq!(restored(backup).await.apply(1).await, Ok(8));
+
+    // Two nodes are lost.
+    assert_eq!(third.read(|sum| sum.0).await, Ok(9));
+    for node in [first, second, third] {
+        stop(&node).await;
+    }
+    let recovered = home.path().join("recovered.snap");
+    let left = [configs[2].data_dir.clone()];
+    let result = recover_state(Machine::<Sum>::default(), &left, &recovered, false).unwrap();
+    assert_eq!((result.missing().count(), result.backup.keys), (2, None));
+    assert_eq!(result.backup.revision, None);
+    assert_eq!(restored(recovered).await.apply(1).await, Ok(10));
+}
