@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::Pin;
 use std::time::Duration;
 
 use raft_kv_api::{Admin, AdminReply, NodeStatus};
@@ -41,18 +42,7 @@ impl Server {
     /// # Errors
     /// See [`StartError`].
     pub async fn start(config: impl Into<ServerConfig>) -> Result<Self, StartError> {
-        Self::start_with(config.into()).await
-    }
-
-    /// Not generic, so that the caller does not compile the node again.
-    async fn start_with(config: ServerConfig) -> Result<Self, StartError> {
-        let store = config.store();
-        store.validate()?;
-
-        let mut application = KvService::application(&store, serve_http(&store));
-        // gRPC uses HTTP/2.
-        application.http2 = cfg!(feature = "etcd");
-        Ok(Self(Handle::start(config.node, application).await?))
+        start(config.into()).await
     }
 
     /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
@@ -142,6 +132,19 @@ impl Server {
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
         self.0.backup_as::<BackupState>(file).await
     }
+}
+
+/// Not generic, and in a box. Otherwise, each caller would compile the whole node again.
+fn start(config: ServerConfig) -> Pin<Box<dyn Future<Output = Result<Server, StartError>> + Send>> {
+    Box::pin(async move {
+        let store = config.store();
+        store.validate()?;
+
+        let mut application = KvService::application(&store, serve_http(&store));
+        // gRPC uses HTTP/2.
+        application.http2 = cfg!(feature = "etcd");
+        Ok(Server(Handle::start(config.node, application).await?))
+    })
 }
 
 /// Serves health checks, metrics, the status page and the etcd API.

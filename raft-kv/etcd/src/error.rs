@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
-use raft_kv_api::{AlarmKind, Refusal, RequestError, RevisionError};
+use raft_kv_api::{AlarmKind, KvError, Refusal, RequestError, RevisionError};
 use raft_kv_client::{
     AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError,
     WriteError, WriteRefusal,
@@ -170,17 +170,17 @@ impl From<RequestError> for Status {
             RequestError::TooLarge { .. } => REQUEST_TOO_LARGE,
             RequestError::StateFull | RequestError::DiskFull => NO_SPACE,
             // Not etcd's text, because compacting and defragmenting do not help.
-            RequestError::ShareUsed { .. } => Self {
+            RequestError::App(KvError::ShareUsed { .. }) => Self {
                 code: Code::ResourceExhausted,
                 text: format!("etcdserver: {error} (`raft-cli user limit`)").into(),
             },
             RequestError::Busy => TOO_MANY_REQUESTS,
-            RequestError::TooManyWatches => TOO_MANY_WATCHES,
-            RequestError::NoSuchLease => NO_SUCH_LEASE,
-            RequestError::Revision(error) => error.into(),
+            RequestError::App(KvError::TooManyWatches) => TOO_MANY_WATCHES,
+            RequestError::App(KvError::NoSuchLease) => NO_SUCH_LEASE,
+            RequestError::App(KvError::Revision(error)) => error.into(),
             RequestError::Invalid(why) => Self::invalid(why),
             RequestError::Unauthenticated => INVALID_TOKEN,
-            RequestError::Forbidden(_) => PERMISSION_DENIED,
+            RequestError::App(KvError::Forbidden(_)) => PERMISSION_DENIED,
             // etcd reports the same if it does not know whether the request was applied.
             RequestError::Unknown => TIMED_OUT,
             // These errors are temporary, and clients of etcd try again after this one.

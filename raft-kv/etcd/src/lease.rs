@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft_kv_api::{
-    CommandReply, Grant, Header, LeaseId, LeaseReply, LeaseRequest, Operation, RequestError,
-    Revoke, TTL_MS_MAX,
+    CommandReply, Grant, Header, KvError, LeaseId, LeaseReply, LeaseRequest, Operation,
+    RequestError, Revoke, TTL_MS_MAX,
 };
 use raft_kv_client::ReadError;
 use raft_kv_client::raw::{all_leases, lease_request, write};
@@ -129,7 +129,7 @@ async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
 
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),
-        Err(ReadError::Refused(RequestError::NoSuchLease)) => (call.now().await?, 0),
+        Err(ReadError::Refused(RequestError::App(KvError::NoSuchLease))) => (call.now().await?, 0),
         Ok(_) => return Err(UNEXPECTED),
         Err(error) => return Err(error.into()),
     };

@@ -45,7 +45,7 @@ use hyper::{Method, Request, Response, StatusCode, Version};
 use prost::Message;
 use raft_kv_api::{Header, KeyRange, Query, Readability, Revision};
 use raft_kv_client::Client;
-use raft_kv_client::raw::{NO_KEYS, read};
+use raft_kv_client::raw::{NO_KEYS, lasting, read};
 use raft_net_tcp::Security;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -513,7 +513,7 @@ impl Call {
     /// For a stream or for a long wait: each request of its client has a time limit of its own.
     fn lasting(&self) -> Self {
         Self {
-            client: self.client.lasting(),
+            client: lasting(&self.client),
             ..self.clone()
         }
     }
@@ -521,7 +521,7 @@ impl Call {
     /// For a request in parts. Without a deadline, it goes on until the caller leaves.
     fn unhurried(mut self) -> Self {
         if self.deadline.is_none() {
-            self.client = self.client.lasting();
+            self.client = lasting(&self.client);
         }
         self
     }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use hyper::Uri;
 use hyper::header::HeaderMap;
-use raft_kv_api::{ADMIN, Caller, Header, Token, encode_hello};
+use raft_kv_api::Header;
+use raft_kv_api::access::{ADMIN, Caller, Token, encode_hello};
 use raft_kv_client::Client;
 use raft_net_tcp::Security;
 use tokio::sync::Semaphore;

@@ -12,7 +12,8 @@ use std::time::UNIX_EPOCH;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use raft_kv_api::{AccessToken, Token, base64};
+use raft_kv_api::access::Token;
+use raft_kv_api::{AccessToken, base64};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{timeout, timeout_at};

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{
-    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Query,
-    QueryReply, RequestError, Revision, SortBy, Step, StepReply, Transaction, TransactionReply,
+    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, KvError, LeaseId, Operation, Put,
+    Query, QueryReply, RequestError, Revision, SortBy, Step, StepReply, Transaction,
+    TransactionReply,
 };
-use raft_kv_client::raw::{key_changed, read, write};
-use raft_kv_client::{Client, LeaseError, ReadError, WatchError, lock_queue};
+use raft_kv_client::raw::{key_changed, lock_queue, read, write};
+use raft_kv_client::{Client, LeaseError, ReadError, WatchError};
 use tokio::time::{sleep, sleep_until};
 
 use crate::error::{
@@ -88,7 +89,8 @@ impl QueuedKey {
             match key_changed(&self.client, before, header.revision).await {
                 Ok(()) | Err(WatchError::Compacted { .. }) => {}
                 Err(
-                    WatchError::Unavailable(_) | WatchError::Refused(RequestError::TooManyWatches),
+                    WatchError::Unavailable(_)
+                    | WatchError::Refused(RequestError::App(KvError::TooManyWatches)),
                 ) => sleep(PAUSE).await,
                 Err(error) => return Err(error.into()),
             }

@@ -1,9 +1,9 @@
 //! Manages users and roles. They are those of the store, and a permission is a grant of a role.
 
 use bytes::Bytes;
+use raft_kv_api::access::{ADMIN, ROOT, check_name};
 use raft_kv_api::{
-    ADMIN, Access, CommandReply, KeyGrant, KeyRange, Operation, ROOT, Refusal, Rights, Role,
-    SetAccess, User, check_name,
+    Access, CommandReply, KeyGrant, KeyRange, Operation, Refusal, Rights, Role, SetAccess, User,
 };
 use raft_kv_client::raw::write;
 use raft_kv_client::{WriteError, WriteRefusal};

@@ -6,21 +6,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_core::{Boot, ClusterId, Identity, Incarnation, MemberId, NodeId};
+use raft_kv_api::Kv;
+use raft_kv_api::access::Caller;
+use raft_kv_api::release::Release;
+use raft_net_tcp::Secured;
 use raft_net_tcp::{Certificate, Config, Listener, Plain};
+use raft_node_http::{Members, REPLACEABLE_MAX, spawn};
+use raft_node_runtime::monitoring::Liveness;
+use raft_node_runtime::{NodeConfig, SharedHandshakePolicy};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::*;
-use crate::access::Caller;
-use crate::client::Client;
-use crate::node::NodeConfig;
-use crate::node::handshake::{HandshakePolicy, SharedHandshakePolicy};
-use crate::node::monitoring::{Liveness, MonitorRequest};
-use crate::node::security::NodeSecurity;
-use crate::release::Release;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -78,16 +79,18 @@ impl Server {
                 answer.send(Ok(())).unwrap();
             }
         };
-        let etcd = Etcd::new(
-            &config,
-            vec![address.clone()],
-            handshake.clone(),
-            node_security.clone(),
-            Arc::new(|endpoints, options| Client::connect(endpoints, options).ok()),
-            Arc::new(|_| None),
-            tokio::sync::watch::channel(crate::api::Readability::Readable).1,
-        );
-        let members = Members::new(local_addr, BTreeMap::new(), Box::new(|_, _| None));
+        let etcd = Etcd {
+            node: config.id,
+            endpoints: vec![address.clone()],
+            handshake: handshake.clone(),
+            connect: Arc::new(|endpoints, options| Client::connect(endpoints, options).ok()),
+            password_salt: Arc::new(|_| None),
+            readability: watch::channel(Readability::Readable).1,
+            front_end: OnceLock::new(),
+            connections: Arc::new(Groups::new(1_000)),
+            progress_interval: Duration::from_secs(5),
+        };
+        let members = Members::new::<Kv>(local_addr, BTreeMap::new(), |_, _| None);
         let site = Site::new(
             &config,
             members,
@@ -119,7 +122,12 @@ impl Server {
                 secured.send(connection).await.unwrap();
             }
         });
-        spawn(site.with_etcd(etcd), connections, &Handle::current()).unwrap();
+        spawn(
+            site.with_handler(Arc::new(etcd)),
+            connections,
+            &Handle::current(),
+        )
+        .unwrap();
         Self {
             address,
             questions,
