@@ -62,11 +62,13 @@ impl KeyRange {
         let Some(ends) = range_ends(self) else {
             return self.clone();
         };
+
         // The query has returned the last keys, so the rest is at the start.
         if reverse {
             let from = Bytes::copy_from_slice(ends.from);
             return Self::Range(from, Some(Bytes::copy_from_slice(last)));
         }
+
         // The next possible key has an additional zero byte.
         let next = [last, &[0]].concat();
         Self::Range(next.into(), ends.to.map(End::to_bytes))
@@ -95,6 +97,7 @@ impl KeyRange {
             let to = to.get(1..).filter(|to| !to.is_empty());
             return Self::Range(unescape(from), to.map(unescape));
         }
+
         match text.strip_suffix(b"*") {
             Some(prefix) => Self::Prefix(unescape(prefix)),
             None => Self::Key(unescape(text)),

@@ -39,6 +39,7 @@ impl RangeSet {
         let Some((mut from, mut to)) = keys.bounds() else {
             return;
         };
+
         // Absorb the ranges that touch the new one, from the last to the first. An end of `None` is
         // after all keys.
         loop {
@@ -51,6 +52,7 @@ impl RangeSet {
             else {
                 break;
             };
+
             let first = first.clone();
             to = match (&to, end) {
                 (Some(to), Some(end)) => Some(to.max(end).clone()),
@@ -59,6 +61,7 @@ impl RangeSet {
             self.ranges.remove(&first);
             from = from.min(first);
         }
+
         self.ranges.insert(from, to);
     }
 
@@ -76,10 +79,12 @@ impl RangeSet {
             return gaps;
         };
         let is_within = |first: &Bytes| to.as_ref().is_none_or(|to| first < to);
+
         // This one may contain the start.
         let before = self.ranges.range::<Bytes, _>(..&next).next_back();
         let inside = self.ranges.range::<Bytes, _>(&next..);
         let inside = inside.take_while(|(first, _)| is_within(first));
+
         for (first, end) in before.into_iter().chain(inside) {
             if next < *first {
                 gaps.push(KeyRange::Range(next.clone(), Some(first.clone())));
@@ -88,6 +93,7 @@ impl RangeSet {
             let Some(end) = end else { return gaps };
             next = next.max(end.clone());
         }
+
         if is_within(&next) {
             gaps.push(KeyRange::Range(next, to));
         }

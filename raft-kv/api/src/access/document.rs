@@ -165,6 +165,7 @@ impl Access {
                 "{count} users and roles; at most {NAMES_MAX} are allowed"
             ));
         }
+
         // Removed users too, because a name must stay valid forever.
         let users = self.users.keys().chain(&self.removed);
         users
@@ -174,6 +175,7 @@ impl Access {
         if self.removed.contains(ADMIN) {
             return invalid(format!("the user {ADMIN} cannot be removed"));
         }
+
         for (name, user) in &self.users {
             let is_plain = user.grants.is_empty() && user.roles.is_empty();
             if name == ADMIN && !(is_plain && user.data_percent.is_none()) {
@@ -181,6 +183,7 @@ impl Access {
                     "the user {ADMIN} may do everything; it has no grants, roles and limits"
                 ));
             }
+
             // As in etcd, the role `root` need not be defined.
             let is_missing = |role: &&String| *role != ROOT && !self.roles.contains_key(*role);
             if let Some(role) = user.roles.iter().find(is_missing) {
@@ -189,6 +192,7 @@ impl Access {
                 ));
             }
         }
+
         let users = self.users.values();
         let users = users.map(|user| (&user.grants, user.data_percent));
         let roles = self.roles.values();

@@ -1,7 +1,8 @@
 //! The commands. Each has a file with its fields, their limits and its reply. The store has a file
 //! of the same name with its effect.
 //!
-//! To add a command, write its file, and add it to [`Operation`] and to `Operation::parts`.
+//! To add a command, write its file, and add it to [`Operation`] and to `Operation::parts`. A new
+//! reply needs a number in `reply.rs`.
 
 mod alarm;
 mod cluster_version;

@@ -159,6 +159,7 @@ impl Transaction {
         for branch in [&self.then, &self.otherwise] {
             count_at_most("steps in a branch", branch.len(), STEPS_MAX)?;
         }
+
         condition::validate(&self.conditions)?;
         self.steps().try_for_each(|step| match step {
             Step::Put(put) => put.validate(),

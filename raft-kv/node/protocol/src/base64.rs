@@ -10,6 +10,7 @@ pub fn encode(bytes: &[u8]) -> String {
             .iter()
             .fold(0_u32, |group, byte| group << 8 | u32::from(*byte))
             << (8 * (3 - chunk.len()));
+
         for position in 0..4 {
             let index = group >> (18 - 6 * position) & 63;
             let letter = ALPHABET.get(index as usize).copied().unwrap_or(b'=');
@@ -32,6 +33,7 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
     if !whole || padding > 2 {
         return None;
     }
+
     let letters = text.get(..text.len() - padding)?;
     let mut out = Vec::with_capacity(letters.len() * 3 / 4);
     for chunk in letters.as_bytes().chunks(4) {
@@ -40,6 +42,7 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
             group = group << 6 | value_of(*letter)?;
         }
         group <<= 6 * (4 - chunk.len());
+
         let [_, bytes @ ..] = group.to_be_bytes();
         let (kept, lost) = bytes.split_at_checked(chunk.len() - 1)?;
         // The unused bits must be zero, so that each value has only one encoding.

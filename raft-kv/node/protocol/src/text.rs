@@ -12,6 +12,7 @@ pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
     if let Some(text) = str::from_utf8(bytes).ok().filter(is_plain) {
         return text.into();
     }
+
     let mut escaped = String::with_capacity(bytes.len() + 8);
     for chunk in bytes.utf8_chunks() {
         let mut text = chunk.valid();
@@ -36,6 +37,7 @@ pub fn escape_json(text: String) -> String {
     if !text.contains(char::is_control) {
         return text;
     }
+
     let escape = |c: char| {
         if c.is_control() {
             format!("\\u{:04x}", u32::from(c))
@@ -62,6 +64,7 @@ pub fn counted(number: impl TryInto<u64> + fmt::Display, what: &str) -> String {
 #[must_use]
 pub fn bytes_text(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+
     let mut size = bytes as f64;
     let mut unit = UNITS[0];
     for next in &UNITS[1..] {
@@ -71,6 +74,7 @@ pub fn bytes_text(bytes: u64) -> String {
         size /= 1024.0;
         unit = next;
     }
+
     if unit == "B" {
         format!("{bytes} B")
     } else {

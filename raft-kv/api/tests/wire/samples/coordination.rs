@@ -132,6 +132,11 @@ pub(super) fn replies() -> Vec<Sample> {
             "0100 636c75737465722d6964656e7469747901020304 06ac02",
         ),
         (
+            "alarm is set",
+            reply(CommandReply::AlarmSet { changed: true }),
+            "0100 636c75737465722d6964656e7469747901020304 0d01",
+        ),
+        (
             "leases are recorded",
             reply(CommandReply::LeasesRecorded),
             "0100 636c75737465722d6964656e7469747901020304 0c",
@@ -180,7 +185,9 @@ pub(super) fn read_transactions() -> Vec<Sample> {
         ),
         (
             "refusal of a transaction that only reads",
-            respond(Ok(Reply::App(KvReply::Transaction(Err(Refusal::ReplyTooLarge))))),
+            respond(Ok(Reply::App(KvReply::Transaction(Err(
+                Refusal::ReplyTooLarge,
+            ))))),
             "0101 636c75737465722d6964656e7469747901020304 000604 0104",
         ),
     ]
@@ -228,8 +235,20 @@ pub(super) fn refusals() -> Vec<Sample> {
 }
 
 pub(super) fn questions() -> Vec<Sample> {
-    let ask = |name, question, golden| (name, Value::Request(Request::App(KvRequest::Lease(question))), golden);
-    let answer = |name, answer, golden| (name, respond(Ok(Reply::App(KvReply::Lease(answer)))), golden);
+    let ask = |name, question, golden| {
+        (
+            name,
+            Value::Request(Request::App(KvRequest::Lease(question))),
+            golden,
+        )
+    };
+    let answer = |name, answer, golden| {
+        (
+            name,
+            respond(Ok(Reply::App(KvReply::Lease(answer)))),
+            golden,
+        )
+    };
     vec![
         ask(
             "ask a lease",
@@ -291,7 +310,11 @@ pub(super) fn watches() -> Vec<Sample> {
             from: 300,
             want_previous: true,
         };
-        (name, Value::Request(Request::App(KvRequest::Watch(watch))), golden)
+        (
+            name,
+            Value::Request(Request::App(KvRequest::Watch(watch))),
+            golden,
+        )
     };
     let told = |name, reply, golden| (name, respond(Ok(Reply::App(KvReply::Watch(reply)))), golden);
     let events = vec![

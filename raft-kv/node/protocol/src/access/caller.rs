@@ -30,6 +30,7 @@ impl Caller {
     pub fn identify(hello: &Bytes, security: &Security) -> Option<Self> {
         let certificate = security.certificate.as_ref();
         let is_node = certificate.is_some_and(Certificate::is_any_node);
+
         // An empty hello does not name a user. With TLS, only a node may connect without one.
         if hello.is_empty() {
             return if security.tls {
@@ -42,11 +43,13 @@ impl Caller {
                 Some(Self::default())
             };
         }
+
         let (user, token) = decode_hello(hello).ok()?;
         // Without TLS, anyone could have sent this.
         if !security.tls {
             return None;
         }
+
         let is_proven = match &token {
             // A wrong token is refused, even if the certificate is good.
             Some(token) => token.user() == user,
@@ -79,10 +82,12 @@ pub fn encode_hello(user: &str, token: Option<&Token>) -> Bytes {
 pub fn decode_hello(hello: &Bytes) -> Result<(String, Option<Token>), DecodeError> {
     let what = "client's part of the handshake";
     let malformed = |detail| DecodeError::Malformed { what, detail };
+
     // Anybody can send this, so it is limited before anything is decoded.
     if hello.len() > HELLO_BYTES_MAX {
         return Err(malformed("it is too long"));
     }
+
     // The version comes first, because nothing else of a newer one can be read.
     match hello.first() {
         Some(&VERSION) => {}
@@ -95,6 +100,7 @@ pub fn decode_hello(hello: &Bytes) -> Result<(String, Option<Token>), DecodeErro
         }
         None => return Err(DecodeError::Truncated { what }),
     }
+
     let (_, user, token): (u8, String, Option<String>) = packed::unpack(what, hello, 0)?;
     super::check_name(&user).map_err(|_| malformed("it has no user name"))?;
     let token = match token {

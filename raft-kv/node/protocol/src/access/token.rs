@@ -38,6 +38,7 @@ impl Token {
         let mut random = File::open("/dev/urandom")?;
         let mut text = format!("{PREFIX}{user}_");
         let length = text.len() + SECRET_LETTERS;
+
         while text.len() < length {
             let mut byte = [0];
             random.read_exact(&mut byte)?;
@@ -47,6 +48,7 @@ impl Token {
                 text.push(char::from(*letter));
             }
         }
+
         let user = user.to_owned();
         Ok(Self { text, user })
     }
@@ -72,6 +74,7 @@ impl Token {
         let (user, secret) = text.strip_prefix(PREFIX)?.rsplit_once('_')?;
         let is_secret = secret.len() == SECRET_LETTERS
             && secret.bytes().all(|letter| letter.is_ascii_alphanumeric());
+
         (is_secret && check_name(user).is_ok()).then(|| Self {
             text: text.to_owned(),
             user: user.to_owned(),

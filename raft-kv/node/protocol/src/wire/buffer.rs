@@ -35,6 +35,7 @@ pub fn seal(mut open: Vec<u8>) -> Bytes {
     if open.len() > SCRATCH_BYTES_MAX {
         return open.into();
     }
+
     let sealed = Bytes::copy_from_slice(&open);
     // The thread would keep a larger buffer until it ends.
     if open.capacity() <= SCRATCH_BYTES_MAX {
@@ -242,6 +243,7 @@ impl Encoded {
         if self.rest.is_empty() || self.first.len() >= bytes_max {
             return self.first.slice(..self.first.len().min(bytes_max));
         }
+
         let mut start = Vec::with_capacity(self.byte_count().min(bytes_max));
         for chunk in self.chunks() {
             let left = bytes_max - start.len();

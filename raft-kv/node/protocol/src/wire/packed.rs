@@ -76,9 +76,11 @@ pub fn unpack<T: for<'a> Deserialize<'a>>(
     BODY.set(body.clone());
     ELEMENTS_LEFT.set(elements_max);
     DEPTH.set(0);
+
     let unpacked = postcard::take_from_bytes(body);
     // Do not keep the message in memory.
     BODY.take();
+
     let (value, rest) = unpacked.map_err(|error| malformed(what, &error))?;
     match rest.len() {
         0 => Ok(value),
@@ -175,12 +177,14 @@ impl<'a, T: Deserialize<'a>> Visitor<'a> for List<T> {
             return Err(A::Error::custom("too many lists in lists"));
         }
         DEPTH.set(depth);
+
         let mut list = Vec::with_capacity(from.size_hint().unwrap_or(0).min(RESERVED_MAX));
         while let Some(element) = from.next_element()? {
             let left = ELEMENTS_LEFT.get().checked_sub(1);
             ELEMENTS_LEFT.set(left.ok_or_else(|| A::Error::custom("too many elements"))?);
             list.push(element);
         }
+
         DEPTH.set(depth - 1);
         Ok(list)
     }

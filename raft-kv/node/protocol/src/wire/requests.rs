@@ -122,6 +122,7 @@ pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), Dec
     let what = "command";
     let packed = command.get(COMMAND_HEADER_BYTES..);
     let packed = packed.ok_or(DecodeError::Truncated { what })?;
+
     // The operation stays encoded, because only the state machine knows its format.
     let (front, rest) =
         postcard::take_from_bytes::<Front<'_>>(packed).map_err(|error| malformed(what, &error))?;
@@ -132,6 +133,7 @@ pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), Dec
         first_outstanding,
     };
     let sender = Sender { numbers, user };
+
     match (has_operation, rest.len()) {
         (true, _) => Ok((sender, Some(command.slice_ref(rest)))),
         (false, 0) => Ok((sender, None)),
