@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use raft_node_client::{Client, Health, Member, MemberProblem, Options, Overview, shell_word};
-use raft_node_protocol::{NodeStatus, Protocol};
+use raft_node_client::{
+    Client, EndpointState, Health, Member, MemberProblem, Options, Overview, shell_word,
+};
+use raft_node_protocol::{AppError, NodeStatus, Protocol, RequestError};
 use raft_node_replica::Freshness;
 use raft_node_runtime::monitoring::{Figure, NodeState, SendRequest};
 use raft_node_runtime::reachable;
@@ -37,12 +39,31 @@ trait AnyClient: Send + Sync {
 impl<P: Protocol> AnyClient for Client<P> {
     fn ask_members(&self, own: (String, NodeStatus)) -> BoxFuture<Overview> {
         let client = self.until(Instant::now() + ASK_MAX);
-        Box::pin(async move { client.overview_with(Some(own)).await })
+        Box::pin(async move {
+            let overview = client.overview_with(Some(own)).await;
+            let members = overview.members.into_iter().map(without_protocol).collect();
+            Overview { members }
+        })
     }
 
     fn try_read(&self) -> BoxFuture<Result<(), String>> {
         let client = self.until(Instant::now() + ASK_MAX);
         Box::pin(async move { client.confirm().await.map_err(|error| error.to_string()) })
+    }
+}
+
+/// The same member, for the page, which shows only the text of an error.
+fn without_protocol<E: AppError>(member: Member<E>) -> Member {
+    let in_words = |state: EndpointState<E>| match state {
+        // Only this one has advice of its own: to start the node.
+        EndpointState::Unreachable(why) => EndpointState::Unreachable(why),
+        other => EndpointState::Error(RequestError::NotNow(other.to_string())),
+    };
+    Member {
+        address: member.address,
+        id: member.id,
+        seen: member.seen,
+        status: member.status.map_err(in_words),
     }
 }
 
@@ -254,7 +275,6 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
-    use raft_node_client::EndpointState;
     use raft_node_protocol::Opaque;
 
     use super::*;
