@@ -17,8 +17,8 @@ use super::watch::WatchError;
 use super::write::{WriteError, WriteRefusal, into_future, write};
 use super::{Cause, Failure};
 use crate::api::{
-    Condition, KeyRange, KeyValue, LeaseId, Operation, Refusal, RequestError, Revision, Token,
-    escape,
+    Condition, KeyRange, KeyValue, KvError, LeaseId, Operation, Refusal, RequestError, Revision,
+    Token, escape,
 };
 
 /// The default time to live of a lock's lease.

@@ -6,8 +6,8 @@ use super::Client;
 use super::machine::{Ask, End, Read};
 use super::{Cause, EndpointState, Failure};
 use crate::api::{
-    Header, KeyRange, KvReply, Query, QueryReply, Refusal, Reply, RequestError, RevisionError,
-    Transaction, TransactionReply,
+    Header, KeyRange, KvError, KvReply, Query, QueryReply, Refusal, Reply, RequestError,
+    RevisionError, Transaction, TransactionReply,
 };
 
 /// Why a read failed.

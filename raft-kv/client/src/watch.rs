@@ -10,7 +10,7 @@ use super::read::{NO_KEYS, ReadError, read};
 use super::write::into_future;
 use super::{Cause, Failure};
 use crate::api::{
-    self, Change, Event, KeyRange, KvRequest, Query, RequestError, Revision, RevisionError,
+    self, Change, Event, KeyRange, KvError, KvRequest, Query, RequestError, Revision, RevisionError,
 };
 
 /// Why a watch cannot begin, or has ended.

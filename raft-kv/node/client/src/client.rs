@@ -154,8 +154,8 @@ struct ClientInner<P: Protocol, X: Extension<P>> {
     timeout: Duration,
 }
 
-/// The messages of a stream.
-pub type Messages<P, X> = mpsc::UnboundedReceiver<Message<P, X>>;
+/// The key of a stream, and its messages.
+pub type OpenStream<P, X> = (StreamKey, mpsc::UnboundedReceiver<Message<P, X>>);
 
 #[derive(Clone, Copy)]
 enum Limit {
@@ -362,10 +362,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// If the client is closed.
-    pub fn open_stream(
-        &self,
-        cursor: X::Stream,
-    ) -> Result<(StreamKey, Messages<P, X>), Failure<P::Error>> {
+    pub fn open_stream(&self, cursor: X::Stream) -> Result<OpenStream<P, X>, Failure<P::Error>> {
         let opened = self.inner.io.open_stream(cursor);
         opened.map_err(|_| Cause::Closed.into())
     }

@@ -23,7 +23,7 @@ use tokio::task::AbortHandle;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::client::Messages;
+use super::client::OpenStream;
 use super::failure::{Cause, EndpointState};
 use super::in_process::LocalNode;
 use super::machine::{
@@ -184,10 +184,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     }
 
     /// See [`Machine::open_stream`].
-    pub(super) fn open_stream(
-        &self,
-        cursor: X::Stream,
-    ) -> Result<(StreamKey, Messages<P, X>), Closed> {
+    pub(super) fn open_stream(&self, cursor: X::Stream) -> Result<OpenStream<P, X>, Closed> {
         let (messages, receiver) = mpsc::unbounded_channel();
         self.update(|state, now| {
             let key = state.machine.open_stream(now, cursor);

@@ -19,6 +19,9 @@ const MEMBERS_MAX: usize = 64;
 /// that program.
 const STORE_FIGURE: &str = "keys";
 
+/// An address, and what the node there has answered.
+type StatusAt<E> = (String, Result<NodeStatus, EndpointState<E>>);
+
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member<E: AppError = Never> {
@@ -283,7 +286,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let client = self.until(self.deadline());
         let mut visited = BTreeSet::new();
         let mut requests = JoinSet::new();
-        let mut answers: Vec<(String, Result<NodeStatus, EndpointState<P::Error>>)> = Vec::new();
+        let mut answers: Vec<StatusAt<P::Error>> = Vec::new();
         let mut to_ask: Vec<String> = client.known_addresses();
         if let Some((address, status)) = own {
             visited.insert(address.clone());
@@ -359,9 +362,7 @@ pub(super) fn is_same(member: &MemberStatus, node: &NodeStatus) -> bool {
 }
 
 /// Creates one member for each node, also if it answered at two addresses or did not answer.
-fn merge<E: AppError>(
-    answers: Vec<(String, Result<NodeStatus, EndpointState<E>>)>,
-) -> Vec<Member<E>> {
+fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
     let mut known: Vec<MemberStatus> = Vec::new();
     let mut statuses: Vec<&NodeStatus> = answers
         .iter()
