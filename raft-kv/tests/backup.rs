@@ -7,17 +7,16 @@ use std::process::Stdio;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
-use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply, wire};
+use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply};
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
 use raft_kv::client::Client;
 use raft_kv::{Server, ServerConfig};
-use raft_kv_store;
-use raft_kv_store::backup::{Backup, BackupError, BackupWriteError, BackupWriter};
-use raft_kv_store::{Settings, Store};
+use raft_kv_store::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
+use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
 use raft_log::SnapshotEncoder;
 use raft_node::StateMachine;
 use raft_node_machine::Sessions;
-use raft_node_machine::wire::SnapshotHead;
+use raft_node_machine::wire::{self, SnapshotHead};
 
 use crate::nodes::{client_of, stop};
 use crate::{binary, free_ports};
@@ -38,7 +37,7 @@ fn put(key: &'static str) -> Operation {
 
 /// A store with session 1, which has put two keys.
 fn store() -> Sessions<Store> {
-    let mut store = store::with_sessions(Settings::default());
+    let mut store = with_sessions(Settings::default());
     let commands = [
         Command::register_session(),
         command(1, 1, put("a")),
@@ -76,15 +75,9 @@ fn bytes() -> Vec<u8> {
 }
 
 fn options(backup: PathBuf, data_dir: PathBuf) -> RestoreOptions {
-    RestoreOptions {
-        backup,
-        bases: Vec::new(),
-        data_dir,
-        id: 1,
-        cluster: [(1, "127.0.0.1:7000".into())].into(),
-        revision_jump: 1000,
-        open_access: false,
-    }
+    let mut options = RestoreOptions::new(backup, 1, data_dir, [(1, "127.0.0.1:7000")]);
+    options.revision_jump = 1000;
+    options
 }
 
 /// Known fault F-O3.
@@ -220,17 +213,20 @@ fn a_backup_file_appears_only_when_complete_and_replaces_none_unasked() {
     assert_eq!(names(), 0);
     let mut draft = BackupWriter::create(&file, false).unwrap();
     draft.write_all(&bytes()[..100]).unwrap();
-    assert!(matches!(draft.finish(), Err(BackupWriteError::Verify(_))));
+    assert!(matches!(
+        draft.finish::<BackupState>(),
+        Err(BackupWriteError::Verify(_))
+    ));
     assert_eq!(names(), 0);
     let mut draft = BackupWriter::create(&file, false).unwrap();
     draft.write_all(&bytes()).unwrap();
-    draft.finish().unwrap();
+    draft.finish::<BackupState>().unwrap();
     assert_eq!(names(), 1);
     let exists = BackupWriter::create(&file, false).map(drop);
     assert!(matches!(exists, Err(BackupWriteError::Exists(_))));
     let mut draft = BackupWriter::create(&file, true).unwrap();
     draft.write_all(&bytes()).unwrap();
-    draft.finish().unwrap();
+    draft.finish::<BackupState>().unwrap();
     assert_eq!(names(), 1);
 }
 
@@ -238,7 +234,7 @@ fn a_backup_file_appears_only_when_complete_and_replaces_none_unasked() {
 fn save_to(path: &Path) -> Result<Backup, BackupWriteError> {
     let mut draft = BackupWriter::create(path, true)?;
     draft.write_all(&bytes()).unwrap();
-    draft.finish()
+    draft.finish::<BackupState>()
 }
 
 #[test]
@@ -358,7 +354,10 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
         while let Some(bytes) = stream.next().await.unwrap() {
             draft.write_all(&bytes).unwrap();
         }
-        assert_eq!(draft.finish().unwrap().summary().keys, Some(2));
+        assert_eq!(
+            draft.finish::<BackupState>().unwrap().summary().keys,
+            Some(2)
+        );
         stop(&server).await;
     }
     let out = home.path().join("out.snap");

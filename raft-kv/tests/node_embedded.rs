@@ -13,7 +13,7 @@ use raft_node::{
 };
 
 use crate::http::get;
-use crate::nodes::{PATIENCE, client_of, configs, found, stop};
+use crate::nodes::{PATIENCE, client_of, configs, found, stop_node};
 
 /// Adds up the lengths of the commands.
 #[derive(Default)]
@@ -92,7 +92,7 @@ async fn commands_are_replicated_and_survive_a_restart() {
             assert_eq!(status["id"], config.id);
         }
         for node in &nodes {
-            stop(node).await;
+            stop_node(node).await;
         }
     }
 }
@@ -159,7 +159,7 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
     };
     first.admin(learner).await.unwrap();
     second.ready().await.unwrap();
-    stop(&first).await;
+    stop_node(&first).await;
     drop(first);
     std::fs::remove_dir_all(&configs[0].data_dir).unwrap();
 
@@ -175,7 +175,7 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
         exit.to_string().contains("original directory was lost"),
         "{exit}"
     );
-    stop(&second).await;
+    stop_node(&second).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,7 +16,7 @@ use raft_node::{
 };
 use tokio::task::JoinSet;
 
-use crate::nodes::{self, PATIENCE, found, stop};
+use crate::nodes::{self, PATIENCE, found, stop_node};
 
 /// Remembers the last commands, and counts all of them.
 #[derive(Default)]
@@ -90,7 +90,7 @@ async fn start_all(home: &Path) -> (Vec<NodeConfig>, Nodes) {
 
 async fn stop_all(nodes: Nodes) {
     for node in nodes.values() {
-        stop(node).await;
+        stop_node(node).await;
     }
 }
 
@@ -131,7 +131,7 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
     write(&nodes, 50).await;
     let away = nodes.remove(&3).unwrap();
     let had = away.status().await.unwrap().last;
-    stop(&away).await;
+    stop_node(&away).await;
 
     // Far more than the log retains.
     write(&nodes, 1000).await;
@@ -174,7 +174,7 @@ async fn a_leader_replaces_a_damaged_snapshot() {
     let (configs, mut nodes) = start_all(home.path()).await;
     write(&nodes, 50).await;
     let away = nodes.remove(&3).unwrap();
-    stop(&away).await;
+    stop_node(&away).await;
     write(&nodes, 500).await;
     for node in nodes.values() {
         until(node, |status| {
@@ -280,5 +280,5 @@ async fn a_running_node_replaces_damaged_files_from_its_memory() {
 
     let node = start(&config).await;
     assert_eq!(node.read(|lines| lines.count).await, Ok(100));
-    stop(&node).await;
+    stop_node(&node).await;
 }

@@ -10,7 +10,7 @@ use raft_node::{
 };
 
 use crate::node_embedded::count;
-use crate::nodes::{PATIENCE, configs, stop};
+use crate::nodes::{PATIENCE, configs, stop_node};
 
 const ADD: Bytes = Bytes::from_static(b"+");
 const DOUBLE: Bytes = Bytes::from_static(b"*");
@@ -106,12 +106,12 @@ async fn a_rolling_upgrade_raises_the_version_after_the_last_node() {
         let version = nodes[at].read(|counter| counter.version).await;
         assert_eq!(version, Ok(1), "after {at} of 3 nodes");
 
-        stop(&nodes[at]).await;
+        stop_node(&nodes[at]).await;
         nodes[at] = start(config, 2).await;
     }
     assert_eq!(count(nodes[0].propose_for(2, DOUBLE).await), 2 * total);
     for node in &nodes {
-        stop(node).await;
+        stop_node(node).await;
     }
 }
 
@@ -122,7 +122,7 @@ async fn an_older_release_stops_on_an_upgraded_directory() {
     let config = configs(home.path(), 1).remove(0);
     let node = start(&config, 2).await;
     node.propose_for(2, DOUBLE).await.unwrap();
-    stop(&node).await;
+    stop_node(&node).await;
     let exit = start(&config, 1).await.ended().await;
     assert!(exit.to_string().contains("a newer release wrote"), "{exit}");
 }

@@ -5,10 +5,10 @@ use std::panic::Location;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raft_kv::backup::{REVISION_JUMP, RestoreOptions, restore};
+use raft_kv::backup::{RestoreOptions, restore};
 use raft_kv::client::{Client, Options};
-use raft_kv::{Exit, NodeConfig, Server};
-use raft_node::{NodeHandle, StateMachine};
+use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
+use raft_node::{Encoded, NodeHandle, StateMachine};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
@@ -56,7 +56,13 @@ pub(crate) fn client_of(address: &str) -> Client {
     Client::connect([address], patient()).unwrap()
 }
 
-pub(crate) async fn stop<M: StateMachine>(node: &NodeHandle<M>) {
+pub(crate) async fn stop(server: &Server) {
+    server.stop();
+    assert_eq!(server.ended().await, Exit::Stopped);
+}
+
+/// Stops a node with its own state machine.
+pub(crate) async fn stop_node<M: StateMachine<Output = Encoded>>(node: &NodeHandle<M>) {
     node.stop();
     assert_eq!(node.ended().await, Exit::Stopped);
 }
@@ -77,16 +83,10 @@ pub(crate) fn configs(home: &Path, count: u64) -> Vec<NodeConfig> {
 }
 
 /// Creates the data directory of a node from a backup and its bases.
-pub(crate) fn restore_node(config: &NodeConfig, backup: &Path, bases: &[PathBuf]) {
-    let options = RestoreOptions {
-        backup: backup.to_path_buf(),
-        bases: bases.to_vec(),
-        data_dir: config.data_dir.clone(),
-        id: config.id,
-        cluster: config.cluster.clone(),
-        revision_jump: REVISION_JUMP,
-        open_access: false,
-    };
+pub(crate) fn restore_node(config: &ServerConfig, backup: &Path, bases: &[PathBuf]) {
+    let node = &config.node;
+    let mut options = RestoreOptions::new(backup, node.id, &node.data_dir, node.cluster.clone());
+    options.bases = bases.to_vec();
     restore(&options).unwrap();
 }
 
@@ -121,13 +121,13 @@ impl Nodes {
         (nodes, client)
     }
 
-    pub(crate) fn config(&self, id: u64) -> NodeConfig {
-        config(self.home.path(), id, &self.cluster)
+    pub(crate) fn config(&self, id: u64) -> ServerConfig {
+        config(self.home.path(), id, &self.cluster).into()
     }
 
     /// Starts a node, after the end of an earlier one with its id. Returns its address.
-    pub(crate) async fn run(&mut self, config: NodeConfig) -> String {
-        let id = config.id;
+    pub(crate) async fn run(&mut self, config: ServerConfig) -> String {
+        let id = config.node.id;
         self.stop(id).await;
         let server = Server::start(config).await.unwrap();
         let address = server.local_addr().to_string();
@@ -140,7 +140,7 @@ impl Nodes {
         self.run(self.config(id)).await;
     }
 
-    pub(crate) async fn start_all(&mut self, change: impl Fn(NodeConfig) -> NodeConfig) {
+    pub(crate) async fn start_all(&mut self, change: impl Fn(ServerConfig) -> ServerConfig) {
         for id in self.cluster.clone().into_keys() {
             self.run(change(self.config(id))).await;
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv::ServerConfig;
 use raft_kv::api::wire::{self, kind};
 use raft_kv::api::{
     Command, CommandReply, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest,
@@ -10,9 +11,10 @@ use raft_kv::api::{
     WatchReply,
 };
 use raft_kv::client::{WriteError, WriteRefusal};
-use raft_kv::{Node, ServerConfig};
-use raft_kv_store::{Settings, Store};
+use raft_kv_service::{KvService, StoreConfig};
+use raft_kv_store::{Settings, with_sessions};
 use raft_net_tcp::{Config, Dial, Link, Local, Role};
+use raft_node_runtime::Handle;
 
 use crate::nodes::{Nodes, client_of, configs, soon, stop, until};
 
@@ -180,7 +182,9 @@ async fn a_renewal_waits_until_the_state_contains_it() {
         long_ttl_ms: 10,
         ..Settings::default()
     };
-    let server = Node::start(config, Store::new(settings)).await.unwrap();
+    let mut application = KvService::application(&StoreConfig::default(), None);
+    application.machine = with_sessions(settings);
+    let server = Handle::start(config, application).await.unwrap();
     let address = server.local_addr().to_string();
     let client = client_of(&address);
     let ttl = Duration::from_secs(60);

@@ -56,7 +56,7 @@ impl Nodes {
 
     /// The settings of a node with TLS.
     pub(crate) fn config(&self, id: u64) -> ServerConfig {
-        let mut config = config(self.home.path(), id, &self.cluster);
+        let mut config = ServerConfig::from(config(self.home.path(), id, &self.cluster));
         config.node.tls_dir = Some(self.certificates(&format!("node-{id}")));
         config
     }

@@ -9,9 +9,9 @@ use raft_kv_api::{
     Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
     Query, Readability, RevisionError, SetAlarm,
 };
-use raft_kv_client::backup_file::etcd_padding;
 use raft_kv_client::raw::{NO_KEYS, read_first, write};
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError};
+use raft_node_protocol::padding::etcd_padding;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -87,7 +87,7 @@ impl Server {
             password_salt: Arc::new(|_| None),
             readability: watch::channel(Readability::Readable).1,
             front_end: OnceLock::new(),
-            connections: Arc::new(Groups::new(1_000)),
+            connections: Arc::new(Groups::new(Config::default().client.connections_max)),
             progress_interval: Duration::from_secs(5),
         };
         let members = Members::new::<Kv>(local_addr, BTreeMap::new(), |_, _| None);

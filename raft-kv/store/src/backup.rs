@@ -19,7 +19,7 @@ use crate::large_value::ValueFile;
 use crate::{Settings, Store, StoreSessions, StoreSnapshotError, ValuesInFile, with_sessions};
 
 pub use raft_node_machine::backup_file::{
-    BackupError, BackupWriteError, BackupWriter, JumpTooFar, directory_of, etcd_padding, is_stdout,
+    BackupError, BackupWriteError, BackupWriter, JumpTooFar, directory_of, is_stdout,
 };
 
 /// The memory for the large values of a backup. The others stay in its file.

@@ -19,7 +19,12 @@ use raft_kv_etcd::proto;
 /// The front end translates requests for the client library, and does not reach into the node.
 #[test]
 fn the_front_end_uses_only_the_client_library() {
-    let allowed = ["raft-kv-api", "raft-kv-client", "raft-net-tcp"];
+    let allowed = [
+        "raft-kv-api",
+        "raft-kv-client",
+        "raft-net-tcp",
+        "raft-node-protocol",
+    ];
     let manifest = include_str!("../../etcd/Cargo.toml");
     for line in manifest.lines().filter(|line| line.starts_with("raft-")) {
         let name = line.split(['.', ' ']).next().unwrap();

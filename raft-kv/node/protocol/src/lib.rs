@@ -20,6 +20,7 @@ pub mod base64;
 mod command;
 mod error;
 mod file_check;
+pub mod padding;
 mod protocol;
 pub mod release;
 mod reply;

@@ -22,7 +22,6 @@ use crate::wire::{self, SnapshotFile, SnapshotHead};
 
 pub use error::BackupError;
 pub use input::BackupInput;
-pub use padding::etcd_padding;
 pub use state::{EncodedState, JumpTooFar};
 pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};
 

@@ -1,32 +1,10 @@
-//! The end of a backup that `etcdctl snapshot save` has written.
-//!
-//! `etcdctl` accepts only a file that consists of whole sectors and a checksum. So these follow the
-//! backup:
-//!
-//! | Bytes | What |
-//! |---|---|
-//! | 0 to 511 | zeros |
-//! | 8 | the length of the backup, little-endian |
-//! | 8 | magic `RKV-ETCD`, which ends at a multiple of 512 bytes |
-//! | 32 | SHA-256 of everything before; not checked here, because a backup has its own checksums |
+//! Finds the end of a backup that `etcdctl snapshot save` has written. For the format, see
+//! [`raft_node_protocol::padding`].
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-const SECTOR_BYTES: u64 = 512;
-const MAGIC: [u8; 8] = *b"RKV-ETCD";
-/// The length of the backup, and the magic.
-const FIELDS_BYTES: u64 = 16;
-const SHA256_BYTES: u64 = 32;
-
-/// What follows a backup of this length for `etcdctl`, except for the checksum.
-#[must_use]
-pub fn etcd_padding(backup_bytes: u64) -> Vec<u8> {
-    let unpadded = backup_bytes + FIELDS_BYTES;
-    let zeros = unpadded.next_multiple_of(SECTOR_BYTES) - unpadded;
-    let zeros = vec![0; usize::try_from(zeros).unwrap_or(0)];
-    [&zeros[..], &backup_bytes.to_le_bytes(), &MAGIC].concat()
-}
+use raft_node_protocol::padding::{FIELDS_BYTES, MAGIC, SHA256_BYTES};
 
 /// The length of the backup in a file with padding. None if it has none, or cannot be read.
 pub(super) fn backup_bytes(file: &File) -> Option<u64> {
@@ -40,17 +18,4 @@ pub(super) fn backup_bytes(file: &File) -> Option<u64> {
 
     let length = u64::from_le_bytes(length);
     (magic == MAGIC && length <= fields_at).then_some(length)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_padding_fills_a_sector() {
-        assert_eq!(etcd_padding(1007), b"\0\xef\x03\0\0\0\0\0\0RKV-ETCD");
-        for (backup, padding) in [(1008, 16), (1009, 527), (1024, 512)] {
-            assert_eq!(etcd_padding(backup).len(), padding);
-        }
-    }
 }
