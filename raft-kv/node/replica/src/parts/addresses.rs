@@ -258,3 +258,89 @@ pub fn addresses(membership: &Membership) -> NodeAddresses {
         .filter_map(|(member, context)| Some((member.node, convert::address(context)?)))
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_core::ChangeStep;
+
+    use super::*;
+    use crate::parts::strangers::listens_to;
+    use crate::parts::testing::{Actions, Cluster, TIMEOUT, member, node, summary, voters};
+
+    fn started(local: &LocalNode) -> Addresses {
+        let mut addresses = Addresses::default();
+        addresses.start(NodeAddresses::new(), local, &mut Actions::new());
+        addresses
+    }
+
+    fn announced(nodes: &[u64], local: &LocalNode) -> Formed {
+        Formed {
+            cluster: local.identity.cluster,
+            initial_membership: voters(&[1, 2, 3]),
+            current: voters(nodes),
+            current_at: LogId::new(9, 2),
+        }
+    }
+
+    #[test]
+    fn an_announced_node_is_a_peer_and_a_member_for_a_while() {
+        let local = node(1);
+        let mut addresses = started(&local);
+        let mut out = Actions::new();
+
+        addresses.learn(member(2), &announced(&[1, 2, 4], &local), &local, &mut out);
+        assert_eq!(summary(&mut out), ["n1 n2 n3 n4"]);
+        assert!(listens_to(NodeId(4), &addresses, &local));
+        assert!(!listens_to(NodeId(5), &addresses, &local));
+
+        addresses.tick(2 * TIMEOUT, &local, &mut out);
+        assert!(addresses.is_former_member(NodeId(4)));
+        assert!(!listens_to(NodeId(4), &addresses, &local));
+    }
+
+    #[test]
+    fn only_its_leader_tells_a_follower_new_addresses() {
+        let mut cluster = Cluster::new();
+        let local = cluster.follower();
+        let mut addresses = started(local);
+        let formed = announced(&[1, 2, 4], local);
+        let mut out = Actions::new();
+
+        addresses.learn(member(3), &formed, local, &mut out);
+        assert!(out.is_empty());
+
+        addresses.learn(member(1), &formed, local, &mut out);
+        assert_eq!(summary(&mut out), ["n1 n2 n3 n4"]);
+    }
+
+    #[test]
+    fn a_removed_node_is_connected_for_a_while_and_again_after_it_has_connected() {
+        let mut cluster = Cluster::new();
+        let mut addresses = started(cluster.leader());
+        let mut out = Actions::new();
+        cluster.change(vec![ChangeStep::Remove(member(3))]);
+        let local = cluster.leader();
+
+        addresses.on_membership_appended(local, &mut out);
+        assert_eq!(summary(&mut out), ["n1 n2 n3"]);
+        assert_eq!(addresses.member_addresses().len(), 2);
+
+        local.ticks = former_until(local);
+        addresses.tick(1, local, &mut out);
+        assert_eq!(summary(&mut out), ["n1 n2"]);
+
+        addresses.connect_for_a_while(NodeId(3), local, &mut out);
+        assert_eq!(summary(&mut out), ["n1 n2 n3"]);
+    }
+
+    #[test]
+    fn clients_are_sent_to_where_the_leader_has_moved() {
+        let mut cluster = Cluster::new();
+        let local = cluster.follower();
+        let mut addresses = started(local);
+        assert_eq!(addresses.leader(local), Some((NodeId(1), "n1")));
+
+        addresses.set_moved([(NodeId(1), "there".into())].into());
+        assert_eq!(addresses.leader(local), Some((NodeId(1), "there")));
+    }
+}

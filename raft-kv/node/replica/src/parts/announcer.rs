@@ -166,3 +166,39 @@ pub(crate) fn announce_members(at: Index, membership: &Membership, out: &mut imp
     let membership = membership.clone();
     out.start_job(WorkerJob::RecordMembers { at, membership });
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{Actions, Cluster, TIMEOUT, node, summary};
+
+    #[test]
+    fn a_leader_announces_the_membership_only_to_silent_members_and_once_in_a_heartbeat() {
+        let mut cluster = Cluster::new();
+        let addresses = Addresses::default();
+        let mut announcer = Announcer::default();
+        let mut out = Actions::new();
+        cluster.dead = Some(NodeId(3));
+        cluster.run(TIMEOUT / 2);
+        let local = cluster.leader();
+
+        announcer.announce_membership(&addresses, local, &mut out);
+        announcer.announce_membership(&addresses, local, &mut out);
+        assert_eq!(summary(&mut out), ["send to 3"]);
+
+        announcer.tick(local.config.core.heartbeat_ticks);
+        announcer.announce_membership(&addresses, local, &mut out);
+        assert_eq!(summary(&mut out), ["send to 3"]);
+    }
+
+    #[test]
+    fn a_member_without_a_leader_announces_it_to_all_others() {
+        let local = node(2);
+        let mut addresses = Addresses::default();
+        addresses.refresh(&local, &mut Actions::new());
+        let mut out = Actions::new();
+
+        Announcer::default().announce_membership(&addresses, &local, &mut out);
+        assert_eq!(summary(&mut out), ["send to 1", "send to 3"]);
+    }
+}

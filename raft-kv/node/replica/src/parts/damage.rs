@@ -136,3 +136,68 @@ fn record_members_again(local: &LocalNode, out: &mut impl Outbox) {
         announce_members(state.membership_at.index, &state.membership, out);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::parts::testing::{Actions, node, summary, voters};
+
+    fn segment(name: &str) -> FoundDamage {
+        FoundDamage::new(FileKind::Segment, Path::new(name), "damaged".into())
+    }
+
+    #[test]
+    fn the_same_damage_costs_one_segment() {
+        let mut local = node(1);
+        let mut damage = Damage::default();
+        let mut retires = |name| {
+            let mut out = Actions::new();
+            damage.on_damage(segment(name), &mut local, &mut out);
+            damage.on_segments_retired(Index(1), &mut local);
+            !out.is_empty()
+        };
+
+        assert_eq!(
+            ["2", "2", "1", "3"].map(&mut retires),
+            [true, false, false, true]
+        );
+    }
+
+    #[test]
+    fn requests_that_had_no_success_are_repeated() {
+        let mut local = node(1);
+        let mut damage = Damage::default();
+        let mut out = Actions::new();
+        damage.on_damage(segment("1"), &mut local, &mut Actions::new());
+        damage.on_members_not_recorded(Index(1), voters(&[1]), &local);
+
+        damage.poll_retirement(&local, &mut out);
+        damage.tick(&local, &mut out);
+        assert!(out.is_empty());
+
+        local.ticks += local.timeouts(RETIRE_AGAIN_TIMEOUTS);
+        damage.poll_retirement(&local, &mut out);
+        damage.tick(&local, &mut out);
+        assert_eq!(summary(&mut out), ["RetireSegments", "RecordMembers"]);
+    }
+
+    #[test]
+    fn only_a_damaged_entry_that_is_not_applied_stops_the_node() {
+        let mut local = node(1);
+        local.applied = Index(5);
+        let mut on_damaged = |index| {
+            Damage::default().on_damaged_entry(
+                FetchId(1),
+                Index(index),
+                segment("1"),
+                &mut local,
+                &mut Actions::new(),
+            )
+        };
+
+        assert_eq!(on_damaged(5), Ok(()));
+        assert_eq!(on_damaged(6), Err(Exit::Damaged("damaged".into())));
+    }
+}

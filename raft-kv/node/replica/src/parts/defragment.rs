@@ -71,3 +71,23 @@ impl Defragmentation {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_snapshot_that_includes_the_last_request_removes_all_garbage() {
+        let mut defragmentation = Defragmentation::default();
+        defragmentation.request(Index(9));
+        defragmentation.request(Index(5));
+
+        assert_eq!(defragmentation.on_snapshot_begun(Index(8)), Garbage::Limit);
+        assert_eq!(defragmentation.on_snapshot_begun(Index(9)), Garbage::Remove);
+
+        defragmentation.on_snapshot_failed(Index(8));
+        assert_eq!(defragmentation, Defragmentation::Begun(Index(9)));
+        defragmentation.on_snapshot_failed(Index(9));
+        assert_eq!(defragmentation, Defragmentation::Failed);
+    }
+}

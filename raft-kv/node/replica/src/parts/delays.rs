@@ -75,6 +75,7 @@ impl OwnDelays {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parts::testing::node;
 
     #[test]
     fn the_median_follows_most_of_the_last_measurements() {
@@ -87,5 +88,20 @@ mod tests {
         assert_eq!(after(7, 50), Some(1_000));
         assert_eq!(after(1, 50), Some(50_000));
         assert_eq!(after(8, u64::MAX), Some(u32::MAX));
+    }
+
+    #[test]
+    fn the_speed_of_an_idle_disk_is_forgotten() {
+        let mut local = node(1);
+        let mut delays = OwnDelays::default();
+        (0..SAMPLES).for_each(|_| delays.note_sync(Duration::from_millis(2), &local));
+
+        local.ticks += IDLE_TICKS_MAX;
+        delays.report(&mut local);
+        assert_eq!(delays.sync_times.median_micros(), Some(2_000));
+
+        local.ticks += 1;
+        delays.report(&mut local);
+        assert_eq!(delays.sync_times.median_micros(), None);
     }
 }

@@ -157,3 +157,78 @@ fn object_to_read<S: Storage>(
         Object::Inventory { .. } => ObjectToRead::Unknown,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::InMemory;
+    use crate::parts::testing::{Actions, Cluster, Probe, file, member, node, summary};
+
+    const ID: FetchRequestId = FetchRequestId { boot: 1, number: 0 };
+
+    /// Node 3 asks for a block. Returns whether it is read.
+    fn ask(server: &mut FetchServer, object: Object, major: u64, local: &LocalNode) -> bool {
+        let request = FetchRequest {
+            id: ID,
+            object: object.name(),
+            blocks: vec![BlockId { major, minor: 0 }],
+            bytes_max: 100,
+        };
+        let mut out = Actions::new();
+        server.respond(
+            member(3),
+            request,
+            &InMemory::default(),
+            &Probe::default(),
+            local,
+            &mut out,
+        );
+        !out.is_empty()
+    }
+
+    #[test]
+    fn requests_that_wait_for_the_disk_are_limited_and_not_read_twice() {
+        let local = node(1);
+        let mut server = FetchServer::default();
+        let object = Object::snapshot(file(9));
+        assert!(ask(&mut server, object, 0, &local));
+        assert!(!ask(&mut server, object, 0, &local));
+
+        let read = (1..99).filter(|&block| ask(&mut server, object, block, &local));
+        assert_eq!(read.count(), QUEUED_MAX - 1);
+
+        assert!(
+            server
+                .on_blocks_read(member(3), ID, Bytes::new(), &local)
+                .is_some()
+        );
+        assert!(ask(&mut server, object, 0, &local));
+    }
+
+    #[test]
+    fn the_log_is_scanned_only_without_a_leader() {
+        let entries = Object::Entries { term: 1 };
+        let mut server = FetchServer::default();
+
+        assert!(!ask(&mut server, entries, 1, Cluster::new().follower()));
+        assert!(ask(&mut server, entries, 1, &node(2)));
+    }
+
+    #[test]
+    fn the_connection_is_closed_some_time_after_the_last_response() {
+        let mut local = node(1);
+        let mut server = FetchServer::default();
+        let mut out = Actions::new();
+        ask(&mut server, Object::snapshot(file(9)), 0, &local);
+
+        local.ticks += local.timeouts(IDLE_TIMEOUTS);
+        server.tick(&local, &mut out);
+        server.on_blocks_read(member(3), ID, Bytes::new(), &local);
+        server.tick(&local, &mut out);
+        assert!(out.is_empty());
+
+        local.ticks += local.timeouts(IDLE_TIMEOUTS);
+        server.tick(&local, &mut out);
+        assert_eq!(summary(&mut out), ["CloseBulk"]);
+    }
+}

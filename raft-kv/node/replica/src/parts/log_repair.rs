@@ -226,7 +226,7 @@ impl LogRepair {
 
         match received {
             Ok(()) if snapshots.install_repaired(local) => {
-                self.fetch_entries(attempt, route, local)
+                self.fetch_entries(attempt, route, local);
             }
             Ok(()) => self.end_attempt(attempt, local),
             // An older snapshot, or a shorter log, may do.
@@ -329,4 +329,86 @@ fn entry(term: u64, Block { id, mut content }: Block) -> Option<Entry> {
         id: LogId::new(id.major, term),
         payload: decode_payload(kind, content).ok()?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_node_machine::wire::PAYLOAD_NOOP;
+
+    use super::*;
+    use crate::fetch::{Requester, pack};
+    use crate::parts::testing::{Actions, TIMEOUT, damaged_node, pass_time};
+    use crate::wire::{EntryRun, FetchResponse, encode_inventory};
+
+    /// Runs a repair of entries 2 and 3, of which each node has those up to `last`.
+    fn repair(last: u64) -> (LogRepair, LocalNode) {
+        let mut local = damaged_node(LogId::new(3, 2));
+        let term_before = Some(local.raft().unwrap().last().term.0);
+        let inventory = Inventory {
+            runs: vec![EntryRun {
+                term: 2,
+                first: 2,
+                last,
+                term_before,
+            }],
+            snapshots: Vec::new(),
+        };
+        let mut requester = Requester::new(local.config.fetch, local.identity.boot);
+        let mut receiver = Receiver::default();
+        let mut repair = LogRepair::default();
+        let mut out = Actions::new();
+
+        repair.tick(&local, &mut receiver, &mut out);
+        assert_eq!(repair.downloads().count(), 0, "a leader may still come");
+
+        pass_time(&mut local, PAUSE_TIMEOUTS as u32 * TIMEOUT);
+        for _ in 0..10 {
+            requester.tick(1);
+            repair.tick(&local, &mut receiver, &mut out);
+            for download in repair.downloads() {
+                serve(download, &mut requester, &inventory);
+            }
+            repair.poll(false, &mut local, &mut receiver, &mut out);
+        }
+        (repair, local)
+    }
+
+    fn serve(download: &mut Download, requester: &mut Requester, inventory: &Inventory) {
+        while let Some((from, request)) = requester.next_request(download) {
+            let blocks = pack(&request, |_, content| {
+                match Object::with_name(&request.object) {
+                    Some(Object::Inventory { .. }) => content.extend(encode_inventory(inventory)),
+                    _ => content.push(PAYLOAD_NOOP),
+                }
+                true
+            });
+            let response = FetchResponse {
+                id: request.id,
+                applied: 0,
+                blocks,
+            };
+            requester.receive(download, from, &response);
+        }
+    }
+
+    #[test]
+    fn a_node_fetches_its_lost_entries() {
+        let (_, local) = repair(3);
+        assert_eq!(local.raft().unwrap().last(), LogId::new(3, 2));
+    }
+
+    #[test]
+    fn a_node_takes_what_there_is_and_names_the_entry_that_nobody_has() {
+        let (repair, local) = repair(2);
+        assert_eq!(local.raft().unwrap().last(), LogId::new(2, 2));
+
+        let what = "no node has sent a readable copy of entry 3".into();
+        assert_eq!(
+            repair.not_found(),
+            Some(&NotFound {
+                what,
+                silent: Vec::new()
+            })
+        );
+    }
 }

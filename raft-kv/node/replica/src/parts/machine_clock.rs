@@ -53,3 +53,39 @@ impl MachineClock {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{Cluster, Probe};
+
+    #[test]
+    fn a_time_without_requests_counts_later_and_hardly() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut clock = MachineClock::default();
+        let mut machine = Probe::default();
+
+        for (takes_requests, ticks) in [(true, 3), (false, 500), (true, 1), (true, 1)] {
+            clock.note_round(takes_requests);
+            clock.tick(ticks, &mut machine, local);
+        }
+        assert_eq!(
+            machine.ticks,
+            [30, 100, 10].map(|ms| (Some(local.term()), ms))
+        );
+    }
+
+    #[test]
+    fn a_leader_does_not_lead_for_the_state_machine_before_it_has_applied_its_first_entry() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        local.applied_term = raft_core::Term::ZERO;
+        let mut clock = MachineClock::default();
+        let mut machine = Probe::default();
+
+        clock.note_round(true);
+        clock.tick(1, &mut machine, local);
+        assert_eq!(machine.ticks, [(None, 10)]);
+    }
+}

@@ -23,6 +23,8 @@ pub(crate) mod snapshot_transfer;
 pub(crate) mod snapshots;
 pub(crate) mod standby;
 pub(crate) mod strangers;
+#[cfg(test)]
+mod testing;
 pub(crate) mod unapplied;
 pub(crate) mod upgrade;
 pub(crate) mod wiped;

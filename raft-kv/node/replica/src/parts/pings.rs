@@ -101,7 +101,7 @@ impl Pings {
     ) {
         match message {
             PingMessage::Ping { boot, sent_ms } => {
-                self.answer_ping(from, boot, sent_ms, addresses, local, out)
+                self.answer_ping(from, boot, sent_ms, addresses, local, out);
             }
             PingMessage::Pong {
                 boot,
@@ -187,4 +187,58 @@ impl Pings {
 /// A member counts as silent after this time, in which it was sent four pings.
 pub(crate) fn silent_after_ms(local: &LocalNode) -> u64 {
     2 * millis(local.timeouts(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{Actions, TIMEOUT, damaged_node, member, node, summary, voters};
+
+    #[test]
+    fn a_suspension_does_not_count_as_silence() {
+        let local = node(1);
+        let mut pings = Pings::default();
+        pings.send(&[member(2)], Index(1), &local, &mut Actions::new());
+
+        pings.tick(100 * TIMEOUT, &local);
+        assert_eq!(pings.silent_ms(member(2)), Some(100));
+        assert_eq!(pings.silent_ms(member(3)), None);
+    }
+
+    #[test]
+    fn an_answer_to_an_earlier_boot_shows_life_but_has_no_content() {
+        let local = node(1);
+        let membership = voters(&[1, 2, 3]);
+        let mut pings = Pings::default();
+        let mut out = Actions::new();
+        pings.send(&[member(2)], Index(1), &local, &mut out);
+        pings.tick(5, &local);
+
+        let mut answer = |boot| {
+            let pong = PingMessage::Pong {
+                boot,
+                sent_ms: 0,
+                silences: vec![(3, 3, 700)],
+            };
+            pings.receive(member(2), pong, &Addresses::default(), &local, &mut out);
+            assert_eq!(pings.silent_ms(member(2)), Some(0));
+            pings.silences_of(member(3), &membership, &local).next()
+        };
+        assert_eq!(answer(0), None);
+        assert_eq!(answer(1), Some(700));
+    }
+
+    #[test]
+    fn a_damaged_node_answers_only_while_its_repair_makes_progress() {
+        let local = damaged_node(raft_core::LogId::new(5, 2));
+        let mut pings = Pings::default();
+        let mut out = Actions::new();
+
+        pings.answer_ping(member(2), 1, 0, &Addresses::default(), &local, &mut out);
+        assert!(out.is_empty());
+
+        pings.note_progress();
+        pings.answer_ping(member(2), 1, 0, &Addresses::default(), &local, &mut out);
+        assert_eq!(summary(&mut out), ["send to 2"]);
+    }
 }

@@ -103,3 +103,48 @@ impl Progress {
         self.is_removed = false;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{Cluster, TIMEOUT, node, pass_time};
+
+    #[test]
+    fn a_follower_is_readable_once_it_has_applied_what_its_leader_had_committed() {
+        let mut cluster = Cluster::new();
+        let local = cluster.follower();
+        let mut progress = Progress::default();
+
+        progress.note_leaders_commit(NodeId(3), Index::ZERO, local);
+        progress.note_leaders_commit(NodeId(1), local.applied.next(), local);
+        progress.update(local);
+        assert_eq!(progress.readability(local), Readability::CatchingUp);
+
+        local.applied = local.applied.next();
+        progress.update(local);
+        assert_eq!(progress.readability(local), Readability::Readable);
+
+        progress.note_removal();
+        assert_eq!(progress.readability(local), Readability::Removed);
+    }
+
+    #[test]
+    fn a_node_without_a_leader_shows_what_it_has_unless_it_was_damaged() {
+        let mut local = node(1);
+        local.applied = local.raft().unwrap().commit();
+        assert_eq!(
+            Progress::default().readability(&local),
+            Readability::CatchingUp
+        );
+
+        pass_time(&mut local, LEADER_TIMEOUTS * TIMEOUT);
+        assert_eq!(
+            Progress::default().readability(&local),
+            Readability::Readable
+        );
+        assert_eq!(
+            Progress::after_start(true).readability(&local),
+            Readability::CatchingUp
+        );
+    }
+}

@@ -230,3 +230,82 @@ pub(crate) fn fail_reads<R>(
         out.push(Action::ReadFailed { waiter, why });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_core::Effect;
+
+    use super::*;
+    use crate::parts::testing::{Actions, Cluster, node, summary};
+
+    fn read(waiter: u32, freshness: Freshness, min_applied: u64) -> ReadRequest<u32> {
+        ReadRequest {
+            freshness,
+            min_applied: Index(min_applied),
+            waiter,
+        }
+    }
+
+    #[test]
+    fn reads_wait_for_their_index_until_their_deadline() {
+        let mut local = node(1);
+        local.config.reads_max = 2;
+        let mut reads = Reads::new();
+        let mut out = Actions::new();
+
+        let batch = (1..)
+            .zip([0, 9, 5, 5])
+            .map(|(waiter, index)| read(waiter, Freshness::Stale, index));
+        reads.admit(batch.collect(), &local, &mut out);
+        assert_eq!(summary(&mut out), ["1 ready", "4 Busy"]);
+
+        local.applied = Index(5);
+        reads.on_applied(&local, &mut out);
+        reads.tick(local.config.read_wait_ticks - 1, &mut out);
+        assert_eq!(summary(&mut out), ["3 ready"]);
+
+        reads.tick(1, &mut out);
+        assert_eq!(summary(&mut out), ["2 Failed"]);
+        assert_eq!(reads.len(), 0);
+    }
+
+    #[test]
+    fn a_follower_redirects_a_read_unless_it_is_meant_for_it() {
+        let mut cluster = Cluster::new();
+        let mut reads = Reads::new();
+        let mut out = Actions::new();
+
+        let batch = vec![
+            read(1, Freshness::Linearizable, 0),
+            read(2, Freshness::LinearizableHere, 0),
+        ];
+        reads.confirm(batch, &Addresses::default(), cluster.follower(), &mut out);
+        assert_eq!(summary(&mut out), ["1 NotLeader"]);
+
+        cluster.settle();
+        let Some(Effect::ReadReady(id)) = cluster.effects.pop() else {
+            panic!("the read was not confirmed")
+        };
+        reads.on_confirmed(id, cluster.follower(), &mut out);
+        assert_eq!(summary(&mut out), ["2 ready"]);
+    }
+
+    #[test]
+    fn a_stop_fails_all_open_reads() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut reads = Reads::new();
+        let mut out = Actions::new();
+        reads.confirm(
+            vec![read(1, Freshness::Linearizable, 0)],
+            &Addresses::default(),
+            local,
+            &mut out,
+        );
+        reads.admit(vec![read(2, Freshness::Stale, 99)], local, &mut out);
+
+        reads.stop(&mut out);
+        assert_eq!(summary(&mut out), ["1 Stopping", "2 Stopping"]);
+        assert_eq!(reads.ticks_until_deadline(), u32::MAX);
+    }
+}

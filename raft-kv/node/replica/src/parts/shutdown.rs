@@ -44,3 +44,29 @@ impl Shutdown {
         (open_requests == 0 && !leads) || now >= self.deadline
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{Cluster, node};
+
+    #[test]
+    fn a_follower_waits_for_its_requests_but_not_for_long() {
+        let mut local = node(1);
+        let shutdown = Shutdown::begin(Duration::ZERO, &mut local);
+
+        assert!(shutdown.can_stop(Duration::ZERO, 0, &local));
+        assert!(!shutdown.can_stop(Duration::ZERO, 1, &local));
+        assert!(shutdown.can_stop(GRACE, 1, &local));
+    }
+
+    #[test]
+    fn a_leader_waits_until_another_node_leads() {
+        let mut cluster = Cluster::new();
+        let shutdown = Shutdown::begin(Duration::ZERO, cluster.leader());
+        assert!(!shutdown.can_stop(GRACE, 0, cluster.leader()));
+
+        cluster.settle();
+        assert!(shutdown.can_stop(GRACE, 0, cluster.leader()));
+    }
+}

@@ -136,3 +136,41 @@ pub(crate) fn set_interval_factor(file: SnapshotFile, factor_min: u64, local: &m
         core.set_snapshot_interval_factor(u32::try_from(factor).unwrap_or(1));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{file, node, voters};
+
+    #[test]
+    fn only_the_newest_files_are_remembered() {
+        let mut snapshots = Snapshots::new(Some(file(1)));
+        (2..=4).for_each(|index| snapshots.remember(file(index)));
+
+        assert!(!snapshots.has(file(1)));
+        assert_eq!(snapshots.file(file(2).last), Some(file(2)));
+        assert_eq!(snapshots.file(LogId::new(2, 9)), None);
+    }
+
+    #[test]
+    fn the_core_gets_a_snapshot_only_if_exactly_that_one_has_arrived() {
+        let mut local = node(1);
+        let mut snapshots = Snapshots::default();
+        let snapshot = |nodes: &[u64]| Snapshot {
+            last: file(9).last,
+            membership: voters(nodes),
+            membership_at: LogId::new(1, 1),
+        };
+        assert!(!snapshots.accepts(&snapshot(&[1, 2]), &mut local));
+
+        let head = SnapshotHead {
+            cluster: local.identity.cluster,
+            initial_membership: voters(&[1, 2, 3]),
+            snapshot: snapshot(&[1, 2]),
+        };
+        snapshots.received = Some((file(9), head));
+        assert!(!snapshots.accepts(&snapshot(&[1, 3]), &mut local));
+        assert!(snapshots.accepts(&snapshot(&[1, 2]), &mut local));
+        assert_eq!(snapshots.file(file(9).last), Some(file(9)));
+    }
+}

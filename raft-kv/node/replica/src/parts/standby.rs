@@ -487,3 +487,153 @@ fn time_text(time_ms: u64) -> String {
         (_, minutes) => format!("{} h {} min", minutes / 60, minutes % 60),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_node_protocol::release::Release;
+
+    use super::*;
+    use crate::parts::addresses::Addresses;
+    use crate::parts::testing::{Actions, Cluster, TIMEOUT, member, node, notices};
+    use crate::wire::PingMessage;
+
+    /// A leader, with the voters 1 to 3 and the standby 4. Node 3 is dead.
+    struct Leader {
+        local: LocalNode,
+        status: Status,
+        pings: Pings,
+        standbys: Standbys,
+        out: Actions,
+    }
+
+    impl Leader {
+        fn new() -> Self {
+            let mut cluster = Cluster::new();
+            let context = MemberContext {
+                address: "n4".into(),
+                standby: true,
+                ..MemberContext::default()
+            };
+            cluster.change(vec![ChangeStep::Add {
+                member: member(4),
+                context: context.encode(),
+                role: MemberRole::Learner,
+                priority: 0,
+            }]);
+
+            let [mut local, ..] = cluster.nodes;
+            local.config.replace_after_ticks = 6 * u64::from(TIMEOUT);
+            let mut status = local.status().unwrap();
+            for peer in &mut status.peers {
+                peer.match_index = status.commit;
+            }
+            Self {
+                local,
+                status,
+                pings: Pings::default(),
+                standbys: Standbys::default(),
+                out: Actions::new(),
+            }
+        }
+
+        /// Runs for these election timeouts, or until a change is due. Node 2 reaches node 3 or not.
+        fn run(&mut self, timeouts: u32, is_confirmed: bool) -> Option<Notice> {
+            let upgrade = Upgrade::new(Release::default());
+            let pinged = to_ping(member(1), &self.status.membership);
+
+            for _ in 0..timeouts * TIMEOUT {
+                self.local.ticks += 1;
+                if !self.pings.tick(1, &self.local) {
+                    continue;
+                }
+                self.pings
+                    .send(&pinged, Index(1), &self.local, &mut self.out);
+                self.answer_pings(is_confirmed);
+
+                let situation = Situation {
+                    local: &self.local,
+                    status: &self.status,
+                    pings: &self.pings,
+                    upgrade: &upgrade,
+                    is_raising: false,
+                };
+                let due = self.standbys.due_changes(
+                    &pinged,
+                    std::iter::empty(),
+                    &situation,
+                    &mut self.out,
+                );
+                if let Some(change) = due.into_iter().next() {
+                    return change.notice;
+                }
+            }
+            None
+        }
+
+        fn answer_pings(&mut self, is_confirmed: bool) {
+            let silent_ms = if is_confirmed { self.pings.awake_ms } else { 0 };
+            for from in [2, 4] {
+                let pong = PingMessage::Pong {
+                    boot: 1,
+                    sent_ms: millis(self.local.ticks),
+                    silences: vec![(3, 3, silent_ms), (4, 4, 0)],
+                };
+                self.pings.receive(
+                    member(from),
+                    pong,
+                    &Addresses::default(),
+                    &self.local,
+                    &mut self.out,
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_standby_replaces_a_voter_that_a_majority_has_missed_for_long_enough() {
+        let mut leader = Leader::new();
+        assert_eq!(leader.run(6, true), None);
+
+        let replacing = Notice::Replacing {
+            voter: member(3),
+            standby: member(4),
+        };
+        assert_eq!(leader.run(1, true), Some(replacing));
+    }
+
+    #[test]
+    fn a_voter_that_another_one_reaches_is_not_replaced_and_that_is_logged_once() {
+        let mut leader = Leader::new();
+        assert_eq!(leader.run(30, false), None);
+
+        let why = Obstacle::NotConfirmed.to_string();
+        assert_eq!(
+            notices(&mut leader.out),
+            [Notice::NotReplaced {
+                voter: member(3),
+                why
+            }]
+        );
+    }
+
+    #[test]
+    fn a_standby_that_does_not_keep_up_replaces_nobody() {
+        let mut leader = Leader::new();
+        let peers = &mut leader.status.peers;
+        peers
+            .iter_mut()
+            .find(|it| it.member == member(4))
+            .unwrap()
+            .match_index = Index::ZERO;
+
+        assert_eq!(leader.run(30, true), None);
+    }
+
+    #[test]
+    fn no_node_pings_without_a_standby() {
+        assert_eq!(
+            to_ping(member(1), &node(1).status().unwrap().membership),
+            []
+        );
+    }
+}

@@ -84,3 +84,22 @@ pub(crate) fn screen(envelope: &mut Envelope, addresses: &Addresses, local: &Loc
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{TIMEOUT, node, pass_time};
+
+    #[test]
+    fn a_node_listens_to_strangers_only_after_a_long_time_without_a_leader() {
+        let mut local = node(1);
+        let addresses = Addresses::default();
+
+        pass_time(&mut local, LEADERLESS_TIMEOUTS * TIMEOUT - 1);
+        assert!(listens_to(NodeId(2), &addresses, &local));
+        assert!(!listens_to(NodeId(9), &addresses, &local));
+
+        pass_time(&mut local, 1);
+        assert!(listens_to(NodeId(9), &addresses, &local));
+    }
+}

@@ -68,3 +68,23 @@ impl Unapplied {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_tasks_of_a_round_share_its_time() {
+        let mut unapplied = Unapplied::default();
+        (0..3).for_each(|_| unapplied.push(Task::Apply(Vec::new().into())));
+        let mut until = |now| unapplied.next(now).map(|(_, until)| until);
+
+        assert_eq!(until(Duration::ZERO), Some(APPLY_TIME));
+        assert_eq!(until(APPLY_TIME / 2), Some(APPLY_TIME));
+        assert_eq!(until(APPLY_TIME), None);
+
+        unapplied.end_round();
+        assert!(unapplied.next(APPLY_TIME).is_some());
+        assert!(unapplied.is_empty());
+    }
+}

@@ -286,3 +286,91 @@ fn named(release: &Release) -> String {
         name => format!("release {name}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{MemberRole, NodeId};
+
+    use super::*;
+    use crate::parts::testing::{Actions, Cluster, Probe, TIMEOUT, member, notices};
+
+    fn release(version_max: u16) -> Release {
+        Release {
+            name: format!("r{version_max}"),
+            version_max,
+        }
+    }
+
+    /// The part of a leader that supports version 2, and has heard this of nodes 2 and 3.
+    fn heard(versions: [u16; 2], local: &LocalNode) -> Upgrade {
+        let mut upgrade = Upgrade::new(release(2));
+        for (from, version) in (2..).zip(versions) {
+            upgrade.hear_release(member(from), Boot(2), release(version), local);
+        }
+        upgrade
+    }
+
+    #[test]
+    fn the_version_rises_when_all_members_support_it() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut upgrade = heard([2, 2], local);
+        let mut out = Actions::new();
+
+        upgrade.raise_version(&Probe::default(), local);
+        assert!(upgrade.is_raising(1, local));
+
+        upgrade.note_version(1, 2, &mut out);
+        assert_eq!(notices(&mut out), [Notice::VersionRaised { version: 2 }]);
+        assert_eq!(upgrade.raising, None);
+    }
+
+    #[test]
+    fn an_old_release_holds_the_version_back_whatever_its_earlier_boots_said() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut upgrade = heard([2, 1], local);
+        upgrade.hear_release(member(3), Boot(1), release(2), local);
+
+        upgrade.raise_version(&Probe::default(), local);
+        assert_eq!(
+            upgrade.holds_version_back(1, local).unwrap(),
+            "node 3 runs release r1, which supports up to version 1"
+        );
+    }
+
+    #[test]
+    fn a_silent_member_holds_the_version_back() {
+        let mut cluster = Cluster::new();
+        cluster.dead = Some(NodeId(3));
+        cluster.run(2 * TIMEOUT);
+        let local = cluster.leader();
+        let mut upgrade = heard([2, 2], local);
+
+        upgrade.raise_version(&Probe::default(), local);
+        assert_eq!(
+            upgrade.holds_version_back(1, local).unwrap(),
+            "node 3 does not answer"
+        );
+    }
+
+    #[test]
+    fn a_node_that_lacks_the_version_in_force_is_not_added() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut upgrade = heard([2, 2], local);
+        let change = MembershipChange::of(ChangeStep::Add {
+            member: member(4),
+            context: "n4".into(),
+            role: MemberRole::Learner,
+            priority: 0,
+        });
+        assert!(matches!(
+            upgrade.reason_not_to_add(&change, 2, local),
+            Some(NotDone::Refused(_))
+        ));
+
+        upgrade.hear_release(member(4), Boot(1), release(2), local);
+        assert_eq!(upgrade.reason_not_to_add(&change, 2, local), None);
+    }
+}

@@ -82,3 +82,43 @@ pub(crate) fn wiped_member(now: MemberId, local: &LocalNode) -> Option<MemberId>
     let is_wiped = ![now.incarnation, UNSTARTED].contains(&incarnation);
     (member.durable && is_wiped).then_some(MemberId { node, incarnation })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{Actions, member, node, notices};
+
+    const WIPED: MemberId = MemberId {
+        node: NodeId(2),
+        incarnation: Incarnation(99),
+    };
+
+    #[test]
+    fn a_new_data_directory_is_reported_once() {
+        let local = node(1);
+        let mut wiped = WipedMembers::default();
+        let mut out = Actions::new();
+
+        for now in [member(2), member(9), WIPED, WIPED] {
+            wiped.check(now, &local, &mut out);
+        }
+        assert_eq!(
+            notices(&mut out),
+            [Notice::Wiped {
+                member: member(2),
+                now: WIPED
+            }]
+        );
+        assert!(wiped.list(&local).eq([WIPED]));
+    }
+
+    #[test]
+    fn a_member_that_still_answers_is_not_wiped() {
+        let local = node(1);
+        let mut wiped = WipedMembers::default();
+
+        wiped.on_wiped(WIPED);
+        wiped.on_heard(member(2), &local);
+        assert_eq!(wiped.list(&local).next(), None);
+    }
+}

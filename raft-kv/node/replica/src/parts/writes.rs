@@ -184,3 +184,77 @@ pub(crate) fn refuse_writes<W>(
         out.push(Action::WriteFailed { waiter, why });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_core::Effect;
+
+    use super::*;
+    use crate::parts::testing::{Actions, Cluster, summary};
+
+    /// Commands of these sizes, whose waiters count from 1.
+    fn batch(sizes: &[usize]) -> Vec<(Bytes, u32)> {
+        sizes
+            .iter()
+            .map(|&size| vec![0; size].into())
+            .zip(1..)
+            .collect()
+    }
+
+    #[test]
+    fn only_the_commands_that_do_not_fit_are_refused() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        local.config.writes_max = 3;
+        let mut writes = Writes::new();
+        let mut out = Actions::new();
+
+        writes.admit(
+            batch(&[1, 3 << 20, 1, 1]),
+            &Addresses::default(),
+            local,
+            &mut out,
+        );
+        assert_eq!(
+            summary(&mut out),
+            ["4 NotApplied(Busy)", "2 NotApplied(TooLarge)"]
+        );
+        assert_eq!(writes.len(), 2);
+    }
+
+    #[test]
+    fn a_committed_write_waits_until_it_is_applied_or_given_up() {
+        let mut cluster = Cluster::new();
+        let mut writes = Writes::new();
+        let mut out = Actions::new();
+        writes.admit(
+            batch(&[1, 1, 1]),
+            &Addresses::default(),
+            cluster.leader(),
+            &mut out,
+        );
+        let before = cluster.leader().applied;
+        let term = cluster.leader().term();
+
+        cluster.settle();
+        for effect in cluster.effects {
+            if let Effect::Outcome(id, outcome) = effect {
+                writes.decide(id, outcome, &mut out);
+            }
+        }
+        assert!(out.is_empty());
+
+        assert_eq!(
+            writes.applied(LogId {
+                index: before.next(),
+                term
+            }),
+            Some(1)
+        );
+        writes.give_up(before.plus(2), &mut out);
+        assert_eq!(summary(&mut out), ["2 Unknown"]);
+
+        writes.stop(&mut out);
+        assert_eq!(summary(&mut out), ["3 Unknown"]);
+    }
+}

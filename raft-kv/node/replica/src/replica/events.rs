@@ -191,7 +191,7 @@ impl<S: Storage> DiskEvent<S> {
                 )?;
             }
             Self::SegmentsRetired(last) => {
-                replica.damage.on_segments_retired(last, &mut replica.local)
+                replica.damage.on_segments_retired(last, &mut replica.local);
             }
             Self::DirectoryLost(dir) => return Err(Exit::DirectoryLost(dir)),
             Self::Fetched { id, entries } => replica.fetched(id, entries),

@@ -7,7 +7,7 @@ use super::Replica;
 use crate::parts::announcer::announce_members;
 use crate::parts::damage::replace_snapshot;
 use crate::parts::local_node::Phase;
-use crate::parts::snapshot_transfer::NotReceived;
+use crate::parts::snapshot_transfer::{Leader, NotReceived};
 use crate::parts::snapshots::set_interval_factor;
 use crate::wire::SnapshotMessage;
 use crate::{Action, Fatal, Storage, WorkerJob, Written};
@@ -155,15 +155,9 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                 term,
                 sources,
             } => {
-                self.receiver.on_announced(
-                    from,
-                    file,
-                    term,
-                    sources,
-                    &self.snapshots,
-                    local,
-                    actions,
-                );
+                let leader = Leader { member: from, term };
+                self.receiver
+                    .on_announced(leader, file, sources, &self.snapshots, local, actions);
             }
             SnapshotMessage::Progress { file, progress } => {
                 self.announcements

@@ -284,9 +284,10 @@ fn sources_of(file: SnapshotFile, to: NodeId, local: &LocalNode) -> Vec<MemberId
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Index, LogId, Term};
+    use raft_core::{Boot, Index, LogId, RequestId, Sender, Snapshot, Term};
 
     use super::*;
+    use crate::parts::testing::{Actions, Cluster, file, member, sent, summary, voters};
 
     #[test]
     fn a_file_is_checked_after_the_first_of_many_failed_transfers_and_then_now_and_then() {
@@ -305,5 +306,87 @@ mod tests {
         assert_eq!(suspected, [0, 16, 32]);
         assert!(announcements.is_suspect(file(2)), "another one");
         assert!(!announcements.is_suspect(file(2)));
+    }
+
+    /// Lets the core ask for a transfer to node 2.
+    fn begin(announcements: &mut Announcements, local: &mut LocalNode) -> Vec<String> {
+        let boot = Boot(1);
+        let snapshot = Snapshot {
+            last: file(1).last,
+            membership: voters(&[1, 2, 3]),
+            membership_at: file(1).last,
+        };
+        let envelope = Envelope {
+            cluster: local.identity.cluster,
+            from: Sender {
+                member: member(1),
+                boot,
+            },
+            to: member(2),
+            term: local.term(),
+            message: Message::SnapshotRequest {
+                id: RequestId { boot, number: 1 },
+                snapshot,
+            },
+        };
+
+        let mut out = Actions::new();
+        announcements.on_send_snapshot(envelope, &Snapshots::new(Some(file(1))), local, &mut out);
+        summary(&mut out)
+    }
+
+    #[test]
+    fn the_message_of_the_core_follows_a_complete_transfer() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut announcements = Announcements::default();
+        let mut out = Actions::new();
+        assert_eq!(begin(&mut announcements, local), ["Hold", "send to 2"]);
+        assert_eq!(sources_of(file(1), NodeId(2), local), [member(3)]);
+
+        announcements.on_progress(
+            NodeId(2),
+            file(1),
+            SnapshotProgress::Complete,
+            local,
+            &mut out,
+        );
+        assert!(matches!(sent(&mut out)[..], [(2, PeerMessage::Raft(_))]));
+    }
+
+    #[test]
+    fn a_failed_transfer_is_repeated_only_after_a_pause() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut announcements = Announcements::default();
+        let mut out = Actions::new();
+        begin(&mut announcements, local);
+
+        announcements.on_progress(
+            NodeId(2),
+            file(1),
+            SnapshotProgress::DiskFull,
+            local,
+            &mut out,
+        );
+        assert_eq!(summary(&mut out), ["Release", "SnapshotNotSent"]);
+        assert_eq!(begin(&mut announcements, local), ["Hold"]);
+
+        local.ticks += local.timeouts(1) / 2;
+        announcements.tick(local, &mut out);
+        assert_eq!(summary(&mut out), ["send to 2"]);
+    }
+
+    #[test]
+    fn a_transfer_to_a_silent_follower_ends() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut announcements = Announcements::default();
+        let mut out = Actions::new();
+        begin(&mut announcements, local);
+
+        local.ticks += local.timeouts(PATIENCE_TIMEOUTS);
+        announcements.tick(local, &mut out);
+        assert_eq!(summary(&mut out), ["Release", "SnapshotNotSent"]);
     }
 }

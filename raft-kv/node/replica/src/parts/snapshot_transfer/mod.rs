@@ -18,7 +18,7 @@ mod announce;
 mod receive;
 
 pub(crate) use announce::Announcements;
-pub(crate) use receive::{NotReceived, Receiver};
+pub(crate) use receive::{Leader, NotReceived, Receiver};
 
 /// After this number of election timeouts without a message, the other side counts as silent.
 const PATIENCE_TIMEOUTS: u64 = 4;

@@ -20,7 +20,7 @@ struct Receiving {
     /// The number of this transfer. It tells the results of its writes from those of earlier ones.
     run: u64,
     /// The leader that has announced the snapshot last. None if only a repair needs it.
-    leader: Option<Announcer>,
+    leader: Option<Leader>,
     /// The preferred one first.
     sources: Vec<MemberId>,
     stage: Stage,
@@ -42,10 +42,11 @@ struct Replay {
     advanced_at: u64,
 }
 
+/// The sender of an announcement.
 #[derive(Clone, Copy, Debug)]
-struct Announcer {
-    node: NodeId,
-    term: Term,
+pub(crate) struct Leader {
+    pub(crate) member: MemberId,
+    pub(crate) term: Term,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,9 +112,8 @@ impl Receiver {
 
     pub(crate) fn on_announced(
         &mut self,
-        from: MemberId,
+        from: Leader,
         file: SnapshotFile,
-        term: Term,
         mut sources: Vec<MemberId>,
         snapshots: &Snapshots,
         local: &LocalNode,
@@ -123,24 +123,27 @@ impl Receiver {
             return;
         };
         let earlier = self.receiving.as_ref().and_then(|it| it.leader);
-        let is_deposed = term < local.term() || earlier.is_some_and(|leader| term < leader.term);
+        let is_deposed =
+            from.term < local.term() || earlier.is_some_and(|leader| from.term < leader.term);
         if is_deposed {
             return;
         }
 
         if file.last.index <= commit || snapshots.has(file) {
-            return report_progress(from.node, file, SnapshotProgress::Complete, out);
+            return report_progress(from.member.node, file, SnapshotProgress::Complete, out);
         }
 
         // The leader comes last, because the clients need it.
-        sources.push(from);
+        sources.push(from.member);
         let receiving = self.begin_receiving(file, &sources, local, out);
-        receiving.leader = Some(Announcer {
-            node: from.node,
-            term,
-        });
+        receiving.leader = Some(from);
         let blocks = receiving.written;
-        report_progress(from.node, file, SnapshotProgress::Fetching { blocks }, out);
+        report_progress(
+            from.member.node,
+            file,
+            SnapshotProgress::Fetching { blocks },
+            out,
+        );
     }
 
     /// Begins to fetch a snapshot for a repair, or continues to.
@@ -230,7 +233,7 @@ impl Receiver {
 
         // A leader that goes on announcing the snapshot may just have a slow connection.
         let waits_for_leader = |it: &NotFound| {
-            (receiving.leader).is_some_and(|leader| it.silent.contains(&leader.node))
+            (receiving.leader).is_some_and(|leader| it.silent.contains(&leader.member.node))
         };
         if let Some(not_found) = receiving.download.not_found(patience)
             && !waits_for_leader(&not_found)
@@ -352,7 +355,7 @@ impl Receiver {
         let Some(leader) = leader else {
             return Some(Ok(()));
         };
-        report_progress(leader.node, file, SnapshotProgress::Complete, out);
+        report_progress(leader.member.node, file, SnapshotProgress::Complete, out);
         None
     }
 
@@ -367,7 +370,7 @@ impl Receiver {
         let Some(leader) = leader else {
             return Some(Err(not_received));
         };
-        report_progress(leader.node, file, not_received.progress, out);
+        report_progress(leader.member.node, file, not_received.progress, out);
         None
     }
 
@@ -391,4 +394,92 @@ fn report_progress(
 ) {
     let message = SnapshotMessage::Progress { file, progress };
     out.send(to, PeerMessage::Snapshot(message));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parts::testing::{Actions, Probe, file, member, node, sent, summary};
+
+    /// Passes an announcement of node 1.
+    fn announce(receiver: &mut Receiver, index: u64, term: u64, local: &LocalNode) -> Vec<String> {
+        let leader = Leader {
+            member: member(1),
+            term: Term(term),
+        };
+        let mut out = Actions::new();
+        receiver.on_announced(
+            leader,
+            file(index),
+            Vec::new(),
+            &Snapshots::default(),
+            local,
+            &mut out,
+        );
+        summary(&mut out)
+    }
+
+    fn disk_is_full() -> Written {
+        Written::Failed {
+            why: "no space".into(),
+            is_full: true,
+        }
+    }
+
+    #[test]
+    fn a_new_leader_continues_a_transfer_or_replaces_it_and_a_deposed_one_is_ignored() {
+        let local = node(2);
+        let mut receiver = Receiver::default();
+        assert_eq!(announce(&mut receiver, 9, 5, &local), ["send to 1"]);
+        assert_eq!(announce(&mut receiver, 9, 6, &local), ["send to 1"]);
+        assert!(announce(&mut receiver, 12, 5, &local).is_empty());
+        assert!(receiver.is_current(1));
+
+        assert_eq!(
+            announce(&mut receiver, 12, 6, &local),
+            ["Discard", "send to 1"]
+        );
+        assert!(receiver.is_current(2));
+    }
+
+    #[test]
+    fn only_a_repair_goes_on_without_announcements() {
+        let mut local = node(2);
+        let mut announced = Receiver::default();
+        let mut repairing = Receiver::default();
+        let mut out = Actions::new();
+        announce(&mut announced, 9, 5, &local);
+        repairing.receive_for_repair(file(9), &[member(1)], &local, &mut out);
+
+        local.ticks += 2 * local.timeouts(PATIENCE_TIMEOUTS);
+        announced.poll(&Probe::default(), &local, &mut out);
+        repairing.poll(&Probe::default(), &local, &mut out);
+        assert!(!announced.is_receiving());
+        assert!(repairing.is_receiving_for_repair());
+    }
+
+    #[test]
+    fn a_failure_goes_to_the_leader_or_to_the_repair() {
+        let local = node(2);
+        let mut snapshots = Snapshots::default();
+        let mut receiver = Receiver::default();
+        let mut out = Actions::new();
+
+        announce(&mut receiver, 9, 5, &local);
+        assert!(
+            receiver
+                .on_written(disk_is_full(), &mut snapshots, &local, &mut out)
+                .is_none()
+        );
+        let report = SnapshotMessage::Progress {
+            file: file(9),
+            progress: SnapshotProgress::DiskFull,
+        };
+        assert_eq!(sent(&mut out), [(1, PeerMessage::Snapshot(report))]);
+
+        receiver.receive_for_repair(file(9), &[member(1)], &local, &mut out);
+        let ended = receiver.on_written(disk_is_full(), &mut snapshots, &local, &mut out);
+        assert_eq!(ended.unwrap().unwrap_err().why, "no space");
+        assert_eq!(summary(&mut out), ["Discard"]);
+    }
 }

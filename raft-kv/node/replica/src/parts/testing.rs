@@ -1,0 +1,265 @@
+//! What the tests of the parts need: cores that talk to each other, and an outbox.
+
+use std::collections::VecDeque;
+use std::io;
+
+use bytes::Bytes;
+use raft_core::{
+    Boot, ChangeStep, Config, Effect, HardState, Identity, Incarnation, Index, LogId, MemberId,
+    Membership, MembershipChange, NodeId, Raft, Recovered, RoleName, Term,
+};
+use raft_node_machine::wire::{SnapshotFile, cluster_id};
+use raft_node_machine::{ApplyError, Hosted, StateMachine, StateSnapshot};
+
+use super::LocalNode;
+use super::local_node::{Member, Phase};
+use crate::{Action, InMemory, Notice, PeerMessage, ReplicaConfig};
+
+/// The election timeout of all nodes, in ticks.
+pub(crate) const TIMEOUT: u32 = 100;
+
+/// An outbox whose waiters are numbers.
+pub(crate) type Actions = VecDeque<Action<InMemory<Probe>, u32, u32>>;
+
+/// A state machine without a state, which records the time that it gets.
+#[derive(Debug, Default)]
+pub(crate) struct Probe {
+    pub(crate) ticks: Vec<(Option<Term>, u32)>,
+}
+
+impl StateMachine for Probe {
+    type Output = ();
+
+    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<(), ApplyError> {
+        Ok(())
+    }
+
+    fn upgrade_command(&self, _: u16) -> Option<Bytes> {
+        Some(Bytes::from_static(b"upgrade"))
+    }
+
+    fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
+        self.ticks.push((leading, elapsed_ms));
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> StateSnapshot {
+        StateSnapshot::new(|_| Ok(()))
+    }
+
+    fn empty(&self) -> Self {
+        Self::default()
+    }
+
+    fn restore(&mut self, _: LogId, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Hosted for Probe {
+    type Image = StateSnapshot;
+
+    fn image(&self) -> StateSnapshot {
+        self.snapshot()
+    }
+}
+
+pub(crate) fn member(node: u64) -> MemberId {
+    MemberId {
+        node: NodeId(node),
+        incarnation: Incarnation(node),
+    }
+}
+
+/// These voters. The address of node 1 is "n1".
+pub(crate) fn voters(nodes: &[u64]) -> Membership {
+    let members = nodes
+        .iter()
+        .map(|&node| (member(node), Bytes::from(format!("n{node}"))));
+    Membership::of_voters(members).unwrap()
+}
+
+pub(crate) fn file(index: u64) -> SnapshotFile {
+    SnapshotFile {
+        last: LogId::new(index, 1),
+        bytes: 1000,
+        checksum: 7,
+    }
+}
+
+/// One of the voters 1 to 3 of a new cluster, which has not heard of the others.
+pub(crate) fn node(node: u64) -> LocalNode {
+    with_core(node, |config, identity| {
+        Raft::bootstrap(config, identity, voters(&[1, 2, 3])).unwrap()
+    })
+}
+
+/// Node 1 of three, which has lost all entries but the first, up to `claim`.
+pub(crate) fn damaged_node(claim: LogId) -> LocalNode {
+    let first = node(1).status().unwrap().membership_at;
+    with_core(1, |config, identity| {
+        let hard_state = HardState {
+            term: claim.term,
+            claim: Some(claim),
+            ..HardState::default()
+        };
+        let disk = Recovered {
+            identity,
+            hard_state,
+            base: LogId::ZERO,
+            snapshot: None,
+            runs: vec![(first.index, first.term)],
+            last: first.index,
+            memberships: vec![(first, voters(&[1, 2, 3]))],
+            applied: Index::ZERO,
+        };
+        Raft::recover(config, disk).unwrap()
+    })
+}
+
+fn with_core(node: u64, core: impl FnOnce(Config, Identity) -> Raft) -> LocalNode {
+    let config = ReplicaConfig::new(Config::new(node));
+    let membership = voters(&[1, 2, 3]);
+    let identity = Identity {
+        cluster: cluster_id(&membership),
+        member: member(node),
+        boot: Boot(1),
+    };
+
+    let member = Member {
+        core: core(config.core.clone(), identity),
+        initial_membership: Some(membership),
+        durable: true,
+    };
+    LocalNode::new(
+        config,
+        identity,
+        Phase::Formed(Box::new(member)),
+        LogId::ZERO,
+    )
+}
+
+pub(crate) fn pass_time(local: &mut LocalNode, ticks: u32) {
+    for _ in 0..ticks {
+        local.ticks += 1;
+        local.tick(1);
+    }
+}
+
+/// Three nodes whose messages, writes and state machines take no time. Node 1 leads.
+pub(crate) struct Cluster {
+    pub(crate) nodes: [LocalNode; 3],
+    /// The effects that are not about messages, the log or applying.
+    pub(crate) effects: Vec<Effect>,
+    /// A node that receives nothing.
+    pub(crate) dead: Option<NodeId>,
+}
+
+impl Cluster {
+    pub(crate) fn new() -> Self {
+        let mut cluster = Self {
+            nodes: [1, 2, 3].map(node),
+            effects: Vec::new(),
+            dead: None,
+        };
+
+        // Only node 1 gets the time to start an election.
+        for _ in 0..3 * TIMEOUT {
+            pass_time(cluster.leader(), 1);
+            cluster.settle();
+        }
+        assert_eq!(cluster.leader().role(), RoleName::Leader);
+        cluster
+    }
+
+    pub(crate) fn leader(&mut self) -> &mut LocalNode {
+        &mut self.nodes[0]
+    }
+
+    pub(crate) fn follower(&mut self) -> &mut LocalNode {
+        &mut self.nodes[1]
+    }
+
+    /// Passes the time on the leader.
+    pub(crate) fn run(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            pass_time(self.leader(), 1);
+            self.settle();
+        }
+    }
+
+    pub(crate) fn change(&mut self, steps: Vec<ChangeStep>) {
+        let core = self.leader().raft_mut().unwrap();
+        let expect = core.status().membership_at;
+        core.change_membership(MembershipChange { steps }, expect)
+            .unwrap();
+        self.run(TIMEOUT / 2);
+    }
+
+    /// Carries out effects until there are none.
+    pub(crate) fn settle(&mut self) {
+        while let Some((at, effect)) = self.next_effect() {
+            let local = &mut self.nodes[at];
+            match effect {
+                Effect::Send(envelope) if Some(envelope.to.node) == self.dead => {}
+                Effect::Send(envelope) => {
+                    let to = self.nodes.iter_mut().find(|it| it.me() == envelope.to);
+                    if let Some(core) = to.and_then(LocalNode::raft_mut) {
+                        let _ = core.receive(envelope);
+                    }
+                }
+                Effect::Persist(job) => local.raft_mut().unwrap().persisted(job.id).unwrap(),
+                Effect::Apply(job) => {
+                    let last = job.entries.last().unwrap().id;
+                    local.applied = last.index;
+                    local.applied_term = last.term;
+                    local.raft_mut().unwrap().applied(last.index).unwrap();
+                }
+                other => self.effects.push(other),
+            }
+        }
+    }
+
+    fn next_effect(&mut self) -> Option<(usize, Effect)> {
+        let mut nodes = self.nodes.iter_mut().enumerate();
+        nodes.find_map(|(at, local)| Some((at, local.raft_mut()?.next_effect()?)))
+    }
+}
+
+/// Empties an outbox, and returns its messages with their receivers.
+pub(crate) fn sent(out: &mut Actions) -> Vec<(u64, PeerMessage)> {
+    let messages = out.drain(..).filter_map(|action| match action {
+        Action::Send { to, message } => Some((to.0, message)),
+        _ => None,
+    });
+    messages.collect()
+}
+
+/// Empties an outbox, and returns its notices.
+pub(crate) fn notices(out: &mut Actions) -> Vec<Notice> {
+    let notices = out.drain(..).filter_map(|action| match action {
+        Action::Notice(notice) => Some(notice),
+        _ => None,
+    });
+    notices.collect()
+}
+
+/// Empties an outbox, and returns a few words for each action.
+pub(crate) fn summary(out: &mut Actions) -> Vec<String> {
+    let summarize = |action| match action {
+        Action::Send { to, .. } => format!("send to {}", to.0),
+        Action::Work(job) => first_word(&job),
+        Action::Peers(nodes) => nodes.into_values().collect::<Vec<_>>().join(" "),
+        Action::ReadReady(waiter) => format!("{waiter} ready"),
+        Action::ReadFailed { waiter, why } => format!("{waiter} {}", first_word(&why)),
+        Action::WriteFailed { waiter, why } => format!("{waiter} {why:?}"),
+        Action::Notice(notice) => first_word(&notice),
+        other => first_word(&other),
+    };
+    out.drain(..).map(summarize).collect()
+}
+
+fn first_word(value: &impl std::fmt::Debug) -> String {
+    let text = format!("{value:?}");
+    text.chars().take_while(char::is_ascii_alphabetic).collect()
+}
