@@ -9,7 +9,7 @@ use raft_kv_api::{
     Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
     Query, Readability, RevisionError, SetAlarm,
 };
-use raft_kv_client::raw::{NO_KEYS, read_first, write};
+use raft_kv_client::raw::{NO_KEYS, read_first, status_with_header, write};
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError};
 use raft_node_protocol::padding::etcd_padding;
 use tokio::sync::oneshot;
@@ -46,7 +46,7 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 /// The status of the node that the client is connected to.
 pub(crate) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), Status> {
     let own = client.endpoints().first().map_or("", String::as_str);
-    let status = client.status_with_header(own).await;
+    let status = status_with_header(client, own).await;
     status.map_err(|answer| match answer {
         EndpointState::Error(error) => error.into(),
         // After this error, clients of etcd try another node.
