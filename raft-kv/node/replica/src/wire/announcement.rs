@@ -16,7 +16,7 @@ pub enum SnapshotMessage {
         file: SnapshotFile,
         /// The leader's term.
         term: Term,
-        /// Other members that probably have the snapshot or its items.
+        /// Other members that probably have the snapshot or its parts.
         sources: Vec<MemberId>,
     },
     /// To the leader, after each announcement and at the end.
@@ -36,7 +36,7 @@ pub enum SnapshotProgress {
         /// The number of blocks that it has stored.
         blocks: u64,
     },
-    /// The snapshot and its items are durable, or the follower has all its entries.
+    /// The snapshot and its parts are durable, or the follower has all its entries.
     Complete,
     /// The follower has given up, because no member has sent an intact copy of a block.
     NotFound,

@@ -18,7 +18,7 @@ pub struct Inventory {
     pub snapshots: Vec<ListedSnapshot>,
 }
 
-/// A [`SnapshotFile`](super::SnapshotFile) in an inventory.
+/// A [`SnapshotFile`](raft_node_machine::wire::SnapshotFile) in an inventory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedSnapshot {
     /// The index of its last entry.

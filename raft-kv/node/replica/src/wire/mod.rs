@@ -1,5 +1,5 @@
-//! The encodings of the messages between nodes, and of the metadata in the log. `wire_format.rs` in
-//! `raft-node-protocol` specifies them. Every encoding starts with its version.
+//! The encodings of the messages between nodes, and of the metadata in the log. `wire_format.rs`
+//! specifies them. Every encoding starts with its version.
 //!
 //! Received bytes may be malicious. No decoder panics, allocates more than a small multiple of its
 //! input, or ignores bytes at the end. Decoded byte strings share the memory of the message. Copy
