@@ -536,7 +536,8 @@ mod tests {
             }
         }
 
-        /// Runs for these election timeouts, or until a change is due. Node 2 reaches node 3 or not.
+        /// Runs for these election timeouts, or until a change is due. With `is_confirmed`, node 2
+        /// misses node 3 too.
         fn run(&mut self, timeouts: u32, is_confirmed: bool) -> Option<Notice> {
             let upgrade = Upgrade::new(Release::default());
             let pinged = to_ping(member(1), &self.status.membership);
