@@ -2,8 +2,8 @@
 //!
 //! # Format
 //!
-//! The name of an object is a [`StoreObject`], encoded with postcard. Its variants are numbered
-//! from 3, after those of the [node](raft_node_replica::objects).
+//! The name of an object is a number and the field of a [`StoreObject`], encoded with postcard.
+//! Items have 3 and the history 4. The [node](raft_node_replica::objects) has the lower numbers.
 //!
 //! Data files and history files differ between members, and so are no objects.
 

@@ -97,12 +97,11 @@ pub fn load<S: StorageFiles, F: Files>(
         ..options
     };
 
+    let draw = || incarnation;
     let mut repairs = 0;
     let mut damaged_files = Vec::new();
     loop {
-        let opened = open_with::<S, F>(files.clone(), dir, id, options.clone(), config, || {
-            incarnation
-        });
+        let opened = open_with::<S, F>(files.clone(), dir, id, options.clone(), config, draw);
         let loaded = opened.and_then(|mut directory| {
             directory.repaired = repairs > 0;
             directory.damage.clone_from(&damaged_files);
@@ -116,7 +115,7 @@ pub fn load<S: StorageFiles, F: Files>(
             Ok((directory, loaded))
         });
 
-        // The repair of the log does not look at the storage, so that may need a second one.
+        // The repair of the log does not look at the storage, which may need a second one.
         let damage = loaded.as_ref().err().and_then(Found::in_error::<S>);
         let Some(damage) = damage.filter(|it| repairs < 1 + usize::from(it.is_in_storage)) else {
             return loaded;

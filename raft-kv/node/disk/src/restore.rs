@@ -11,8 +11,8 @@ use raft_node_replica::bootstrap::NodeAddresses;
 use crate::{DirectoryError, restored_state};
 
 /// The default increase of the revision and of the log index: 2⁴⁰. This is more than a cluster
-/// applies in thirty years at a thousand commands per second. All ids that derive from these numbers
-/// increase with them, and can be up to 2⁶³.
+/// applies in thirty years at a thousand commands per second. Ids that derive from them increase
+/// too. All of these numbers can be up to 2⁶³.
 pub const REVISION_JUMP: u64 = 1 << 40;
 
 /// The result of [`restore_with`]. `B` is a [`BackupContent::Summary`].
