@@ -4,8 +4,8 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
-use raft_kv_client::command_line::documentation::Shell;
-use raft_kv_client::command_line::environment;
+use raft_kv_command_line::documentation::Shell;
+use raft_kv_command_line::environment;
 
 use crate::commands::ShellCommand;
 use crate::commands::certs::CertsCommand;

@@ -114,13 +114,11 @@ pub(crate) fn connect(global: &Global) -> Result<Client, Failure> {
         ))));
     }
 
-    let options = Options {
-        timeout: global.timeout,
-        connect_timeout: CONNECT_TIMEOUT * distance(global),
-        tls_dir: global.tls_dir.clone(),
-        token: token.transpose()?,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.timeout = global.timeout;
+    options.connect_timeout = CONNECT_TIMEOUT * distance(global);
+    options.tls_dir = global.tls_dir.clone();
+    options.token = token.transpose()?;
     Ok(Client::connect(global.endpoints.iter().cloned(), options)?)
 }
 

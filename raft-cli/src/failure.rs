@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use raft_kv_client::api::{
-    Condition, Denied, DeniedAction, KeyValue, Refusal, RequestError, RevisionError, Token,
+    Condition, Denied, DeniedAction, KeyValue, KvError, Refusal, RequestError, RevisionError, Token,
 };
 use raft_kv_client::{
     AdminError, Cause, ConnectError, EndpointState, Failure as ClientFailure, ReadError,
@@ -101,9 +101,13 @@ impl Failure {
     pub(crate) fn refused(error: &RequestError) -> Failure {
         let failure = Failure::new(Exit::Refused, error.to_string());
         match error {
-            RequestError::Forbidden(denied) => failure.hint(denied_hint(denied)),
+            RequestError::App(KvError::Forbidden(denied)) => failure.hint(denied_hint(denied)),
+            RequestError::UnknownUser(user) => failure.hint(denied_hint(&Denied {
+                user: user.clone(),
+                action: DeniedAction::Anything,
+            })),
             RequestError::Unauthenticated => failure.hint(PROOF_HINT),
-            RequestError::ShareUsed { user, .. } => failure.hint(format!(
+            RequestError::App(KvError::ShareUsed { user, .. }) => failure.hint(format!(
                 "an admin can set a limit in percent of --state-max: raft-cli user limit {user} 60"
             )),
             _ => failure,
@@ -398,7 +402,7 @@ pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
             )
         }
         WriteRefusal::Store(Refusal::Forbidden(denied)) => {
-            Failure::refused(&RequestError::Forbidden(denied.clone()))
+            Failure::refused(&RequestError::App(KvError::Forbidden(denied.clone())))
         }
         refusal => Failure::new(Exit::Refused, refusal.to_string()),
     }

@@ -24,7 +24,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use raft_kv_client::command_line::documentation;
+use raft_kv_command_line::documentation;
 use tokio::runtime::{self, Runtime};
 
 use crate::command_line::{Cli, Command, parse, usage_failure};

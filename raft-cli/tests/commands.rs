@@ -3,10 +3,9 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 
-use raft_kv::api::{Operation, Put, STEPS_MAX, Step, Transaction};
+use raft_kv::api::{DELETED_MAX, Operation, Put, STEPS_MAX, Step, Transaction};
 use raft_kv::client::raw::write;
 use raft_kv::fake::Fault;
-use raft_kv::store::DELETED_MAX;
 use serde_json::json;
 
 use crate::common::{Ran, World, alone, command, run};
@@ -45,7 +44,9 @@ fn put_and_get() {
     assert_eq!(put.json()[0]["revision"], json!(4));
     assert_eq!(put.json()[0]["previous"]["value"], json!("2"));
     assert_eq!(
-        world.cluster.store(raft_kv::node::Sessions::session_count),
+        world
+            .cluster
+            .store(raft_node_machine::Sessions::session_count),
         0,
         "a session was left behind"
     );
@@ -598,7 +599,9 @@ fn the_shell_uses_one_connection_and_one_session() {
         output.read_line(&mut line).unwrap();
         assert_eq!(line, format!("OK {}\n", number + 1));
         assert_eq!(
-            world.cluster.store(raft_kv::node::Sessions::session_count),
+            world
+                .cluster
+                .store(raft_node_machine::Sessions::session_count),
             1
         );
     }

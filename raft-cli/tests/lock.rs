@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use raft_kv::api::{KeyRange, KeyValue, Query, SortBy};
-use raft_kv::node::Sessions;
+use raft_node_machine::Sessions;
 use rustix::process::{Pid, test_kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use raft_kv::{NodeConfig, Replicated, State};
+use raft_node::{NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
 use xtask_process::Process;
 

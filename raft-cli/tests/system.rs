@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use raft_kv::client::backup_file::Backup;
-use raft_kv::node::{NodeConfig, Server};
+use raft_kv::{NodeConfig, Server};
+use raft_kv_store::backup::Backup;
 use serde_json::json;
 use xtask_process::{Process, Signal};
 

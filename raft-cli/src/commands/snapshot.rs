@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
-use raft_kv_client::backup_file::{
+use raft_kv_client::{BackupFailure, BackupStream};
+use raft_kv_store::backup::{
     Backup, BackupError, BackupWriteError, BackupWriter, Summary, is_stdout,
 };
-use raft_kv_client::{BackupFailure, BackupStream};
 use serde_json::json;
 
 use crate::context::Context;
@@ -119,7 +119,11 @@ async fn save(
     let client = context.client();
     let fetched = async {
         let mut stream = match &base {
-            Some(base) => client.incremental_backup(base).await?,
+            Some(base) => {
+                // Only the store has revisions. Another state is always sent whole.
+                let revision = base.summary().revision.unwrap_or(0);
+                client.incremental_backup(revision).await?
+            }
             None => client.backup().await?,
         };
         fetch(&mut stream, &mut draft, file).await

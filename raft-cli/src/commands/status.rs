@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use raft_kv_client::{COLUMNS, Member, NUMBER_COLUMNS, Overview};
+use raft_kv_client::{Member, Overview};
+use raft_node_client::{COLUMNS, NUMBER_COLUMNS};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 

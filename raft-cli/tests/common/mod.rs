@@ -47,10 +47,8 @@ impl World {
     /// A client in the same runtime as the cluster.
     pub(crate) fn client(&self) -> Client {
         let _guard = self.runtime.enter();
-        let options = Options {
-            timeout: PATIENCE,
-            ..Options::default()
-        };
+        let mut options = Options::default();
+        options.timeout = PATIENCE;
         Client::connect(self.cluster.endpoints(), options).unwrap()
     }
 

@@ -49,6 +49,8 @@ pub use lock::{Acquire, Lock, LockError};
 pub use put::{Put, Written};
 #[doc(inline)]
 pub use raft_kv_api as api;
+#[doc(no_inline)]
+pub use raft_kv_api::access;
 pub use raft_node_client::machine::Config as MachineConfig;
 pub use raft_node_client::{Comparison, ConnectError, Health, MemberProblem, MemberRow, Options};
 pub use range::{Listed, Range};

@@ -589,3 +589,176 @@ async fn wake(deadline: Option<Instant>) {
         None => std::future::pending().await,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use raft_net_tcp::{Hello, Listener, Plain};
+    use raft_node_protocol::{Custom, Header, NodeStatus, Opaque, Reply, SessionReply};
+    use tokio::time::sleep;
+
+    use super::super::machine::{self, Ask};
+    use super::*;
+
+    type Machine = machine::Machine<Opaque>;
+
+    /// A leader that only counts.
+    #[derive(Default)]
+    struct Leader {
+        applied: AtomicU64,
+        connections_open: AtomicU64,
+    }
+
+    impl Leader {
+        /// Returns the leader and its address.
+        async fn start() -> (Arc<Leader>, String) {
+            let local = || Local::new(wire::PROTOCOL, Identity::default());
+            let bound = Listener::bind("127.0.0.1:0", Config::default(), local, |_: &Hello| Ok(()));
+            let mut listener = bound.await.unwrap();
+            let address = listener.local_addr().to_string();
+
+            let leader = Arc::new(Leader::default());
+            let serving = leader.clone();
+            tokio::spawn(async move {
+                loop {
+                    let link = listener.accept().await;
+                    tokio::spawn(serving.clone().serve(link));
+                }
+            });
+            (leader, address)
+        }
+
+        async fn serve(self: Arc<Self>, mut link: Link) {
+            self.connections_open.fetch_add(1, Ordering::Relaxed);
+            while let Ok(frames) = link.receiver.recv_many().await {
+                for frame in frames {
+                    let request = wire::decode_request(frame.body).unwrap();
+                    let response = Response {
+                        header: Header::default(),
+                        body: Ok(self.reply(&request)),
+                    };
+                    let body = wire::encode_response(&response);
+                    let _ = link
+                        .sender
+                        .try_send(wire::kind::RESPONSE, frame.request_id, body);
+                }
+            }
+            self.connections_open.fetch_sub(1, Ordering::Relaxed);
+        }
+
+        fn reply(&self, request: &Request<Opaque>) -> Reply<Opaque> {
+            match request {
+                Request::Write(command) if command.operation.is_some() => {
+                    self.applied.fetch_add(1, Ordering::Relaxed);
+                    Reply::Command(Bytes::new())
+                }
+                Request::Write(_) => Reply::Session(SessionReply::Registered { session: 1 }),
+                _ => Reply::Status(Box::new(NodeStatus {
+                    role: "leader".into(),
+                    ..NodeStatus::default()
+                })),
+            }
+        }
+    }
+
+    fn plain() -> Connector<Opaque> {
+        Connector {
+            timeout: Duration::from_secs(5),
+            transport: Arc::new(Plain),
+            hello: Bytes::new(),
+            node: None,
+        }
+    }
+
+    fn write(value: &'static str) -> impl FnOnce(&mut Machine, Time, Time) -> RequestKey {
+        let command = Custom {
+            version: 1,
+            command: value.into(),
+        };
+        move |machine, now, deadline| machine.submit(now, Ask::Write(command), deadline)
+    }
+
+    /// With a single thread, requests are only sent while the test waits.
+    #[tokio::test]
+    async fn requests_queued_on_a_closing_connection_may_be_applied() {
+        let (leader, address) = Leader::start().await;
+        let machine = Machine::new(machine::Config::default(), [address], 1);
+        let io = ClientIo::start(machine, plain());
+        let later = Duration::from_secs(60);
+        let first = io.request(write("first"), io.start + later);
+        let first = first.ok().unwrap().await;
+        assert!(matches!(first, Ok(End::Replied { .. })));
+
+        let _second = io.request(write("second"), io.start + later);
+        let connection = *io.state().connections.keys().next().unwrap();
+        let unreadable = Frame {
+            kind: wire::kind::RESPONSE,
+            request_id: 1,
+            body: Bytes::from_static(b"?"),
+        };
+        io.on_frames(connection, [unreadable].into_iter());
+        {
+            let mut state = io.state();
+            state.machine.tick(later);
+            io.carry_out(&mut state, later);
+            assert!(matches!(state.ended.pop(), Some((_, End::Unknown(_)))));
+        }
+        // The second write is applied.
+        while leader.applied.load(Ordering::Relaxed) < 2 {
+            sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    /// A client may exist longer than the runtime in which it was created.
+    #[test]
+    fn requests_end_with_the_runtime() {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let io = runtime.block_on(async {
+            let nowhere = ["127.0.0.1:1".to_owned()];
+            let machine = Machine::new(machine::Config::default(), nowhere, 1);
+            ClientIo::start(machine, plain())
+        });
+        let later = io.start + Duration::from_secs(60);
+        let open = io.request(write("first"), later).ok().unwrap();
+        drop(runtime);
+        let end = open.blocking_recv();
+        assert!(matches!(end, Ok(End::NotApplied(why)) if why.cause == Cause::Closed));
+        assert!(io.request(write("second"), later).is_err());
+    }
+
+    /// Callers must not wait for a machine that has panicked.
+    #[tokio::test]
+    async fn requests_end_with_a_panic() {
+        let nowhere = ["127.0.0.1:1".to_owned()];
+        let machine = Machine::new(machine::Config::default(), nowhere, 1);
+        let io = ClientIo::start(machine, plain());
+        let later = io.start + Duration::from_secs(60);
+        let open = io.request(write("first"), later).ok().unwrap();
+        let panics = || io.update(|_, _| panic!("as a bug of the machine would"));
+        assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).is_err());
+        assert!(io.request(write("second"), later).is_err());
+        assert!(open.await.is_err());
+    }
+
+    /// Dropping the last client closes its connections.
+    #[tokio::test]
+    async fn dropping_the_driver_closes_its_connections() {
+        let (leader, address) = Leader::start().await;
+        let machine = Machine::new(machine::Config::default(), [address], 1);
+        let io = ClientIo::start(machine, plain());
+        let later = io.start + Duration::from_secs(60);
+        let answered = io.request(write("first"), later).ok().unwrap().await;
+        assert!(matches!(answered, Ok(End::Replied { .. })));
+        assert_eq!(leader.connections_open.load(Ordering::Relaxed), 1);
+        let left = Arc::downgrade(&io);
+        drop(io);
+        assert!(left.upgrade().is_none());
+        while leader.connections_open.load(Ordering::Relaxed) > 0 {
+            sleep(Duration::from_millis(2)).await;
+        }
+    }
+}

@@ -177,10 +177,8 @@ fn the_first_outstanding_number_is_that_of_the_oldest_open_write() {
 
 #[test]
 fn writes_stay_within_the_session_window_and_reads_do_not_wait() {
-    let config = Config {
-        session_window: 2,
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.session_window = 2;
     let mut script = Script::with(config, &["a:1"]);
     for _ in 0..4 {
         script.put(5000);
@@ -194,7 +192,7 @@ fn writes_stay_within_the_session_window_and_reads_do_not_wait() {
     script.get(5000);
     assert!(
         script
-            .take(a, |r| matches!(r, Request::Read { .. }))
+            .take(a, |r| matches!(r, Request::App(KvRequest::Read { .. })))
             .is_some(),
         "the read waits for the writes"
     );
@@ -213,13 +211,7 @@ fn a_forgotten_reply_leaves_the_outcome_unknown() {
     let (mut script, a) = Script::led(&["a:1"]);
     let key = script.put(5000);
     let (id, _) = script.take_write(a);
-    script.answer(
-        a,
-        id,
-        Ok(Reply::Command(CommandReply::Session(
-            SessionReply::Forgotten,
-        ))),
-    );
+    script.answer(a, id, Ok(Reply::Session(SessionReply::Forgotten)));
     assert_eq!(script.unknown(key).cause, Cause::Forgotten);
 }
 
@@ -265,11 +257,7 @@ fn a_session_ends_only_without_open_writes() {
     let end = script.submit(Ask::EndSession, 5000);
     let (id, command) = script.take_write(a);
     assert_eq!(command, Command::end_session(77));
-    script.answer(
-        a,
-        id,
-        Ok(Reply::Command(CommandReply::Session(SessionReply::Ended))),
-    );
+    script.answer(a, id, Ok(Reply::Session(SessionReply::Ended)));
     assert!(matches!(script.end(end), End::Replied { .. }));
     script.put(5000);
     assert_eq!(script.take_write(a).1, Command::register_session());

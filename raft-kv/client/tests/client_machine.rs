@@ -12,15 +12,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use raft_kv::api::{
-    Command, CommandReply, Header, KeyRange, LeaderHint, MemberStatus, NodeStatus, Operation, Put,
-    PutReply, Query, QueryReply, Reply, Request, RequestError, Response, SessionReply,
+use raft_kv_client::api::{
+    Command, CommandReply, Header, KeyRange, KvError, KvReply, KvRequest, LeaderHint, MemberStatus,
+    NodeStatus, Operation, Put, PutReply, Query, QueryReply, Reply, Request, RequestError,
+    Response, SessionReply,
 };
-use raft_kv::client::machine::{
-    Ask, Config, ConnectionId, End, Machine, NotSent, Output, RequestKey, Time, WatchKey,
+use raft_kv_client::raw::machine::{
+    Ask, Config, ConnectionId, End, Machine, NotSent, Output, Read, RequestKey, Time, WatchKey,
     WatchMessage,
 };
-use raft_kv::client::{Cause, EndpointState, Failure};
+use raft_kv_client::{Cause, EndpointState, Failure};
 
 const CLUSTER: [u8; 16] = [7; 16];
 
@@ -70,7 +71,7 @@ impl Script {
                     request_id,
                     request,
                 } => self.sent.push((connection, request_id, request)),
-                Output::Watched { key, message } => self.messages.push((key, message)),
+                Output::Streamed { key, message } => self.messages.push((key, message)),
                 Output::Complete { key, end } => {
                     assert!(
                         self.ends.insert(key, (self.now, end)).is_none(),
@@ -94,7 +95,7 @@ impl Script {
     fn get(&mut self, within: u64) -> RequestKey {
         self.submit(
             Ask::Read {
-                query: query(),
+                read: Read::Query(query()),
                 stale: false,
             },
             within,
@@ -183,9 +184,7 @@ impl Script {
         self.answer(
             connection,
             id,
-            Ok(Reply::Command(CommandReply::Session(
-                SessionReply::Registered { session },
-            ))),
+            Ok(Reply::Session(SessionReply::Registered { session })),
         );
     }
 
@@ -268,7 +267,7 @@ fn not_leader(hint: Option<&str>) -> Result<Reply, RequestError> {
 }
 
 fn expired() -> Result<Reply, RequestError> {
-    Ok(Reply::Command(CommandReply::Session(SessionReply::Expired)))
+    Ok(Reply::Session(SessionReply::Expired))
 }
 
 #[test]
@@ -326,11 +325,9 @@ fn members_in_a_status_become_endpoints() {
 #[test]
 fn requests_in_flight_are_limited_in_number_and_bytes() {
     let sent_at_once = |in_flight_bytes_max| {
-        let config = Config {
-            in_flight_max: 3,
-            in_flight_bytes_max,
-            ..Config::default()
-        };
+        let mut config = Config::default();
+        config.in_flight_max = 3;
+        config.in_flight_bytes_max = in_flight_bytes_max;
         let mut script = Script::with(config, &["a:1"]);
         for _ in 0..5 {
             script.get(5000);
@@ -345,10 +342,8 @@ fn requests_in_flight_are_limited_in_number_and_bytes() {
 
 #[test]
 fn a_request_over_the_limit_fails_at_once() {
-    let config = Config {
-        requests_max: 2,
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.requests_max = 2;
     let mut script = Script::with(config, &["a:1"]);
     script.get(5000);
     script.get(5000);
@@ -391,7 +386,8 @@ fn a_leader_that_refuses_everything_is_asked_rarely() {
     let a = script.up("a:1");
     let mut rounds = 0;
     while script.ends.is_empty() {
-        if let Some((id, _)) = script.take(a, |r| matches!(r, Request::Read { .. })) {
+        if let Some((id, _)) = script.take(a, |r| matches!(r, Request::App(KvRequest::Read { .. })))
+        {
             rounds += 1;
             script.answer(a, id, not_leader(Some("a:1")));
         } else if script
@@ -417,13 +413,7 @@ fn a_busy_leader_is_asked_again_after_a_pause() {
     script.advance(5);
     let (id, command) = script.take_write(a);
     assert_eq!(command.sequence, 2);
-    script.answer(
-        a,
-        id,
-        Ok(Reply::Command(CommandReply::Session(
-            SessionReply::TooManyOutstanding,
-        ))),
-    );
+    script.answer(a, id, Ok(Reply::Session(SessionReply::TooManyOutstanding)));
     assert!(script.sent.is_empty());
     script.advance(20);
     let (id, command) = script.take_write(a);
@@ -479,7 +469,7 @@ fn stale_reads_use_any_node_and_never_return_older_data() {
     let b = script.up("b:1");
     let key = script.submit(
         Ask::Read {
-            query: query(),
+            read: Read::Query(query()),
             stale: true,
         },
         5000,
@@ -487,11 +477,11 @@ fn stale_reads_use_any_node_and_never_return_older_data() {
     let is_read = |r: &Request| {
         matches!(
             r,
-            Request::Read {
+            Request::App(KvRequest::Read {
                 stale: true,
                 min_applied: 50,
                 ..
-            }
+            })
         )
     };
     let asked = if script.take(b, is_read).is_some() {
@@ -505,7 +495,11 @@ fn stale_reads_use_any_node_and_never_return_older_data() {
     let (id, _) = script
         .take(other, is_read)
         .expect("the other node was not asked");
-    script.answer(other, id, Ok(Reply::Query(QueryReply::default())));
+    script.answer(
+        other,
+        id,
+        Ok(Reply::App(KvReply::Query(QueryReply::default()))),
+    );
     assert!(matches!(script.end(key), End::Replied { .. }));
 }
 
@@ -548,11 +542,11 @@ fn a_read_of_one_node_can_take_any_state() {
     for (has_seen, applied) in [(true, 50), (false, 0)] {
         let ask = Ask::ReadNode {
             address: "b:1".into(),
-            query: query(),
+            read: Read::Query(query()),
             has_seen,
         };
         let key = script.submit(ask, 5000);
-        let is_read = |request: &Request| matches!(request, Request::Read { stale: true, min_applied, .. } if *min_applied == applied);
+        let is_read = |request: &Request| matches!(request, Request::App(KvRequest::Read { stale: true, min_applied, .. }) if *min_applied == applied);
         let (id, _) = script.take(b, is_read).expect("the node was not asked");
         let error = RequestError::ReadFailed;
         script.answer(b, id, Err(error.clone()));
@@ -609,7 +603,7 @@ fn an_unexpected_answer_closes_the_connection() {
     let (mut script, a) = Script::led(&["a:1"]);
     let key = script.put(5000);
     let (id, _) = script.take_write(a);
-    script.answer(a, id, Ok(Reply::Query(QueryReply::default())));
+    script.answer(a, id, Ok(Reply::App(KvReply::Query(QueryReply::default()))));
     assert_eq!(script.unknown(key).cause, Cause::Protocol);
     assert_eq!(script.disconnects, [a]);
 }

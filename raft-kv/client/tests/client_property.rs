@@ -12,15 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::{Index, LogId, Term};
-use raft_kv::api::{
-    Command, CommandReply, Header, KeyRange, LeaderHint, NodeStatus, Operation, Put, Query, Reply,
-    Request, RequestError, Response,
+use raft_kv_client::api::{
+    Command, Header, KeyRange, KvReply, KvRequest, LeaderHint, NodeStatus, Operation, Put, Query,
+    Reply, Request, RequestError, Response, validate_command,
 };
-use raft_kv::client::machine::{
-    Ask, Config, ConnectionId, End, Machine, NotSent, Output, RequestKey, Time,
+use raft_kv_client::raw::machine::{
+    Ask, Config, ConnectionId, End, Machine, NotSent, Output, Read, RequestKey, Time,
 };
-use raft_kv::node::{SessionSettings, Sessions};
-use raft_kv::store::{Settings, Store, validate_command};
+use raft_kv_store::{Settings, Store, StoreSessions};
+use raft_node_machine::{SessionSettings, Sessions};
 
 const CLUSTER: [u8; 16] = [3; 16];
 const NODES: u64 = 3;
@@ -99,11 +99,9 @@ impl World {
             busy: chance(20),
             other_sessions: chance(40),
         };
-        let config = Config {
-            session_window: 1 + rng.below(40),
-            in_flight_max: 1 + rng.below(30) as usize,
-            ..Config::default()
-        };
+        let mut config = Config::default();
+        config.session_window = 1 + rng.below(40);
+        config.in_flight_max = 1 + rng.below(30) as usize;
         let settings = SessionSettings {
             sessions_max: 1 + rng.below(3),
             outstanding_max: 20,
@@ -206,7 +204,7 @@ impl World {
                 ),
                 1 | 2 => (
                     Ask::Read {
-                        query: query(),
+                        read: Read::Query(query()),
                         stale: self.rng.percent(50),
                     },
                     None,
@@ -253,12 +251,12 @@ impl World {
     fn at_node(&mut self, connection: ConnectionId, node: u64, id: u64, request: Request) {
         let body = match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status(node)))),
-            Request::Read { stale, .. } if !stale && self.leader != Some(node) => {
+            Request::App(KvRequest::Read { stale, .. }) if !stale && self.leader != Some(node) => {
                 Err(self.not_leader())
             }
-            Request::Read { query, .. } => {
-                Ok(Reply::Query(self.store.query(&query, 1 << 20).unwrap()))
-            }
+            Request::App(KvRequest::Read { query, .. }) => Ok(Reply::App(KvReply::Query(
+                self.store.query(&query, 1 << 20).unwrap(),
+            ))),
             Request::Write(_) if self.leader != Some(node) => Err(self.not_leader()),
             Request::Write(_) if self.rng.percent(self.weather.busy) => Err(RequestError::Busy),
             Request::Write(command) => {
@@ -272,7 +270,7 @@ impl World {
                 let applies = !unknown || self.rng.percent(50);
                 let reply = applies.then(|| self.apply(&command));
                 match reply {
-                    Some(reply) if !unknown => Ok(Reply::Command(reply)),
+                    Some(reply) if !unknown => Ok(reply),
                     _ => Err(RequestError::Unknown),
                 }
             }
@@ -294,7 +292,7 @@ impl World {
         }
     }
 
-    fn apply(&mut self, command: &Command) -> CommandReply {
+    fn apply(&mut self, command: &Command) -> Reply {
         let at = LogId {
             index: Index(self.store.applied().0 + 1),
             term: Term(self.term),
@@ -368,7 +366,7 @@ impl World {
                     request,
                 } => self.carry(connection, request_id, request),
                 Output::Complete { key, end } => self.ended(key, end),
-                Output::Watched { .. } => panic!("nothing is watched"),
+                Output::Streamed { .. } => panic!("nothing is watched"),
             }
         }
     }

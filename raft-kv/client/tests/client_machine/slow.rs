@@ -38,10 +38,10 @@ fn a_silent_leader_is_suspected_even_if_all_requests_expire_early() {
 fn a_stale_read_leaves_a_silent_node_and_then_gets_more_time() {
     let mut script = Script::new(&["a:1", "b:1"]);
     let read = Ask::Read {
-        query: query(),
+        read: Read::Query(query()),
         stale: true,
     };
-    let is_read = |request: &Request| matches!(request, Request::Read { .. });
+    let is_read = |request: &Request| matches!(request, Request::App(KvRequest::Read { .. }));
     let key = script.submit(read, 10_000);
     let a = script.up("a:1");
     assert!(script.take(a, is_read).is_some());
@@ -51,6 +51,6 @@ fn a_stale_read_leaves_a_silent_node_and_then_gets_more_time() {
     script.advance(500);
     let (id, _) = script.take(b, is_read).expect("no other node was asked");
     script.advance(800);
-    script.answer(b, id, Ok(Reply::Query(QueryReply::default())));
+    script.answer(b, id, Ok(Reply::App(KvReply::Query(QueryReply::default()))));
     assert!(matches!(script.end(key), End::Replied { .. }));
 }

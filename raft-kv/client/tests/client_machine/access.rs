@@ -1,26 +1,25 @@
 //! Refusals by access control. A follower may not know a new token or right yet.
 
-use raft_kv::api::{Denied, DeniedAction, Watch, WatchReply};
+use raft_kv_client::api::{Denied, DeniedAction, Watch, WatchReply};
 
 use super::*;
 
 fn forbidden() -> RequestError {
-    RequestError::Forbidden(Denied {
+    RequestError::App(KvError::Forbidden(Denied {
         user: "web".into(),
         action: DeniedAction::Anything,
-    })
+    }))
 }
 
 #[test]
 fn a_stale_read_that_a_follower_refuses_goes_to_the_leader() {
     let (mut script, leader) = Script::led(&["a:1"]);
     let ask = Ask::Read {
-        query: query(),
+        read: Read::Query(query()),
         stale: true,
     };
     let key = script.submit(ask, 5000);
-    let is_read =
-        |stale| move |r: &Request| matches!(r, Request::Read { stale: s, .. } if *s == stale);
+    let is_read = |stale| move |r: &Request| matches!(r, Request::App(KvRequest::Read { stale: s, .. }) if *s == stale);
     let (id, _) = script.take(leader, is_read(true)).unwrap();
     script.answer(leader, id, Err(forbidden()));
     let (id, _) = script.take(leader, is_read(false)).unwrap();
@@ -60,10 +59,10 @@ fn a_refused_watch_ends_after_several_nodes_have_refused_it() {
         from: 5,
         want_previous: false,
     };
-    script.machine.watch(script.now, watch);
+    script.machine.open_stream(script.now, watch);
     script.drain();
     let node = script.up("a:1");
-    let is_watch = |r: &Request| matches!(r, Request::Watch(_));
+    let is_watch = |r: &Request| matches!(r, Request::App(KvRequest::Watch(_)));
     for _ in 0..2 {
         let (id, _) = script.take(node, is_watch).unwrap();
         script.answer(node, id, Err(forbidden()));
@@ -73,7 +72,7 @@ fn a_refused_watch_ends_after_several_nodes_have_refused_it() {
     // It was allowed again meanwhile, so the next refusal is the first one.
     let (id, _) = script.take(node, is_watch).unwrap();
     let progress = WatchReply::Progress { revision: 5 };
-    script.answer(node, id, Ok(Reply::Watch(progress)));
+    script.answer(node, id, Ok(Reply::App(KvReply::Watch(progress))));
     script.answer(node, id, Err(forbidden()));
     script.advance(500);
     for _ in 0..2 {

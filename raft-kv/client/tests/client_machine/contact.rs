@@ -1,8 +1,8 @@
 //! Clients of a cluster whose members move to other addresses, one after the other.
 
 use super::*;
-use raft_kv::api::{KeyRange, MemberAddresses, Request, SessionReply, Watch, WatchReply};
-use raft_kv::wire::NOT_ASKED;
+use raft_kv_client::api::wire::NOT_ASKED;
+use raft_kv_client::api::{KeyRange, MemberAddresses, Request, SessionReply, Watch, WatchReply};
 
 /// The shortest time that an operator needs for each step of a move.
 const STEP_MS: u64 = 500;
@@ -93,14 +93,14 @@ impl Nodes {
                 }))),
                 Request::Write(_) if !leads => not_leader(None),
                 Request::Write(command) => match command.operation {
-                    None => Ok(Reply::Command(CommandReply::Session(
-                        SessionReply::Registered { session: 7 },
-                    ))),
+                    None => Ok(Reply::Session(SessionReply::Registered { session: 7 })),
                     Some(_) => applied(1),
                 },
-                Request::Watch(watch) => Ok(Reply::Watch(WatchReply::Progress {
-                    revision: watch.from,
-                })),
+                Request::App(KvRequest::Watch(watch)) => {
+                    Ok(Reply::App(KvReply::Watch(WatchReply::Progress {
+                        revision: watch.from,
+                    })))
+                }
                 _ => continue,
             };
             script.answer(connection, id, body);
@@ -168,7 +168,7 @@ fn a_watch_continues_at_members_that_the_client_discovered() {
         from: 1,
         want_previous: false,
     };
-    script.machine.watch(script.now, watch);
+    script.machine.open_stream(script.now, watch);
     script.drain();
     nodes.pass(&mut script, 100);
     script.messages.clear();

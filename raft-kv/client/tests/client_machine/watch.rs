@@ -2,7 +2,7 @@
 //! simulated nodes, with random faults.
 
 use super::*;
-use raft_kv::api::{
+use raft_kv_client::api::{
     Change, Event, KeyValue, LeaseReply, LeaseRequest, RevisionError, Watch, WatchReply,
 };
 
@@ -34,23 +34,25 @@ fn change(revision: u64, numbers: std::ops::Range<u64>) -> Change {
 }
 
 fn changes(changes: Vec<Change>, unfinished: bool) -> Result<Reply, RequestError> {
-    Ok(Reply::Watch(WatchReply::Changes {
+    Ok(Reply::App(KvReply::Watch(WatchReply::Changes {
         changes,
         unfinished,
-    }))
+    })))
 }
 
 impl Script {
     fn watch(&mut self, from: u64) -> WatchKey {
-        let key = self.machine.watch(self.now, watch(from));
+        let key = self.machine.open_stream(self.now, watch(from));
         self.drain();
         key
     }
 
     /// Returns the id and the start revision of a watch that was requested on this connection.
     fn begun(&mut self, connection: ConnectionId) -> (u64, u64) {
-        match self.take(connection, |r| matches!(r, Request::Watch(_))) {
-            Some((id, Request::Watch(watch))) => (id, watch.from),
+        match self.take(connection, |r| {
+            matches!(r, Request::App(KvRequest::Watch(_)))
+        }) {
+            Some((id, Request::App(KvRequest::Watch(watch)))) => (id, watch.from),
             _ => panic!("no watch was begun"),
         }
     }
@@ -104,10 +106,14 @@ fn a_watch_continues_on_another_node_without_a_gap() {
     script.answer(b, id, changes(vec![change(8, 2..5)], false));
     assert_eq!(script.events(), [events(&["8/3", "8/4"], false)]);
 
-    let progress = Ok(Reply::Watch(WatchReply::Progress { revision: 20 }));
+    let progress = Ok(Reply::App(KvReply::Watch(WatchReply::Progress {
+        revision: 20,
+    })));
     script.answer(b, id, progress.clone());
     script.answer(b, id, progress);
-    let older = Ok(Reply::Watch(WatchReply::Progress { revision: 19 }));
+    let older = Ok(Reply::App(KvReply::Watch(WatchReply::Progress {
+        revision: 19,
+    })));
     script.answer(b, id, older);
     // It is repeated as a sign of life, but never goes back.
     for _ in 0..2 {
@@ -132,24 +138,27 @@ fn a_refused_watch_is_retried_later_and_a_compacted_one_ends() {
         script
             .sent
             .iter()
-            .all(|(_, _, r)| !matches!(r, Request::Watch(_)))
+            .all(|(_, _, r)| !matches!(r, Request::App(KvRequest::Watch(_))))
     );
     let b = script.up("b:1");
     script.advance(10);
     let (id, from) = script.begun(b);
     assert_eq!(from, 3);
-    assert_eq!(script.machine.open_watches(), 1);
+    assert_eq!(script.machine.open_streams(), 1);
 
     let compacted = RevisionError::Compacted { oldest: 9 };
-    script.answer(b, id, Err(RequestError::Revision(compacted)));
+    script.answer(b, id, Err(RequestError::App(KvError::Revision(compacted))));
     let (ended, WatchMessage::Ended(failure)) = script.messages.pop().unwrap() else {
         panic!("it has not ended");
     };
     assert_eq!(
         (ended, failure.cause),
-        (key, Cause::Refused(RequestError::Revision(compacted)))
+        (
+            key,
+            Cause::Refused(RequestError::App(KvError::Revision(compacted)))
+        )
     );
-    assert_eq!(script.machine.open_watches(), 0);
+    assert_eq!(script.machine.open_streams(), 0);
 }
 
 #[test]
@@ -160,7 +169,7 @@ fn a_watch_ends_if_no_node_has_room_for_it() {
     let begun = script.now;
     while script.messages.is_empty() {
         let (id, _) = script.begun(a);
-        script.answer(a, id, Err(RequestError::TooManyWatches));
+        script.answer(a, id, Err(RequestError::App(KvError::TooManyWatches)));
         script.advance(500);
     }
     // A broken connection has kept its watches for that time.
@@ -168,16 +177,14 @@ fn a_watch_ends_if_no_node_has_room_for_it() {
     let (ended, WatchMessage::Ended(failure)) = script.messages.pop().unwrap() else {
         panic!("it has not ended");
     };
-    let refused = Cause::Refused(RequestError::TooManyWatches);
+    let refused = Cause::Refused(RequestError::App(KvError::TooManyWatches));
     assert_eq!((ended, failure.cause), (key, refused));
 }
 
 #[test]
 fn a_watch_pauses_if_its_events_are_not_processed() {
-    let config = Config {
-        watch_bytes_max: 1000,
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.stream_bytes_max = 1000;
     let mut script = Script::with(config, &["a:1"]);
     let key = script.watch(1);
     let a = script.up("a:1");
@@ -189,12 +196,14 @@ fn a_watch_pauses_if_its_events_are_not_processed() {
     script.answer(a, id, changes(vec![large(1)], false));
     script.answer(a, id, changes(vec![large(2)], false));
     let (end_id, ends) = script
-        .take(a, |r| matches!(r, Request::Unwatch { .. }))
+        .take(a, |r| matches!(r, Request::App(KvRequest::Unwatch { .. })))
         .unwrap();
-    assert!(matches!(ends, Request::Unwatch { request } if request == id && end_id == id));
+    assert!(
+        matches!(ends, Request::App(KvRequest::Unwatch { request }) if request == id && end_id == id)
+    );
     // These were sent before the watch paused.
     script.answer(a, id, changes(vec![large(3)], false));
-    script.answer(a, id, Ok(Reply::Watch(WatchReply::Ended)));
+    script.answer(a, id, Ok(Reply::App(KvReply::Watch(WatchReply::Ended))));
     let messages = script.messages.clone();
     assert_eq!(script.events().len(), 2);
     script.advance(500);
@@ -218,10 +227,8 @@ fn a_watch_pauses_if_its_events_are_not_processed() {
 /// progress (found by seed 134046).
 #[test]
 fn a_paused_watch_continues_on_the_same_node() {
-    let config = Config {
-        watch_bytes_max: 1000,
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.stream_bytes_max = 1000;
     let mut script = Script::with(config, &["a:1", "b:1"]);
     let key = script.watch(1);
     let a = script.up("a:1");
@@ -234,7 +241,7 @@ fn a_paused_watch_continues_on_the_same_node() {
             events: vec![event(revision, 0, 1600)],
         };
         script.answer(a, id, changes(vec![large], false));
-        script.answer(a, id, Ok(Reply::Watch(WatchReply::Ended)));
+        script.answer(a, id, Ok(Reply::App(KvReply::Watch(WatchReply::Ended))));
         let (_, message) = script.messages.pop().unwrap();
         script.machine.taken(script.now, key, message.bytes());
         script.drain();
@@ -244,10 +251,8 @@ fn a_paused_watch_continues_on_the_same_node() {
 /// After a pause, the whole revision would be sent again.
 #[test]
 fn a_watch_does_not_pause_within_a_revision() {
-    let config = Config {
-        watch_bytes_max: 1000,
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.stream_bytes_max = 1000;
     let mut script = Script::with(config, &["a:1"]);
     script.watch(1);
     let a = script.up("a:1");
@@ -260,13 +265,13 @@ fn a_watch_does_not_pause_within_a_revision() {
     script.answer(a, id, changes(vec![part(3..6)], true));
     assert!(
         script
-            .take(a, |r| matches!(r, Request::Unwatch { .. }))
+            .take(a, |r| matches!(r, Request::App(KvRequest::Unwatch { .. })))
             .is_none()
     );
     script.answer(a, id, changes(vec![part(6..7)], false));
     assert!(
         script
-            .take(a, |r| matches!(r, Request::Unwatch { .. }))
+            .take(a, |r| matches!(r, Request::App(KvRequest::Unwatch { .. })))
             .is_some()
     );
 }
@@ -287,7 +292,7 @@ fn a_watch_leaves_a_node_without_a_leader() {
     script.advance(200);
     assert!(
         script
-            .take(a, |r| matches!(r, Request::Unwatch { .. }))
+            .take(a, |r| matches!(r, Request::App(KvRequest::Unwatch { .. })))
             .is_some()
     );
     script.begun(b);
@@ -330,13 +335,13 @@ fn a_watch_leaves_a_silent_node_even_if_it_leads() {
     }
     assert!(
         script
-            .take(a, |r| matches!(r, Request::Unwatch { .. }))
+            .take(a, |r| matches!(r, Request::App(KvRequest::Unwatch { .. })))
             .is_none()
     );
     script.advance(4000);
     assert!(
         script
-            .take(a, |r| matches!(r, Request::Unwatch { .. }))
+            .take(a, |r| matches!(r, Request::App(KvRequest::Unwatch { .. })))
             .is_some()
     );
 }
@@ -347,26 +352,26 @@ fn an_ended_watch_is_ended_at_the_node_and_receives_nothing() {
     let key = script.watch(1);
     let a = script.up("a:1");
     let (id, _) = script.begun(a);
-    script.machine.unwatch(script.now, key);
+    script.machine.close_stream(script.now, key);
     script.drain();
     let (_, end) = script
-        .take(a, |r| matches!(r, Request::Unwatch { .. }))
+        .take(a, |r| matches!(r, Request::App(KvRequest::Unwatch { .. })))
         .unwrap();
-    assert!(matches!(end, Request::Unwatch { request } if request == id));
+    assert!(matches!(end, Request::App(KvRequest::Unwatch { request }) if request == id));
     // The request to end the watch was not sent. It has to be repeated, or the node would continue
     // the watch.
     script.machine.not_sent(script.now, id, NotSent::Later);
     script.advance(20);
     assert!(
         script
-            .take(a, |r| matches!(r, Request::Unwatch { .. }))
+            .take(a, |r| matches!(r, Request::App(KvRequest::Unwatch { .. })))
             .is_some()
     );
     script.answer(a, id, changes(vec![change(1, 0..1)], false));
     assert!(script.messages.is_empty());
     script.advance(15_000);
     assert!(script.disconnects.is_empty(), "its end is awaited");
-    script.answer(a, id, Ok(Reply::Watch(WatchReply::Ended)));
+    script.answer(a, id, Ok(Reply::App(KvReply::Watch(WatchReply::Ended))));
     script.up("b:1");
     script.advance(15_000);
     assert_eq!(script.disconnects, [a], "and then it is idle");
@@ -374,10 +379,8 @@ fn an_ended_watch_is_ended_at_the_node_and_receives_nothing() {
 
 #[test]
 fn an_invalid_watch_ends_at_once() {
-    let config = Config {
-        watches_max: 1,
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.streams_max = 1;
     let mut script = Script::with(config, &["a:1"]);
     let cause = |script: &mut Script| match script.messages.pop() {
         Some((_, WatchMessage::Ended(failure))) => failure.cause,
@@ -401,23 +404,35 @@ fn a_lease_request_is_repeated_at_the_next_leader() {
     let (mut script, a) = Script::led(&["a:1", "b:1"]);
     let b = script.up("b:1");
     let question = LeaseRequest::KeepAlive { lease: 4 };
-    let key = script.submit(Ask::Lease(question.clone()), 5000);
-    let is_question = |r: &Request| matches!(r, Request::Lease(_));
+    let key = script.submit(
+        Ask::Read {
+            read: Read::Lease(question.clone()),
+            stale: false,
+        },
+        5000,
+    );
+    let is_question = |r: &Request| matches!(r, Request::App(KvRequest::Lease(_)));
     let (id, _) = script.take(a, is_question).unwrap();
     script.answer(a, id, not_leader(Some("b:1")));
     script.say(b, "leader", 2, None);
     let (id, asked) = script.take(b, is_question).unwrap();
-    assert_eq!(asked, Request::Lease(question.clone()));
+    assert_eq!(asked, Request::App(KvRequest::Lease(question.clone())));
     let kept = LeaseReply::KeptAlive { ttl_ms: 9 };
-    script.answer(b, id, Ok(Reply::Lease(kept.clone())));
+    script.answer(b, id, Ok(Reply::App(KvReply::Lease(kept.clone()))));
     assert!(
-        matches!(script.end(key), End::Replied { reply: Reply::Lease(answer), .. } if *answer == kept)
+        matches!(script.end(key), End::Replied { reply: Reply::App(KvReply::Lease(answer)), .. } if *answer == kept)
     );
 
-    let key = script.submit(Ask::Lease(question), 5000);
+    let key = script.submit(
+        Ask::Read {
+            read: Read::Lease(question),
+            stale: false,
+        },
+        5000,
+    );
     let (id, _) = script.take(b, is_question).unwrap();
-    script.answer(b, id, Err(RequestError::NoSuchLease));
-    let refused = Cause::Refused(RequestError::NoSuchLease);
+    script.answer(b, id, Err(RequestError::App(KvError::NoSuchLease)));
+    let refused = Cause::Refused(RequestError::App(KvError::NoSuchLease));
     assert_eq!(script.not_applied(key).cause, refused);
 }
 
@@ -458,17 +473,15 @@ fn next_message(teller: &mut Teller, draw: &mut impl FnMut(u64) -> u64) -> Optio
         unfinished,
     };
     (!matches!(&reply, WatchReply::Changes { changes, .. } if changes.is_empty()))
-        .then_some(Reply::Watch(reply))
+        .then_some(Reply::App(KvReply::Watch(reply)))
 }
 
 fn run_with_random_faults(seed: u64) {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut draw = move |bound: u64| rng.u64(0..bound);
-    let config = Config {
-        watch_bytes_max: 100 + draw(2000) as usize,
-        ..Config::default()
-    };
-    let most = config.watch_bytes_max;
+    let mut config = Config::default();
+    config.stream_bytes_max = 100 + draw(2000) as usize;
+    let most = config.stream_bytes_max;
     let mut script = Script::with(config, &["a:1", "b:1", "c:1"]);
     let key = script.watch(1);
     let mut tellers: BTreeMap<u64, Teller> = BTreeMap::new();
@@ -487,7 +500,7 @@ fn run_with_random_faults(seed: u64) {
         }
         for (connection, id, request) in std::mem::take(&mut script.sent) {
             match request {
-                Request::Watch(watch) => {
+                Request::App(KvRequest::Watch(watch)) => {
                     let teller = Teller {
                         connection,
                         revision: watch.from,
@@ -496,9 +509,13 @@ fn run_with_random_faults(seed: u64) {
                     tellers.insert(id, teller);
                 }
                 // The answer comes late, or is lost with the connection.
-                Request::Unwatch { request } if draw(2) == 0 => {
+                Request::App(KvRequest::Unwatch { request }) if draw(2) == 0 => {
                     tellers.remove(&request);
-                    script.answer(connection, id, Ok(Reply::Watch(WatchReply::Ended)));
+                    script.answer(
+                        connection,
+                        id,
+                        Ok(Reply::App(KvReply::Watch(WatchReply::Ended))),
+                    );
                 }
                 _ => {}
             }

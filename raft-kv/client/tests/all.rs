@@ -1,0 +1,10 @@
+//! The tests of the request machine, with the protocol of the store. Those that need nodes are in
+//! `raft-kv/tests`.
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a test may fail so"
+)]
+
+mod client_machine;
+mod client_property;
