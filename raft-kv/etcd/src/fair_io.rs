@@ -29,7 +29,7 @@ type Turn = oneshot::Sender<()>;
 /// Connections that share their turns. While the thread runs all other tasks once, only one of them
 /// reads. Otherwise, a user could get more time with more connections.
 #[derive(Clone, Debug)]
-pub struct Group(mpsc::UnboundedSender<Turn>);
+pub(crate) struct Group(mpsc::UnboundedSender<Turn>);
 
 impl Group {
     fn new() -> Self {
@@ -64,6 +64,7 @@ pub struct Groups {
 }
 
 impl Groups {
+    /// All groups together may have this number of connections.
     pub fn new(connections_max: usize) -> Self {
         Self {
             capacity: Arc::new(Semaphore::new(connections_max)),

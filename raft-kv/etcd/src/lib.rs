@@ -155,6 +155,7 @@ pub type Closing = tokio::sync::watch::Receiver<()>;
 
 /// What the requests of one connection have in common.
 pub struct ClientConnection {
+    /// Whether it uses TLS, and the certificate of the client.
     pub security: Security,
     /// The address of the client, if it is known.
     pub remote: Option<IpAddr>,

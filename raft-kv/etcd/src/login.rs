@@ -75,11 +75,13 @@ pub struct Login {
     pub admits: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
     /// Whether a token is valid now.
     pub has_token: Box<dyn Fn(&Token) -> bool + Send + Sync>,
+    /// Finds the salt of a user's password.
     pub password_salt: Arc<PasswordSalt>,
     /// Whether users may do only what is granted to them.
     pub is_closed: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether connections without TLS are possible.
     pub takes_plain: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Makes a client for a user.
     pub connect: Box<Connect>,
 }
 
