@@ -103,12 +103,14 @@ impl FakeCluster {
             hang_up: BTreeMap::new(),
             watchers: FakeWatchers::new(),
         };
+
         let shared = Arc::new(Mutex::new(shared));
         let mut cluster = FakeCluster {
             time: tokio::spawn(pass_time(shared.clone())),
             shared,
             nodes: BTreeMap::new(),
         };
+
         // Port 0 lets the system choose, so tests can run in parallel.
         for node in 1..=nodes {
             cluster
@@ -148,22 +150,26 @@ impl FakeCluster {
                 Err(Refusal::WrongCluster { ours: ours() })
             }
         };
+
         let identity = move || Identity {
             cluster: cluster(),
             node,
             incarnation: node * 10,
             boot: 1,
         };
+
         let local = move || Local::new(Versions::only(1), identity());
         let listener = Listener::bind(address, Config::default(), local, admit).await;
         let mut listener = listener.expect("a free port on the loopback");
         let address = listener.local_addr();
+
         let (hang_up, mut hung_up) = watch::channel(());
         {
             let mut shared = lock(&self.shared);
             shared.addresses.insert(node, address);
             shared.hang_up.insert(node, hang_up);
         }
+
         let shared = self.shared.clone();
         let task = tokio::spawn(async move {
             loop {
@@ -178,6 +184,7 @@ impl FakeCluster {
                 tokio::spawn(serve(node, link, shared.clone(), hung_up.clone()));
             }
         });
+
         self.nodes.insert(
             node,
             Node {
@@ -299,6 +306,7 @@ async fn serve(
 ) {
     let connection = lock(&shared).watchers.connect(node, link.sender.clone());
     relay(node, connection, &mut link, &shared, &mut hung_up).await;
+
     let mut shared = lock(&shared);
     shared.watchers.disconnect(connection);
     shared.connections_open -= 1;
@@ -316,6 +324,7 @@ async fn relay(
             frames = link.receiver.recv_many() => frames,
             _ = hung_up.changed() => return,
         };
+
         let Ok(frames) = frames else { return };
         for frame in frames {
             if !answer(node, connection, &link.sender, shared, frame) {
@@ -336,11 +345,13 @@ fn answer(
     let Ok(request) = wire::decode_request(frame.body) else {
         return false;
     };
+
     let mut shared = lock(shared);
     *shared.requests.entry(node).or_default() += 1;
     if shared.silent.contains(&node) {
         return true;
     }
+
     match request {
         Request::App(KvRequest::Watch(watch)) => shared.watch(connection, frame.request_id, watch),
         Request::App(KvRequest::Unwatch { request }) => shared.unwatch(connection, request),
@@ -350,6 +361,7 @@ fn answer(
         }
         request => return shared.answer(node, sender, frame.request_id, request),
     }
+
     shared.notify_watchers();
     true
 }
@@ -362,6 +374,7 @@ impl FakeState {
             Fate::Silence => return true,
             Fate::HangUp => return false,
         };
+
         let header = Header {
             cluster: self.cluster,
             node,
@@ -369,6 +382,7 @@ impl FakeState {
             applied: self.store.applied().0,
             term: self.term,
         };
+
         let chunks = wire::encode_response(&Response { header, body });
         let sent = sender
             .try_send(wire::kind::RESPONSE, request_id, chunks)
@@ -455,6 +469,7 @@ impl FakeState {
         } else {
             self.faults.pop_front()
         };
+
         match fault {
             None | Some(Fault::Nothing) => Fate::answer(Ok(self.apply(command))),
             Some(Fault::LoseResponse) => {
@@ -594,12 +609,14 @@ impl FakeWatchers {
 async fn pass_time(shared: Arc<Mutex<FakeState>>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut last = Instant::now();
     loop {
         ticks.tick().await;
         let now = Instant::now();
         let elapsed = now - last;
         last = now;
+
         let mut shared = lock(&shared);
         let leading = shared.leader.map(|_| Term(shared.term));
         let elapsed = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
@@ -627,6 +644,7 @@ impl FakeState {
             Ok(0) | Err(_) => LISTED_MAX,
             Ok(limit) => limit.min(LISTED_MAX),
         };
+
         let store = &mut self.store;
         Ok(match request {
             LeaseRequest::Info { lease, after } => {
@@ -647,6 +665,7 @@ impl FakeState {
         if let Err(error) = validate_range(&watch.keys) {
             return self.send(watch_id, Err(error));
         }
+
         let caller = Caller::default();
         let begun = self
             .watchers
@@ -672,6 +691,7 @@ impl FakeState {
                 self.watchers
                     .watches
                     .poll(&self.store, &Archive::default(), now);
+
             for (watch, Notification { body, bytes }) in notifications {
                 self.send(watch, body.map(|reply| KvReply::Watch(reply).into()));
                 self.watchers.watches.taken(watch.0, bytes);
@@ -689,6 +709,7 @@ impl FakeState {
         if self.silent.contains(node) {
             return;
         }
+
         let header = Header {
             cluster: self.cluster,
             node: *node,
@@ -696,6 +717,7 @@ impl FakeState {
             applied: self.store.applied().0,
             term: self.term,
         };
+
         let response = wire::encode_response(&Response { header, body });
         if sender
             .try_send(wire::kind::RESPONSE, request_id, response)

@@ -353,6 +353,15 @@ fn the_filter_of_log_lines_is_checked() {
 }
 
 #[test]
+fn a_log_level_for_raft_kv_covers_the_crates_of_the_node() {
+    let home = tempfile::tempdir().unwrap();
+    let mut command = command();
+    command.args(alone(&home.path().join("n1"), port()));
+    command.env("RUST_LOG", "raft_kv=info");
+    Node::spawn(&mut command).says("node started");
+}
+
+#[test]
 fn a_port_in_use_causes_exit_status_1() {
     let home = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
