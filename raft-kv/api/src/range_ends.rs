@@ -25,6 +25,7 @@ pub struct End<'a> {
 
 impl End<'_> {
     /// Compares it with a key.
+    #[expect(clippy::should_implement_trait, reason = "it compares with a key")]
     pub fn cmp(self, key: &[u8]) -> Ordering {
         match key.split_at_checked(self.start.len()) {
             Some((start, rest)) => (self.start.cmp(start)).then(self.last.as_slice().cmp(rest)),
