@@ -206,7 +206,6 @@ pub enum Received<B> {
 
 /// Why a request was certainly not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum NotDone {
     /// This node has not joined a cluster yet. Says what it waits for.
     #[error("this node has not joined a cluster yet: {0}")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft_node_client::{AdminError, Client, Comparison, Overview};
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{
-    Admin, AdminReply, MemberStatus, NodeStatus, Opaque, Protocol, RequestError,
+    Admin, AdminReply, AppError, MemberStatus, Never, NodeStatus, Opaque, Protocol, RequestError,
 };
 use raft_node_replica::Exit;
 use tokio::sync::{oneshot, watch};
@@ -59,10 +59,10 @@ impl<P: Protocol> fmt::Debug for NodeControl<P> {
 /// Why a request to a node failed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum NodeError {
+pub enum NodeError<E: AppError = Never> {
     /// The request is not possible. Nothing was changed, and trying again does not help.
     #[error("{0}")]
-    Refused(RequestError),
+    Refused(RequestError<E>),
     /// The request timed out. Nothing was changed, and nothing will be.
     #[error("not done: {0}")]
     NotDone(String),
@@ -136,14 +136,14 @@ impl<P: Protocol> NodeControl<P> {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn status(&self) -> Result<NodeStatus, NodeError> {
+    pub async fn status(&self) -> Result<NodeStatus, NodeError<P::Error>> {
         let address = reachable(self.node.local_addr).to_string();
         let status = self.client().status(&address).await;
         status.map_err(|why| self.not_done(&why))
     }
 
     /// The status of all members that answer.
-    pub async fn overview(&self) -> Overview {
+    pub async fn overview(&self) -> Overview<P::Error> {
         self.client().overview().await
     }
 
@@ -164,7 +164,7 @@ impl<P: Protocol> NodeControl<P> {
         &self,
         id: u64,
         address: impl Into<String>,
-    ) -> Result<Vec<MemberStatus>, NodeError> {
+    ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
         let address = address.into();
         let voter = true;
         let add = Admin::AddMember {
@@ -181,7 +181,7 @@ impl<P: Protocol> NodeControl<P> {
     ///
     /// # Errors
     /// See [`NodeError`]. It is refused if the remaining voters had no majority that answers.
-    pub async fn remove_member(&self, id: u64) -> Result<Vec<MemberStatus>, NodeError> {
+    pub async fn remove_member(&self, id: u64) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
         let remove = Admin::RemoveMember { id, force: false };
         self.change_members(remove).await
     }
@@ -194,14 +194,14 @@ impl<P: Protocol> NodeControl<P> {
         &self,
         id: u64,
         address: impl Into<String>,
-    ) -> Result<Vec<MemberStatus>, NodeError> {
+    ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
         let address = address.into();
         let force = false;
         let update = Admin::UpdateMember { id, address, force };
         self.change_members(update).await
     }
 
-    async fn change_members(&self, admin: Admin) -> Result<Vec<MemberStatus>, NodeError> {
+    async fn change_members(&self, admin: Admin) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
         match self.admin(admin).await? {
             AdminReply::Members { members, .. } => Ok(members),
             other => Err(NodeError::Unknown(format!("unexpected answer: {other:?}"))),
@@ -213,7 +213,7 @@ impl<P: Protocol> NodeControl<P> {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, NodeError> {
+    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, NodeError<P::Error>> {
         // In the request, 0 lets the leader choose.
         if to == Some(0) {
             let why = "there is no node 0".to_owned();
@@ -231,7 +231,7 @@ impl<P: Protocol> NodeControl<P> {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, NodeError> {
+    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, NodeError<P::Error>> {
         let done = self.client().admin(admin).await;
         done.map_err(|error| self.exit().map_or(error.into(), NodeError::Stopped))
     }
@@ -241,13 +241,13 @@ impl<P: Protocol> NodeControl<P> {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn compare_states(&self) -> Result<Comparison, NodeError> {
+    pub async fn compare_states(&self) -> Result<Comparison, NodeError<P::Error>> {
         let compared = self.client().compare_states().await;
         compared.map_err(|error| self.not_done(&error))
     }
 
     /// The error for a request that changes nothing.
-    pub(crate) fn not_done(&self, why: &dyn fmt::Display) -> NodeError {
+    pub(crate) fn not_done(&self, why: &dyn fmt::Display) -> NodeError<P::Error> {
         let why = NodeError::NotDone(why.to_string());
         self.exit().map_or(why, NodeError::Stopped)
     }
@@ -262,8 +262,15 @@ impl<P: Protocol> NodeControl<P> {
     }
 }
 
-impl From<AdminError> for NodeError {
-    fn from(error: AdminError) -> Self {
+/// An error that leaves `main` is printed with `{:?}`, and people need its message.
+impl<E: AppError> fmt::Debug for NodeError<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl<E: AppError> From<AdminError<E>> for NodeError<E> {
+    fn from(error: AdminError<E>) -> Self {
         match error {
             AdminError::Refused(why) => Self::Refused(why),
             AdminError::NotApplied(why) => Self::NotDone(why.to_string()),

@@ -17,7 +17,7 @@ use raft_node_machine::AppliedCommand;
 use raft_node_machine::backup_file::{BackupContent, BackupWriter};
 use raft_node_protocol::access::ADMIN;
 use raft_node_protocol::release::RELEASE;
-use raft_node_protocol::{Custom, Opaque, Protocol, Readability, Reply};
+use raft_node_protocol::{Custom, Never, Opaque, Protocol, Readability, Reply};
 use raft_node_replica::{Exit, Freshness, NotDone, ReadRequest};
 use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -28,13 +28,16 @@ use crate::config::NodeConfig;
 use crate::control::{NodeControl, NodeError, Shared};
 use crate::launch::{Application, Running, StartError, launch};
 use crate::node_loop::inbox::LocalEvent;
-use crate::service::{MachineOf, Service};
+use crate::service::{Admit, MachineOf, Service};
 
 /// How long a request may take by default, all attempts together. An election takes one to two
 /// seconds.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a read is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
+
+/// Why a request to a node has failed.
+type HandleError<S> = NodeError<<<S as Admit>::Protocol as Protocol>::Error>;
 
 /// A running node. Clones refer to the same node. It stops when the last one is dropped.
 pub struct Handle<S: Service> {
@@ -127,7 +130,7 @@ impl<S: Service> Handle<S> {
     }
 
     /// Reads the state in the node loop. The read is linearizable.
-    pub async fn read<T, F>(&self, inspect: F) -> Result<T, NodeError>
+    pub async fn read<T, F>(&self, inspect: F) -> Result<T, HandleError<S>>
     where
         T: Send + 'static,
         F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
@@ -136,7 +139,7 @@ impl<S: Service> Handle<S> {
     }
 
     /// Reads the state that this node has now. It may lack the newest commands.
-    pub async fn read_local<T, F>(&self, inspect: F) -> Result<T, NodeError>
+    pub async fn read_local<T, F>(&self, inspect: F) -> Result<T, HandleError<S>>
     where
         T: Send + 'static,
         F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
@@ -145,7 +148,7 @@ impl<S: Service> Handle<S> {
     }
 
     /// Like [`read`](Self::read), and returns all commands that this node applies afterwards.
-    pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), NodeError>
+    pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), HandleError<S>>
     where
         T: Send + 'static,
         F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
@@ -162,7 +165,11 @@ impl<S: Service> Handle<S> {
     }
 
     /// Reads, and tries again until it succeeds or the time is over.
-    async fn read_with<T, F>(&self, freshness: Freshness, mut inspect: F) -> Result<T, NodeError>
+    async fn read_with<T, F>(
+        &self,
+        freshness: Freshness,
+        mut inspect: F,
+    ) -> Result<T, HandleError<S>>
     where
         T: Send + 'static,
         F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
@@ -230,7 +237,7 @@ impl<S: Service> Handle<S> {
     ///
     /// # Errors
     /// See [`NodeError`]. Then there is no file.
-    pub async fn backup_as<C>(&self, file: impl AsRef<Path>) -> Result<C::Summary, NodeError>
+    pub async fn backup_as<C>(&self, file: impl AsRef<Path>) -> Result<C::Summary, HandleError<S>>
     where
         C: BackupContent + Send + 'static,
     {
@@ -255,7 +262,7 @@ impl<S: Service> Handle<S> {
     async fn on_disk<T, E>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
-    ) -> Result<T, NodeError>
+    ) -> Result<T, HandleError<S>>
     where
         T: Send + 'static,
         E: fmt::Display + Send + 'static,
@@ -309,7 +316,7 @@ fn output_of(end: End<Opaque>) -> Result<Bytes, NodeError> {
             reply: Reply::Command(output),
             ..
         } => Ok(output),
-        End::Replied { .. } => Err(NodeError::Unknown(Cause::Protocol.to_string())),
+        End::Replied { .. } => Err(NodeError::Unknown(Cause::<Never>::Protocol.to_string())),
         End::NotApplied(Failure {
             cause: Cause::Refused(why),
             ..

@@ -1,19 +1,19 @@
 //! Starts a node: data directory, replica, listener, threads and node loop, in this order.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raft_core::{FetchJob, Identity, Membership, NodeId, Raft};
-use raft_log::Log;
-use raft_log::writer::Writer;
-use raft_net_tcp::{BindError, Listener, Secured};
+use raft_core::{Identity, Membership, NodeId, Raft};
+use raft_net_tcp::BindError;
 use raft_node_disk::{Directory, DirectoryError, LoadedState, StorageFiles, WatchedFiles};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
-use raft_node_replica::{Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start, panic_message};
-use tokio::net::{TcpSocket, lookup_host};
-use tokio::sync::{mpsc, oneshot, watch};
+use raft_node_replica::{
+    Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses, panic_message,
+};
+use tokio::net::TcpSocket;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tracing::info;
 
@@ -37,8 +37,6 @@ use crate::threads::DiskThreads;
 use crate::threads::handshakes::HandshakeThread;
 use crate::threads::marker_file::MarkerFile;
 use crate::threads::processor_wait::ProcessorMonitor;
-
-#[cfg(feature = "http")]
 
 /// Limit on the HTTP connections that wait to be served.
 const HTTP_WAITING_MAX: usize = 16;

@@ -59,7 +59,7 @@ pub(crate) fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 
-raft_node_protocol::debug_like_display!(NodeError, StartError);
+raft_node_protocol::debug_like_display!(StartError);
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

@@ -7,9 +7,8 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raft_node_disk::StorageFiles;
-use raft_node_machine::{EntryReply, Hosted, Machine, Sessions};
+use raft_node_machine::{EntryReply, Hosted, Sessions};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{
@@ -103,7 +102,7 @@ pub trait Service: Admit {
     /// The state machine, without its sessions.
     type Machine: Hosted<Output = Encoded>;
     /// What the state keeps beside its snapshot.
-    type Storage: StorageFiles<Machine = MachineOf<Self>, Output = EntryReply>;
+    type Storage: StorageFiles<Machine = MachineOf<Self>, Output = EntryReply> + Send;
     /// The streams of one connection. It is dropped when the connection ends.
     type Connection: Send + Sync;
     /// A request about a stream, on its way to the node loop.

@@ -1,8 +1,6 @@
 //! Admission of requests. Checks them before they reach the node loop, so that the loop and all
 //! replicas only see valid requests within the limits.
 
-use std::any::Any;
-
 use bytes::Bytes;
 use raft_core::Index;
 use raft_node_protocol::access::Caller;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{Admin, Protocol, Reply, Request, RequestError};
 use raft_node_replica::ReadRequest;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, Admitted};

@@ -5,6 +5,7 @@ use raft_core::{
 };
 use raft_node_protocol::PAUSE_MS_MAX;
 use raft_node_replica::unstarted::{UNSTARTED, is_unstarted};
+use raft_node_replica::wire::MemberContext;
 use raft_node_replica::{NotDone, convert, pause_replacements};
 
 use crate::peers::FoundNode;
@@ -382,6 +383,7 @@ fn check_address_unused(now: &Membership, node: NodeId, address: &str) -> Result
 mod tests {
     use raft_core::{Incarnation, MembershipParts};
 
+    use super::NewRole::{Learner, Standby, Voter};
     use super::*;
 
     const HERE: &str = "127.0.0.1:7103";

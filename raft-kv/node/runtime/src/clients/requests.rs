@@ -1,7 +1,7 @@
 //! What connections pass to the node loop, and who waits for the result.
 
 use bytes::Bytes;
-use raft_core::{LogId, NodeId, Status, Term};
+use raft_core::{LogId, NodeId, Status};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, Hosted};
 use raft_node_protocol::access::Caller;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use raft_net_tcp::{Frame, HEADER_BYTES, Link, SendError, Sender};
-use raft_node_client::machine::End;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{Protocol, wire};
 use tokio::sync::mpsc;
@@ -12,8 +11,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::backup::CHUNK_BYTES;
-use super::connection::{Arrived, Connection, Source};
+use super::connection::{Arrived, Connection, End, Source};
 use super::metrics::Traffic;
 use super::requests::RequestQueue;
 use super::responder::{Held, Outgoing};
@@ -242,7 +240,7 @@ mod tests {
     fn a_large_response_counts_until_it_is_sent() {
         let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), Bytes::new());
         let is_free = || quota.try_take(1 << 30).is_some();
-        let held = || Held::Request(quota.try_take(0).unwrap(), None);
+        let held = || Held::<crate::AnyService>::Request(quota.try_take(0).unwrap(), None);
         let large = Bytes::from(vec![7; HOLD_FROM_BYTES]);
         let mut body = vec![Bytes::from_static(b"head"), large.clone()];
         assert!(hold_until_sent(&mut body, held()).is_none());

@@ -3,9 +3,6 @@
 mod histogram;
 pub(crate) mod status;
 
-pub use crate::clients::metrics::{Kind, KindMetrics, Traffic, TrafficMetrics};
-pub use histogram::*;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,7 +14,8 @@ use raft_node_replica::{Freshness, NotDone};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::monitoring::Histogram;
+pub use crate::clients::metrics::{Kind, KindMetrics, Traffic, TrafficMetrics};
+pub use histogram::{AtomicHistogram, Histogram};
 
 /// Sends a question to the node loop. The question is dropped if the loop has ended.
 pub type SendRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;

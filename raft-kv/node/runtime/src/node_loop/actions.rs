@@ -3,7 +3,7 @@
 use raft_core::{Event, PersistJob};
 use raft_log::OsFiles;
 use raft_log::writer::SubmitError;
-use raft_node_disk::Task;
+use raft_node_disk::{Task, restored_state};
 use raft_node_machine::StateMachine;
 use raft_node_replica::{Action, Exit, Freshness, Notice, PeerMessage, ReadRequest};
 use tokio::time::Instant;

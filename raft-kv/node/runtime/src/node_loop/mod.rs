@@ -25,12 +25,11 @@ mod watchdog;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{FetchJob, ProposalId};
+use raft_core::ProposalId;
 use raft_log::Reader;
-use raft_log::writer::Writer;
 use raft_node_disk::{Task, WatchedFiles};
 use raft_node_protocol::{Header, Readability};
 use raft_node_replica::ticks::tick_times;

@@ -1,14 +1,15 @@
 //! What a node reports about itself: its status, its metrics, and problems with other nodes.
 
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
-use raft_node_disk::{StorageFiles, Task};
+use raft_node_disk::StorageFiles;
 use raft_node_machine::StateMachine;
-use raft_node_protocol::{LeaderHint, NodeStatus, Readability};
+use raft_node_protocol::{LeaderHint, NodeStatus, Readability, days_until};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::unstarted::{UNSTARTED, started_members};
 use raft_node_replica::{Defragmentation, ReadRequest, convert, standbys};
 
 use super::NodeLoop;
+use super::failures::Task;
 use super::problems::slow_member;
 use crate::clients::requests::{ClientRead, ClientWrite};
 use crate::monitoring::status::{Inspection, status_of_node};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use raft_core::{Boot, Envelope, Incarnation, MemberId, NodeId};
+use raft_core::{Boot, Incarnation, MemberId, NodeId};
 use raft_net_tcp::{
     CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Role, Transport,
 };
@@ -16,7 +16,7 @@ use raft_node_protocol::release::Release;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{PeerMessage, convert};
 use tokio::runtime::Handle;
-use tracing::{debug, trace};
+use tracing::trace;
 
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 

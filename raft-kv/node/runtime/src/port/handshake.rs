@@ -274,6 +274,8 @@ mod tests {
     use bytes::Bytes;
     use raft_core::{ClusterId, Incarnation};
 
+    use raft_node_protocol::access::encode_hello;
+
     use super::*;
 
     const OURS: ClusterId = ClusterId([1; 16]);

@@ -9,16 +9,12 @@ pub(crate) mod security;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_core::Boot;
-use raft_net_tcp::{CloseReason, Frame, HEADER_BYTES, Link, Listener, Refusal, Role, Sender};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use raft_net_tcp::{Link, Listener, Role, Sender};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tracing::warn;
 
 use crate::clients::{Clients, socket};
 use crate::node_loop::inbox::Inbox;

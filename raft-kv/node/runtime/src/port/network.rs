@@ -81,7 +81,11 @@ mod tests {
             heartbeat: Duration::from_millis(20),
             ..NodeConfig::new(1, "", [(1, "127.0.0.1:1")])
         };
-        let limit = |tls| network_with(&config, tls).connect_timeout;
+        let limit = |tls: bool| {
+            let mut config = config.clone();
+            config.tls_dir = tls.then(|| "certificates".into());
+            network_with(&config, 0).connect_timeout
+        };
         assert_eq!(limit(false), Duration::from_millis(200));
         assert_eq!(limit(true), Duration::from_millis(500));
     }

@@ -115,7 +115,10 @@ struct Failure {
 impl NodeSecurity {
     /// Loads the certificates, if the settings name any. `http` names the versions of HTTP that the
     /// node offers with TLS.
-    pub fn load(config: &NodeConfig, http: &[&str]) -> Result<Self, NodeConfigError> {
+    pub fn load(
+        config: &NodeConfig,
+        http: &'static [&'static str],
+    ) -> Result<Self, NodeConfigError> {
         match &config.tls_dir {
             Some(dir) => Self::with_tls(dir, config, http),
             None => Ok(Self::new(Arc::new(Plain), None, config, true)),
@@ -146,7 +149,11 @@ impl NodeSecurity {
     }
 
     #[cfg(feature = "tls")]
-    fn with_tls(dir: &Path, config: &NodeConfig, http: &[&str]) -> Result<Self, NodeConfigError> {
+    fn with_tls(
+        dir: &Path,
+        config: &NodeConfig,
+        http: &'static [&'static str],
+    ) -> Result<Self, NodeConfigError> {
         let tls = raft_net_tcp::tls::Tls::for_node(dir, config.id, config.tls_migrate, http);
         let tls = Arc::new(tls.map_err(|error| NodeConfigError::Tls(error.to_string()))?);
         Ok(Self::new(
@@ -158,7 +165,11 @@ impl NodeSecurity {
     }
 
     #[cfg(not(feature = "tls"))]
-    fn with_tls(_: &Path, _: &NodeConfig, _: &[&str]) -> Result<Self, NodeConfigError> {
+    fn with_tls(
+        _: &Path,
+        _: &NodeConfig,
+        _: &'static [&'static str],
+    ) -> Result<Self, NodeConfigError> {
         Err(NodeConfigError::Tls(
             raft_node_protocol::release::NO_TLS.into(),
         ))
@@ -393,7 +404,7 @@ impl NodeSecurity {
 }
 
 /// Whether access was closed when the node with this data directory was stopped.
-pub fn was_closed(data_dir: &Path) -> bool {
+pub(crate) fn was_closed(data_dir: &Path) -> bool {
     data_dir.join(CLOSED_FILE).exists()
 }
 
@@ -435,7 +446,10 @@ fn is_other_node(members: &Option<Membership>, security: &Security) -> bool {
 }
 
 /// Refuses an address that other machines can reach, unless the settings allow it.
-pub fn check_exposure(config: &NodeConfig, address: SocketAddr) -> Result<(), NodeConfigError> {
+pub(crate) fn check_exposure(
+    config: &NodeConfig,
+    address: SocketAddr,
+) -> Result<(), NodeConfigError> {
     let allowed = config.tls_dir.is_some() || config.insecure;
     // `::ffff:127.0.0.1` is a loopback address, too.
     if allowed || address.ip().to_canonical().is_loopback() {
