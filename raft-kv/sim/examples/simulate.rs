@@ -8,9 +8,9 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::LogId;
-use raft_kv::node::{ApplyError, StateMachine, StateSnapshot};
 use raft_kv_sim::linearizability::Model;
 use raft_kv_sim::{Setup, Workload, run_workload, shrink};
+use raft_node::{ApplyError, StateMachine, StateSnapshot};
 
 /// An account. A command is a signed amount in eight bytes.
 #[derive(Default)]

@@ -5,7 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::LogId;
+use raft_kv_api::MemberAddresses;
+use raft_kv_files::history::Archive;
+use raft_kv_store::Store;
 use raft_net_tcp::Frame;
+use raft_node_machine::{Hosted, StateMachine};
+use raft_node_replica::{NotDone, ReadRequest, Replica, View, WriteFailure};
+use raft_node_runtime::Inspection;
 
 use crate::clock::Clock;
 use crate::coverage::Marks;
@@ -13,13 +19,8 @@ use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::network::LinkId;
 use crate::node::observed::Observed;
+use crate::node::storage::SimStorage;
 use crate::trace::TraceEvent;
-use raft_kv::api::MemberAddresses;
-use raft_kv::internals::inbox::{Context, Inspection};
-use raft_kv::node::StateMachine;
-use raft_kv::node::history::Archive;
-use raft_kv::node::replica::{NotDone, ReadRequest, WriteFailure};
-use raft_kv::store::Store;
 
 /// The output of the application's state machine.
 pub(crate) type Output<A> = <<A as App>::Machine as StateMachine>::Output;
@@ -27,12 +28,17 @@ pub(crate) type Output<A> = <<A as App>::Machine as StateMachine>::Output;
 /// The state machine as the nodes run it. It records what it applies.
 pub(crate) type Machine<A> = Observed<<A as App>::Machine>;
 
+/// The replica of an application's state machine.
+pub(crate) type AppReplica<A> = Replica<<A as App>::Storage, <A as App>::Write, <A as App>::Read>;
+
 /// A state machine, its clients, and the code at the nodes that serves them.
 ///
 /// The key-value store is one application. [`Workload`](crate::Workload) is the interface for
 /// others.
 pub(crate) trait App: Sized {
-    type Machine: StateMachine;
+    type Machine: Hosted;
+    /// What the state machine keeps beside its snapshot.
+    type Storage: SimStorage<Machine = Observed<Self::Machine>, Output = Output<Self>>;
     /// The types that identify who waits for a write, a read or the status of a node.
     type Write;
     type Read;
@@ -79,19 +85,14 @@ pub(crate) trait App: Sized {
     }
 
     /// A node has accepted the connection of a client.
-    fn accepted(
-        &mut self,
-        context: &Context<'_, Self::Machine>,
-        link: LinkId,
-        sim: &mut Sim<'_, Self>,
-    ) {
+    fn accepted(&mut self, context: &Context<'_, Self>, link: LinkId, sim: &mut Sim<'_, Self>) {
         let _ = (context, link, sim);
     }
 
     /// A node has applied another membership, and sends the addresses to its clients.
     fn members_changed(
         &mut self,
-        context: &Context<'_, Self::Machine>,
+        context: &Context<'_, Self>,
         members: MemberAddresses,
         sim: &mut Sim<'_, Self>,
     ) {
@@ -101,7 +102,7 @@ pub(crate) trait App: Sized {
     /// A node has received a request.
     fn on_request(
         &mut self,
-        context: &Context<'_, Self::Machine>,
+        context: &Context<'_, Self>,
         link: LinkId,
         frame: Frame,
     ) -> ClientRequest<Self>;
@@ -113,11 +114,7 @@ pub(crate) trait App: Sized {
     }
 
     /// A node has finished a round. Returns whether the next round should follow at once.
-    fn after_round(
-        &mut self,
-        context: &Context<'_, Self::Machine>,
-        sim: &mut Sim<'_, Self>,
-    ) -> bool {
+    fn after_round(&mut self, context: &Context<'_, Self>, sim: &mut Sim<'_, Self>) -> bool {
         let _ = (context, sim);
         false
     }
@@ -135,7 +132,7 @@ pub(crate) trait App: Sized {
     /// A node has the result of a write.
     fn written(
         &mut self,
-        context: &Context<'_, Self::Machine>,
+        context: &Context<'_, Self>,
         waiter: Self::Write,
         result: Result<(LogId, Output<Self>), WriteFailure>,
         sim: &mut Sim<'_, Self>,
@@ -144,7 +141,7 @@ pub(crate) trait App: Sized {
     /// A node can answer a read now, or the read has failed.
     fn read(
         &mut self,
-        context: &mut Context<'_, Self::Machine>,
+        context: &mut Context<'_, Self>,
         waiter: Self::Read,
         result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
@@ -153,7 +150,7 @@ pub(crate) trait App: Sized {
     /// A node reports its status.
     fn report_status(
         &mut self,
-        inspection: &Inspection<'_, Machine<Self>, Self::Write, Self::Read>,
+        inspection: &Inspection<'_, Self::Storage, Self::Write, Self::Read>,
         waiter: Self::Status,
         sim: &mut Sim<'_, Self>,
     );
@@ -183,6 +180,25 @@ pub(crate) trait App: Sized {
     /// Checks the whole history at the end of a run. Hits the coverage marks that it finds.
     /// `stores` are the key-value stores of the undamaged nodes, with their history files.
     fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult;
+}
+
+/// The state of a node, as the code that serves clients sees it.
+pub(crate) struct Context<'a, A: App> {
+    pub(crate) machine: &'a mut A::Machine,
+    pub(crate) storage: &'a A::Storage,
+    pub(crate) view: View,
+}
+
+impl<'a, A: App> Context<'a, A> {
+    pub(crate) fn of(replica: &'a mut AppReplica<A>) -> Self {
+        let view = replica.view();
+        let (machine, storage) = replica.machine_and_storage();
+        Self {
+            machine: &mut machine.inner,
+            storage,
+            view,
+        }
+    }
 }
 
 /// Counts the spans that overlap with another one.

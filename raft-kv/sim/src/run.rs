@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use raft_kv::store::Store;
+use raft_kv_store::Store;
 
 use crate::app::{App, HistoryResult};
 use crate::coverage::Marks;
@@ -15,6 +15,7 @@ use crate::faults::{Fault, Occurrence};
 use crate::invariants::Violation;
 use crate::network::Endpoint;
 use crate::node::process::Process;
+use crate::node::storage::SimStorage;
 use crate::setup::Setup;
 use crate::trace::Record;
 use crate::world::{Checked, World};
@@ -139,7 +140,7 @@ impl<A: App> World<A> {
         let stores = hosts.filter_map(|host| {
             let replica = &host.process.as_ref()?.replica;
             let store = A::store(&replica.machine().inner)?.clone();
-            Some((store, replica.history().archive().clone()))
+            Some((store, replica.storage().history_keeper()?.archive().clone()))
         });
         let stores: Vec<_> = stores.collect();
         let result = self.app.check_history(&stores, &mut self.marks);
@@ -155,9 +156,10 @@ impl<A: App> World<A> {
     fn wait_for_history(&mut self, good: &[usize]) -> Checked {
         let may_be_lost = self.setup.may_lose_history();
         let is_settled = |process: &Process<A>| {
-            let archive = process.replica.history().archive();
+            let keeper = process.replica.storage().history_keeper();
             let memory = A::store(&process.replica.machine().inner).map(Store::history);
-            memory.is_none_or(|memory| {
+            keeper.zip(memory).is_none_or(|(keeper, memory)| {
+                let archive = keeper.archive();
                 if may_be_lost {
                     // A removed node has no leader, and asks nobody.
                     !archive.is_fetching(memory) || !process.replica.view().hears_leader

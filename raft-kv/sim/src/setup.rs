@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use crate::event_queue::Time;
-use raft_kv::node::data::DataConfig;
-use raft_kv::node::history::HistoryConfig;
+use raft_kv_files::data::DataConfig;
+use raft_kv_files::history::HistoryConfig;
 
+use crate::event_queue::Time;
 use crate::faults::{Fault, Faults, Occurrence};
 use crate::random::{Purpose, between, stream};
 
@@ -86,7 +86,7 @@ impl Coordination {
 pub struct Tuning {
     /// The time between heartbeats.
     pub heartbeat: Duration,
-    /// See [`NodeConfig::election_timeout`](raft_kv::node::NodeConfig::election_timeout).
+    /// See [`NodeConfig::election_timeout`](raft_node_runtime::NodeConfig::election_timeout).
     pub election_timeout: Duration,
     /// The size of a log segment.
     pub segment_bytes: u64,

@@ -1,5 +1,5 @@
 //! Simulates other state machines than the key-value store. The clients are in the same process as
-//! a node, like users of [`raft_kv::node::Node`].
+//! a node, like users of `raft_node::Node`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,9 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{Index, LogId};
+use raft_kv_files::history::Archive;
+use raft_kv_store::Store;
 use raft_net_tcp::Frame;
+use raft_node_machine::{AnyMachine, StateMachine};
+use raft_node_replica::{Freshness, InMemory, NotDone, ReadRequest, WriteFailure};
+use raft_node_runtime::Inspection;
 
-use crate::app::{App, ClientRequest, Effect, HistoryResult, LocalRequest, Sim, concurrent};
+use crate::app::{
+    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, Sim, concurrent,
+};
 use crate::event_queue::Time;
 use crate::invariants::{LINEARIZABILITY, Violation};
 use crate::linearizability::{History, Model, OperationId, Verdict, check};
@@ -18,11 +25,6 @@ use crate::node::observed::Observed;
 use crate::random::until_next;
 use crate::run::{Report, run};
 use crate::setup::{Coordination, Setup};
-use raft_kv::internals::inbox::{Context, Inspection};
-use raft_kv::node::StateMachine;
-use raft_kv::node::history::Archive;
-use raft_kv::node::replica::{Freshness, NotDone, ReadRequest, WriteFailure};
-use raft_kv::store::Store;
 
 /// The timeout of a request. Afterwards its outcome is unknown.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -198,23 +200,31 @@ impl<W: Workload> Custom<W> {
     }
 }
 
+/// The state machine of a workload, in the form in which a node runs it.
+type Boxed<W> = AnyMachine<<<W as Workload>::Machine as StateMachine>::Output>;
+
+fn unboxed<W: Workload>(machine: &Boxed<W>) -> &W::Machine {
+    machine.downcast_ref().expect("the workload has created it")
+}
+
 fn nanos(time: Time) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 impl<W: Workload> App for Custom<W> {
-    type Machine = W::Machine;
+    type Machine = Boxed<W>;
+    type Storage = InMemory<Observed<Boxed<W>>>;
     type Write = u64;
     type Read = u64;
     type Status = ();
 
     // The state machine has its own versions.
-    fn machine(&self, _follows: u16) -> W::Machine {
-        self.workload.machine()
+    fn machine(&self, _follows: u16) -> Boxed<W> {
+        AnyMachine::new(self.workload.machine())
     }
 
-    fn state_hash(machine: &W::Machine) -> u64 {
-        W::state_hash(machine)
+    fn state_hash(machine: &Boxed<W>) -> u64 {
+        W::state_hash(unboxed::<W>(machine))
     }
 
     fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
@@ -236,7 +246,7 @@ impl<W: Workload> App for Custom<W> {
 
     fn written(
         &mut self,
-        _context: &Context<'_, W::Machine>,
+        _context: &Context<'_, Self>,
         waiter: u64,
         result: Result<(LogId, <W::Machine as StateMachine>::Output), WriteFailure>,
         sim: &mut Sim<'_, Self>,
@@ -252,14 +262,14 @@ impl<W: Workload> App for Custom<W> {
 
     fn read(
         &mut self,
-        context: &mut Context<'_, W::Machine>,
+        context: &mut Context<'_, Self>,
         waiter: u64,
         result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
     ) {
         match result {
             Ok(()) => self.answer(waiter, sim.now, |workload, ask| {
-                workload.read(context.machine, ask)
+                workload.read(unboxed::<W>(context.machine), ask)
             }),
             Err(why) => self.refused(waiter, &why),
         }
@@ -273,18 +283,13 @@ impl<W: Workload> App for Custom<W> {
 
     fn answered(&mut self, _: usize, _: LinkId, _: Frame, _: &mut Sim<'_, Self>) {}
 
-    fn on_request(
-        &mut self,
-        _: &Context<'_, W::Machine>,
-        _: LinkId,
-        _: Frame,
-    ) -> ClientRequest<Self> {
+    fn on_request(&mut self, _: &Context<'_, Self>, _: LinkId, _: Frame) -> ClientRequest<Self> {
         ClientRequest::HangUp
     }
 
     fn report_status(
         &mut self,
-        _: &Inspection<'_, Observed<W::Machine>, u64, u64>,
+        _: &Inspection<'_, Self::Storage, u64, u64>,
         (): (),
         _: &mut Sim<'_, Self>,
     ) {

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{FetchJob, HardState};
+use raft_node_disk::Lane;
 
 use crate::app::{App, Effect, LocalRequest, Sim};
 use crate::coverage::{Mark, Marks};
@@ -17,8 +18,6 @@ use crate::node::host::Host;
 use crate::random::{Purpose, stream};
 use crate::setup::Setup;
 use crate::trace::{NodeState, Trace, TraceEvent};
-
-use raft_kv::internals::snapshot::Lane;
 
 /// The result of a step: a violation ends the run.
 pub(crate) type Checked<T = ()> = Result<T, Violation>;

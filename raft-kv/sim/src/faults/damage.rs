@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raft_core::{Incarnation, Index};
+use raft_kv_files::data::Catalog;
 use raft_log::{SUPERBLOCK, WriteError};
 use raft_log_sim::SimDisk;
+use raft_node_disk::{DirectoryError, NoRepair};
+use raft_node_replica::{DiskEvent, FoundDamage};
 
 use super::damage_aimed::critical_records;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::node::host::dir;
 use crate::node::observed::Observed;
+use crate::node::storage::{OpenFiles, SimStorage};
 use crate::world::{Checked, Event, Heal, World};
-use raft_kv::internals::disk;
-use raft_kv::internals::inbox::{DiskEvent, FoundDamage};
-use raft_kv::node::data::DataFiles;
-use raft_kv::node::{DirectoryError, NoRepair};
 
 /// How far a machine has recovered from damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,9 +84,9 @@ impl<A: App> World<A> {
         &mut self,
         host: usize,
         before: Data,
-        data: &DataFiles<SimDisk>,
+        data: &OpenFiles<A::Storage>,
     ) {
-        if matches!(before, Data::Damaged { .. }) && damage_in(data).is_some() {
+        if matches!(before, Data::Damaged { .. }) && damage_in::<A::Storage>(data).is_some() {
             self.hosts[host].data = before;
             let epoch = self.hosts[host].epoch;
             self.events.schedule_in(
@@ -142,12 +142,12 @@ impl<A: App> World<A> {
         let Some(process) = &self.hosts[host].process else {
             return Vec::new();
         };
-        disk::check(&process.reader, &process.log.snapshots(), |_| true)
+        raft_node_disk::check(&process.reader, &process.log.snapshots(), |_| true)
     }
 
     fn has_damaged_data_file(&self, host: usize) -> bool {
         let process = self.hosts[host].process.as_ref();
-        process.is_some_and(|process| damage_in(&process.snapshots.data).is_some())
+        process.is_some_and(|process| damage_in::<A::Storage>(&process.snapshots.data).is_some())
     }
 
     /// Lets a running node check its files, again and again until it has replaced them.
@@ -158,7 +158,8 @@ impl<A: App> World<A> {
             return;
         };
         // A retired file is needed again if the node starts from the snapshot before.
-        let is_replaced = !in_data_file && process.replica.catalog().oldest_retirement().is_none();
+        let catalog = process.replica.storage().data_catalog();
+        let is_replaced = !in_data_file && catalog.and_then(Catalog::oldest_retirement).is_none();
         if found.is_empty() && is_replaced {
             self.note_claim(host);
             return self.hit(Mark::ReplacedWhileRunning);
@@ -196,7 +197,10 @@ impl<A: App> World<A> {
             return Ok(true);
         };
         let files = self.hosts[host].disk.clone();
-        let options = (self.log_options(), self.setup.tuning.data);
+        let options = (
+            self.log_options(),
+            A::Storage::file_config(&self.setup.tuning),
+        );
         // Half of the attempts are interrupted, if there are such faults.
         if self.faults_active && self.setup.faults.has(super::Fault::Power) && self.rngs.disk.bool()
         {
@@ -206,7 +210,14 @@ impl<A: App> World<A> {
         let machine = self.app.machine(self.hosts[host].version_max);
         let mut machine = Observed::new(machine, A::state_hash);
         let id = host as u64 + 1;
-        match disk::load(&files, dir(), id, options, Incarnation(1), &mut machine) {
+        match raft_node_disk::load::<A::Storage, _>(
+            &files,
+            dir(),
+            id,
+            options,
+            Incarnation(1),
+            &mut machine,
+        ) {
             Ok((directory, _)) if directory.repaired => self.hit(Mark::Repaired),
             // The ordinary start handles a snapshot of a newer release.
             Ok(_) | Err(DirectoryError::Snapshot { .. } | DirectoryError::OtherState { .. }) => {}
@@ -248,7 +259,8 @@ pub(super) fn is_history(file: &Path) -> bool {
 }
 
 /// Lets a node check its data files.
-fn damage_in(data: &DataFiles<SimDisk>) -> Option<String> {
+fn damage_in<S: SimStorage>(files: &OpenFiles<S>) -> Option<String> {
+    let data = S::data_files(files)?;
     data.verify(|_| true);
     data.catalog.damage()
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use raft_core::{MemberId, Membership, NodeId};
 use raft_log_sim::Fault as DiskFault;
+use raft_node_replica::convert;
 
 use crate::app::App;
 use crate::coverage::Mark;
@@ -309,7 +310,7 @@ impl<A: App> World<A> {
             return Ok(());
         };
         let own = process.replica.identity();
-        let mut identity = raft_kv::convert::identity_to_net(own);
+        let mut identity = convert::identity_to_net(own);
         identity.incarnation = amount + 1;
         // Without a committed membership, a node accepts every node of its cluster. So these
         // strangers are only sent to nodes that have one.

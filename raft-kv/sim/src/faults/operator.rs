@@ -4,12 +4,12 @@ use fastrand::Rng;
 use raft_core::{
     Boot, ChangeStep, MemberId, MemberRole, Membership, MembershipChange, NodeId, Outcome,
 };
+use raft_node_protocol::release::Release;
 
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::node::host::address;
 use crate::world::World;
-use raft_kv::release::Release;
 
 impl<A: App> World<A> {
     /// Requests a membership change or a leadership transfer from the leader.

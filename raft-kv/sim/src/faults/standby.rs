@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange};
-use raft_kv::convert;
-use raft_kv::node::replica::{Replica, standbys};
+use raft_node_replica::{Replica, convert, standbys};
 
 use crate::app::App;
 use crate::coverage::Mark;

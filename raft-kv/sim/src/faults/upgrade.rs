@@ -7,6 +7,12 @@
 //! All nodes run the same build. The older release is simulated by a node that supports only
 //! version 1. Some commands declare that they need version 2.
 
+use std::time::Duration;
+
+use raft_core::Raft;
+use raft_node_machine::StateMachine;
+use raft_node_protocol::release::CLUSTER_VERSION_MAX;
+
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::faults::Fault;
@@ -14,10 +20,6 @@ use crate::invariants::Violation;
 use crate::random::{Purpose, stream};
 use crate::setup::Setup;
 use crate::world::{Checked, World};
-use raft_core::Raft;
-use raft_kv::node::StateMachine;
-use raft_kv::release::CLUSTER_VERSION_MAX;
-use std::time::Duration;
 
 /// The cluster version that the older release supports.
 const OLDER: u16 = 1;

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use raft_core::{Entry, HardState, Index, LogId, Membership, Payload, PersistJob, Snapshot, Term};
-
-use raft_kv::wire;
+use raft_node_machine::wire;
 
 /// The digest of an entry and of all entries before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api as api;
+use raft_kv_api::wire::{self, kind};
+use raft_kv_client::raw::machine::{Ask, ConnectionId, End, Machine, Output, RequestKey};
 use raft_net_tcp::Frame;
 
 use super::rights::{self, Governor};
@@ -16,9 +19,6 @@ use crate::network::LinkId;
 use crate::node::host::address;
 use crate::random::{Purpose, stream};
 use crate::setup::Setup;
-use raft_kv::api;
-use raft_kv::client::machine::{Ask, Config, ConnectionId, End, Machine, Output, RequestKey};
-use raft_kv::wire::{self, kind};
 
 /// The offset of the required cluster version in the body of a write. It is the same in both
 /// versions.
@@ -59,10 +59,8 @@ impl Client {
         let machine_seed = rng.u64(..);
         let user = User::new(setup, number, &mut rng);
         let name = rights::name(setup, number);
-        let config = Config {
-            user: name.clone(),
-            ..user.config()
-        };
+        let mut config = user.config();
+        config.user = name.clone();
         Self {
             machine: Machine::new(config, given.clone(), machine_seed),
             name,
@@ -194,7 +192,7 @@ impl Client {
         if let Some(write) = write {
             self.retries += u64::from(!self.sent.insert(write));
         }
-        if let Some(key) = self.machine.watch_of(request_id)
+        if let Some(key) = self.machine.stream_of(request_id)
             && let Some(address) = self.addresses.get(&connection)
         {
             self.user.sent(sim.now, key, address);
@@ -326,7 +324,7 @@ impl Kv {
                     }
                     client.send(number, connection, request_id, &request, sim);
                 }
-                Output::Watched { key, message } => {
+                Output::Streamed { key, message } => {
                     client
                         .user
                         .on_watch_message(now, key, message, &mut client.machine);

@@ -1,11 +1,11 @@
-//! Until when a client may rely on its lease by its own clock, as in [`raft_kv::client`].
+//! Until when a client may rely on its lease by its own clock, as in [`raft_kv_client`].
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api::{LeaseId, Token};
 
 use crate::event_queue::Time;
-use raft_kv::api::{LeaseId, Token};
 
 /// The clocks of the client and the leader may differ by one part in this many.
 const MARGIN: u32 = 50;

@@ -3,26 +3,36 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use raft_kv_api::{self as api, Delete, KeyRange, KvReply, Put, Query, Reply, SessionReply};
+use raft_kv_client::raw::machine::{Ask, End, Read};
 
 use super::Operation;
 use crate::app::concurrent;
 use crate::linearizability::kv::{Input, Output};
-use raft_kv::api::{self, CommandReply, Delete, KeyRange, Put, Query, Reply, SessionReply};
-use raft_kv::client::machine::{Ask, End};
 
 /// Describes an operation and its outcome in one line.
 pub(super) fn describe(ask: &Ask, end: &End) -> String {
     let what = match ask {
         Ask::Write(operation) => format!("{operation:?}"),
         Ask::EndSession => "end of the session".to_owned(),
-        Ask::Read { query, .. } => format!("{query:?}"),
-        Ask::Lease(question) => format!("{question:?}"),
+        Ask::Read {
+            read: Read::Query(query),
+            ..
+        } => format!("{query:?}"),
+        Ask::Read {
+            read: Read::Lease(question),
+            ..
+        } => format!("{question:?}"),
         Ask::Status { address } => format!("status of {address}"),
         Ask::Admin { address, admin } => format!("{admin:?} at {address}"),
         Ask::Backup { address, .. } => format!("backup of {address}"),
         _ => unreachable!("no client makes another request"),
     };
     match end {
+        End::Replied {
+            reply: Reply::App(reply),
+            ..
+        } => format!("{what}: {reply:?}"),
         End::Replied { reply, .. } => format!("{what}: {reply:?}"),
         End::NotApplied(_) => format!("{what}: not applied"),
         End::Unknown(_) => format!("{what}: unknown"),
@@ -37,8 +47,14 @@ pub(super) fn input(ask: &Ask) -> Option<Input> {
     match ask {
         Ask::Write(operation) => Some(Input::Write(operation.clone())),
         // Reads of older revisions have a separate check.
-        Ask::Read { query, .. } => (query.revision == 0).then(|| Input::Read(query.clone())),
-        Ask::Lease(question) => Some(Input::Ask(question.clone())),
+        Ask::Read {
+            read: Read::Query(query),
+            ..
+        } => (query.revision == 0).then(|| Input::Read(query.clone())),
+        Ask::Read {
+            read: Read::Lease(question),
+            ..
+        } => Some(Input::Ask(question.clone())),
         // The other requests do not concern the data.
         _ => None,
     }
@@ -51,13 +67,14 @@ pub(super) fn output(end: &End) -> Option<Output> {
     };
     match reply {
         // This attempt was not applied, but an earlier one may have been.
-        Reply::Command(CommandReply::Session(SessionReply::Expired)) => None,
+        Reply::Session(SessionReply::Expired) => None,
+        Reply::Session(reply) => Some(Output::Session(reply.clone())),
         Reply::Command(reply) => Some(Output::Write(reply.clone())),
-        Reply::Query(reply) => Some(Output::Read {
+        Reply::App(KvReply::Query(reply)) => Some(Output::Read {
             reply: reply.clone(),
             revision: Some(header.revision),
         }),
-        Reply::Lease(answer) => Some(Output::Answer {
+        Reply::App(KvReply::Lease(answer)) => Some(Output::Answer {
             answer: answer.clone(),
             revision: Some(header.revision),
         }),
@@ -79,11 +96,11 @@ pub(super) fn concurrent_on_a_key(operations: &[Operation]) -> u64 {
                 _,
             ))
             | Ask::Read {
-                query:
-                    Query {
+                read:
+                    Read::Query(Query {
                         keys: KeyRange::Key(key),
                         ..
-                    },
+                    }),
                 ..
             } => key,
             _ => continue,

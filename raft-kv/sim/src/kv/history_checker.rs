@@ -6,6 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use raft_kv_api::{
+    self as api, CommandReply, KvError, KvReply, Refusal, RequestError, TransactionReply,
+};
+use raft_kv_client::raw::machine::{Ask, End, Read};
+use raft_kv_client::{Cause, Failure};
+
 use super::Operation;
 use super::history::{input, nanos, output};
 use super::oracle::{Executed, Oracle};
@@ -14,9 +20,6 @@ use crate::event_queue::Time;
 use crate::invariants::{LINEARIZABILITY, Violation};
 use crate::linearizability::kv::{Input, Output, StoreModel};
 use crate::linearizability::{self, OperationId, Outcome, check_order};
-use raft_kv::api::{self, CommandReply, Refusal, RequestError, TransactionReply};
-use raft_kv::client::machine::{Ask, End};
-use raft_kv::client::{Cause, Failure};
 
 /// The client number of commands that a leader proposed by itself.
 const NOBODY: u64 = u64::MAX;
@@ -80,7 +83,7 @@ impl HistoryChecker<'_> {
                     )
                 }
                 (Some(end @ End::Replied { .. }), None)
-                    if matches!(output(end), Some(Output::Write(_))) =>
+                    if matches!(output(end), Some(Output::Write(_) | Output::Session(_))) =>
                 {
                     "it was answered, but never applied".to_owned()
                 }
@@ -123,9 +126,12 @@ impl HistoryChecker<'_> {
             // The model of the store does not include access rights, so they are checked here.
             let effect = executed.get(&number);
             let expected = effect.is_some_and(|effect| is_forbidden(&effect.reply));
-            if let Some((_, _, Output::Write(reply))) = &answer
-                && is_forbidden(reply) != expected
-            {
+            let is_wrong = match &answer {
+                Some((_, _, Output::Write(reply))) => is_forbidden(reply) != expected,
+                Some((_, _, Output::Session(_))) => expected,
+                _ => false,
+            };
+            if is_wrong {
                 return Err(Violation {
                     invariant: "I21 a user does only what it may do",
                     what: self.describe(number),
@@ -187,7 +193,11 @@ impl HistoryChecker<'_> {
     /// is compacted.
     fn older_reads(&self, oracle: &Oracle, marks: &mut Marks) -> Result<(), Violation> {
         for (number, operation) in self.operations.iter().enumerate() {
-            let Ask::Read { query, .. } = &operation.ask else {
+            let Ask::Read {
+                read: Read::Query(query),
+                ..
+            } = &operation.ask
+            else {
                 continue;
             };
             // `order` has checked the reads of the newest state.
@@ -197,7 +207,7 @@ impl HistoryChecker<'_> {
             let good = match end {
                 End::Replied {
                     header,
-                    reply: api::Reply::Query(reply),
+                    reply: api::Reply::App(KvReply::Query(reply)),
                 } => {
                     marks.hit(Mark::OlderRead);
                     let then = oracle.at_revision(query.revision);
@@ -262,7 +272,7 @@ fn unanswered(effect: &Executed) -> Outcome<Output> {
 /// Returns the error if a request failed because its revision is not available.
 pub(super) fn compacted(failure: &Failure) -> Option<api::RevisionError> {
     match &failure.cause {
-        Cause::Refused(RequestError::Revision(why)) => Some(*why),
+        Cause::Refused(RequestError::App(KvError::Revision(why))) => Some(*why),
         _ => None,
     }
 }

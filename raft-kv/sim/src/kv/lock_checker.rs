@@ -1,6 +1,12 @@
 //! Checks leases and locks (I16).
 
 use bytes::Bytes;
+use raft_kv_api::{
+    self as api, CommandReply, Condition, Event, Expire, Field, KeyRange, PutReply, Reply,
+    Revision, Token, TransactionReply,
+};
+use raft_kv_client::raw::lock_queue as queue;
+use raft_kv_client::raw::machine::{Ask, End, Read, WatchMessage};
 
 use super::Operation;
 use super::held_leases::{Belief, HeldLease};
@@ -13,12 +19,6 @@ use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
 use crate::invariants::hold;
 use crate::world::Checked;
-use raft_kv::api::{
-    self, CommandReply, Condition, Event, Expire, Field, KeyRange, PutReply, Reply, Revision,
-    Token, TransactionReply,
-};
-use raft_kv::client::lock_queue as queue;
-use raft_kv::client::machine::{Ask, End, WatchMessage};
 
 const NAME_HOLDER: &str = "I16 a lock has one holder";
 const NAME_TOKEN: &str = "I16 fencing tokens increase";
@@ -182,7 +182,7 @@ impl LockChecker<'_> {
         let read = self.operations.iter().filter_map(|operation| {
             let (at, end) = operation.ended.as_ref()?;
             let is_own = operation.client == belief.client
-                && matches!(&operation.ask, Ask::Read { query, .. }
+                && matches!(&operation.ask, Ask::Read { read: Read::Query(query), .. }
                     if query.keys == KeyRange::Key(own.clone()));
             match end {
                 End::Replied { header, .. } if is_own && header.revision >= revision => Some(*at),
@@ -243,7 +243,10 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
         let Some((_, End::Replied { reply, .. })) = &operation.ended else {
             continue;
         };
-        if let Ask::Read { query, .. } = &operation.ask
+        if let Ask::Read {
+            read: Read::Query(query),
+            ..
+        } = &operation.ask
             && let KeyRange::Key(key) = &query.keys
             && queue::keys(lock).contains(key)
         {

@@ -1,17 +1,17 @@
 //! The requests of a client that holds leases and locks.
 
 use bytes::Bytes;
+use raft_kv_api::{
+    Condition, Delete, Field, Grant, KeyRange, KeyValue, LeaseRequest, Operation, Put, Relation,
+    Step, Transaction,
+};
+use raft_kv_client::raw::lock_queue as queue;
+use raft_kv_client::raw::machine::{Ask, Machine, Read};
 
 use super::locker::{Locker, Stage, Won};
 use super::plain::query;
 use super::user::NewRequest;
 use crate::event_queue::Time;
-use raft_kv::api::{
-    Condition, Delete, Field, Grant, KeyRange, KeyValue, LeaseRequest, Operation, Put, Relation,
-    Step, Transaction,
-};
-use raft_kv::client::lock_queue as queue;
-use raft_kv::client::machine::{Ask, Machine};
 
 /// The names of the locks; the first is used most. They are before all ranges of keys that other
 /// clients delete.
@@ -48,7 +48,7 @@ impl Locker {
             },
             Stage::Waiting { token } => match self.watches.before().cloned() {
                 None => Ask::Read {
-                    query: queue::position_query(&self.lock, token),
+                    read: Read::Query(queue::position_query(&self.lock, token)),
                     stale: false,
                 },
                 Some(before) => match self.rng.u8(0..48) {
@@ -67,11 +67,11 @@ impl Locker {
                 (0..=2, Some(won)) => self.guarded_put(&won),
                 (3 | 4, Some(won)) => self.guarded_transaction(&won, lease),
                 (5, _) => self.leased_put(lease),
-                (6, _) => Ask::Lease(LeaseRequest::Info {
+                (6, _) => lease_request(LeaseRequest::Info {
                     lease,
                     after: Bytes::new(),
                 }),
-                _ => Ask::Lease(LeaseRequest::List {
+                _ => lease_request(LeaseRequest::List {
                     after: lease.saturating_sub(1),
                     limit: self.rng.u64(0..3),
                 }),
@@ -180,10 +180,18 @@ impl Locker {
     }
 }
 
+/// Asks the leader about leases.
+pub(super) fn lease_request(request: LeaseRequest) -> Ask {
+    Ask::Read {
+        read: Read::Lease(request),
+        stale: false,
+    }
+}
+
 /// Reads one key.
 pub(super) fn read_key(key: &Bytes) -> Ask {
     Ask::Read {
-        query: query(KeyRange::Key(key.clone()), 0),
+        read: Read::Query(query(KeyRange::Key(key.clone()), 0)),
         stale: false,
     }
 }

@@ -1,12 +1,12 @@
 //! The watches of a client that waits for a lock or holds it: of its own key in the queue, and of
 //! the key before it. [`queue`] decides what an event means, as in the client library.
 
-use crate::event_queue::Time;
-use raft_kv::api::{KeyRange, KeyValue, Revision, Watch};
-use raft_kv::client::lock_queue as queue;
-use raft_kv::client::machine::{Machine, WatchKey, WatchMessage};
+use raft_kv_api::{KeyRange, KeyValue, Revision, Watch};
+use raft_kv_client::raw::lock_queue as queue;
+use raft_kv_client::raw::machine::{Machine, WatchKey, WatchMessage};
 
 use super::watcher::Stream;
+use crate::event_queue::Time;
 
 /// What the client must do after an event.
 #[derive(Clone, Copy, Debug)]
@@ -69,7 +69,7 @@ impl KeyWatches {
             from: seen + 1,
             want_previous: false,
         };
-        let key = Some(machine.watch(now, watch.clone()));
+        let key = Some(machine.open_stream(now, watch.clone()));
         self.streams.push(Stream::new(watch));
         let stream = self.streams.len() - 1;
         KeyWatch { kv, key, stream }
@@ -80,7 +80,7 @@ impl KeyWatches {
         for watch in [self.own.take(), self.before.take()].into_iter().flatten() {
             if let Some(key) = watch.key {
                 self.streams[watch.stream].stopped = true;
-                machine.unwatch(now, key);
+                machine.close_stream(now, key);
             }
         }
     }
@@ -145,7 +145,7 @@ impl KeyWatches {
         // One change is enough, because the client then looks at the queue again.
         if changed {
             stream.stopped = true;
-            machine.unwatch(now, key);
+            machine.close_stream(now, key);
         }
         (changed || ended).then(|| {
             self.before = None;

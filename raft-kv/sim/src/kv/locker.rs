@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use raft_kv_api::{
+    CommandReply, Delete, Grant, GrantReply, KeyRange, KvError, KvReply, LeaseReply, LeaseRequest,
+    Operation, Reply, RequestError, Revision, Revoke, Token,
+};
+use raft_kv_client::Cause;
+use raft_kv_client::raw::lock_queue::{self as queue, QueuePosition};
+use raft_kv_client::raw::machine::{Ask, End, Machine, Read, WatchKey, WatchMessage};
 
 use super::held_leases::{Belief, HeldLease};
-use super::lock_requests::{LOCKS, read_key};
+use super::lock_requests::{LOCKS, lease_request, read_key};
 use super::lock_watches::{KeyWatches, News};
 use super::user::NewRequest;
 use crate::event_queue::Time;
 use crate::random::until_next;
-use raft_kv::api::{
-    CommandReply, Delete, Grant, GrantReply, KeyRange, LeaseReply, LeaseRequest, Operation, Reply,
-    RequestError, Revision, Revoke, Token,
-};
-use raft_kv::client::Cause;
-use raft_kv::client::lock_queue::{self as queue, QueuePosition};
-use raft_kv::client::machine::{Ask, End, Machine, WatchKey, WatchMessage};
 
 /// The progress of a client with its lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ impl Locker {
             let lease = held.lease;
             self.keeping = true;
             wishes.push(NewRequest {
-                ask: Ask::Lease(LeaseRequest::KeepAlive { lease }),
+                ask: lease_request(LeaseRequest::KeepAlive { lease }),
                 patience: held.ttl / 3,
             });
         }
@@ -241,7 +241,7 @@ impl Locker {
         match end {
             End::Replied {
                 header,
-                reply: Reply::Query(found),
+                reply: Reply::App(KvReply::Query(found)),
             } => match found.kvs.first() {
                 Some(kv) if queue::is_same(&own, kv) => {
                     self.watches.guard(now, own, header.revision, machine);
@@ -304,10 +304,17 @@ impl Locker {
         now: Time,
         machine: &mut Machine,
     ) {
-        if let Ask::Lease(LeaseRequest::KeepAlive { lease }) = ask {
+        if let Ask::Read {
+            read: Read::Lease(LeaseRequest::KeepAlive { lease }),
+            ..
+        } = ask
+        {
             return self.kept(*lease, asked, end, now, machine);
         }
-        if let Ask::Read { query, .. } = ask
+        if let Ask::Read {
+            read: Read::Query(query),
+            ..
+        } = ask
             && let KeyRange::Key(key) = &query.keys
         {
             return self.has_read(key, end, now, machine);
@@ -338,10 +345,13 @@ impl Locker {
                 // Without an answer, it may still enter the queue later. So it needs another lease.
                 self.stand(place, None, now, machine);
             }
-            Ask::Read { .. } => {
+            Ask::Read {
+                read: Read::Query(_),
+                ..
+            } => {
                 if let End::Replied {
                     header,
-                    reply: Reply::Query(found),
+                    reply: Reply::App(KvReply::Query(found)),
                 } = end
                 {
                     let place = QueuePosition::seen(found, &self.lock, self.lease());
@@ -372,7 +382,7 @@ impl Locker {
         };
         self.keeping = false;
         let ended = matches!(end, End::NotApplied(failure)
-            if failure.cause == Cause::Refused(RequestError::NoSuchLease));
+            if failure.cause == Cause::Refused(RequestError::App(KvError::NoSuchLease)));
         match answer(end) {
             Some(LeaseReply::KeptAlive { .. }) => {
                 let in_time = held.until() > now;
@@ -411,7 +421,7 @@ fn command(end: &End) -> Option<&CommandReply> {
 fn answer(end: &End) -> Option<&LeaseReply> {
     match end {
         End::Replied {
-            reply: Reply::Lease(answer),
+            reply: Reply::App(KvReply::Lease(answer)),
             ..
         } => Some(answer),
         _ => None,

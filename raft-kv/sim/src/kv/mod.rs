@@ -24,9 +24,19 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_core::LogId;
+use raft_kv_api::{MemberAddresses, Reply, Response, TTL_MS_MIN, wire};
+use raft_kv_client::raw::machine::{Ask, End};
+use raft_kv_files::StoreStorage;
+use raft_kv_files::history::Archive;
+use raft_kv_service::reads::{StoreRead, read_store};
+use raft_kv_service::{KvService, status};
+use raft_kv_store::{Settings, Store};
 use raft_net_tcp::Frame;
+use raft_node_machine::{EntryReply, SessionSettings, Sessions};
+use raft_node_replica::{NotDone, WriteFailure};
+use raft_node_runtime::{Inspection, for_command, status_of_node};
 
-use crate::app::{App, ClientRequest, Effect, HistoryResult, OutgoingFrame, Sim};
+use crate::app::{App, ClientRequest, Context, Effect, HistoryResult, OutgoingFrame, Sim};
 use crate::clock::{Clock, Clocks};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -40,17 +50,6 @@ use client::Client;
 use history_checker::HistoryChecker;
 use lock_checker::LockChecker;
 use oracle::{Applied, Oracle};
-use raft_kv::api::{MemberAddresses, Response, TTL_MS_MIN};
-use raft_kv::client::machine::{Ask, End};
-use raft_kv::internals::inbox::{Context, Inspection};
-use raft_kv::internals::response;
-use raft_kv::internals::response::StoreRead;
-use raft_kv::internals::status;
-use raft_kv::node::history::Archive;
-use raft_kv::node::replica::{NotDone, WriteFailure};
-use raft_kv::node::{EntryReply, SessionSettings, Sessions};
-use raft_kv::store::{Settings, Store};
-use raft_kv::wire;
 use server::{Watching, header};
 use user::User;
 use watcher::Stream;
@@ -134,12 +133,7 @@ impl Kv {
     }
 
     /// Checks an answer before it is sent (I21).
-    fn note_shown(
-        &mut self,
-        context: &Context<'_, Sessions<Store>>,
-        user: &[u8],
-        response: &Response,
-    ) {
+    fn note_shown(&mut self, context: &Context<'_, Self>, user: &[u8], response: &Response) {
         if let Ok(reply) = &response.body
             && let Err(leak) = rights::check_shown(context.machine.rules().access(), user, reply)
         {
@@ -223,6 +217,7 @@ fn long_ttl_ms(setup: &Setup) -> u64 {
 
 impl App for Kv {
     type Machine = Sessions<Store>;
+    type Storage = StoreStorage<Observed<Sessions<Store>>>;
     type Write = Waiter;
     type Read = (Waiter, Bytes, StoreRead);
     type Status = Waiter;
@@ -277,18 +272,13 @@ impl App for Kv {
         self.clocks.note(now, host, clock);
     }
 
-    fn accepted(
-        &mut self,
-        context: &Context<'_, Sessions<Store>>,
-        link: LinkId,
-        sim: &mut Sim<'_, Self>,
-    ) {
+    fn accepted(&mut self, context: &Context<'_, Self>, link: LinkId, sim: &mut Sim<'_, Self>) {
         self.accept_client(context, link, sim);
     }
 
     fn members_changed(
         &mut self,
-        context: &Context<'_, Sessions<Store>>,
+        context: &Context<'_, Self>,
         members: MemberAddresses,
         sim: &mut Sim<'_, Self>,
     ) {
@@ -297,7 +287,7 @@ impl App for Kv {
 
     fn on_request(
         &mut self,
-        context: &Context<'_, Sessions<Store>>,
+        context: &Context<'_, Self>,
         link: LinkId,
         frame: Frame,
     ) -> ClientRequest<Self> {
@@ -308,11 +298,7 @@ impl App for Kv {
         self.watches
     }
 
-    fn after_round(
-        &mut self,
-        context: &Context<'_, Sessions<Store>>,
-        sim: &mut Sim<'_, Self>,
-    ) -> bool {
+    fn after_round(&mut self, context: &Context<'_, Self>, sim: &mut Sim<'_, Self>) -> bool {
         self.tell(context, sim)
     }
 
@@ -328,25 +314,25 @@ impl App for Kv {
 
     fn written(
         &mut self,
-        context: &Context<'_, Sessions<Store>>,
+        context: &Context<'_, Self>,
         waiter: Waiter,
         result: Result<(LogId, EntryReply), WriteFailure>,
         sim: &mut Sim<'_, Self>,
     ) {
-        let response = response::for_command(header(context), result);
+        let response = for_command::<KvService>(header(context), result);
         Self::send(sim, waiter, response.encode());
     }
 
     fn read(
         &mut self,
-        context: &mut Context<'_, Sessions<Store>>,
+        context: &mut Context<'_, Self>,
         (waiter, user, asking): (Waiter, Bytes, StoreRead),
         result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
     ) {
         let term = context.view.term;
-        let store = Some(&mut **context.machine);
-        let body = response::read_store(term, store, context.archive, &user, &asking, result);
+        let archive = context.storage.archive();
+        let body = read_store(term, context.machine, archive, &user, &asking, result);
         let response = Response {
             header: header(context),
             body,
@@ -357,13 +343,17 @@ impl App for Kv {
 
     fn report_status(
         &mut self,
-        inspection: &Inspection<'_, Observed<Sessions<Store>>, Waiter, (Waiter, Bytes, StoreRead)>,
+        inspection: &Inspection<'_, Self::Storage, Waiter, (Waiter, Bytes, StoreRead)>,
         waiter: Waiter,
         sim: &mut Sim<'_, Self>,
     ) {
         let store = &inspection.replica.machine().inner;
-        let (header, node) = status::of_machine(inspection, store, Some(store), 0, 0);
-        let body = Ok(raft_kv::api::Reply::Status(Box::new(node)));
+        let header = status::header(&inspection.replica.view(), store);
+        let mut node = status_of_node(inspection);
+        node.hashes = store.hashes().map(|(at, hash)| (at.0, hash)).collect();
+        status::add_store(&mut node, store, 0, 0);
+
+        let body = Ok(Reply::Status(Box::new(node)));
         Self::reply(sim, waiter, &Response { header, body });
     }
 

@@ -5,18 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
+use raft_kv_api::{
+    Access, Command, CommandReply, Compact, CompactReply, Denied, DeniedAction, Event, KeyValue,
+    Operation, Refusal, Revision, RevisionError, SessionId, SetAccess, wire,
+};
+use raft_kv_store::Settings;
+use raft_node_machine::SessionSettings;
 
 use super::rights;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::linearizability::kv::StoreState;
-use raft_kv::api::{
-    Access, Command, CommandReply, Compact, CompactReply, Denied, DeniedAction, Event, KeyValue,
-    Operation, Refusal, Revision, RevisionError, SessionId, SetAccess,
-};
-use raft_kv::node::SessionSettings;
-use raft_kv::store::Settings;
-use raft_kv::wire;
 
 /// The expected reply to a command, and the log index of the command.
 pub(super) struct Executed {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use raft_kv_api::{self as api, Condition, Delete, KeyRange, KvReply, Put, Query, Reply};
+use raft_kv_client::raw::machine::{Ask, End, Read};
+use raft_kv_store::large_value::LARGE_VALUE_BYTES;
 
 use crate::event_queue::Time;
 use crate::random::until_next;
-use raft_kv::api::{self, Condition, Delete, KeyRange, Put, Query, Reply};
-use raft_kv::client::machine::{Ask, End};
-use raft_kv::store::large_value::LARGE_VALUE_BYTES;
 
 /// The number of keys. Half of the requests use the first one.
 const KEYS: u64 = 4;
@@ -58,7 +58,7 @@ impl Plain {
     /// Remembers the values in an answer.
     pub(super) fn ended(&mut self, end: &End) {
         if let End::Replied {
-            reply: Reply::Query(reply),
+            reply: Reply::App(KvReply::Query(reply)),
             ..
         } = end
         {
@@ -104,7 +104,7 @@ impl Plain {
             ),
             _ => {
                 return Ask::Read {
-                    query: query(KeyRange::Key(key), 0),
+                    read: Read::Query(query(KeyRange::Key(key), 0)),
                     stale: false,
                 };
             }

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use raft_kv_api::access::ADMIN;
+use raft_kv_api::{
+    Access, Change, CommandReply, Condition, Event, KeyGrant, KeyRange, KeyValue, KvReply,
+    Operation, Put, Refusal, Reply, Rights, Role, SetAccess, Step, Transaction, User, WatchReply,
+};
+use raft_kv_client::raw::machine::{Ask, End};
 
 use crate::event_queue::Time;
 use crate::random::{Purpose, stream, until_next};
 use crate::setup::Setup;
-use raft_kv::access::ADMIN;
-use raft_kv::api::{
-    Access, Change, CommandReply, Condition, Event, KeyGrant, KeyRange, KeyValue, Operation, Put,
-    Refusal, Reply, Rights, Role, SetAccess, Step, Transaction, User, WatchReply,
-};
-use raft_kv::client::machine::{Ask, End};
 
 /// Keys with which the model compares a range and the grants. There is one in each gap between the
 /// grants.
@@ -218,8 +218,8 @@ fn allows_step(access: &Access, user: &[u8], step: &Step) -> bool {
 /// the document of the answering node.
 pub(super) fn check_shown(access: &Access, user: &[u8], reply: &Reply) -> Result<(), String> {
     let keys: Vec<&KeyValue> = match reply {
-        Reply::Query(reply) => reply.kvs.iter().collect(),
-        Reply::Watch(WatchReply::Changes { changes, .. }) => shown(changes),
+        Reply::App(KvReply::Query(reply)) => reply.kvs.iter().collect(),
+        Reply::App(KvReply::Watch(WatchReply::Changes { changes, .. })) => shown(changes),
         _ => return Ok(()),
     };
     match keys

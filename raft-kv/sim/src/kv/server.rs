@@ -1,31 +1,31 @@
 //! The server side of the client connections: requests, watches and the addresses of the members.
 //!
-//! Decoding, validation, limits and answers are the production code. So is [`Watches`], which
+//! Decoding, validation, limits and answers are the production code. So is [`Watchers`], which
 //! selects the changes to send.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use raft_kv_api::access::Caller;
+use raft_kv_api::wire::{self, NOT_ASKED, kind};
+use raft_kv_api::{
+    Header, KvReply, MemberAddresses, Reply, RequestError, Response, Watch, WatchReply,
+};
+use raft_kv_service::watchers::{Bounds, Notification, WatchId, Watchers};
+use raft_kv_service::{KvService, WatchRequest, status};
+use raft_kv_store::Store;
 use raft_net_tcp::Frame;
+use raft_node_replica::ReadRequest;
+use raft_node_runtime::{Admission, Admitted, Observed, decode};
 
 use super::client::Client;
 use super::{Kv, Waiter};
-use crate::app::{ClientRequest, OutgoingFrame, Sim};
+use crate::app::{ClientRequest, Context, OutgoingFrame, Sim};
 use crate::network::LinkId;
 use crate::random::{Purpose, stream};
-use raft_kv::access::Caller;
-use raft_kv::api::{Header, MemberAddresses, Reply, RequestError, Response, Watch, WatchReply};
-use raft_kv::internals::admission::{Admission, Admitted, MachineKind, Observed, decode};
-use raft_kv::internals::inbox::Context;
-use raft_kv::internals::response;
-use raft_kv::internals::watchers::{Bounds, Notification, WatchId, Watchers};
-use raft_kv::node::Sessions;
-use raft_kv::node::replica::ReadRequest;
-use raft_kv::store::Store;
-use raft_kv::wire::{self, NOT_ASKED, kind};
 
-pub(super) fn header(context: &Context<'_, Sessions<Store>>) -> Header {
-    response::header(&context.view, Some(context.machine))
+pub(super) fn header(context: &Context<'_, Kv>) -> Header {
+    status::header(&context.view, context.machine)
 }
 
 /// The client connections of a node, and the members that it announces to them.
@@ -135,7 +135,7 @@ impl Kv {
     /// Decodes and validates a request.
     pub(super) fn admit(
         &mut self,
-        context: &Context<'_, Sessions<Store>>,
+        context: &Context<'_, Kv>,
         link: LinkId,
         frame: Frame,
     ) -> ClientRequest<Self> {
@@ -148,7 +148,7 @@ impl Kv {
         };
         let host = host(context);
         let caller = self.caller(link);
-        let admission = Admission {
+        let admission = Admission::<KvService> {
             caller: &caller,
             rules: context.machine.rules(),
             observed: Observed {
@@ -159,7 +159,6 @@ impl Kv {
                 // Nodes without certificates have no users.
                 has_caught_up: caller.user.is_empty() || context.view.hears_leader,
             },
-            machine: MachineKind::Store,
         };
         let body = frame.body;
         let request = decode(&body);
@@ -176,15 +175,17 @@ impl Kv {
             }),
             Ok(Admitted::Status) => ClientRequest::Status(waiter),
             // No simulated client sends these.
-            Ok(Admitted::Admin(_) | Admitted::Backup { .. }) => ClientRequest::HangUp,
-            Ok(Admitted::Watch(watch)) => {
+            Ok(Admitted::Confirm { .. } | Admitted::Admin(_) | Admitted::Backup { .. }) => {
+                ClientRequest::HangUp
+            }
+            Ok(Admitted::Stream(WatchRequest::Begin(watch))) => {
                 let store = &**context.machine;
                 match self.watching.begin(host, waiter, &caller, watch, store) {
                     Ok(()) => ClientRequest::Watch,
                     Err(error) => answer_at_once(waiter, &refused(context, error)),
                 }
             }
-            Ok(Admitted::Unwatch { request }) => {
+            Ok(Admitted::Stream(WatchRequest::End { request })) => {
                 let watch = Waiter {
                     link,
                     request_id: request,
@@ -192,7 +193,7 @@ impl Kv {
                 self.watching.end(host, watch);
                 answer_at_once(watch, &Self::ended(context))
             }
-            Ok(Admitted::WatchProgress { request, revision }) => {
+            Ok(Admitted::Stream(WatchRequest::Progress { request, revision })) => {
                 self.watching.nodes[host].request_progress((link, request), revision);
                 ClientRequest::Watch
             }
@@ -202,7 +203,7 @@ impl Kv {
 
     pub(super) fn accept_client(
         &mut self,
-        context: &Context<'_, Sessions<Store>>,
+        context: &Context<'_, Kv>,
         link: LinkId,
         sim: &mut Sim<'_, Self>,
     ) {
@@ -215,7 +216,7 @@ impl Kv {
 
     pub(super) fn tell_members(
         &mut self,
-        context: &Context<'_, Sessions<Store>>,
+        context: &Context<'_, Kv>,
         members: MemberAddresses,
         sim: &mut Sim<'_, Self>,
     ) {
@@ -228,15 +229,12 @@ impl Kv {
 
     /// Sends new changes to the clients of a node. Returns whether there is more than one round can
     /// handle.
-    pub(super) fn tell(
-        &mut self,
-        context: &Context<'_, Sessions<Store>>,
-        sim: &mut Sim<'_, Self>,
-    ) -> bool {
+    pub(super) fn tell(&mut self, context: &Context<'_, Kv>, sim: &mut Sim<'_, Self>) -> bool {
         let host = host(context);
         let now_ms = u64::try_from(sim.now.as_millis()).unwrap_or(u64::MAX);
         let watchers = &mut self.watching.nodes[host];
-        let (notifications, mut more) = watchers.poll(context.machine, context.archive, now_ms);
+        let (notifications, mut more) =
+            watchers.poll(context.machine, context.storage.archive(), now_ms);
         // The result counts in the next round. Until then, the watch may end or lose its rights.
         if let Some(read) = watchers.take_read() {
             watchers.finish_read(read.run());
@@ -245,7 +243,7 @@ impl Kv {
         let header = header(context);
         for (id, Notification { body, bytes }) in notifications {
             self.watching.sent(host, id, bytes);
-            let body = body.map(Reply::Watch);
+            let body = body.map(KvReply::Watch).map(Reply::App);
             let waiter = Waiter {
                 link: id.0,
                 request_id: id.1,
@@ -259,15 +257,15 @@ impl Kv {
     }
 
     /// Returns the answer that a watch has ended.
-    pub(super) fn ended(context: &Context<'_, Sessions<Store>>) -> Response {
+    pub(super) fn ended(context: &Context<'_, Kv>) -> Response {
         Response {
             header: header(context),
-            body: Ok(Reply::Watch(WatchReply::Ended)),
+            body: Ok(Reply::App(KvReply::Watch(WatchReply::Ended))),
         }
     }
 }
 
-fn refused(context: &Context<'_, Sessions<Store>>, error: RequestError) -> Response {
+fn refused(context: &Context<'_, Kv>, error: RequestError) -> Response {
     Response {
         header: header(context),
         body: Err(error),
@@ -282,12 +280,12 @@ fn answer_at_once(waiter: Waiter, response: &Response) -> ClientRequest<Kv> {
     })
 }
 
-fn host(context: &Context<'_, Sessions<Store>>) -> usize {
+fn host(context: &Context<'_, Kv>) -> usize {
     (context.view.node.0 - 1) as usize
 }
 
 fn send_members(
-    context: &Context<'_, Sessions<Store>>,
+    context: &Context<'_, Kv>,
     link: LinkId,
     members: MemberAddresses,
     sim: &mut Sim<'_, Kv>,

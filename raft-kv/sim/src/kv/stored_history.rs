@@ -2,14 +2,14 @@
 //! expected one (I23).
 
 use bytes::Bytes;
+use raft_kv_api::{Event, KeyRange, Query, Revision};
+use raft_kv_files::history::{Archive, Position, WatchRead, read_with_evicted};
+use raft_kv_store::Store;
 
 use super::oracle::Oracle;
 use super::watch_checker::key;
 use crate::coverage::{Mark, Marks};
 use crate::invariants::Violation;
-use raft_kv::api::{Event, KeyRange, Query, Revision};
-use raft_kv::node::history::{Archive, Position, WatchRead, read_with_evicted};
-use raft_kv::store::Store;
 
 /// At how many revisions all keys are read. The changes are compared at every one.
 const READS: u64 = 20;

@@ -1,17 +1,24 @@
 //! Converts client events to trace records.
 
+use raft_kv_api::{Operation, Request};
+use raft_kv_client::raw::machine::{Ask, End, Read};
+
 use super::history::describe;
 use crate::trace::{Outcome, TraceEvent};
-use raft_kv::api::{Operation, Request};
-use raft_kv::client::machine::{Ask, End};
 
 /// A client starts an operation.
 pub(super) fn asked(client: usize, operation: usize, ask: &Ask) -> TraceEvent {
     let what = match ask {
         Ask::Write(write) => write_in_words(write),
         Ask::EndSession => "end of the session".to_owned(),
-        Ask::Read { query, .. } => format!("get {}", query.keys),
-        Ask::Lease(question) => format!("{question:?}"),
+        Ask::Read {
+            read: Read::Query(query),
+            ..
+        } => format!("get {}", query.keys),
+        Ask::Read {
+            read: Read::Lease(question),
+            ..
+        } => format!("{question:?}"),
         Ask::Status { address } => format!("status of {address}"),
         Ask::Admin { address, admin } => format!("{admin:?} at {address}"),
         Ask::Backup { address, .. } => format!("backup of {address}"),

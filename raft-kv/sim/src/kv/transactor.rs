@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use raft_kv_api::{
+    Compact, Condition, Delete, Field, KeyRange, KeyValue, KvReply, Operation, Put, Query,
+    Relation, Reply, Revision, SortBy, Step, Transaction,
+};
+use raft_kv_client::raw::machine::{Ask, End, Read};
 
 use super::plain::query;
 use crate::event_queue::Time;
 use crate::random::until_next;
-use raft_kv::api::{
-    Compact, Condition, Delete, Field, KeyRange, KeyValue, Operation, Put, Query, Relation, Reply,
-    Revision, SortBy, Step, Transaction,
-};
-use raft_kv::client::machine::{Ask, End};
 
 /// The keys that it uses. Other clients use the last two as well.
 const KEYS: [&str; 6] = ["many0", "many1", "many2", "many3", "key0", "key1"];
@@ -72,7 +72,7 @@ impl Transactor {
             return;
         };
         self.newest = self.newest.max(header.revision);
-        if let Reply::Query(reply) = reply {
+        if let Reply::App(KvReply::Query(reply)) = reply {
             for kv in &reply.kvs {
                 self.seen.insert(kv.key.clone(), kv.clone());
             }
@@ -171,7 +171,7 @@ impl Transactor {
 
     fn read(&mut self, revision: Revision) -> Ask {
         Ask::Read {
-            query: self.query(revision),
+            read: Read::Query(self.query(revision)),
             stale: false,
         }
     }

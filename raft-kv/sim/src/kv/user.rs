@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
+use raft_kv_client::raw::machine::{Ask, Config, End, Machine, WatchKey, WatchMessage};
 
 use super::locker::Locker;
 use super::plain::Plain;
@@ -11,7 +12,6 @@ use super::watcher::{Stream, Watcher};
 use crate::event_queue::Time;
 use crate::random::{Purpose, stream};
 use crate::setup::{Coordination, Setup};
-use raft_kv::client::machine::{Ask, Config, End, Machine, WatchKey, WatchMessage};
 
 /// The timeout of an operation.
 const PATIENCE: Duration = Duration::from_secs(8);
@@ -92,16 +92,13 @@ impl User {
     /// Returns the settings of its request machine. Watches leave silent nodes sooner than by
     /// default.
     pub(super) fn config(&self) -> Config {
-        let default = Config::default();
-        Config {
-            watch_bytes_max: match self {
-                Self::Watcher(user) => user.bytes_max(),
-                _ => default.watch_bytes_max,
-            },
-            watch_check: Duration::from_millis(200),
-            watch_silence: Duration::from_secs(8),
-            ..default
+        let mut config = Config::default();
+        if let Self::Watcher(user) = self {
+            config.stream_bytes_max = user.bytes_max();
         }
+        config.stream_check = Duration::from_millis(200);
+        config.stream_silence = Duration::from_secs(8);
+        config
     }
 
     /// Returns its watches, with everything that they received.

@@ -2,6 +2,9 @@
 //! before it was made. All changes of a revision belong together.
 
 use bytes::Bytes;
+use raft_kv_api::{Change, Event, KvError, RequestError, Revision};
+use raft_kv_client::Cause;
+use raft_kv_client::raw::machine::WatchMessage;
 
 use super::history_checker::compacted;
 use super::oracle::Oracle;
@@ -9,9 +12,6 @@ use super::watcher::Stream;
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
 use crate::invariants::Violation;
-use raft_kv::api::{Change, Event, RequestError, Revision};
-use raft_kv::client::Cause;
-use raft_kv::client::machine::WatchMessage;
 
 const NAME: &str = "I17 a watcher receives every change once and in order";
 
@@ -102,7 +102,7 @@ impl WatchChecker<'_> {
             WatchMessage::Ended(failure) => {
                 self.ended = true;
                 // The user has lost the right to read these keys.
-                if let Cause::Refused(RequestError::Forbidden(_)) = failure.cause {
+                if let Cause::Refused(RequestError::App(KvError::Forbidden(_))) = failure.cause {
                     marks.hit(Mark::WatchForbidden);
                     return Ok(());
                 }

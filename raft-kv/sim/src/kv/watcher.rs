@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use raft_kv_api::{KeyRange, Revision, Watch};
+use raft_kv_client::raw::lock_queue as queue;
+use raft_kv_client::raw::machine::{Machine, WatchKey, WatchMessage};
 
 use super::lock_requests::LOCKS;
 use crate::event_queue::Time;
 use crate::random::until_next;
-use raft_kv::api::{KeyRange, Revision, Watch};
-use raft_kv::client::lock_queue as queue;
-use raft_kv::client::machine::{Machine, WatchKey, WatchMessage};
 
 /// A watch, and everything that it received.
 pub(super) struct Stream {
@@ -102,7 +102,7 @@ impl Watcher {
             if let Some((&key, &number)) = self.open.iter().nth(which) {
                 self.open.remove(&key);
                 self.streams[number].stopped = true;
-                machine.unwatch(now, key);
+                machine.close_stream(now, key);
             }
         }
         for &key in self.open.keys() {
@@ -110,7 +110,7 @@ impl Watcher {
         }
         while self.open.len() < self.open_max {
             let watch = self.draw();
-            let key = machine.watch(now, watch.clone());
+            let key = machine.open_stream(now, watch.clone());
             self.open.insert(key, self.streams.len());
             self.streams.push(Stream::new(watch));
         }

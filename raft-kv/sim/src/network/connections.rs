@@ -5,18 +5,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::Boot;
+use raft_kv_api::wire::DecodeError;
 use raft_net_tcp::{CloseReason, Connection, Event as NetEvent, Frame, Policy, Role};
+use raft_node_protocol::wire::kind;
+use raft_node_replica::wire::decode_envelope;
+use raft_node_replica::{PeerEvent, convert};
+use raft_node_runtime::{decode_frame, disconnected_event};
 
-use crate::app::{App, ClientRequest, OutgoingFrame};
+use crate::app::{App, ClientRequest, Context, OutgoingFrame};
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::network::{Endpoint, LinkId, Packet, Side};
 use crate::random::between;
 use crate::world::{Checked, Event, World};
-use raft_kv::internals::accept;
-use raft_kv::internals::inbox::{Context, PeerEvent};
-use raft_kv::wire::{self, DecodeError};
 
 impl<A: App> World<A> {
     /// Draws the latency of a packet.
@@ -278,9 +280,9 @@ impl<A: App> World<A> {
             // on the connection.
             (Side::Acceptor, Endpoint::Host(host)) if hello.role != Role::Client => {
                 if let Some(process) = &mut self.hosts[host].process {
-                    let (release, address) = raft_kv::convert::node_info(hello);
+                    let (release, address) = convert::node_info(hello);
                     let info = PeerEvent::NodeInfo {
-                        from: raft_kv::convert::member_from_net(&hello.identity),
+                        from: convert::member_from_net(&hello.identity),
                         boot: Boot(hello.identity.boot),
                         release,
                         address: Some(address),
@@ -312,7 +314,7 @@ impl<A: App> World<A> {
             // Nodes send messages only on the connections that they opened.
             (Endpoint::Host(_), _) if side == Side::Dialer => Ok(()),
             (Endpoint::Host(host), _) => {
-                match accept::decode_frame(&remote, frame.clone()) {
+                match decode_frame(&remote, frame.clone()) {
                     Ok(heard) => {
                         if let Some(process) = &mut self.hosts[host].process {
                             process.inbox.heard.push(heard);
@@ -332,13 +334,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
-        let view = process.replica.view();
-        let archive = &process.replica.history().archive().clone();
-        let context = Context {
-            archive,
-            machine: &mut process.replica.machine_mut().inner,
-            view,
-        };
+        let context = Context::of(&mut process.replica);
         match self.app.on_request(&context, id, frame) {
             ClientRequest::Write(command, waiter) => process.inbox.writes.push((command, waiter)),
             ClientRequest::Read(request) => process.inbox.reads.push(request),
@@ -389,7 +385,7 @@ impl<A: App> World<A> {
             return;
         };
         if side == Side::Acceptor
-            && let Some(heard) = accept::disconnected_event(role, &remote, reason)
+            && let Some(heard) = disconnected_event(role, &remote, reason)
             && let Some(process) = &mut self.hosts[host].process
         {
             process.inbox.heard.push(heard);
@@ -533,7 +529,7 @@ fn garble(chunks: &[Bytes], rng: &mut Rng) -> Vec<Bytes> {
 }
 
 fn is_valid_envelope(frame: Frame) -> bool {
-    frame.kind == wire::kind::ENVELOPE && wire::decode_envelope(frame.body).is_ok()
+    frame.kind == kind::ENVELOPE && decode_envelope(frame.body).is_ok()
 }
 
 /// The simulated network delivers frames unchanged or not at all, so the sender is at fault.

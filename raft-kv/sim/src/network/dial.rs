@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use raft_core::NodeId;
+use raft_kv_api::wire;
 use raft_net_tcp::{ClusterId, Connection, Identity, Local, Role};
 
 use crate::app::App;
 use crate::network::{End, Endpoint, Link, LinkId, Packet, Pipe, Side};
 use crate::node::host::host_at;
 use crate::world::{Checked, Event, World};
-use raft_kv::wire;
 
 impl<A: App> World<A> {
     pub(crate) fn dial(

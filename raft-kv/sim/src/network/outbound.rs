@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use raft_core::{AppendResult, Envelope, Message};
+use raft_core::{AppendResult, Envelope, Message, NodeId};
+use raft_node_protocol::wire::kind;
+use raft_node_replica::PeerMessage;
+use raft_node_replica::wire::encode_envelope;
 
 use crate::app::App;
 use crate::coverage::Mark;
@@ -11,7 +14,6 @@ use crate::network::Channel;
 use crate::random::{between, happens};
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, NodeFrame, World};
-use raft_kv::wire;
 
 /// The number of frames that are kept for `replay` faults.
 const RECORDED_MAX: usize = 64;
@@ -27,11 +29,34 @@ impl<A: App> World<A> {
             self.hit(Mark::Conflict);
         }
         let to = envelope.to.node;
-        let body = wire::encode_envelope(&envelope);
+        let body = encode_envelope(&envelope);
         self.record(Some(host), TraceEvent::Sent(envelope));
         // The trace also shows the message that has violated an invariant.
         checked?;
-        self.send_body(host, Channel::messages(to), (wire::kind::ENVELOPE, body));
+        self.send_body(host, Channel::messages(to), (kind::ENVELOPE, body));
+        Ok(())
+    }
+
+    /// Sends a message of a replica to another node.
+    pub(crate) fn send_message(
+        &mut self,
+        host: usize,
+        to: NodeId,
+        message: PeerMessage,
+    ) -> Checked {
+        match message {
+            PeerMessage::Raft(envelope) => return self.send(host, envelope),
+            PeerMessage::Snapshot(ref message) => self.note_progress(host, to, message),
+            _ => {}
+        }
+
+        let channel = if message.is_bulk() {
+            self.open_bulk(host, to);
+            Channel::snapshots(to)
+        } else {
+            Channel::messages(to)
+        };
+        self.send_body(host, channel, message.encode());
         Ok(())
     }
 

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use raft_core::NodeId;
 use raft_net_tcp::{Connection, Role};
+use raft_node_replica::bootstrap::NodeAddresses;
 
 use crate::app::App;
-use crate::network::LinkId;
-use crate::network::{Channel, Endpoint, Side};
+use crate::network::{Channel, Endpoint, LinkId, Side};
 use crate::node::host::{address, host_at};
 use crate::random::between;
 use crate::world::{Event, NodeFrame, World};
-use raft_kv::node::bootstrap::NodeAddresses;
 
 /// A connection to another node, or the wait before the next attempt.
 #[derive(Debug)]
@@ -40,7 +39,7 @@ impl PeerLink {
 impl<A: App> World<A> {
     pub(crate) fn net_config(&self) -> raft_net_tcp::Config {
         let tuning = &self.setup.tuning;
-        raft_kv::internals::network::network(tuning.election_timeout, tuning.heartbeat)
+        raft_node_runtime::network(tuning.election_timeout, tuning.heartbeat)
     }
 
     /// Connects to new members, and disconnects from those that are gone or have moved.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft_core::{FetchJob, Index, JobId, MemberId};
 use raft_log::writer::OwnedBatch;
 use raft_log::{Batch, Space, WriteError};
+use raft_node_replica::DiskEvent;
 
 use crate::app::App;
 use crate::coverage::Mark;
@@ -14,8 +15,6 @@ use crate::node::process::Process;
 use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
-use raft_kv::internals::disk;
-use raft_kv::internals::inbox::DiskEvent;
 
 /// The maximum number of writes that one sync covers.
 const GROUP_MAX: usize = 64;
@@ -201,7 +200,7 @@ impl<A: App> World<A> {
         let Some(process) = self.process(host, epoch) else {
             return Ok(());
         };
-        match disk::fetch(&process.reader, job) {
+        match raft_node_disk::fetch(&process.reader, job) {
             Ok(event) => {
                 process.inbox.disk.push(event);
                 self.schedule_round(host);

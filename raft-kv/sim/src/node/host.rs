@@ -5,8 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{Config, Incarnation, LogId, MemberId, NodeId, SnapshotPolicy};
+use raft_kv_files::data::MissingItems;
+use raft_kv_store::StoreSnapshotError;
 use raft_log::{Log, OpenError, Options};
 use raft_log_sim::{Keep, SimDisk};
+use raft_node_disk::{Directory, DirectoryError, StorageFiles, snapshot};
+use raft_node_machine::wire::SnapshotFile;
+use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::fetch::FetchConfig;
+use raft_node_replica::ticks::ticks_in;
+use raft_node_replica::{FormedDisk, Origin, Replica, ReplicaConfig, Start, convert};
+use raft_node_runtime::{HandshakePolicy, SharedHandshakePolicy};
 
 use crate::app::{App, Machine};
 use crate::clock::Clock;
@@ -19,20 +28,10 @@ use crate::network::Endpoint;
 use crate::node::disk::lost_power;
 use crate::node::observed::Observed;
 use crate::node::process::Process;
+use crate::node::storage::{OpenFiles, SimStorage};
 use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
-use raft_kv::internals::config::ticks_in;
-use raft_kv::internals::disk::{self, Directory};
-use raft_kv::internals::handshake::{HandshakePolicy, SharedHandshakePolicy};
-use raft_kv::internals::snapshot as work;
-use raft_kv::node::DirectoryError;
-use raft_kv::node::bootstrap::NodeAddresses;
-use raft_kv::node::data::{DataFiles, MissingItems};
-use raft_kv::node::fetch::FetchConfig;
-use raft_kv::node::replica::{Origin, Replica, ReplicaConfig, Start};
-use raft_kv::store::StoreSnapshotError;
-use raft_kv::wire::SnapshotFile;
 
 /// The data directory. Each machine has its own disk.
 pub(crate) fn dir() -> &'static Path {
@@ -149,7 +148,8 @@ impl<A: App> World<A> {
         let options = self.log_options();
         let id = host as u64 + 1;
         let fresh = Incarnation(self.rngs.nodes.u64(1..));
-        match disk::open_with(files, dir(), id, options, || fresh) {
+        let config = A::Storage::file_config(&self.setup.tuning);
+        match raft_node_disk::open_with(files, dir(), id, options, config, || fresh) {
             Ok(directory) => self.start_process(host, directory),
             Err(error) => self.on_open_error(host, &error),
         }
@@ -192,18 +192,18 @@ impl<A: App> World<A> {
         })
     }
 
-    fn start_process(&mut self, host: usize, directory: Directory<SimDisk>) -> Checked {
+    fn start_process(&mut self, host: usize, directory: Directory<A::Storage, SimDisk>) -> Checked {
         self.check_end_of_log(host, directory.trimmed.is_some())?;
         let Directory {
             log,
             reader,
-            mut data,
+            data,
             member,
             boot,
             disk,
             ..
         } = directory;
-        data.config = self.setup.tuning.data;
+
         let held = match self.read_log(host, &reader, disk.as_ref()) {
             Ok(held) => held,
             Err(why) => return self.disk_failed(host, &why),
@@ -240,7 +240,9 @@ impl<A: App> World<A> {
             return Ok(());
         };
         self.follow_damaged_values(host, before, &data);
-        let mut replica = match Replica::start(config, start, machine) {
+        let mut storage = A::Storage::with_tuning(&self.setup.tuning);
+        storage.attach::<SimDisk>(&data);
+        let replica = match Replica::start(config, start, machine, storage) {
             Ok(replica) => replica,
             Err(error) => {
                 return Err(crate::invariants::Violation {
@@ -249,7 +251,7 @@ impl<A: App> World<A> {
                 });
             }
         };
-        replica.set_catalog(data.catalog.clone());
+
         if let Some(status) = replica.status() {
             self.checks.on_started(host, &status)?;
         }
@@ -301,8 +303,7 @@ impl<A: App> World<A> {
                 ..FetchConfig::new(ticks_in(tuning.heartbeat) as u32)
             },
             replace_after_ticks: ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS),
-            history: tuning.history,
-            data: tuning.data,
+
             ..ReplicaConfig::new(self.core_config(seed))
         }
     }
@@ -313,7 +314,7 @@ impl<A: App> World<A> {
         &mut self,
         host: usize,
         log: &Log<SimDisk>,
-        data: &DataFiles<SimDisk>,
+        data: &OpenFiles<A::Storage>,
         snapshot: Option<SnapshotFile>,
     ) -> Checked<Option<Machine<A>>> {
         let mut machine: Machine<A> = Observed::new(
@@ -323,7 +324,11 @@ impl<A: App> World<A> {
         let Some(file) = snapshot else {
             return Ok(Some(machine));
         };
-        if let Err(error) = work::restore(&log.snapshots(), data, file, &mut machine, &|| false) {
+        let restored =
+            snapshot::restore::<A::Storage, _>(&log.snapshots(), data, file, &mut machine, &|| {
+                false
+            });
+        if let Err(error) = restored {
             let why = error.to_string();
             // Unless the machine has lost power, nothing explains this.
             if MissingItems::in_error(&error).is_some() && !lost_power(&why) {
@@ -373,7 +378,7 @@ impl<A: App> World<A> {
         &mut self,
         host: usize,
         reader: &raft_log::Reader<SimDisk>,
-        disk: Option<&raft_kv::node::replica::FormedDisk>,
+        disk: Option<&FormedDisk>,
     ) -> Result<StoredLog, String> {
         let Some(disk) = disk else {
             return Ok(StoredLog::default());
@@ -384,7 +389,7 @@ impl<A: App> World<A> {
             let records = reader
                 .read(from, 1 << 20)
                 .map_err(|error| format!("node {}: {error}", host + 1))?;
-            entries.extend(raft_kv::convert::entries(records).map_err(|error| error.to_string())?);
+            entries.extend(convert::entries(records).map_err(|error| error.to_string())?);
         }
         Ok(StoredLog {
             hard_state: Some(disk.hard_state),
@@ -483,7 +488,7 @@ fn needs_newer_release(error: &std::io::Error) -> bool {
 }
 
 /// Returns the first entry of each term in the log, and the last entry.
-fn starts_of_terms(disk: &raft_kv::node::replica::FormedDisk) -> Vec<LogId> {
+fn starts_of_terms(disk: &FormedDisk) -> Vec<LogId> {
     let starts = disk
         .term_starts
         .iter()

@@ -11,3 +11,4 @@ pub(crate) mod process;
 pub(crate) mod requests;
 mod shutdown;
 pub(crate) mod snapshots;
+pub(crate) mod storage;

@@ -1,14 +1,14 @@
 //! What a node reports about itself: changes of its role, and errors that end it.
 
 use raft_core::{Event as CoreEvent, RoleName};
+use raft_node_replica::ticks::ticks_in;
+use raft_node_replica::{Fatal, Notice};
 
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::Violation;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, World};
-use raft_kv::internals::config::ticks_in;
-use raft_kv::node::replica::{Fatal, Notice};
 
 impl<A: App> World<A> {
     pub(crate) fn notice(&mut self, host: usize, notice: &Notice) -> Checked {

@@ -2,14 +2,12 @@
 
 use std::io;
 
-use std::any::Any;
-
 use bytes::Bytes;
 use raft_core::{LogId, Term};
-use raft_kv::store::Store;
-
-use raft_kv::node::{ApplyError, ReplicaState, Sessions, StateMachine, StateSnapshot};
-use raft_kv::release::Release;
+use raft_kv_files::{HoldsStore, StoreImage};
+use raft_kv_store::Store;
+use raft_node_machine::{ApplyError, Hosted, StateMachine, StateSnapshot};
+use raft_node_protocol::release::Release;
 
 /// An applied entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,10 +60,6 @@ impl<S: StateMachine> StateMachine for Observed<S> {
         Ok(output)
     }
 
-    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        self.inner.prefetch(commands);
-    }
-
     fn skip(&mut self, at: LogId) {
         self.inner.skip(at);
         self.note(at, None);
@@ -100,9 +94,28 @@ impl<S: StateMachine> StateMachine for Observed<S> {
     }
 }
 
-impl<S: StateMachine> ReplicaState for Observed<S> {
-    fn store_mut(&mut self) -> Option<&mut Store> {
-        let inner: &mut dyn Any = &mut self.inner;
-        inner.downcast_mut::<Sessions<Store>>()?.store_mut()
+impl<S: Hosted> Hosted for Observed<S> {
+    type Image = S::Image;
+
+    fn image(&self) -> S::Image {
+        self.inner.image()
+    }
+
+    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
+        self.inner.prefetch(commands);
+    }
+}
+
+impl<S: HoldsStore> HoldsStore for Observed<S> {
+    fn store(&self) -> &Store {
+        self.inner.store()
+    }
+
+    fn store_mut(&mut self) -> &mut Store {
+        self.inner.store_mut()
+    }
+
+    fn store_image(&self) -> StoreImage {
+        self.inner.store_image()
     }
 }

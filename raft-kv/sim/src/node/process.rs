@@ -7,11 +7,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{PersistJob, RoleName};
+use raft_kv_api::Activity;
 use raft_log::writer::OwnedBatch;
 use raft_log::{Log, Reader};
 use raft_log_sim::SimDisk;
+use raft_node_replica::wire::PingMessage;
+use raft_node_replica::{
+    Action, DiskEvent, NotDone, PeerEvent, PeerMessage, ReadRequest, WriteFailure,
+};
+use raft_node_runtime::{Inspection, SharedHandshakePolicy};
 
-use crate::app::{App, Machine};
+use crate::app::{App, AppReplica, Context};
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
@@ -20,23 +26,14 @@ use crate::network::peers::PeerLink;
 use crate::node::observed::AppliedEntry;
 use crate::node::requests::Taken;
 use crate::node::snapshots::Snapshots;
+use crate::node::storage::OpenFiles;
 use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
-use raft_kv::api::Activity;
-use raft_kv::internals::handshake::SharedHandshakePolicy;
-use raft_kv::internals::inbox::{Context, DiskEvent, Inspection, PeerEvent};
-use raft_kv::internals::snapshot::Task;
-use raft_kv::node::data::DataFiles;
-use raft_kv::node::replica::{Action, NotDone, ReadRequest, Replica, WriteFailure};
-use raft_kv::wire::{self, PingMessage};
-
-/// The replica of an application's state machine.
-type AppReplica<A> = Replica<Machine<A>, <A as App>::Write, <A as App>::Read>;
 
 /// What has arrived since the last round.
 pub(crate) struct Inbox<A: App> {
-    pub(crate) disk: Vec<DiskEvent<Machine<A>>>,
+    pub(crate) disk: Vec<DiskEvent<A::Storage>>,
     /// Whether the process is told to stop.
     pub(crate) stop: bool,
     pub(crate) heard: Vec<PeerEvent>,
@@ -56,7 +53,7 @@ pub(crate) struct Process<A: App> {
     pub(crate) replica: AppReplica<A>,
     pub(crate) log: Log<SimDisk>,
     pub(crate) reader: Reader<SimDisk>,
-    pub(crate) snapshots: Snapshots<Machine<A>>,
+    pub(crate) snapshots: Snapshots<A::Storage>,
     pub(crate) handshake: SharedHandshakePolicy,
     pub(crate) inbox: Inbox<A>,
     pub(crate) peers: BTreeMap<Channel, PeerLink>,
@@ -90,7 +87,7 @@ impl<A: App> Process<A> {
     pub(crate) fn new(
         replica: AppReplica<A>,
         log: Log<SimDisk>,
-        data: DataFiles<SimDisk>,
+        data: OpenFiles<A::Storage>,
         disk: SimDisk,
         reader: Reader<SimDisk>,
         handshake: SharedHandshakePolicy,
@@ -229,7 +226,7 @@ impl<A: App> World<A> {
         self.end_shutdown(host)
     }
 
-    fn on_disk_event(&mut self, host: usize, event: DiskEvent<Machine<A>>) -> Checked {
+    fn on_disk_event(&mut self, host: usize, event: DiskEvent<A::Storage>) -> Checked {
         let restored = self.note_disk_event(host, &event);
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
@@ -251,15 +248,18 @@ impl<A: App> World<A> {
             return;
         };
         let received = match &message {
-            PeerEvent::Envelope(envelope) => {
+            PeerEvent::Message {
+                message: PeerMessage::Raft(envelope),
+                ..
+            } => {
                 if process.replica.view().term > envelope.term {
                     self.marks.hit(Mark::OldTerm);
                 }
                 Some(TraceEvent::Received(envelope.clone()))
             }
-            PeerEvent::Ping {
+            PeerEvent::Message {
                 from,
-                message: PingMessage::Pong { .. },
+                message: PeerMessage::Ping(PingMessage::Pong { .. }),
             } => {
                 // I26 uses these answers to check that a replaced voter was really silent.
                 let answer = (self.events.now(), host, *from);
@@ -437,23 +437,10 @@ impl<A: App> World<A> {
     pub(crate) fn carry_out_action(
         &mut self,
         host: usize,
-        action: Action<crate::app::Output<A>, A::Write, A::Read>,
+        action: Action<A::Storage, A::Write, A::Read>,
     ) -> Checked {
         match action {
-            Action::Send(envelope) => return self.send(host, envelope),
-            Action::SendBootstrap { to, message } => {
-                let body = wire::encode_bootstrap(&message);
-                self.send_body(
-                    host,
-                    Channel::messages(to),
-                    (wire::kind::BOOTSTRAP, vec![body]),
-                );
-            }
-            Action::SendPing { to, message } => {
-                let frame = (wire::kind::PING, vec![wire::encode_ping(&message)]);
-                self.send_body(host, Channel::messages(to), frame);
-            }
-            Action::SendFetch { to, message } => self.send_fetch(host, to, &message),
+            Action::Send { to, message } => return self.send_message(host, to, message),
             Action::CloseBulk { to } => self.close_bulk(host, to),
             Action::Persist(job) => return self.persist(host, job),
             Action::Fetch(job) => {
@@ -464,8 +451,8 @@ impl<A: App> World<A> {
                 self.events
                     .schedule_in(delay, Event::ReadDone { host, epoch, job });
             }
-            Action::Snapshot(action) => self.on_snapshot_action(host, action),
-            Action::History(task) => self.add_task(host, Task::History(task)),
+            Action::Work(job) => self.start_job(host, job),
+            Action::Restore { file } => self.start_restore(host, file),
             Action::CompactLog { up_to } => return self.compact_log(host, up_to),
             Action::RetireSegments => return self.retire_segments(host),
             Action::Peers(nodes) => self.update_peers(host, nodes),
@@ -542,18 +529,12 @@ impl<A: App> World<A> {
     pub(crate) fn answer(
         &mut self,
         host: usize,
-        act: impl FnOnce(&mut A, &mut Context<'_, A::Machine>, &mut crate::app::Sim<'_, A>),
+        act: impl FnOnce(&mut A, &mut Context<'_, A>, &mut crate::app::Sim<'_, A>),
     ) -> Checked {
         let Some(mut process) = self.hosts[host].process.take() else {
             return Ok(());
         };
-        let view = process.replica.view();
-        let archive = &process.replica.history().archive().clone();
-        let mut context = Context {
-            archive,
-            machine: &mut process.replica.machine_mut().inner,
-            view,
-        };
+        let mut context = Context::of(&mut process.replica);
         let mut effects = Vec::new();
         let mut sim = crate::app::Sim {
             now: self.events.now(),

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use raft_node_replica::ticks::tick_times;
+
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::Violation;
 use crate::random::between;
 use crate::world::{Checked, Event, World};
-use raft_kv::internals::config::tick_times;
 
 /// How long a node may take to answer its requests. If it leads, it may take an election timeout.
 const GRACE: Duration = Duration::from_millis(300);

@@ -4,36 +4,36 @@
 use std::collections::VecDeque;
 
 use raft_core::{LogId, NodeId};
+use raft_kv_files::history::HistoryResult;
+use raft_kv_files::{StoreJob, StoreResult};
 use raft_log::Log;
 use raft_log_sim::SimDisk;
+use raft_node_disk::{Lane, Task, Worker};
+use raft_node_machine::StateMachine;
+use raft_node_machine::wire::SnapshotFile;
+use raft_node_replica::wire::{SnapshotMessage, SnapshotProgress};
+use raft_node_replica::{DiskEvent, Exit, Received, WorkerJob, WorkerResult, Written};
 
-use crate::app::{App, Machine};
+use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::Violation;
-use crate::network::Channel;
 use crate::node::disk::lost_power;
 use crate::node::host::dir;
+use crate::node::storage::{OpenFiles, SimStorage};
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
-use raft_kv::internals::inbox::DiskEvent;
-use raft_kv::internals::snapshot::{Lane, Task, Worker, WorkerResult, Written};
-use raft_kv::node::data::{DataFiles, LostValues};
-use raft_kv::node::history::HistoryResult;
-use raft_kv::node::replica::{Received, SnapshotAction, WorkerJob};
-use raft_kv::node::{Exit, StateMachine};
-use raft_kv::wire::{self, FetchMessage, SnapshotMessage, SnapshotProgress};
 
 /// The snapshot threads of a process.
-pub(crate) struct Snapshots<S> {
-    worker: Worker<SimDisk>,
-    pub(crate) data: DataFiles<SimDisk>,
+pub(crate) struct Snapshots<S: SimStorage> {
+    worker: Worker<S, SimDisk>,
+    pub(crate) data: OpenFiles<S>,
     lanes: [VecDeque<Task<S>>; 5],
     /// The leader that was last told about the progress of a transfer.
     reported_to: Option<NodeId>,
 }
 
-impl<S> Snapshots<S> {
-    pub(crate) fn new(log: &Log<SimDisk>, data: DataFiles<SimDisk>, disk: SimDisk) -> Self {
+impl<S: SimStorage> Snapshots<S> {
+    pub(crate) fn new(log: &Log<SimDisk>, data: OpenFiles<S>, disk: SimDisk) -> Self {
         Self {
             worker: Worker::new(log.snapshots(), data.clone(), disk, dir()),
             data,
@@ -44,35 +44,30 @@ impl<S> Snapshots<S> {
 }
 
 impl<A: App> World<A> {
-    pub(crate) fn on_snapshot_action(&mut self, host: usize, action: SnapshotAction) {
-        match action {
-            SnapshotAction::Do(job) => {
-                match job {
-                    WorkerJob::Write {
-                        received: Received::Items(_),
-                        ..
-                    } => self.hit(Mark::ItemsFetched),
-                    WorkerJob::LoadValues { .. } => self.hit(Mark::ValuesLoaded),
-                    WorkerJob::RemoveRetired { .. } => self.hit(Mark::DataFilesRemoved),
-                    _ => {}
-                }
-                self.add_task(host, Task::Job(job));
-            }
-            SnapshotAction::Restore { file } => {
-                if let Some(process) = &self.hosts[host].process {
-                    let machine = process.replica.machine().empty();
-                    self.add_task(host, Task::Restore { file, machine });
-                }
-            }
-            SnapshotAction::Send { to, message } => {
-                self.note_progress(host, to, &message);
-                let body = vec![wire::encode_snapshot_message(&message)];
-                self.send_body(host, Channel::messages(to), (wire::kind::SNAPSHOT, body));
-            }
+    pub(crate) fn start_job(&mut self, host: usize, job: WorkerJob<A::Storage>) {
+        match &job {
+            WorkerJob::Write {
+                received: Received::Parts(_),
+                ..
+            } => self.hit(Mark::ItemsFetched),
+            WorkerJob::Storage(job) => match A::Storage::store_job(job) {
+                Some(StoreJob::LoadValues { .. }) => self.hit(Mark::ValuesLoaded),
+                Some(StoreJob::RemoveRetired { .. }) => self.hit(Mark::DataFilesRemoved),
+                _ => {}
+            },
+            _ => {}
+        }
+        self.add_task(host, Task::Job(job));
+    }
+
+    pub(crate) fn start_restore(&mut self, host: usize, file: SnapshotFile) {
+        if let Some(process) = &self.hosts[host].process {
+            let machine = process.replica.machine().empty();
+            self.add_task(host, Task::Restore { file, machine });
         }
     }
 
-    fn note_progress(&mut self, host: usize, leader: NodeId, message: &SnapshotMessage) {
+    pub(crate) fn note_progress(&mut self, host: usize, leader: NodeId, message: &SnapshotMessage) {
         if let SnapshotMessage::Progress {
             progress: SnapshotProgress::Fetching { blocks },
             ..
@@ -85,24 +80,15 @@ impl<A: App> World<A> {
         }
     }
 
-    pub(crate) fn send_fetch(&mut self, host: usize, to: NodeId, message: &FetchMessage) {
-        let channel = if message.is_bulk() {
-            self.open_bulk(host, to);
-            Channel::snapshots(to)
-        } else {
-            Channel::messages(to)
-        };
-        let body = wire::encode_fetch(message);
-        self.send_body(host, channel, (wire::kind::FETCH, body));
-    }
-
     /// Checks that a node has given up only compacted revisions, unless it has a reason (I24).
     pub(crate) fn check_history_kept(&mut self, host: usize) -> Checked {
         let machine = &mut self.hosts[host];
         let Some(process) = machine.process.as_mut().filter(|_| !machine.damaged) else {
             return Ok(());
         };
-        let keeper = process.replica.history();
+        let Some(keeper) = process.replica.storage().history_keeper() else {
+            return Ok(());
+        };
         let store = &process.replica.machine().inner;
         let Some(store) = A::store(store).filter(|_| keeper.bytes_max() == u64::MAX) else {
             return Ok(());
@@ -140,7 +126,7 @@ impl<A: App> World<A> {
     }
 
     /// Adds a task to the queue of its thread.
-    pub(crate) fn add_task(&mut self, host: usize, task: Task<Machine<A>>) {
+    pub(crate) fn add_task(&mut self, host: usize, task: Task<A::Storage>) {
         let lane = task.lane();
         let Some(process) = &mut self.hosts[host].process else {
             return;
@@ -177,7 +163,7 @@ impl<A: App> World<A> {
         let answer = snapshots.worker.run(task, &|| false);
         let power_lost = answer.as_ref().and_then(failure);
         let power_lost = power_lost.is_some_and(|why| lost_power(&why));
-        let answer = answer.map(DiskEvent::Snapshot);
+        let answer = answer.map(DiskEvent::Worker);
         process.inbox.disk.extend(answer);
         self.schedule_round(host);
         if more {
@@ -196,21 +182,25 @@ impl<A: App> World<A> {
     pub(crate) fn note_disk_event(
         &mut self,
         host: usize,
-        event: &DiskEvent<Machine<A>>,
+        event: &DiskEvent<A::Storage>,
     ) -> Option<(LogId, u64)> {
         match event {
             DiskEvent::Full(false) => self.hit(Mark::DiskFull),
-            DiskEvent::Snapshot(WorkerResult::Taken {
+            DiskEvent::Worker(WorkerResult::Taken {
                 finished: Ok(_), ..
             }) => self.hit(Mark::SnapshotTaken),
-            DiskEvent::Snapshot(WorkerResult::History(HistoryResult::Received(Ok(Some(_))))) => {
-                self.hit(Mark::HistoryFetched);
+            DiskEvent::Worker(WorkerResult::Storage(result)) => {
+                if let Some(StoreResult::History(HistoryResult::Received(Ok(Some(_))))) =
+                    A::Storage::store_result(result)
+                {
+                    self.hit(Mark::HistoryFetched);
+                }
             }
-            DiskEvent::Snapshot(WorkerResult::Written {
+            DiskEvent::Worker(WorkerResult::Written {
                 written: Written::Whole(..),
                 ..
             }) if !self.hears_leader(host) => self.hit(Mark::SnapshotRepaired),
-            DiskEvent::Snapshot(WorkerResult::Restored { last, machine }) => {
+            DiskEvent::Worker(WorkerResult::Restored { last, machine }) => {
                 return Some((*last, machine.state_hash()));
             }
             _ => {}
@@ -235,7 +225,7 @@ impl<A: App> World<A> {
 }
 
 /// Returns why a task failed, if the node continues without its result.
-fn failure<S>(answer: &WorkerResult<S>) -> Option<String> {
+fn failure<S: SimStorage>(answer: &WorkerResult<S>) -> Option<String> {
     // A power loss during a task shows only in the text of its error, which `run_task` checks.
     match answer {
         WorkerResult::Taken {
@@ -244,17 +234,24 @@ fn failure<S>(answer: &WorkerResult<S>) -> Option<String> {
         | WorkerResult::Read {
             error: Some(why), ..
         }
-        | WorkerResult::LacksValues {
-            lost: LostValues { why, .. },
-            ..
-        }
-        | WorkerResult::ValuesLoaded(Err(LostValues { why, .. }))
-        | WorkerResult::ItemsLost(why)
+        | WorkerResult::PartsLost(why)
         | WorkerResult::Written {
             written: Written::Failed { why, .. },
             ..
         } => Some(why.clone()),
-        WorkerResult::History(
+        WorkerResult::NotTaken { cause: result, .. } | WorkerResult::Storage(result) => {
+            failure_of_store(S::store_result(result)?)
+        }
+        _ => None,
+    }
+}
+
+fn failure_of_store(result: &StoreResult) -> Option<String> {
+    match result {
+        StoreResult::LacksValues(lost) | StoreResult::ValuesLoaded(Err(lost)) => {
+            Some(lost.why.clone())
+        }
+        StoreResult::History(
             HistoryResult::Opened(Err(why))
             | HistoryResult::Written(Err(why))
             | HistoryResult::Received(Err(why)),

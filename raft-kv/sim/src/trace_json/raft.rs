@@ -4,11 +4,10 @@ use raft_core::{
     AppendResult, Entry, Envelope, HardState, Index, LogId, MemberId, Membership, Message, NodeId,
     Payload, RequestId, Sender, Snapshot, Term,
 };
+use raft_kv_api::{Operation, wire};
 
 use super::field::Field;
 use crate::trace::NodeState;
-use raft_kv::api::Operation;
-use raft_kv::wire;
 
 impl From<Index> for Field {
     fn from(index: Index) -> Self {

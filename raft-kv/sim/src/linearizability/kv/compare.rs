@@ -1,7 +1,8 @@
 //! Evaluates the conditions of writes.
 
+use raft_kv_api::{Field, Relation};
+
 use super::state::Record;
-use raft_kv::api::{Field, Relation};
 
 pub(super) fn compare(record: Option<&Record>, relation: Relation, field: &Field) -> bool {
     let number = |of: fn(&Record) -> u64| record.map_or(0, of);

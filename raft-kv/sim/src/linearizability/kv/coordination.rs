@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use super::state::StoreState;
-use raft_kv::api::{
+use raft_kv_api::{
     CommandReply, Delete, LeaseId, LeaseReply, LeaseRequest, Refusal, RevokeReply, Step, StepReply,
     Transaction, TransactionReply,
 };
+
+use super::state::StoreState;
 
 impl StoreState {
     /// Executes a transaction. All conditions are checked before the first step, including those of

@@ -1,18 +1,19 @@
 //! The model of the key-value store.
 //!
-//! It is written from the documentation of [`raft_kv::api`], not from the code of
-//! [`raft_kv::store`] that it checks.
+//! It is written from the documentation of [`raft_kv_api`], not from the code of
+//! [`raft_kv_store`] that it checks.
 
 mod compare;
 mod coordination;
 mod show;
 mod state;
 
-use super::Model;
-use raft_kv::api::{
-    self, CommandReply, GrantReply, LeaseReply, LeaseRequest, Query, QueryReply, Revision,
+use raft_kv_api::{
+    self as api, CommandReply, GrantReply, LeaseReply, LeaseRequest, Query, QueryReply, Revision,
     SessionReply,
 };
+
+use super::Model;
 
 pub use state::StoreState;
 
@@ -36,6 +37,8 @@ pub enum Input {
 pub enum Output {
     /// The answer to a write.
     Write(CommandReply),
+    /// The answer to a write, if its session gave it instead of the store.
+    Session(SessionReply),
     /// The answer to a query.
     Read {
         /// The key-values.
@@ -81,7 +84,12 @@ impl Model for StoreModel {
 
         let mut next = state.clone();
         let fits = match (input, output) {
-            (Input::Write(operation), None) => write(&mut next, operation, None),
+            // The store did not execute the command.
+            (Input::Write(_), Some(Output::Session(SessionReply::TooManyOutstanding))) => true,
+            // The reply is unknown in both cases.
+            (Input::Write(operation), None | Some(Output::Session(SessionReply::Forgotten))) => {
+                write(&mut next, operation, None)
+            }
             (Input::Write(operation), Some(Output::Write(reply))) => {
                 write(&mut next, operation, Some(reply))
             }
@@ -107,8 +115,6 @@ impl Model for StoreModel {
 /// Executes a write, and returns whether the reply that the client got is correct.
 fn write(state: &mut StoreState, operation: &api::Operation, reply: Option<&CommandReply>) -> bool {
     let granted = match reply {
-        // The store did not execute the command.
-        Some(CommandReply::Session(SessionReply::TooManyOutstanding)) => return true,
         Some(CommandReply::Granted(GrantReply { lease })) => Some(*lease),
         _ => None,
     };
@@ -117,9 +123,5 @@ fn write(state: &mut StoreState, operation: &api::Operation, reply: Option<&Comm
         return true;
     };
 
-    match reply {
-        // The reply is unknown in both cases.
-        None | Some(CommandReply::Session(SessionReply::Forgotten)) => true,
-        Some(reply) => *reply == expected,
-    }
+    reply.is_none_or(|reply| *reply == expected)
 }

@@ -1,12 +1,12 @@
 //! Describes requests and answers in one line, including the values.
 
 use bytes::Bytes;
-
-use super::{Input, Output};
-use raft_kv::api::{
+use raft_kv_api::{
     CommandReply, Condition, Delete, DeleteReply, Field, KeyRange, KeyValue, Operation, Put,
     PutReply, Query, QueryReply, SortBy,
 };
+
+use super::{Input, Output};
 
 pub(super) fn describe(input: &Input, output: Option<&Output>) -> String {
     let input = match input {
@@ -118,6 +118,7 @@ fn answer(output: &Output) -> String {
             format!("failed @{revision}, {current}")
         }
         Output::Write(other) => format!("{other:?}"),
+        Output::Session(reply) => format!("Session({reply:?})"),
     }
 }
 

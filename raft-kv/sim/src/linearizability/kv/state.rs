@@ -6,14 +6,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::compare::compare;
-use super::show;
-use raft_kv::api::{
+use raft_kv_api::{
     CommandReply, Condition, Delete, DeleteReply, Event, Expire, Grant, GrantReply, KeyRange,
     KeyValue, LeaseId, Operation, Put, PutReply, Query, QueryReply, Refusal, Revision, Revoke,
     SortBy,
 };
+
+use super::compare::compare;
+use super::show;
 
 /// The keys, the leases and the revision of the store.
 #[derive(Clone, PartialEq, Eq, Hash)]
