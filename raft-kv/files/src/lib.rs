@@ -26,7 +26,7 @@ mod worker;
 
 pub use machine::{HoldsStore, StoreImage};
 pub use storage::StoreStorage;
-pub use worker::{StoreJob, StoreObjectToRead, StoreResult, StoreWorker};
+pub use worker::{StoreJob, StoreObjectToRead, StoreResult, StoreWorker, take_snapshot};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

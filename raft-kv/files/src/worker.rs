@@ -163,7 +163,7 @@ impl<M: HoldsStore, F: Files> StorageWorker<StoreStorage<M>, F> for StoreWorker<
 }
 
 /// Writes a checkpoint, or a snapshot with all keys if the store is small.
-fn take_snapshot<F: Files>(
+pub fn take_snapshot<F: Files>(
     snapshots: &Snapshots<F>,
     data: &DataFiles<F>,
     head: &SnapshotHead,

@@ -8,8 +8,7 @@ use raft_log::{Files, FlippedBit, OpenError, RecordId, Recovery, Remains, Salvag
 use raft_node_disk::{members_file, safe_metadata};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_replica::convert;
-use raft_node_replica::convert;
-use raft_node_replica::wire::Metadata;
+use raft_node_replica::wire::{Metadata, decode_identity, decode_metadata};
 
 use super::{Candidate, RecoverError, Unused};
 
@@ -190,7 +189,7 @@ impl<F: Files> Directory<F> {
         memberships.extend(first.map(|membership| (Index(1), membership)));
         memberships.extend(members_file::read(files, dir));
 
-        let identity = wire::decode_identity(remains.identity().to_vec().into());
+        let identity = decode_identity(remains.identity().to_vec().into());
         Ok(Self {
             path: dir.to_path_buf(),
             member: identity.ok().map(|identity| MemberId {
@@ -267,7 +266,7 @@ impl LogFacts {
         let recovery = &verified.recovery;
         let stored = recovery.metadata.clone();
         let stored = stored.ok_or_else(|| RecoverError::NotFormed(dir.to_path_buf()))?;
-        let metadata = wire::decode_metadata(stored.into());
+        let metadata = decode_metadata(stored.into());
         let metadata =
             metadata.map_err(|error| RecoverError::content(dir.display().to_string(), error))?;
 
@@ -295,7 +294,7 @@ pub(super) fn stored_metadata<F: Files>(
     remains: &Remains<F>,
 ) -> impl Iterator<Item = (LogId, Metadata)> {
     remains.metadata().filter_map(|(last, bytes)| {
-        let metadata = wire::decode_metadata(bytes.to_vec().into()).ok()?;
+        let metadata = decode_metadata(bytes.to_vec().into()).ok()?;
         Some((LogId::new(last.index, last.term), metadata))
     })
 }

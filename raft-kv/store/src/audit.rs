@@ -8,15 +8,12 @@
 use std::collections::BTreeSet;
 
 use raft_core::Index;
-use raft_kv_api::access::{Access, User};
+use raft_kv_api::access::{AUDIT, Access, User};
 use raft_kv_api::{KeyRange, Operation, Revision, SetAlarm};
 use tracing::{Level, debug, enabled, info};
 
 use super::Store;
 use crate::access::Rules;
-
-/// The target of audit records. Changed keys have the level DEBUG, and all others INFO.
-pub const AUDIT: &str = "raft_kv::audit";
 
 /// The most keys of one command that are recorded one by one. More would delay the node loop.
 const KEYS_MAX: usize = 1000;

@@ -67,7 +67,6 @@ use leases::Leases;
 use lessor::Lessor;
 use snapshot::KeySource;
 
-pub use audit::AUDIT;
 pub use import::Import;
 pub use item::{Item, ItemId, Metadata};
 pub use item_ids::ItemIds;

@@ -86,7 +86,7 @@
 //! |---|---|
 //! | 8 | version: how often the document was changed |
 //! | 4 | length of the document; at most 1 MiB |
-//! | … | the access document as in the wire format, with the shortest form of each number |
+//! | … | the access document (`raft-kv/api/src/wire_format.rs`), with the shortest form of each number |
 //!
 //! ## Alarms
 //!
@@ -163,9 +163,9 @@
 //!
 //! ## Checkpoint
 //!
-//! The key-values of a checkpoint (see the wire format) are in data files. Instead
-//! of the keys, it has a length, 4 bytes, and the list of the ids that only the history needs. In
-//! the history, a key-value that is *here* is only its id: mod revision 8, step 4.
+//! The key-values of a checkpoint (`raft-kv/node/machine/src/wire_format.rs`) are in data files.
+//! Instead of the keys, it has a length, 4 bytes, and the list of the ids that only the history
+//! needs. In the history, a key-value that is *here* is only its id: mod revision 8, step 4.
 //!
 //! ## Incremental backup
 //!

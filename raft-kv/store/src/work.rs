@@ -5,11 +5,11 @@
 //! them, and [`Store::visited_by`] counts that.
 
 use bytes::Bytes;
+use raft_kv_api::access::has_limited_share;
 use raft_kv_api::wire::{self, LIST_MAX, packed};
 use raft_kv_api::{KeyRange, Operation, Query, Revoke, Step, Transaction};
 
 use super::Store;
-use crate::access::has_limited_share;
 
 /// A larger command may be long, even if it sets only one key.
 const SHORT_BYTES: usize = 1024;

@@ -518,7 +518,7 @@ fn an_unknown_command_stops_the_node_and_changes_nothing() {
         (changed(1, 2), "needs cluster version 2, and 1 is in force"),
         (set_version, "start raft-kv 9.8.7 or later"),
         (changed(7, 1), "the bytes end too early"),
-        (changed(7, 2), "the bytes end too early"),
+        (changed(7, 2), "a field has the wrong type"),
         (good.slice(..3), "the bytes end too early"),
         (Bytes::new(), "the bytes end too early"),
     ] {

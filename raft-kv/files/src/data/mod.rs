@@ -334,7 +334,7 @@ impl<F: Files> DataFiles<F> {
     }
 
     /// Removes the files that were retired by a checkpoint up to this one, which the log refers to.
-    pub(crate) fn remove_retired(&self, recorded: Index) {
+    pub fn remove_retired(&self, recorded: Index) {
         let mut garbage = self.catalog.lists().retired.clone();
         garbage.retain(|(at, _)| *at <= recorded);
         for (_, file) in &garbage {

@@ -71,7 +71,7 @@ fn decode(mut half: Bytes) -> Option<(Index, Membership)> {
 
 /// Records a committed membership, unless the file has a later one. The same one is written again,
 /// because one half may be damaged.
-pub(crate) fn write<F: Files>(
+pub fn write<F: Files>(
     files: &F,
     dir: &Path,
     at: Index,

@@ -10,16 +10,16 @@ use raft_core::{
 };
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Operation};
-use raft_kv_files::StoreStorage;
 use raft_kv_files::data::DataConfig;
 use raft_kv_files::history::{HistoryTask, HistoryWorker};
+use raft_kv_files::{HoldsStore, StoreStorage, take_snapshot};
 use raft_kv_store::backup::Summary;
 use raft_kv_store::{self as store, Item, Settings, Store};
 use raft_log::{Batch, Options, Record};
 use raft_log_sim::SimDisk;
-use raft_node_disk::{self as disk, Directory, members_file, snapshot};
+use raft_node_disk::{self as disk, Directory, members_file};
 use raft_node_machine::wire::{self, SnapshotHead};
-use raft_node_machine::{Hosted, Sessions, StateMachine};
+use raft_node_machine::{Sessions, StateMachine};
 use raft_node_replica::wire::{Metadata, encode_metadata};
 use raft_node_replica::{Garbage, encode_fallback};
 
@@ -114,9 +114,10 @@ impl Cluster {
                 node: id,
                 incarnation,
             } = member(node);
-            let opened = disk::open_with(disk.clone(), &dir(node), id.0, options(), || incarnation);
-            let mut directory = opened.unwrap();
-            directory.data.config = data;
+            let opened = disk::open_with(disk.clone(), &dir(node), id.0, options(), data, || {
+                incarnation
+            });
+            let directory = opened.unwrap();
             members_file::write(&disk, &dir(node), Index(1), &membership).unwrap();
 
             let mut state = store::with_sessions(Settings::default());
@@ -258,8 +259,8 @@ impl Cluster {
 
         let Directory { log, data, .. } = directory;
         let snapshots = log.snapshots();
-        let image = state.image();
-        let taken = snapshot::take(&snapshots, data, &head, image, Garbage::Limit, &|| false);
+        let image = state.store_image();
+        let taken = take_snapshot(&snapshots, data, &head, image, Garbage::Limit, &|| false);
         log.commit(Batch::new().snapshot(&taken.unwrap())).unwrap();
         data.remove_retired(last.index);
 
@@ -309,7 +310,14 @@ impl Cluster {
             incarnation,
         } = member(node);
         let settings = (options(), CHECKPOINTS);
-        let loaded = disk::load(disk, &dir(node), id.0, settings, incarnation, &mut empty());
+        let loaded = disk::load::<StoreStorage, _>(
+            disk,
+            &dir(node),
+            id.0,
+            settings,
+            incarnation,
+            &mut empty(),
+        );
         if let Ok((directory, _)) = loaded {
             directory.log.close().unwrap();
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clap::ArgMatches;
 use raft_kv::{Exit, NodeConfigError, NodeStartError, Server, StartError};
-use raft_kv_store::AUDIT;
+use raft_kv_api::access::AUDIT;
 use raft_node_replica::bootstrap::BootstrapError;
 use raft_node_replica::{Fatal, ReplicaError};
 use tokio::signal::unix::{Signal, SignalKind, signal};

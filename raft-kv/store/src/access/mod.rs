@@ -21,4 +21,4 @@ mod rules;
 mod share;
 
 pub use rules::Rules;
-pub use share::{Counts, has_limited_share, is_fair};
+pub use share::Counts;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
+use raft_kv_api::access::has_limited_share;
 use raft_kv_api::access::{
     ADMIN, Access, AccessToken, Caller, Denied, DeniedAction, KeyGrant, MONITOR, NODE, ROOT,
     Rights, Role, User, WouldRefuse,
@@ -14,7 +15,6 @@ use raft_kv_api::range_ends::{RangeEnds, key_ends, range_ends};
 use raft_kv_api::{LeaseId, RequestError};
 use raft_node_machine::hash::ItemHash;
 
-use super::has_limited_share;
 use super::key_set::{KeySet, have_all, have_each};
 use super::need::{Check, Keys, Need};
 use crate::hash;

@@ -3,18 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raft_kv_api::access::ADMIN;
-
-/// Whether a user who has `own` may take more, while `left` is free. One user gets at most half,
-/// and cannot keep the others out.
-pub fn is_fair(user: &[u8], own: usize, left: usize) -> bool {
-    !has_limited_share(user) || own < left
-}
-
-/// False for `admin`, and for clients without TLS, which are no users.
-pub fn has_limited_share(user: &[u8]) -> bool {
-    !user.is_empty() && user != ADMIN.as_bytes()
-}
+use raft_kv_api::access::is_fair;
 
 /// How many things each user has.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -79,6 +68,8 @@ impl Counts {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_api::access::ADMIN;
+
     use super::*;
 
     #[test]
