@@ -1,5 +1,5 @@
 //! Users with limited rights, on real nodes with certificates.
-//! `raft-kv/src/node/server/access_tests` has every kind of request.
+//! `raft-kv/service/src/access_tests` has every kind of request.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Specifies what this crate sends and expects, in enough detail for another implementation. It
 //! does not specify the *bodies* of a node's frames, which belong to the caller's protocol: see
-//! `raft-kv/store/src/wire_format.rs`.
+//! `raft-kv/node/protocol/src/wire_format.rs`.
 //!
 //! All numbers are unsigned and little-endian. `CRC32C` is the Castagnoli polynomial, reflected,
 //! with initial value and final XOR of all ones; CRC32C of `123456789` is `0xE3069283`, of nothing

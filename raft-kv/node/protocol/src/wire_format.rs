@@ -56,7 +56,7 @@
 //!   handshake since its last start (node information), that it supports a
 //!   newer version. Every member has answered recently. The membership is committed and not joint.
 //!   A node that does not support the current cluster version is not added. The comment at the top
-//!   of `raft-kv/node/replica/src/replica/upgrade.rs` explains why these rules are sufficient.
+//!   of `raft-kv/node/replica/src/parts/upgrade.rs` explains why these rules are sufficient.
 //! - **The cluster version determines the version of a store snapshot**, not the newest version
 //!   that the node supports. Equal states must have equal bytes on nodes of different releases, and
 //!   every member must be able to read them.

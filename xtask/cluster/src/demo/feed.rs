@@ -23,7 +23,7 @@
 //! or null. `at` and `status_at` are in milliseconds since 1970. An event has one of these fields:
 //!
 //! - `message`: Messages between two nodes. The number is from
-//!   `raft-kv/store/src/wire_format.rs`. `granted` is for answers to a candidate.
+//!   `raft-kv/node/replica/src/wire_format.rs`. `granted` is for answers to a candidate.
 //! - `leads`: The node with this number sent its first message as the leader of `term`.
 //! - `node`: The process or the network of this node changed. `did` is `started`, `resumed`,
 //!   `paused`, `stopped`, `isolated` or `reconnected`.

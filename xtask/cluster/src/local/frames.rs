@@ -2,7 +2,7 @@
 //!
 //! xtask does not link the other crates. So this module has its own parser for the few bytes that
 //! it needs, as specified in `raft-net-tcp/src/frame_format.rs` and
-//! `raft-kv/store/src/wire_format.rs`.
+//! `raft-kv/node/replica/src/wire_format.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::Sender;
@@ -23,7 +23,7 @@ pub const ELECTION_MESSAGES: [u8; 5] = [1, 2, 3, 4, 10];
 /// A Raft message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The number of its type in `raft-kv/store/src/wire_format.rs`.
+    /// The number of its type in `raft-kv/node/replica/src/wire_format.rs`.
     pub number: u8,
     /// The sender's term.
     pub term: u64,
@@ -198,7 +198,8 @@ mod tests {
 
     /// The envelopes in the golden files of raft-kv.
     fn golden_envelopes() -> Vec<Vec<u8>> {
-        let source = include_str!("../../../../raft-kv/node/replica/tests/wire/samples/envelopes.rs");
+        let source =
+            include_str!("../../../../raft-kv/node/replica/tests/wire/samples/envelopes.rs");
         let texts = source.split('"').skip(1).step_by(2);
         let envelopes = texts.filter(|text| text.starts_with("01 "));
         let decode = |text: &str| {
