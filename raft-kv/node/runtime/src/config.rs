@@ -199,6 +199,7 @@ impl NodeConfig {
         let cluster = cluster.into_iter();
         let cluster: BTreeMap<u64, String> =
             cluster.map(|(id, address)| (id, address.into())).collect();
+
         Self {
             id,
             // Empty if the list lacks `id`. `validate` reports that.
@@ -235,6 +236,7 @@ impl NodeConfig {
     pub fn core(&self, seed: u64) -> Result<Config, NodeConfigError> {
         let election_timeout_ticks = ticks("election_timeout", self.election_timeout)?;
         let heartbeat_ticks = ticks("heartbeat", self.heartbeat)?;
+
         let config = Config::new(seed);
         let config = Config {
             election_timeout_ticks,
@@ -254,6 +256,7 @@ impl NodeConfig {
             }),
             ..config
         };
+
         config.validate().map_err(|error| match error {
             ConfigError::ElectionTooShort { .. } => NodeConfigError::ElectionTooShort {
                 election_timeout: self.election_timeout,
@@ -275,6 +278,7 @@ impl NodeConfig {
         if !self.cluster.is_empty() {
             check_initial_members(&self.initial_members(), NodeId(self.id))?;
         }
+
         let cluster = self.cluster.values().map(|address| ("cluster", address));
         let dialed = self.dial_override.values();
         let dialed = dialed.map(|address| ("dial_override", address));
@@ -286,6 +290,7 @@ impl NodeConfig {
         if let Some(host) = self.http_hosts.iter().find(|host| !is_host_name(host)) {
             return Err(NodeConfigError::HttpHost(host.clone()));
         }
+
         if self.join && !self.cluster.is_empty() {
             return Err(NodeConfigError::FoundAndJoin);
         }
@@ -295,12 +300,14 @@ impl NodeConfig {
         if self.tls_dir.is_none() && self.tls_migrate {
             return Err(NodeConfigError::NothingToMigrateTo);
         }
+
         if self.snapshot_every == 0 || self.snapshot_bytes == 0 {
             return Err(NodeConfigError::NoSnapshots);
         }
         if !(1..=24 * 60 * 60).contains(&self.replace_after.as_secs()) {
             return Err(NodeConfigError::ReplaceAfter(self.replace_after));
         }
+
         // As when the log is opened, but before anything is created on the disk.
         raft_log::Options {
             segment_bytes: self.segment_bytes,
@@ -320,6 +327,7 @@ pub(crate) fn check_address(address: &str) -> Result<(), AddressError> {
         let colon = !bracketed && host.contains(':');
         !host.is_empty() && !colon && host.chars().all(fits) && port.parse::<u16>().is_ok()
     });
+
     if good {
         Ok(())
     } else {

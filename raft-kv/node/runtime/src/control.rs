@@ -165,12 +165,10 @@ impl<P: Protocol> NodeControl<P> {
         id: u64,
         address: impl Into<String>,
     ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
-        let address = address.into();
-        let voter = true;
         let add = Admin::AddMember {
             id,
-            address,
-            voter,
+            address: address.into(),
+            voter: true,
             standby: false,
             force: false,
         };

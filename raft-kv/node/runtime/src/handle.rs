@@ -91,6 +91,7 @@ impl<S: Service> Handle<S> {
             exit: exit_seen,
             client: client.expect("the address has a port"),
         });
+
         Ok(Self {
             control: NodeControl {
                 node,
@@ -212,6 +213,7 @@ impl<S: Service> Handle<S> {
                 Err(why) => Err((inspect, why)),
             });
         }));
+
         let batch = LoopRequest::Batch {
             writes: Vec::new(),
             reads: vec![ReadRequest {
@@ -220,10 +222,11 @@ impl<S: Service> Handle<S> {
                 waiter,
             }],
         };
-        let requests = &self.requests;
-        requests.send(batch).await.map_err(|_| None)?;
+
+        self.requests.send(batch).await.map_err(|_| None)?;
         let result: Result<Result<T, Box<dyn Any + Send>>, (F, NotDone)> =
             answer.await.map_err(|_| None)?;
+
         match result {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(panic)) => resume_unwind(panic),
@@ -246,6 +249,7 @@ impl<S: Service> Handle<S> {
         let mut writer = self
             .on_disk(move || BackupWriter::create(&file, false))
             .await?;
+
         let stream = self.client().backup().await;
         let mut stream = stream.map_err(|error| self.not_done(&error))?;
         while let Some(bytes) = stream.next().await.map_err(|error| self.not_done(&error))? {
@@ -253,6 +257,7 @@ impl<S: Service> Handle<S> {
                 .on_disk(move || writer.write_all(&bytes).map(|()| writer))
                 .await?;
         }
+
         let backup = self.on_disk(move || writer.finish::<C>()).await?;
         Ok(backup.summary())
     }
@@ -281,6 +286,7 @@ impl<S: Service<Protocol = Opaque>> Handle<S> {
         if self.node.view.borrow().version < version {
             self.wait_for_version(version, deadline).await?;
         }
+
         let client = self.node.client.until(deadline);
         tokio::select! {
             // A response counts, even if the node has stopped at the same time.
@@ -297,6 +303,7 @@ impl<S: Service<Protocol = Opaque>> Handle<S> {
         if timeout_at(deadline, raised).await.is_ok() {
             return Ok(());
         }
+
         // The time is over. Find out which member holds the version back.
         let mut why = format!("the command needs version {version}");
         let overview = self.overview().await;

@@ -94,12 +94,14 @@ pub(crate) async fn launch<S: Service>(
         http,
         http2,
     } = application;
+
     config.validate()?;
     let versions: &[&str] = match (&http, http2) {
         (Some(_), true) => &["h2", "http/1.1"],
         (Some(_), false) => &["http/1.1"],
         (None, _) => &[],
     };
+
     let security = Arc::new(NodeSecurity::load(&config, versions)?);
     let network = network_with(&config, open_files);
     let connections_max = network.client.connections_max;
@@ -177,6 +179,7 @@ fn run<S: Service>(
         security,
         http,
     } = endpoint;
+
     let member = directory.member;
     // The first client may be a removed node.
     if let Some(raft) = replica.raft() {
@@ -217,6 +220,7 @@ fn run<S: Service>(
         &security,
         seen,
     );
+
     let http_ended = http.map(|serve| {
         serve(HttpPort {
             connections,
@@ -250,6 +254,7 @@ fn run<S: Service>(
         liveness: liveness.clone(),
         view,
     };
+
     let node = tokio::spawn(NodeLoop::new(parts, config.check_interval).run());
     Ok(Running {
         inbox,
@@ -326,6 +331,7 @@ async fn open_directory<T: StorageFiles>(
     if nowhere && raft_node_disk::is_new(&config.data_dir)? {
         return Err(NodeConfigError::NoCluster.into());
     }
+
     let dir = config.data_dir.clone();
     let id = config.id;
     let segment_bytes = config.segment_bytes;
@@ -338,6 +344,7 @@ async fn open_directory<T: StorageFiles>(
     let opened = opened.await;
     let (directory, loaded, machine) =
         opened.map_err(|error| StartError::Thread(io::Error::other(error)))??;
+
     match &loaded {
         Some(loaded) => check_initial_members(config, &loaded.initial_members)?,
         // An earlier start created the directory, but the node has not joined a cluster yet.

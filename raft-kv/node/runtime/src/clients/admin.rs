@@ -90,6 +90,7 @@ fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
         (_, AdminReply::Transferring { to }) => ("move leadership", *to, None),
         _ => return,
     };
+
     let user = String::from_utf8_lossy(&caller.user);
     info!(target: AUDIT, %user, action, node, address);
 }
@@ -136,6 +137,7 @@ async fn carry_out<S: Service>(
         Admin::HashState => return hash_state(inbox, caller).await,
         Admin::CheckFiles { start } => return check_files(clients, inbox, caller, start).await,
     };
+
     change_members(inbox, change).await
 }
 
@@ -156,6 +158,7 @@ pub(super) async fn read<S: Service, T: Send + 'static>(
         writes: Vec::new(),
         reads: vec![read],
     };
+
     let result = ask(inbox, batch, result).await?;
     result.map_err(not_done)
 }
@@ -213,6 +216,7 @@ async fn find_node<S: Service>(
 ) -> Result<Search, NotDone> {
     check_address(address).map_err(|error| NotDone::Refused(error.to_string()))?;
     let cluster = ClusterId(clients.observed().header.cluster);
+
     let node = match id {
         0 => "the node".to_owned(),
         id => format!("node {id}"),
@@ -222,6 +226,7 @@ async fn find_node<S: Service>(
             "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, start it with --join and a new --data-dir"
         ))
     };
+
     let dialer = clients.dialer.get().ok_or(NotDone::Stopping)?;
     // As a client, because nodes refuse peers with their own id, and a leader may have to connect
     // to itself.
@@ -240,6 +245,7 @@ async fn find_node<S: Service>(
     let ConnectError::Handshake { reason, .. } = &error else {
         return Ok(Search::Silent(error.to_string()));
     };
+
     match reason {
         CloseReason::Remote(Refusal::WrongCluster { ours: theirs }) => Err(foreign(*theirs)),
         // Its certificate is for another node, for example.
@@ -312,6 +318,7 @@ async fn hash_state<S: Service>(
         writes: vec![(command, ClientWrite::Process(answer))],
         reads: Vec::new(),
     };
+
     match ask(inbox, batch, applied).await? {
         Ok((at, _)) => Ok(AdminReply::Hashing { at: at.index.0 }),
         Err(WriteFailure::Unknown) => Err(RequestError::Unknown),

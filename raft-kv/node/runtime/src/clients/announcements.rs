@@ -57,6 +57,7 @@ impl<S: Service> Clients<S> {
         let (Some(caller), Some(rules)) = (&subscriber.caller, self.rules()) else {
             return;
         };
+
         let observed = *self.observed();
         let admission = Admission::<S> {
             caller,

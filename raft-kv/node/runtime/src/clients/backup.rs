@@ -83,9 +83,11 @@ impl Backups {
             0 => self.begin(inbox, caller, base).await?,
             id => id,
         };
+
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());
         // A clone, so that the lock is not held while the chunk is encoded.
         let requests = self.open().get(&id).cloned().ok_or_else(gone)?;
+
         let (answer, chunk) = oneshot::channel();
         let request = ChunkRequest { offset, answer };
         requests.send(request).await.map_err(|_| gone())?;
@@ -105,6 +107,7 @@ impl Backups {
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| RequestError::Busy)?;
         let (head, image) = state(inbox, caller).await?;
+
         // The id 0 would start another backup.
         let id = random().max(1);
         let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
@@ -113,6 +116,7 @@ impl Backups {
             .name("backup".into())
             .spawn(move || encode(&head, image, base, encoded))
             .map_err(|_| RequestError::Busy)?;
+
         let (sender, requests) = mpsc::channel(WAITING_REQUESTS_MAX);
         self.open().insert(id, sender);
         let backups = self.clone();
@@ -152,6 +156,7 @@ async fn serve(
 ) {
     let mut slot = Some(slot);
     let mut last: Option<BackupChunk> = None;
+
     while let Ok(Some(ChunkRequest { offset, answer })) =
         timeout(SILENCE_MAX, requests.recv()).await
     {
@@ -160,6 +165,7 @@ async fn serve(
             let _ = answer.send(Ok(chunk.clone()));
             continue;
         }
+
         let next = match &last {
             None => Some(0),
             Some(chunk) if chunk.end => None,
@@ -170,6 +176,7 @@ async fn serve(
             let _ = answer.send(Err(why));
             continue;
         }
+
         let encoded = match chunks.recv().await {
             Some(encoded) => encoded,
             None => Err("its thread has stopped".to_owned()),
@@ -183,6 +190,7 @@ async fn serve(
                     end,
                 };
                 last = Some(chunk.clone());
+
                 // Everything is encoded, so another backup may start. This one continues in case
                 // the client asks for the last chunk again.
                 if end {
@@ -197,6 +205,7 @@ async fn serve(
             }
         }
     }
+
     drop(slot);
 }
 

@@ -97,6 +97,7 @@ async fn locked_out<A: Admit>(
             let rules = rules.borrow_and_update();
             rules.as_ref().is_some_and(|rules| A::knows(rules, &caller))
         };
+
         match (is_known, caller.token) {
             (true, None) => drop(rules.changed().await),
             (true, Some(_)) => drop(timeout(TOKEN_CHECK_INTERVAL, rules.changed()).await),
@@ -138,11 +139,13 @@ impl<S: Service> Connection<S> {
     ) -> Option<Self> {
         let mut closing = clients.closing.clone();
         let mut rules = clients.rules.subscribe();
+
         // The access rules are unknown until the first round of the node loop.
         tokio::select! {
             _ = rules.wait_for(Option::is_some) => {}
             _ = closing.wait_for(|closing| *closing) => return None,
         }
+
         // All unauthenticated clients share the slots of one user.
         let user = caller
             .as_ref()
@@ -169,6 +172,7 @@ impl<S: Service> Connection<S> {
         let rules = self.clients.rules.subscribe();
         let locked_out = locked_out::<S>(self.caller.clone(), rules);
         let mut locked_out = pin!(locked_out);
+
         loop {
             let requests = tokio::select! {
                 requests = source.next() => requests,
@@ -179,6 +183,7 @@ impl<S: Service> Connection<S> {
             let Some(requests) = requests else {
                 return End::Stopped;
             };
+
             let processed = tokio::select! {
                 processed = self.process(requests) => processed,
                 // Requests that wait for their turn are not carried out any more.
@@ -203,6 +208,7 @@ impl<S: Service> Connection<S> {
         let now = Instant::now();
         // Without a caller, a denial does not depend on the rules.
         let may_lack_user = self.caller.is_some() && self.clients.may_lack_users();
+
         for Arrived {
             request_id,
             request,
@@ -215,6 +221,7 @@ impl<S: Service> Connection<S> {
             let admission = self.admission(&rules);
             let mut admitted = admission.and_then(|admission| admission.admit(command, request?));
             let bytes = bytes + admitted.as_ref().map_or(0, Admitted::reply_bytes);
+
             let permit = match self.quota.try_take(bytes) {
                 Some(permit) => permit,
                 None => {
@@ -229,6 +236,7 @@ impl<S: Service> Connection<S> {
                     permit
                 }
             };
+
             let busy = permit.is_busy();
             let start = kind.map(|kind| RequestStart { kind, at: now });
             let responder = Responder::new(request_id, self.outgoing.clone(), permit, start);
@@ -237,6 +245,7 @@ impl<S: Service> Connection<S> {
             if may_lack_user && admitted.as_ref().is_err_and(RequestError::is_denial) {
                 admitted = Err(RequestError::NotNow(MAY_LACK_USERS.into()));
             }
+
             match admitted {
                 // Answer once, then close. A stranger must not keep the node busy.
                 Err(error) if is_stranger => {
@@ -250,6 +259,7 @@ impl<S: Service> Connection<S> {
                 admitted => self.pass_on(admitted, responder, &mut batch).await?,
             }
         }
+
         self.forward(batch).await
     }
 
@@ -352,11 +362,13 @@ impl<S: Service> Connection<S> {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
+
         tokio::spawn(async move {
             // Each command depends on the members that the one before has left.
             let turn = clients.operator.lock().await;
             let done = admin::run(&clients, &inbox, &caller, admin).await;
             drop(turn);
+
             let header = clients.observed().header;
             responder.send(header, done.map(Reply::Admin));
         });
@@ -368,6 +380,7 @@ impl<S: Service> Connection<S> {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
+
         tokio::spawn(async move {
             let chunk = clients
                 .backups
@@ -376,6 +389,7 @@ impl<S: Service> Connection<S> {
             if chunk.as_ref().is_ok_and(|chunk| chunk.end) {
                 clients.traffic.backed_up();
             }
+
             let header = clients.observed().header;
             responder.send(header, chunk.map(Reply::Backup));
         });
@@ -388,10 +402,12 @@ impl<S: Service> Connection<S> {
             reads,
             statuses,
         } = batch;
+
         if !writes.is_empty() || !reads.is_empty() {
             let request = LoopRequest::Batch { writes, reads };
             self.inbox.send(request).await.map_err(|_| Closed)?;
         }
+
         if !statuses.is_empty() {
             // Measured here, because the node loop must not wait for the disk.
             let request = LoopRequest::Status(StatusRequest {
@@ -401,6 +417,7 @@ impl<S: Service> Connection<S> {
             });
             self.inbox.send(request).await.map_err(|_| Closed)?;
         }
+
         // The responses could not be delivered any more.
         if self.outgoing.is_closed() {
             return Err(Closed);

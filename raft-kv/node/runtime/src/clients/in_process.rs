@@ -152,10 +152,12 @@ impl<S: Service> LocalNode<S::Protocol> for ForCaller<S> {
         let Some(clients) = self.local.clients.upgrade() else {
             return;
         };
+
         let traffic = clients.traffic.clone();
         let (outgoing, responses) = mpsc::unbounded_channel();
         let inbox = self.local.inbox.clone();
         let caller = Some(self.caller.clone());
+
         let served = async {
             if let Some(connection) = Connection::open(clients, inbox, caller, outgoing).await {
                 connection.run(&mut requests).await;
@@ -171,6 +173,7 @@ impl<P: Protocol> Source<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
         if self.recv_many(&mut received, REQUESTS_MAX).await == 0 {
             return None;
         }
+
         let arrived = |(request_id, request)| {
             let command = match &request {
                 // Encoded even without a socket, because the log needs the bytes.

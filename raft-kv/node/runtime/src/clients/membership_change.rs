@@ -79,6 +79,7 @@ impl MemberCommand {
     ) -> Planned {
         let now = &status.membership;
         let answers = |node| answers(status, node, unreachable_after_ticks);
+
         match self {
             Self::Add {
                 node,
@@ -164,6 +165,7 @@ fn add(
     keeps: impl Fn(NodeId) -> bool,
 ) -> Planned {
     check_address_unused(now, member.node, address)?;
+
     let role = |votes| {
         if votes {
             MemberRole::Promotable
@@ -178,6 +180,7 @@ fn add(
         standby,
         ..MemberContext::default()
     };
+
     let Some(there) = now.member(member.node) else {
         return Ok(Some(MembershipChange::of(ChangeStep::add(
             member,
@@ -185,6 +188,7 @@ fn add(
             role(voter),
         ))));
     };
+
     let there_id = member_id(member.node, there);
     // It has the same data directory, so only its role may change.
     if there_id == member {
@@ -201,6 +205,7 @@ fn add(
             Ok(promotion(now, member, there).filter(|_| voter))
         };
     }
+
     if standby {
         check_not_voter(now, there_id)?;
     }
@@ -212,6 +217,7 @@ fn add(
             address_of(there)
         )));
     }
+
     // The node lost its data directory, so it is a new member. It gets the same role as before, or
     // the one that it was waiting for.
     let votes = voter || (there.promote && !standby) || now.is_voter(there_id);
@@ -289,6 +295,7 @@ fn update(now: &Membership, id: u64, address: &str) -> Planned {
 fn set_standby(now: &Membership, id: u64, standby: bool) -> Planned {
     let (member, there) = find_member(now, id)?;
     check_not_voter(now, member)?;
+
     let mut context = convert::context(&there.context);
     let mut steps = Vec::new();
     if std::mem::replace(&mut context.standby, standby) != standby {
@@ -297,6 +304,7 @@ fn set_standby(now: &Membership, id: u64, standby: bool) -> Planned {
     if standby && there.promote {
         steps.push(ChangeStep::Role(member, MemberRole::Learner));
     }
+
     Ok((!steps.is_empty()).then_some(MembershipChange { steps }))
 }
 
@@ -315,6 +323,7 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
     if now.removed().contains(&NodeId(id)) {
         return Ok(None);
     }
+
     let (member, _) = find_member(now, id)?;
     let left: Vec<NodeId> = now
         .voters()
@@ -322,12 +331,14 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
         .copied()
         .filter(|voter| *voter != member.node)
         .collect();
+
     // A cluster without voters could never commit anything, not even with --force.
     if left.is_empty() {
         return refuse(format!(
             "node {id} is the only voter; a cluster needs at least one"
         ));
     }
+
     let answering = left.iter().filter(|voter| answers(**voter)).count();
     if now.is_voter(member) && answering * 2 <= left.len() && !force {
         // Refuse it only for now: a new leader has not heard from any member yet.
@@ -337,6 +348,7 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
             left.len()
         )));
     }
+
     Ok(Some(MembershipChange::of(ChangeStep::Remove(member))))
 }
 

@@ -148,6 +148,7 @@ impl Traffic {
             // All other errors are about the request itself.
             Some(_) => &requests.refused,
         };
+
         result.fetch_add(1, Ordering::Relaxed);
         requests
             .times

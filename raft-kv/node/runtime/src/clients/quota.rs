@@ -112,6 +112,7 @@ impl Quota {
             own: own.clone(),
             bytes,
         };
+
         let left = self.bytes_max.checked_sub(all)?.checked_sub(free)?;
         is_fair(&own.user, own_before, left).then_some(permit)
     }
@@ -155,6 +156,7 @@ impl ConnectionQuota {
         let left = common.connections_max.saturating_sub(users.connections);
         // Counted in any case, because dropping the result takes it away again.
         users.connections += 1;
+
         let of_user = users.map.entry(user.clone());
         let of_user = of_user.or_insert_with(|| OfUser::new(user.clone()));
         let has_slot = is_fair(&user, of_user.connections, left);
@@ -162,6 +164,7 @@ impl ConnectionQuota {
         let own = of_user.in_progress.clone();
         let requests = of_user.requests.clone();
         drop(users);
+
         Self {
             capacity: Arc::new(Semaphore::new(CONNECTION_BYTES_MAX as usize)),
             common,
@@ -249,10 +252,12 @@ impl Permit {
         let Some(permit) = &mut self.common else {
             return reply_bytes <= OVERHEAD_BYTES;
         };
+
         let more = reply_bytes.saturating_sub(permit.bytes);
         if more == 0 {
             return true;
         }
+
         let free = permit.of.bytes_max / FREE_PART;
         match permit.of.take(&permit.own, more, free) {
             Some(mut added) => {

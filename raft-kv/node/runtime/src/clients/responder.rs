@@ -83,11 +83,13 @@ impl<S: Service> Responder<S> {
             mut permit,
             start,
         } = self;
+
         let response = if permit.grow_to(content_bytes::<S>(&response)) {
             response
         } else {
             without_capacity(response)
         };
+
         let _ = outgoing.send(Outgoing {
             request_id,
             response,

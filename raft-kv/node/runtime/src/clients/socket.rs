@@ -41,10 +41,12 @@ pub(crate) async fn serve<S: Service>(
     // In a task of its own, so that a slow client does not stop the processing of its requests.
     let sending = send_responses(responses, link.sender.clone(), traffic.clone());
     tokio::spawn(sending);
+
     let caller = identify(&link);
     let Some(connection) = Connection::open(clients, inbox, caller, outgoing).await else {
         return link.sender.close();
     };
+
     let mut frames = Frames {
         link: &mut link,
         traffic: &traffic,
@@ -52,6 +54,7 @@ pub(crate) async fn serve<S: Service>(
     if connection.run(&mut frames).await == End::LockedOut {
         link.sender.close();
     }
+
     // No further response can be created. The other task closes the connection after the last one,
     // so wait for that.
     drop(connection);
@@ -76,6 +79,7 @@ impl<P: Protocol> Source<P> for Frames<'_> {
             debug!(%remote, kind, "a client sent a frame that is not a request");
             return None;
         }
+
         let bodies = frames.iter().map(|frame| frame.body.len());
         self.traffic.received(bodies);
         Some(decode(frames))
@@ -120,15 +124,18 @@ impl CommandBuffer {
         if !wire::is_write(body) {
             return Bytes::new();
         }
+
         let command = wire::command_in(body);
         if body.len() >= COPY_BELOW_BYTES {
             return command;
         }
+
         if self.memory.capacity() < command.len() {
             // One allocation for all small commands of the batch.
             let bytes = self.left.min(Self::CHUNK_BYTES).max(command.len());
             self.memory = BytesMut::with_capacity(bytes);
         }
+
         self.left = self.left.saturating_sub(command.len());
         self.memory.extend_from_slice(&command);
         self.memory.split().freeze()
@@ -204,6 +211,7 @@ async fn try_send_responses<S: Service>(
         if count == 0 {
             return Ok(());
         }
+
         let now = Instant::now();
         let mut bytes = 0;
         for Outgoing {
@@ -215,6 +223,7 @@ async fn try_send_responses<S: Service>(
             if let Held::Request(_, Some(start)) = &held {
                 traffic.answered::<S>(*start, &response, now);
             }
+
             let mut body = response.encode();
             bytes += HEADER_BYTES + body.iter().map(Bytes::len).sum::<usize>();
             let held = hold_until_sent(&mut body, held);
@@ -222,6 +231,7 @@ async fn try_send_responses<S: Service>(
             // Only now, because the response takes memory until it is queued.
             drop(held);
         }
+
         traffic.sent(bytes);
         // Other connections get a turn.
         if count == RESPONSES_MAX {

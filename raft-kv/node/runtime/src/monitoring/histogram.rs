@@ -54,6 +54,7 @@ impl Histogram {
     /// 99 % took no longer than this. It is the end of a range: the true value may be half of it.
     pub fn p99(&self) -> Option<Duration> {
         let all: u64 = self.counts.iter().sum();
+
         let mut count = 0;
         let mut end = self.first;
         for more in &self.counts {

@@ -64,6 +64,7 @@ pub fn status_of_node<S: Storage, W, R>(inspection: &Inspection<'_, S, W, R>) ->
         share_percent: inspection.share_percent,
         ..NodeStatus::default()
     };
+
     let problems = &inspection.problems;
     match replica.status() {
         Some(status) => {
@@ -94,6 +95,7 @@ pub fn status_of_node<S: Storage, W, R>(inspection: &Inspection<'_, S, W, R>) ->
             };
         }
     }
+
     node
 }
 
@@ -122,6 +124,7 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
                 // Only the leader knows how far the members are.
                 None => (0, None),
             };
+
             MemberStatus {
                 id: member.node.0,
                 incarnation: member.incarnation.0,

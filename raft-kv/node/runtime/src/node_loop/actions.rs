@@ -110,14 +110,17 @@ impl<S: Service> NodeLoop<S> {
         self.parts
             .handshake
             .update(self.parts.replica.identity(), None);
+
         log::notice(notice);
         self.counts.notice(notice);
         self.note_contradiction(notice);
+
         if let Notice::SnapshotNotSent { to, why } = notice {
             let why = format!("cannot send a snapshot to node {}: {why}", to.node);
             let now = self.parts.replica.ticks();
             self.failures.add(failures::Task::Transfer, why, now);
         }
+
         if let Notice::Formed { .. } = notice
             && let Some(dir) = self.parts.restored_state_in.take()
         {
@@ -145,6 +148,7 @@ impl<S: Service> NodeLoop<S> {
             ),
             _ => return,
         };
+
         let now = self.parts.replica.ticks();
         self.problems.contradiction(*member, what, now);
     }

@@ -86,6 +86,7 @@ impl Checks {
             None if now >= self.regular_at || is_suspect => Cause::Regular,
             _ => return None,
         };
+
         self.number += 1;
         self.running = Some(cause);
         Some(cause)
@@ -98,6 +99,7 @@ impl Checks {
         } else {
             self.interval_ticks
         };
+
         self.regular_at = now.saturating_add(pause);
         self.running = None;
         self.ended_at = Some(now);

@@ -24,9 +24,11 @@ impl<S: Service> NodeLoop<S> {
         let DiskThreads {
             writer, workers, ..
         } = threads;
+
         let ends_by = self.ends_by.unwrap_or_else(|| Instant::now() + CLOSE_MAX);
         let left = ends_by.saturating_duration_since(Instant::now());
         let exit = close_within(left, move || writer.close()).await;
+
         // The snapshot threads hold the data directory. What they do is not needed any more.
         let (ended, end) = oneshot::channel();
         std::thread::spawn(move || {
@@ -38,6 +40,7 @@ impl<S: Service> NodeLoop<S> {
                 "a snapshot is still being written; the data directory stays in use until it ends"
             );
         }
+
         // Let HTTP requests in progress finish. Then the port is free.
         if let Some(http_ended) = port.http_ended {
             let _ = timeout_at(ends_by, http_ended).await;

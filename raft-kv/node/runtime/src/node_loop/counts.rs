@@ -34,6 +34,7 @@ struct RoundTrips {
 impl Counts {
     pub(super) fn notice(&mut self, notice: &Notice) {
         self.replacements += u64::from(matches!(notice, Notice::Replacing { .. }));
+
         if let Notice::Core(Event::RoleChanged {
             term,
             leader: Some(leader),
@@ -64,6 +65,7 @@ impl Counts {
         let Message::HeartbeatRequest { id, .. } = envelope.message else {
             return;
         };
+
         let peer = self.round_trips.entry(envelope.to.node).or_default();
         // One heartbeat at a time is enough. If its answer is lost, the next one is measured.
         let waits = peer

@@ -179,7 +179,7 @@ impl<S: Service> NodeLoop<S> {
             DiskEvent::Worker(WorkerResult::Storage(result))
                 if S::Storage::may_replace_file(result) =>
             {
-                self.poll_damage()
+                self.poll_damage();
             }
             _ => {}
         }

@@ -74,9 +74,11 @@ impl Health {
                 });
                 self.leaders.truncate(LEADERS_MAX);
             }
+
             self.leader = leader;
             self.leader_since = now;
         }
+
         self.committed = self.committed.max(committed);
         self.note_applied(applied, now);
     }

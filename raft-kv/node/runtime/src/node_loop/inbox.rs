@@ -23,6 +23,16 @@ pub(crate) struct QueuedPeerEvent {
     pub _permit: Option<OwnedSemaphorePermit>,
 }
 
+impl QueuedPeerEvent {
+    /// An event that occurs once for each connection, and so needs no permit.
+    pub(crate) fn small(event: PeerEvent) -> Self {
+        Self {
+            event,
+            _permit: None,
+        }
+    }
+}
+
 /// An event from the process of the node.
 #[allow(
     clippy::large_enum_variant,
@@ -91,6 +101,7 @@ pub(crate) fn inbox<S: Service>() -> (Inbox<S>, InboxReceivers<S>) {
     let (peers, peers_in) = mpsc::channel(WAITING_MAX);
     // Needs no limit, because most of it answers the jobs of this node.
     let (local, local_in) = mpsc::unbounded_channel();
+
     (
         Inbox {
             requests,

@@ -52,6 +52,7 @@ impl Load {
         let (Some(reads), Some(writes)) = (of(Kind::Read), of(Kind::Write)) else {
             return;
         };
+
         let last = Sample {
             at: now,
             reads: carried_out(reads),
@@ -60,6 +61,7 @@ impl Load {
             syncs: log.sync_times.iter().sum(),
             sync_time: log.sync_time,
         };
+
         self.activity = Activity {
             last_backup_seconds: Some(traffic.last_backup_seconds).filter(|at| *at > 0),
             ..Activity::default()
@@ -68,6 +70,7 @@ impl Load {
             let time = tick_times(now.saturating_sub(first.at));
             self.activity.reads = rate(last.reads - first.reads, time);
             self.activity.writes = rate(last.writes - first.writes, time);
+
             // The counts only grow, so the difference is what has happened since the first sample.
             let mut times = last.write_times.clone();
             for (count, before) in times.counts.iter_mut().zip(&first.write_times.counts) {
@@ -76,6 +79,7 @@ impl Load {
             let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
             self.activity.write_p99_us = times.p99().map(micros);
         }
+
         self.samples.push_back(last);
         if self.samples.len() > SAMPLES_MAX {
             self.samples.pop_front();

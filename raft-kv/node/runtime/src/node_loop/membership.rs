@@ -21,6 +21,7 @@ impl<S: Service> NodeLoop<S> {
             // The cluster must not raise its version beyond that of the new member.
             replica.hear_release(node.member, node.boot, node.release.clone());
         }
+
         let done = match replica.status() {
             Some(status) if status.role == RoleName::Leader => {
                 // Every member must support a version that is being raised, so no member may be
@@ -51,6 +52,7 @@ impl<S: Service> NodeLoop<S> {
                 ChangeOutcome::NotMade(NotDone::NotFormed(replica.waits_for().unwrap_or_default()))
             }
         };
+
         let _ = answer.send(done);
     }
 
@@ -65,6 +67,7 @@ impl<S: Service> NodeLoop<S> {
                 problem = Some(why);
             }
         }
+
         self.problems.cannot_join(problem);
     }
 
@@ -93,6 +96,7 @@ impl<S: Service> NodeLoop<S> {
         let Some(answer) = self.changes.remove(&id) else {
             return;
         };
+
         let _ = answer.send(match (outcome, self.parts.replica.status()) {
             (Outcome::Committed(_), Some(status)) => ChangeOutcome::Done {
                 changed: true,

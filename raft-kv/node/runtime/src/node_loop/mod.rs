@@ -168,6 +168,7 @@ impl<S: Service> NodeLoop<S> {
             self.wait().await;
             result = self.on_events().and_then(|()| self.carry_out_all());
         }
+
         // Everyone who still waits gets an answer.
         self.parts
             .replica
@@ -181,6 +182,7 @@ impl<S: Service> NodeLoop<S> {
             .clients
             .service
             .end(&mut Context::of(&mut parts.replica));
+
         // No new connections. Those that are open still send their last responses.
         self.parts.port.acceptor.abort();
         match result {
@@ -201,6 +203,7 @@ impl<S: Service> NodeLoop<S> {
         let is_busy = replica.has_work_left()
             || self.service_is_busy
             || S::has_ready_write(&mut self.waiting_writes);
+
         let Round {
             local,
             peers,
@@ -218,6 +221,7 @@ impl<S: Service> NodeLoop<S> {
             () = yield_now(), if is_busy => {}
             () = sleep_until(wake) => {}
         }
+
         // Everything that has arrived belongs to this round, so that it shares one write to the
         // disk.
         while local.len() < ROUND_MAX
@@ -230,6 +234,7 @@ impl<S: Service> NodeLoop<S> {
         {
             peers.push(event);
         }
+
         self.round.takes_requests = takes_requests;
     }
 
@@ -247,10 +252,13 @@ impl<S: Service> NodeLoop<S> {
                 LocalEvent::Stop => self.begin_shutdown(),
             }
         }
+
         for QueuedPeerEvent { event, _permit } in std::mem::take(&mut self.round.peers) {
             self.on_peer_message(event);
         }
+
         self.on_requests();
+
         // The time comes last. A heartbeat that waited in the queue must count before an election
         // timeout does.
         let now = self.started.elapsed();
@@ -269,6 +277,7 @@ impl<S: Service> NodeLoop<S> {
         let mut all_writes = Vec::new();
         let mut all_reads = Vec::new();
         let mut count = 0;
+
         while let Some(request) = self.next_request(count) {
             count += request.count();
             match request {
@@ -316,6 +325,7 @@ impl<S: Service> NodeLoop<S> {
                 LoopRequest::Wake => {}
             }
         }
+
         let parts = &mut self.parts;
         let service = &parts.clients.service;
         service.select_writes(&mut self.waiting_writes, &mut all_writes, &parts.replica);
@@ -342,6 +352,7 @@ impl<S: Service> NodeLoop<S> {
         if !self.observe_damage(&event) {
             return Ok(());
         }
+
         self.failures.observe(&event, self.parts.replica.ticks());
         if let Some(replaced) = event.pass_to(&mut self.parts.replica)? {
             // Dropping the old state may take long, so another thread does it.
@@ -371,6 +382,7 @@ impl<S: Service> NodeLoop<S> {
             }
             _ => {}
         }
+
         message.pass_to(&mut self.parts.replica);
     }
 
@@ -379,6 +391,7 @@ impl<S: Service> NodeLoop<S> {
         while let Some(action) = self.next_action() {
             self.carry_out(action)?;
         }
+
         if let Some(raft) = self.parts.replica.raft() {
             let applied = self.parts.replica.view().applied;
             let leader = raft.leader().map(|leader| (leader, raft.term()));
@@ -387,6 +400,7 @@ impl<S: Service> NodeLoop<S> {
             let me = self.parts.replica.identity().member;
             self.parts.port.security.set_members(me, raft.membership());
         }
+
         // Connections cannot access the replica, so they get what they need after each round.
         self.update_view();
         self.report_defragmentation();

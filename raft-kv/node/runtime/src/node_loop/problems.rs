@@ -96,12 +96,14 @@ impl Problems {
     /// Records how long a sync of the log takes, if there were enough to know it.
     pub(super) fn sync_time(&mut self, time: Option<Duration>) {
         let Some(time) = time else { return };
+
         // The time may go up and down around the limit.
         let limit = match self.slow_sync {
             Some(_) => SLOW_SYNC / 2,
             None => SLOW_SYNC,
         };
         let now = (time >= limit).then_some(time);
+
         match (std::mem::replace(&mut self.slow_sync, now), now) {
             (None, Some(time)) => warn!("{}", slow_disk(time)),
             (Some(_), None) => info!("the disk is no longer slow"),
@@ -124,6 +126,7 @@ impl Problems {
         let before = (self.state_size, self.share_size);
         self.state_size = before.0.after(state_percent(state_bytes, state_max));
         self.share_size = before.1.after(share_percent.into());
+
         let status = NodeStatus {
             state_bytes,
             state_max,
@@ -159,6 +162,7 @@ impl Problems {
             self.no_sender = None;
             return;
         };
+
         let first = raft.last().index.next();
         let lost = match claim.index {
             // The end of the log was lost too.
@@ -168,6 +172,7 @@ impl Problems {
                 claim.index
             ),
         };
+
         if raft.leader().is_some() {
             self.lost_entries = Some(format!("{lost}; the leader is sending them"));
             self.no_sender = None;
@@ -177,6 +182,7 @@ impl Problems {
             self.lost_entries = Some(format!("{lost}; it is asking the other nodes for them"));
             return;
         };
+
         let advice = match &not_found.silent[..] {
             [] => format!("all nodes have answered. {NO_SENDER_ADVICE}"),
             silent => {
@@ -188,6 +194,7 @@ impl Problems {
             "{lost}, there is no leader, and {}; {advice}",
             not_found.what
         );
+
         let (since, is_logged) = self.no_sender.get_or_insert((now_ticks, false));
         if now_ticks - *since >= NO_SENDER_TICKS && !std::mem::replace(is_logged, true) {
             warn!("{problem}");
@@ -242,6 +249,7 @@ impl Problems {
             self.waiting = None;
             return;
         };
+
         match &mut self.waiting {
             Some(waiting) if waiting.what_for == what_for => {
                 let waited = now_ticks - waiting.since_ticks;

@@ -35,9 +35,11 @@ impl<S: Service> NodeLoop<S> {
             }
             None => 0,
         };
+
         if self.parts.replica.is_forming() && self.parts.peers.is_refused_by_cluster() {
             self.parts.replica.on_refused_by_cluster();
         }
+
         let what_for = self.parts.replica.waits_for();
         let in_vain = self.waits_in_vain();
         self.problems.waits_for(what_for, in_vain, ticks);
@@ -48,11 +50,13 @@ impl<S: Service> NodeLoop<S> {
             .lost_entries(replica.raft(), replica.not_found(), ticks);
         let lost_value = self.parts.replica.lost_value_problem();
         self.problems.lost_value(lost_value);
+
         self.watch_disk(elapsed);
         self.poll_damage();
         self.poll_checks();
         self.note_failures();
         self.sample();
+
         let wait = self.parts.processor.wait();
         self.parts.replica.set_processor_wait(wait);
         self.parts.replica.set_moved(self.parts.peers.moved_nodes());
@@ -76,17 +80,20 @@ impl<S: Service> NodeLoop<S> {
         let now = self.parts.replica.ticks();
         if self.load.is_due(now) {
             self.parts.processor.watch_this_thread();
+
             let clients = &self.parts.clients;
             let size = clients.service.state_size(self.parts.replica.machine());
             self.state_size = size;
             self.problems
                 .state_size(size.bytes, size.bytes_max, size.share_percent);
+
             self.load.sample(
                 now,
                 &clients.traffic.metrics(),
                 &self.parts.reader.counters(),
             );
             self.problems.sync_time(self.load.sync_time());
+
             self.parts.port.security.check_certificate();
             let unusable = self.parts.port.security.unusable();
             self.parts.replica.set_unusable(unusable.is_some());
@@ -100,6 +107,7 @@ impl<S: Service> NodeLoop<S> {
         let version = replica.machine().version();
         let is_leader = replica.view().role == RoleName::Leader;
         let leader = replica.leader();
+
         self.parts.view.send_if_modified(|view| {
             let known = view.leader.as_ref();
             let known = known.map(|leader| (NodeId(leader.node), leader.address.as_str()));
@@ -107,6 +115,7 @@ impl<S: Service> NodeLoop<S> {
             if (known, view.is_leader, view.version) == (leader, is_leader, version) {
                 return false;
             }
+
             view.leader = leader.map(|(NodeId(node), address)| LeaderHint {
                 node,
                 address: address.to_owned(),
@@ -126,6 +135,7 @@ impl<S: Service> NodeLoop<S> {
         let problems = problems
             .chain(self.watchdog.problem())
             .chain(self.failures.problems());
+
         Inspection {
             replica: &self.parts.replica,
             counters: self.parts.reader.counters(),
@@ -188,6 +198,7 @@ impl<S: Service> NodeLoop<S> {
         let is_removed = replica.readability() == Readability::Removed;
         let member = status.filter(|status| status.member_role.is_some() && !is_removed);
         let behind_for = self.health.behind_for(replica.ticks());
+
         NodeState {
             node: self.status(),
             election_in: election_in.map(|ticks| tick_times(ticks.into())),
@@ -222,6 +233,7 @@ impl<S: Service> NodeLoop<S> {
                 lag: known,
             }
         });
+
         NodeMetrics {
             node: self.status(),
             cluster: replica.identity().cluster,
@@ -274,6 +286,7 @@ impl<S: Service> NodeLoop<S> {
             let raft = replica.raft();
             raft.is_some_and(|raft| standbys(raft.membership()).any(|it| it.node == node))
         };
+
         let expected = |node| known(node).filter(|known| *known != UNSTARTED);
         let mut problems = self.parts.peers.problems(matters, expected, is_standby);
         if members > 1 && self.parts.peers.connected_member(|_| true).is_none() {
@@ -283,6 +296,7 @@ impl<S: Service> NodeLoop<S> {
             ));
         }
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
+
         let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
         problems.extend(slow.map(|(node, why)| {
             // A slow leader stays if transfers have not helped, or if its own has failed.
@@ -294,8 +308,10 @@ impl<S: Service> NodeLoop<S> {
             };
             slow_member(node, why) + hint
         }));
+
         let contradictions = self.problems.contradictions_at(replica.ticks());
         problems.extend(contradictions.cloned());
+
         for now in replica.wiped() {
             let trouble = self
                 .parts
@@ -346,6 +362,7 @@ impl<S: Service> NodeLoop<S> {
         if self.silent_ticks < patience {
             return None;
         }
+
         let other = self.reached_member()?.node;
         let raft = self.parts.replica.raft()?;
         // A removed node receives no messages, so its silence is expected.
@@ -354,6 +371,7 @@ impl<S: Service> NodeLoop<S> {
         let mut members = raft.membership().members();
         let (_, context) = members.find(|(member, _)| *member == me)?;
         let address = convert::address(context)?;
+
         Some(format!(
             "node {other} is connected, but no member can reach this node at {address}, its address in the membership; if the address has changed, run `raft-cli member update {node} HOST:PORT`; if node {node} also runs there, stop this one",
             node = me.node
@@ -365,6 +383,7 @@ impl<S: Service> NodeLoop<S> {
 fn recent_terms(raft: &Raft) -> Vec<(u64, u64)> {
     let last = raft.last().index.0;
     let mut recent: Vec<(u64, u64)> = Vec::new();
+
     for index in last.saturating_sub(RECENT_ENTRIES - 1).max(1)..=last {
         // The entry was compacted.
         let Some(Term(term)) = raft.term_at(Index(index)) else {

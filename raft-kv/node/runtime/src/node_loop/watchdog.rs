@@ -79,6 +79,7 @@ impl<S: Service> NodeLoop<S> {
             checkpoint: storage.holds_requests(Lane::Take, machine),
             history: storage.holds_requests(Lane::History, machine),
         };
+
         // A node that sleeps always wakes up slightly late, so a pause is longer than that.
         let awake = elapsed.min(2 * replica.sleep_ticks_max());
         let waits = self.parts.files.advance(awake, |it| awaited.includes(it));

@@ -29,27 +29,17 @@ pub(crate) async fn serve_peer(
     // First, because the replica has to know the release before it hears anything else of this
     // boot.
     let event = node_info(&link.hello, link.remote.ip());
-    if peers
-        .send(QueuedPeerEvent {
-            event,
-            _permit: None,
-        })
-        .await
-        .is_err()
-    {
+    if peers.send(QueuedPeerEvent::small(event)).await.is_err() {
         return;
     }
+
     let Some(reason) = forward_frames(&mut link, &peers, received).await else {
         return;
     };
+
     if let Some(event) = disconnected_event(link.hello.role, &link.hello.identity, &reason) {
         // This fails only if the node has stopped.
-        let _ = peers
-            .send(QueuedPeerEvent {
-                event,
-                _permit: None,
-            })
-            .await;
+        let _ = peers.send(QueuedPeerEvent::small(event)).await;
     }
 }
 
@@ -62,6 +52,7 @@ async fn forward_frames(
     // Limits the memory of messages that wait. When it is full, nothing is read, and TCP slows the
     // peer down.
     let capacity = Arc::new(Semaphore::new(PEER_BYTES_MAX as usize));
+
     loop {
         let frames = match link.receiver.recv_many().await {
             Ok(frames) => frames,
@@ -69,20 +60,16 @@ async fn forward_frames(
         };
         let bytes = frames.iter().map(|frame| HEADER_BYTES + frame.body.len());
         received.fetch_add(bytes.sum::<usize>() as u64, Ordering::Relaxed);
+
         for frame in frames {
             let permit = reserve(&capacity, frame.body.len()).await;
             match decode_frame(&link.hello.identity, frame) {
                 Ok(event) => {
-                    if peers
-                        .send(QueuedPeerEvent {
-                            event,
-                            _permit: permit,
-                        })
-                        .await
-                        .is_err()
-                    {
-                        return None;
-                    }
+                    let queued = QueuedPeerEvent {
+                        event,
+                        _permit: permit,
+                    };
+                    peers.send(queued).await.ok()?;
                 }
                 Err(error) => {
                     // Returning closes the connection. The peer connects again, with a longer

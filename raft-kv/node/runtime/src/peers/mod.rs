@@ -141,6 +141,7 @@ impl Peers {
         self.bulk.retain(|node, _| nodes.contains_key(node));
         self.announced.retain(|node, _| nodes.contains_key(node));
         self.addresses = nodes.clone();
+
         for &node in nodes.keys().filter(|node| **node != self.me) {
             if !self.peers.contains_key(&node) {
                 let peer = self.dial(node, Role::Peer)?;
@@ -149,6 +150,7 @@ impl Peers {
             // Also for a known node, because its address may have changed.
             self.update_addresses(node);
         }
+
         Ok(())
     }
 
@@ -193,6 +195,7 @@ impl Peers {
         let Some(first) = self.address(node) else {
             return;
         };
+
         for peer in [self.peers.get(&node), self.bulk.get(&node)] {
             let Some(peer) = peer else { continue };
             let mut others: Vec<String> = Vec::new();
@@ -208,6 +211,7 @@ impl Peers {
                     }
                 }
             }
+
             peer.set_addresses(first, others);
         }
     }
@@ -227,6 +231,7 @@ impl Peers {
             .dial(role)
             .expect_node(node.0)
             .policy(SharedHandshakePolicy(self.dialer.handshake.clone()));
+
         // Newer Raft messages replace older ones, but a member needs its first blocks first.
         let overflow = match role {
             Role::PeerBulk => Overflow::Reject,
@@ -252,6 +257,7 @@ impl Peers {
                 Err(error) => return tracing::error!(%error, "cannot connect to a peer"),
             }
         }
+
         let peers = if bulk { &self.bulk } else { &self.peers };
         let Some(peer) = peers.get(&to) else { return };
         let (kind, body) = message.encode();
@@ -296,11 +302,13 @@ impl Peers {
     pub(crate) fn connected_without_cluster(&mut self) -> Vec<MemberId> {
         let mut nodes = Vec::new();
         self.seen.retain(|node, _| self.peers.contains_key(node));
+
         for (&node, peer) in &self.peers {
             let status = peer.status();
             let Some(last) = status.borrow().last_connected.clone() else {
                 continue;
             };
+
             let identity = last.hello.identity;
             let seen = self.seen.insert(node, last.clone());
             // Each connection has its own object, even if it leads to the same node.
@@ -309,6 +317,7 @@ impl Peers {
                 nodes.push(convert::member_from_net(&identity));
             }
         }
+
         nodes
     }
 
@@ -337,6 +346,7 @@ impl Peers {
                 unreached.entry(why).or_default().push(node.to_string());
             }
         }
+
         problems.extend(unreached.into_iter().map(|(why, nodes)| {
             let plural = if nodes.len() > 1 { "s" } else { "" };
             format!("cannot reach node{plural} {}: {why}", nodes.join(", "))
@@ -350,6 +360,7 @@ impl Peers {
         let status = status.borrow();
         let at = status.connected.as_ref()?.address.as_str();
         let address = self.address(node)?;
+
         (at != address).then(|| {
             format!(
                 "node {node} answers at {at}, but the membership has {address}: \
@@ -405,6 +416,7 @@ impl Peers {
             let cluster = connected.as_ref().map(|to| to.hello.identity.cluster);
             cluster.is_some_and(|cluster| cluster.is_known())
         })?;
+
         let me = self.me;
         Some(format!(
             "node {node} already belongs to a cluster, and expects node {me} at another address; see `raft-cli status`"
@@ -438,6 +450,7 @@ fn connection_error(peer: &Peer) -> Option<String> {
     if status.connected.is_some() {
         return None;
     }
+
     // Without an error, the first attempt has not ended yet.
     Some(match status.last_error.as_ref()? {
         PeerError::Closed { reason, .. } => reason.to_string(),

@@ -159,6 +159,7 @@ impl PolicyState {
     fn remember_boot(&mut self, member: MemberId, boot: u64) -> Result<(), Refusal> {
         let same_node = self.boots.keys().filter(|seen| seen.node == member.node);
         let has_capacity = self.boots.len() < BOOTS_MAX && same_node.count() < INCARNATIONS_MAX;
+
         match self.boots.entry(member) {
             Entry::Occupied(seen) if boot < *seen.get() => {
                 return Err(Refusal::StaleBoot { seen: *seen.get() });
@@ -190,6 +191,7 @@ impl Policy for SharedHandshakePolicy {
     fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
         let may_lack_users = self.0.may_lack_users();
         let token = decode_hello(&remote.application).ok();
+
         let message = match token.and_then(|(_, token)| token) {
             Some(token) if self.0.has_token(&token) => return Ok(()),
             Some(_) if may_lack_users => {
@@ -201,6 +203,7 @@ impl Policy for SharedHandshakePolicy {
             Some(_) => "the token is not valid, or not any more",
             None => "log in with a certificate or a token",
         };
+
         let message = message.into();
         Err(Refusal::WrongCertificate { message })
     }
@@ -212,10 +215,12 @@ impl Policy for SharedHandshakePolicy {
         if !ours.may_equal(&remote.identity.cluster) {
             return Err(Refusal::WrongCluster { ours });
         }
+
         match remote.role {
             Role::Client => return Ok(()),
             Role::Peer | Role::PeerBulk => {}
         }
+
         let member = convert::member_from_net(&remote.identity);
         // Accept every node of the same cluster, even if it is not a known member. This node may
         // lag behind, and not know the current leader yet (thesis §4.2.3).
@@ -236,6 +241,7 @@ impl Policy for SharedHandshakePolicy {
             let message = format!("node {node} does not belong to this cluster; {advice}");
             return Err(Refusal::Application { code, message });
         }
+
         // Two nodes with the same id would confuse all others.
         if member.node == state.identity.member.node {
             let message = format!(
@@ -247,6 +253,7 @@ impl Policy for SharedHandshakePolicy {
                 message,
             });
         }
+
         let boot = remote.identity.boot;
         // Refuse it before it is remembered. Otherwise, the real boots of this member would count
         // as outdated.
@@ -256,6 +263,7 @@ impl Policy for SharedHandshakePolicy {
                 message: format!("node {} cannot have started {boot} times", member.node),
             });
         }
+
         state.remember_boot(member, boot)
     }
 

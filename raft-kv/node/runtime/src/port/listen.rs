@@ -26,6 +26,7 @@ pub(crate) async fn bind(config: &NodeConfig) -> Result<io::Result<TcpSocket>, N
         Ok(found) => found,
         Err(error) => return Ok(Err(error)),
     };
+
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
     // A name can have several addresses, and some may not be usable here.
     for address in found {
@@ -71,6 +72,7 @@ pub(crate) fn listen(
         address: config.listen.clone(),
         source,
     };
+
     // A socket and its tasks belong to the runtime in which they are created.
     let _entered = dialer.runtime.enter();
     let socket = socket.and_then(|socket| socket.listen(BACKLOG));
@@ -83,6 +85,7 @@ pub(crate) fn listen(
         SharedHandshakePolicy(dialer.handshake.clone()),
         http,
     )?;
+
     // With port 0, only the listener knows the real port.
     let address = config.advertise.clone();
     let address = address.unwrap_or_else(|| listener.local_addr().to_string());

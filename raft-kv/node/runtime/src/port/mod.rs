@@ -45,6 +45,7 @@ impl Port {
         clients: &Arc<Clients<S>>,
     ) -> Self {
         security.log(listener.local_addr());
+
         let connections = Arc::new(Connections::default());
         let accepting = accept(
             listener,
@@ -53,9 +54,11 @@ impl Port {
             clients.clone(),
             connections.clone(),
         );
+
         // Not on the thread of the node loop, which must not wait for files or certificates.
         handshakes.runtime.spawn(security.clone().watch_files());
         tokio::spawn(clients.clone().run(inbox.requests.clone()));
+
         Self {
             acceptor: tokio::spawn(accepting),
             connections,
@@ -84,6 +87,7 @@ async fn accept<S: Service>(
         let open = connections.open(&link);
         let security = security.clone();
         let sender = link.sender.clone();
+
         match link.hello.role {
             Role::Client => {
                 link.security = security.of_client(link.security);

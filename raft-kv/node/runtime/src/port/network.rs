@@ -50,16 +50,19 @@ fn open_files_max() -> u64 {
 /// timeout, and a peer that returns is found within two heartbeat intervals.
 pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp::Config {
     let mut net = raft_net_tcp::Config::default();
+
     let silence = (election_timeout / 2).max(Duration::from_millis(30));
     for role in [&mut net.peer, &mut net.bulk] {
         role.silence_timeout = silence;
         role.ping_interval = silence / 3;
     }
+
     net.client.frame_bytes_max = CLIENT_FRAME_BYTES_MAX;
     // There may be thousands of clients that do not read.
     net.client.send_queue_bytes = 1 << 20;
     // A connection processes all requests in this queue before others get a turn.
     net.client.receive_queue_bytes = 64 << 10;
+
     let soon = (heartbeat * 2).max(Duration::from_millis(20));
     // This time includes the handshake, which takes longer with TLS.
     net.connect_timeout = soon.max(Duration::from_millis(200));

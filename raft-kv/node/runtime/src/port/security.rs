@@ -134,6 +134,7 @@ impl NodeSecurity {
         // Until the node has caught up, it goes by the state at its last stop.
         let closed_file = MarkerFile::open(&config.data_dir, CLOSED_FILE);
         let closed = watch::Sender::new(closed_file.is_set());
+
         let security = Self {
             transport: Arc::new(OnlyTls::new(transport, closed.subscribe())),
             files,
@@ -144,6 +145,7 @@ impl NodeSecurity {
             failure: Mutex::default(),
             own_certificate: Mutex::default(),
         };
+
         security.check_certificate();
         security
     }
@@ -211,6 +213,7 @@ impl NodeSecurity {
         if !members.contains(me) {
             return;
         }
+
         self.members.send_if_modified(|known| {
             let changed = known.as_ref() != Some(members);
             if changed {
@@ -303,6 +306,7 @@ impl NodeSecurity {
         if self.is_closed() && !self.uses_tls() {
             return error!("{NEEDS_TLS}");
         }
+
         match (self.uses_tls(), self.allows_plain) {
             (true, false) => info!(%listen, "every connection uses TLS"),
             (true, true) => warn!(
@@ -326,6 +330,7 @@ impl NodeSecurity {
                 warn!("{warning}");
                 warned = Some(Instant::now());
             }
+
             sleep(RELOAD_EVERY).await;
             self.clone().reload().await;
         }
@@ -336,10 +341,12 @@ impl NodeSecurity {
         let Some(files) = self.files.clone() else {
             return;
         };
+
         // On another thread, because the disk may hang.
         let _ = spawn_blocking(move || {
             let result = files.reload();
             self.check_certificate();
+
             let mut failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
             match result {
                 Ok(changed) => {
@@ -386,6 +393,7 @@ impl NodeSecurity {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         let failure = failure.as_ref();
         let unused = failure.map(|failure| format!("{CERTIFICATES_UNUSED}: {}", failure.why));
+
         let closed = self.is_closed();
         let migrates = self.files.as_ref().filter(|_| self.allows_plain);
         let migrates = migrates.map(|files| {
@@ -395,6 +403,7 @@ impl NodeSecurity {
                 migration(plain, files.last_plain())
             }
         });
+
         let unusable = self.unusable();
         // If the certificate has ended already, `unusable` says so.
         let ending = self.end_warning().filter(|_| unusable.is_none());
@@ -425,6 +434,7 @@ fn migration(open: u64, last: Option<(Duration, IpAddr)>) -> String {
         1 => "1 connection uses no TLS".to_owned(),
         _ => format!("{open} connections use no TLS"),
     };
+
     let last = match last.map(|(ago, from)| (ago.as_secs(), from)) {
         None => "there was none since the start".to_owned(),
         Some((ago @ ..120, from)) => format!("the last one came {ago} s ago from {from}"),
@@ -433,6 +443,7 @@ fn migration(open: u64, last: Option<(Duration, IpAddr)>) -> String {
         }
         Some((ago, from)) => format!("the last one came {} h ago from {from}", ago / 3600),
     };
+
     format!("--tls-migrate: {open}; {last}")
 }
 

@@ -70,6 +70,7 @@ pub(crate) fn spawn<T: StorageFiles>(
                 is_stopped: false,
                 next: None,
             };
+
             node.check_all(&dir, &job.expected, &mut run);
             run.report(!run.is_stopped);
             next = run.next;

@@ -44,6 +44,7 @@ impl DiskUse {
         let dir = self.dir.clone();
         let last = self.last.clone();
         let idle = self.idle.clone();
+
         let measure = || async move {
             // Only one measurement at a time. If the disk hangs, threads must not pile up.
             if let Ok(running) = idle.try_acquire_owned() {
@@ -57,6 +58,7 @@ impl DiskUse {
             }
             *last.lock().unwrap_or_else(PoisonError::into_inner)
         };
+
         let measured = self.measured.get(Handle::current(), measure).await;
         measured.unwrap_or_default()
     }
@@ -101,6 +103,7 @@ impl<T: Clone + Send + Sync + 'static> Cached<T> {
                     Ok(_) => true,
                     Err(_) => value.borrow().is_some() && begun.elapsed() < self.fresh,
                 });
+
             let (_, value) = last.insert(usable.unwrap_or_else(|| {
                 let (ready, value) = watch::channel(None);
                 let making = make();
@@ -109,6 +112,7 @@ impl<T: Clone + Send + Sync + 'static> Cached<T> {
             }));
             value.clone()
         };
+
         value.wait_for(Option::is_some).await.ok()?.clone()
     }
 }

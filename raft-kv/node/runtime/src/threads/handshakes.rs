@@ -24,6 +24,7 @@ impl HandshakeThread {
         let handle = runtime.handle().clone();
         let (keep, dropped) = oneshot::channel();
         let (alive, ended) = oneshot::channel();
+
         let thread = thread::Builder::new().name("handshakes".into());
         thread.spawn(move || {
             let _ = runtime.block_on(dropped);
@@ -31,6 +32,7 @@ impl HandshakeThread {
             runtime.shutdown_background();
             drop(alive);
         })?;
+
         Ok(Self {
             runtime: handle,
             keep,

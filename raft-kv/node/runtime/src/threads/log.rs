@@ -26,6 +26,7 @@ pub(crate) fn spawn_writer<T: Storage>(
         queue_bytes_max: usize::MAX,
         ..WriterOptions::default()
     };
+
     Writer::spawn_with(log, options, move |completion| {
         let (event, space) = match completion {
             Completion::Durable(commit) => {
@@ -41,6 +42,7 @@ pub(crate) fn spawn_writer<T: Storage>(
             Completion::Space(space) => (None, Some(space)),
             _ => (None, None),
         };
+
         let full = space.map(|space| space == Space::Full);
         // Each sync reports the space, but the node only needs the changes.
         let changed = full.filter(|&full| std::mem::replace(&mut was_full, full) != full);

@@ -33,6 +33,7 @@ impl<T: StorageFiles> Workers<T> {
     ) -> std::io::Result<Self> {
         let stopping = Arc::new(AtomicBool::new(false));
         let mut threads = Vec::with_capacity(5);
+
         // A thread for each lane, so that a long task does not delay the others.
         let mut lane = |name: &'static str, low_priority: bool| {
             let (tasks, to_do) = mpsc::channel();
@@ -40,6 +41,7 @@ impl<T: StorageFiles> Workers<T> {
             let worker = Worker::new(node.snapshots, node.data, node.files, dir);
             let answers = answers.clone();
             let stopping = stopping.clone();
+
             threads.push(spawn_thread(name, answers.clone(), move || {
                 // Taking a snapshot can wait, but requests cannot.
                 if low_priority {
@@ -49,6 +51,7 @@ impl<T: StorageFiles> Workers<T> {
             })?);
             Ok::<_, std::io::Error>(tasks)
         };
+
         // In the order of `Lane`.
         let lanes = [
             lane("snapshot-take", true)?,
@@ -112,6 +115,7 @@ fn run_tasks<T: StorageFiles>(
         if is_cancelled() {
             return;
         }
+
         if let Some(answer) = answer {
             log_result(&answer, begun.elapsed());
             let answer = LocalEvent::Disk(DiskEvent::Worker(answer));
