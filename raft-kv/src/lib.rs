@@ -32,9 +32,12 @@ pub use raft_kv_client as client;
 pub use raft_kv_service::StoreConfigError;
 pub use raft_node_replica::Exit;
 pub use raft_node_runtime::{
-    ClusterView, NodeConfig, NodeConfigError, NodeError, StartError as NodeStartError,
+    ClusterView, NodeConfig, NodeConfigError, StartError as NodeStartError,
 };
 pub use server::{Server, StartError};
+
+/// Why a request to a [`Server`] failed.
+pub type NodeError = raft_node_runtime::NodeError<api::KvError>;
 
 /// Compiles the examples of the README.
 #[cfg(doctest)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft_kv::backup::{RestoreOptions, restore};
 use raft_kv::client::{Client, Options};
 use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
-use raft_node::{Encoded, NodeHandle, StateMachine};
+use raft_node::NodeControl;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
@@ -62,7 +62,7 @@ pub(crate) async fn stop(server: &Server) {
 }
 
 /// Stops a node with its own state machine.
-pub(crate) async fn stop_node<M: StateMachine<Output = Encoded>>(node: &NodeHandle<M>) {
+pub(crate) async fn stop_node(node: &NodeControl) {
     node.stop();
     assert_eq!(node.ended().await, Exit::Stopped);
 }

@@ -1,4 +1,4 @@
-//! The store's tools for stopped nodes, on the state of another program.
+//! The store's tools for stop_nodeped nodes, on the state of another program.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use raft_node::{Machine, NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
 
 use crate::free_ports::port;
-use crate::nodes::{PATIENCE, configs, restore_node, soon, stop};
+use crate::nodes::{PATIENCE, configs, restore_node, soon, stop_node};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Sum(u64);
@@ -32,7 +32,7 @@ async fn start(config: &NodeConfig) -> Replicated<Sum> {
 async fn restored(backup: PathBuf) -> Replicated<Sum> {
     let cluster = BTreeMap::from([(1, format!("127.0.0.1:{}", port()))]);
     let config = NodeConfig::new(1, backup.with_extension("dir"), cluster);
-    restore_node(&config, &backup, &[]);
+    restore_node(&config.clone().into(), &backup, &[]);
     start(&config).await
 }
 
@@ -52,7 +52,7 @@ async fn backups_and_remaining_disks_become_other_clusters() {
     // Two nodes are lost.
     assert_eq!(third.read(|sum| sum.0).await, Ok(9));
     for node in [first, second, third] {
-        stop(&node).await;
+        stop_node(&node).await;
     }
     let recovered = home.path().join("recovered.snap");
     let left = [configs[2].data_dir.clone()];
