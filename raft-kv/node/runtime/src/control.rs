@@ -98,8 +98,8 @@ impl<P: Protocol> NodeControl<P> {
         self.node.local_addr
     }
 
-    /// Looks for new certificates in [`NodeConfig::tls_dir`] now. The node also does it every ten
-    /// seconds.
+    /// Looks for new certificates in [`tls_dir`](crate::NodeConfig::tls_dir) now. The node also
+    /// does it every ten seconds.
     pub async fn reload_certificates(&self) {
         self.node.security.clone().reload().await;
     }
@@ -154,9 +154,9 @@ impl<P: Protocol> NodeControl<P> {
         self.node.view.clone()
     }
 
-    /// Adds the node that runs at `address` with [`NodeConfig::joining`], now or later. It votes as
-    /// soon as it has caught up. If a member with this id lost its disk, the node replaces it, and
-    /// must run already. Returns all members.
+    /// Adds the node that runs at `address` with [`joining`](crate::NodeConfig::joining), now or
+    /// later. It votes as soon as it has caught up. If a member with this id lost its disk, the
+    /// node replaces it, and must run already. Returns all members.
     ///
     /// # Errors
     /// See [`NodeError`]. It is refused if a member with this id still answers.

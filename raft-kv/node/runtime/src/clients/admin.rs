@@ -2,9 +2,9 @@
 //!
 //! A node is added with the incarnation that it reports itself, over a connection made for this
 //! purpose, so an operator cannot enter a wrong one. If no node answers, the member is unstarted
-//! until one does (`unstarted` in `raft-node-replica`). Each change is computed from the membership in force
-//! when it is proposed. A removal that would leave no reachable majority of the voters is refused,
-//! unless it is forced.
+//! until one does (`unstarted` in `raft-node-replica`). Each change is computed from the membership
+//! in force when it is proposed. A removal that would leave no reachable majority of the voters is
+//! refused, unless it is forced.
 
 use std::time::Duration;
 

@@ -157,8 +157,8 @@ impl<S: Service> Clients<S> {
         }
     }
 
-    /// Wakes the node loop when the service can continue its work. Without this, the work would wait
-    /// for the next tick.
+    /// Wakes the node loop when the service can continue its work. Without this, the work would
+    /// wait for the next tick.
     async fn wake_loop(&self, inbox: &RequestQueue<S>) {
         loop {
             self.service.has_work().await;

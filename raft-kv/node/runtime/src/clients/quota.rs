@@ -11,7 +11,7 @@
 //!
 //! Every response, also a refusal, holds a permit for its part of the limits until it is sent. The
 //! permit of a range read includes the largest possible reply, and is taken before the reply is
-//! created. Other large replies share their memory with the store, but keep values that were
+//! created. Other large replies share their memory with the state, but keep values that were
 //! overwritten. So their permit grows when the reply exists, and the client gets an error if there
 //! is no room.
 
@@ -285,7 +285,7 @@ mod tests {
         ConnectionQuota::new(common.clone(), user.into())
     }
 
-    /// Otherwise, one user could make the renewals of all leases fail.
+    /// Otherwise, one user could make the requests of all others fail.
     #[test]
     fn a_user_leaves_room_for_others() {
         let common = quota(512 * 100, 10);

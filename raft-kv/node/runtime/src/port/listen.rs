@@ -60,8 +60,8 @@ fn reserve(address: SocketAddr) -> io::Result<(SocketAddr, TcpSocket)> {
     Ok((socket.local_addr()?, socket))
 }
 
-/// Starts to listen. The handshakes run on their own thread. Without `http`, the listener refuses HTTP
-/// connections.
+/// Starts to listen. The handshakes run on their own thread. Without `http`, the listener refuses
+/// HTTP connections.
 pub(crate) fn listen(
     config: &NodeConfig,
     socket: io::Result<TcpSocket>,

@@ -1,5 +1,5 @@
-//! The five threads for the tasks that wait for the disk: on snapshots, on the files of the storage,
-//! and repairs. The simulator calls [`Worker::run`] directly.
+//! The five threads for the tasks that wait for the disk: on snapshots, on the files of the
+//! storage, and repairs. The simulator calls [`Worker::run`] directly.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
