@@ -34,7 +34,9 @@ pub mod watchers;
 
 pub use admission::WatchRequest;
 pub use config::{StoreConfig, StoreConfigError};
+pub use long_writes::{LongWrites, Permit};
 pub use service::KvService;
+pub use watch_streams::{ConnectionWatches, InFlight, WatchChange};
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

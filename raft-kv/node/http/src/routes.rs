@@ -392,7 +392,7 @@ impl Site {
         let seen = seen.cloned();
         let address = seen.as_ref().map(|seen| seen.address.clone());
         let error = Some(node.error.replace('\n', "; ")).filter(|error| !error.is_empty());
-        let member = Member {
+        let member: Member = Member {
             address: address.unwrap_or_else(|| self.members.local_addr.to_string()),
             id: Some(node.id),
             seen,

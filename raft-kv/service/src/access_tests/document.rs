@@ -96,7 +96,7 @@ fn an_invalid_document_is_refused() {
         (named("-web", User::default()), false),
         (named("a b", User::default()), false),
         (named("a\"\n", User::default()), false),
-        (named(crate::access::NODE, User::default()), false),
+        (named(raft_kv_api::access::NODE, User::default()), false),
         (named("web", role), false),
         (removed("web", named("web", User::default())), true),
         (removed(ADMIN, Access::default()), false),

@@ -174,7 +174,7 @@ impl Node {
         leads: bool,
     ) -> Result<Admitted<KvService>, RequestError> {
         let body: Bytes = wire::encode_request(request).concat().into();
-        let admission = Admission {
+        let admission = Admission::<KvService> {
             caller: caller.ok_or(RequestError::Unauthenticated)?,
             rules: self.machine.rules(),
             observed: observed(leads),

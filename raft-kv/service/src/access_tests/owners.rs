@@ -96,7 +96,7 @@ fn a_taken_right_also_covers_the_keys_of_leases() {
 #[test]
 fn one_user_cannot_take_all_leases() {
     let mut node = Node::open();
-    node.machine = store::with_sessions(Settings {
+    node.machine = with_sessions(Settings {
         leases_max: 8,
         ..Settings::default()
     });
