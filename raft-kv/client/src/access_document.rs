@@ -12,7 +12,10 @@ impl Client {
     /// # Errors
     /// See [`ReadError`].
     pub async fn access(&self) -> Result<AccessReply, ReadError> {
-        let ask = Ask::Read { read: Read::Access, stale: false };
+        let ask = Ask::Read {
+            read: Read::Access,
+            stale: false,
+        };
         match self.ask(ask).await {
             End::Replied {
                 reply: Reply::App(KvReply::Access(reply)),

@@ -48,7 +48,10 @@ impl Client {
     ///
     /// # Panics
     /// Outside a tokio runtime with timers and I/O.
-    pub fn connect<E>(endpoints: impl IntoIterator<Item = E>, options: Options) -> Result<Client, ConnectError>
+    pub fn connect<E>(
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+    ) -> Result<Client, ConnectError>
     where
         E: Into<String>,
     {
@@ -60,14 +63,14 @@ impl Client {
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Client {
         let inner = self.inner.timeout(timeout);
-Client { inner }
+        Client { inner }
     }
 
     /// Returns a client whose requests all end at this time. It shares the connections.
     #[must_use]
     pub fn until(&self, deadline: Instant) -> Client {
         let inner = self.inner.until(deadline);
-Client { inner }
+        Client { inner }
     }
 
     /// The endpoints that were given to the client.

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use super::Client;
 use super::Cause;
+use super::Client;
 use super::lock::Lock;
 use super::read::ReadError;
 use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
-use crate::api::{DELETED_MAX, 
-    self, CommandReply, Condition, Header, KeyRange, KeyValue, Operation, Refusal, RequestError,
-    Revision,
+use crate::api::{
+    self, CommandReply, Condition, DELETED_MAX, Header, KeyRange, KeyValue, Operation, Refusal,
+    RequestError, Revision,
 };
 
 /// The most keys in a part of [`Client::delete_all`], except for the last one. It is far below the

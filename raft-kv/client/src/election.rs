@@ -51,6 +51,7 @@ impl Observer {
                     }
                 },
             }
+
             let leader = self.queue.values().min_by_key(|kv| kv.create_revision);
             // Changes of the other candidates are of no interest.
             if self.last.as_ref().map(Option::as_ref) != Some(leader) {
@@ -79,12 +80,14 @@ impl Observer {
             limit: 0,
             ..lock_queue::holder_query(&self.name)
         };
+
         loop {
             let (header, found) = read(&self.client, query.clone(), false).await?;
             // All parts must show the same state.
             if query.revision == 0 {
                 query.revision = header.revision;
             }
+
             // Each client enters the queue at a revision of its own.
             let last = found.kvs.last().map_or(0, |kv| kv.create_revision);
             query.min_create_revision = last + 1;
@@ -94,6 +97,7 @@ impl Observer {
                 break;
             }
         }
+
         let watch = self.client.watch(lock_queue::keys(&self.name));
         self.watch = Some(watch.from(query.revision.saturating_add(1)).await?);
         Ok(())

@@ -154,6 +154,7 @@ impl Lease {
         let client = self.client.clone();
         let id = self.id;
         let clock = self.clock.clone();
+
         let mut task = JoinSet::new();
         task.spawn(async move {
             condition.await;
@@ -247,6 +248,7 @@ impl LeaseClock {
             if remaining.is_zero() {
                 return;
             }
+
             tokio::select! {
                 // The sender cannot be dropped while `self` exists.
                 _ = states.changed() => {}
@@ -289,6 +291,7 @@ async fn renew_until_dropped(
             let patience = third.min(clock.remaining());
             client.timeout(patience).keep_alive(id).await
         };
+
         let kept = tokio::select! {
             left = &mut leave => match left {
                 Ok(()) => return,
@@ -297,6 +300,7 @@ async fn renew_until_dropped(
             },
             kept = kept => kept,
         };
+
         match kept {
             Ok(ttl) => {
                 // The lease counted as lost before this reply. It stays lost, because the caller
@@ -320,6 +324,7 @@ async fn renew_until_dropped(
             }
         }
     }
+
     // The holder has dropped or lost the lease. Revoke it, so that other clients need not wait
     // until it expires.
     let _ = client.timeout(ttl.min(REVOKE_TIMEOUT)).revoke(id).await;
@@ -352,6 +357,7 @@ impl Client {
         else {
             return Err(unexpected_reply());
         };
+
         let ttl = Duration::from_millis(ttl_ms);
         if boottime() >= requested_at + less_margin(ttl) {
             // The reply came too late to rely on, so renew the lease first.
@@ -367,6 +373,7 @@ impl Client {
                     LeaseError::Unavailable(failure) => WriteError::Unknown(failure),
                 })?;
         }
+
         let clock = Arc::new(LeaseClock::new(requested_at + less_margin(ttl)));
         let (leave, left) = oneshot::channel();
         // The renewals continue after the deadline of the caller.
@@ -379,6 +386,7 @@ impl Client {
             requested_at,
             left,
         ));
+
         Ok(Lease {
             id,
             ttl,
@@ -429,6 +437,7 @@ impl Client {
         // One deadline for all parts together.
         let client = self.until(self.deadline());
         let mut keys: Vec<Bytes> = Vec::new();
+
         loop {
             let after = keys.last().cloned().unwrap_or_default();
             let (_, LeaseReply::Info(part)) =
@@ -439,6 +448,7 @@ impl Client {
             let Some(mut part) = part else {
                 return Ok(None);
             };
+
             // Without a new key, the next request would be the same again.
             part.more &= !part.keys.is_empty();
             keys.append(&mut part.keys);
@@ -473,6 +483,7 @@ pub async fn all_leases(client: &Client) -> Result<(Header, Vec<(LeaseId, Durati
         else {
             return Err(ReadError::Unavailable(Cause::Protocol.into()));
         };
+
         // As in `lease_info`.
         let more = more && !leases.is_empty();
         let ttl = |(lease, ttl_ms)| (lease, Duration::from_millis(ttl_ms));

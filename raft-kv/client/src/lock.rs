@@ -174,16 +174,19 @@ impl Acquire {
     ) -> Result<Lock, LockError> {
         let mut given_up = pin!(given_up);
         let deadline = self.wait.and_then(|wait| Instant::now().checked_add(wait));
+
         // The caller's deadline is for the first requests. It does not limit how long the client
         // waits for the lock, or holds it.
         let lasting = self.client.lasting();
         let mut request_client = &self.client;
         let mut previous_lease = None;
+
         loop {
             let in_time = match deadline {
                 Some(deadline) => request_client.until(deadline.min(request_client.deadline())),
                 None => request_client.clone(),
             };
+
             let attempt = Attempt {
                 acquire: &self,
                 request_client: &in_time,
@@ -195,6 +198,7 @@ impl Acquire {
                 Ok(lock) => return Ok(lock),
                 Err(error) => error,
             };
+
             let late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             match error {
                 // The caller has waited long enough, whatever the reason was.
@@ -270,11 +274,13 @@ impl Attempt<'_> {
                 return Err(AttemptError::Failed(LockError::GivenUp));
             }
         };
+
         let mut entered = false;
         let reached = tokio::select! {
             reached = self.wait_for_lock(&lease, &mut entered) => reached,
             () = given_up => Err(LockError::GivenUp),
         };
+
         let error = match reached {
             Ok((token, guard)) => {
                 return Ok(Lock {
@@ -287,11 +293,13 @@ impl Attempt<'_> {
             }
             Err(error) => error,
         };
+
         // Read now, because the next step ends the lease.
         let id = lease.id();
         let expired = lease.is_expired();
         // Ending the lease deletes the client's key, which removes it from the queue.
         let unanswered = lease.give_up(GIVE_UP_MAX).await;
+
         // A client that lost its place because it could not renew its lease queues again.
         let lost_place = entered && expired;
         let outage = match &error {
@@ -300,6 +308,7 @@ impl Attempt<'_> {
             error if is_timeout(error) => lost_place || self.previous_lease.is_some(),
             _ => false,
         };
+
         Err(match error {
             // With `try_once`, the caller does not want to queue again.
             _ if outage && !self.acquire.once => AttemptError::Outage {
@@ -319,10 +328,12 @@ impl Attempt<'_> {
         {
             return Err(taken(holder));
         }
+
         let lease = self
             .client
             .grant_by(self.acquire.ttl, self.request_client)
             .await?;
+
         if let Some(previous_lease) = self.previous_lease {
             // A new leader gives every lease its full time again. Without this, the client could
             // wait for its own former key.
@@ -354,11 +365,13 @@ impl Attempt<'_> {
         let (_, reply) = write(self.request_client, Operation::Transaction(enter)).await?;
         let place = QueuePosition::entered(&reply, name, lease.id()).ok_or(LockError::Lost)?;
         *entered = true;
+
         let own = place.own;
         let mut before = place.before;
         let token = own.create_revision;
         // Started now, because the key can also be deleted while the client waits.
         let guard = lease.lost_when(key_lost(self.client.clone(), own.clone()));
+
         // The revision at which `before` was seen.
         let mut seen = token;
         while let Some(kv) = before {
@@ -366,6 +379,7 @@ impl Attempt<'_> {
             if kv.lease == 0 {
                 return Err(LockError::Blocked { key: kv.key });
             }
+
             if *once {
                 // Another client entered the queue after `grant` looked.
                 match self.holder().await? {
@@ -382,9 +396,11 @@ impl Attempt<'_> {
                     () = until(self.deadline) => return Err(LockError::TimedOut),
                 }
             }
+
             // If a waiting client has left the queue, there is another key before this one now.
             (before, seen) = self.read_position(lease, token).await?;
         }
+
         // The clock is read after the answer. The client held the lock at the time of the answer,
         // so it holds the lock for as long as the lease lives.
         if lease.is_lost() {
@@ -406,6 +422,7 @@ impl Attempt<'_> {
             let latest = self
                 .deadline
                 .map_or(own, |at| own.min(at.max(Instant::now() + LOOK_MIN)));
+
             let query = lock_queue::position_query(&self.acquire.name, token);
             match read(&self.client.until(latest), query, false).await {
                 Ok((header, found)) => {
@@ -624,6 +641,7 @@ impl Lock {
         let held = !self.is_lost();
         // It would take the deletion of the key for a loss of the lock.
         drop(self.guard);
+
         match self.lease.revoke().await {
             // If no key was deleted, somebody else had deleted it before.
             Ok(revoked) => Ok(held && revoked.count > 0),

@@ -1,7 +1,9 @@
 //! The request machine of `raft-node-client`, with the reads and watches of the store.
 
 use raft_node_client::machine::{self, Extension};
-pub use raft_node_client::machine::{Config, ConnectionId, NotSent, RequestKey, StreamKey as WatchKey, Time};
+pub use raft_node_client::machine::{
+    Config, ConnectionId, NotSent, RequestKey, StreamKey as WatchKey, Time,
+};
 
 use crate::api::{Kv, KvReply, KvRequest, LeaseRequest, Query, Transaction};
 pub use crate::watch_cursor::{WatchCursor, WatchMessage};
@@ -40,8 +42,16 @@ pub enum Read {
 impl machine::Read<Kv> for Read {
     fn request(&self, stale: bool, min_applied: u64) -> KvRequest {
         match self.clone() {
-            Read::Query(query) => KvRequest::Read { query, stale, min_applied },
-            Read::Transaction(transaction) => KvRequest::ReadTransaction { transaction, stale, min_applied },
+            Read::Query(query) => KvRequest::Read {
+                query,
+                stale,
+                min_applied,
+            },
+            Read::Transaction(transaction) => KvRequest::ReadTransaction {
+                transaction,
+                stale,
+                min_applied,
+            },
             Read::Lease(request) => KvRequest::Lease(request),
             Read::Access => KvRequest::Access,
         }

@@ -47,6 +47,9 @@ pub fn lasting(client: &Client) -> Client {
 ///
 /// # Errors
 /// The state of the endpoint, if it did not answer.
-pub async fn status_with_header(client: &Client, address: &str) -> Result<(Header, NodeStatus), EndpointState> {
+pub async fn status_with_header(
+    client: &Client,
+    address: &str,
+) -> Result<(Header, NodeStatus), EndpointState> {
     client.inner.status_with_header(address).await
 }

@@ -87,6 +87,7 @@ impl BeginWatch {
             // With a first revision, the watch can continue on another node without a gap.
             watch.from = newest_revision(&client).await?.saturating_add(1);
         }
+
         let seen = watch.from - 1;
         let opened = client.inner.open_stream(watch.into());
         let (key, messages) = opened.map_err(WatchError::Unavailable)?;
@@ -186,14 +187,17 @@ impl Watch {
                     complete,
                 });
             }
+
             // Report the end only after all earlier changes have been returned.
             if let Some(error) = &self.ended {
                 return Err(error.clone());
             }
+
             // The caller has processed the last message when it asks for more.
             self.report_taken();
             let message = self.messages.recv().await;
             self.message_bytes = message.as_ref().map_or(0, WatchMessage::bytes);
+
             match message {
                 Some(WatchMessage::Changes {
                     changes,

@@ -208,14 +208,17 @@ impl WatchCursor {
         if change.revision < self.watch.from {
             return false;
         }
+
         // Nothing of this revision was received yet, so nothing is skipped.
         if change.revision > self.watch.from {
             self.received_events = 0;
             self.events_to_skip = 0;
         }
+
         let repeated = self.events_to_skip.min(change.events.len());
         change.events.drain(..repeated);
         self.events_to_skip -= repeated;
+
         // More events of this revision will follow. Another endpoint would have to repeat these.
         if continued == Some(change.revision) {
             self.watch.from = change.revision;
@@ -226,6 +229,7 @@ impl WatchCursor {
             self.received_events = 0;
             self.events_to_skip = 0;
         }
+
         !change.events.is_empty()
     }
 }

@@ -3,8 +3,8 @@
 use std::pin::Pin;
 
 use super::Client;
-use super::{Cause, Failure};
 use super::machine::{Ask, End};
+use super::{Cause, Failure};
 use crate::api::{
     CommandReply, Header, KeyValue, Operation, Refusal, Reply, RequestError, Revision,
 };

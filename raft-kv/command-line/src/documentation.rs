@@ -10,6 +10,7 @@ pub fn completions(mut command: Command, shell: Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, name.as_str(), &mut script);
     let script = String::from_utf8_lossy(&script).into_owned();
+
     match shell {
         // Work around a bug of `clap_complete` (clap issue 6421). For a program with a hyphen in
         // its name, the script for bash uses two names for one state, and completes nothing after a
@@ -51,13 +52,19 @@ mod manual {
             .get_subcommands()
             .filter(|command| !command.is_hide_set());
         shown.try_for_each(|subcommand| write_pages(program, subcommand, folder))?;
+
         let name = command.get_display_name().unwrap_or(command.get_name());
         let page = Man::new(command.clone())
             .title(name.to_uppercase())
             // An empty date would be left out, and the source would take its place.
             .date(" ")
-            .source(format!("{} {}", program.get_name(), env!("CARGO_PKG_VERSION")))
+            .source(format!(
+                "{} {}",
+                program.get_name(),
+                env!("CARGO_PKG_VERSION")
+            ))
             .manual("raft-kv");
+
         let mut text = Vec::new();
         page.render_title(&mut text)?;
         page.render_name_section(&mut text)?;
@@ -70,6 +77,7 @@ mod manual {
         if let Some(notes) = command.get_after_help() {
             notes_sections(&notes.to_string()).to_writer(&mut text)?;
         }
+
         fs::write(folder.join(page.get_filename()), text)
     }
 
@@ -80,6 +88,7 @@ mod manual {
         for block in notes.split("\n\n") {
             let heading = block.lines().next().and_then(|line| line.strip_suffix(':'));
             let lines = block.lines().skip(usize::from(heading.is_some()));
+
             roff.control("SH", [heading.unwrap_or("Notes").to_uppercase().as_str()]);
             roff.control("nf", []);
             for line in lines {

@@ -16,6 +16,7 @@ use clap::{ArgMatches, Command, Error};
 pub fn parse(command: Command, words: &[OsString]) -> Result<ArgMatches, Error> {
     let is_empty = |name: &OsStr| env::var_os(name).is_some_and(|value| value.is_empty());
     let command = without_variables(command, &is_empty);
+
     let parsed = command.clone().try_get_matches_from(words);
     parsed.map_err(|mut error| {
         if let Some(variable) = variable_at_fault(&command, words, &error) {
@@ -29,11 +30,13 @@ pub fn parse(command: Command, words: &[OsString]) -> Result<ArgMatches, Error> 
 /// which the words may give as well.
 fn variable_at_fault(command: &Command, words: &[OsString], error: &Error) -> Option<String> {
     let option = error.get(ContextKind::InvalidArg)?;
+
     // An error that stays when no variable is read is about the words.
     let by_words = without_variables(command.clone(), &|_| true).try_get_matches_from(words);
     if by_words.is_err_and(|error| error.get(ContextKind::InvalidArg) == Some(option)) {
         return None;
     }
+
     let ContextValue::String(option) = option else {
         return None;
     };

@@ -94,17 +94,20 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let deadline = self.deadline();
         let mut reports: Vec<EndpointReport<P::Error>> = Vec::new();
         let mut hint = None;
+
         while Instant::now() < deadline {
             // The node that another one has named as the leader comes first.
             let mut to_ask: VecDeque<String> = hint.take().into_iter().collect();
             to_ask.extend(self.known_addresses());
             let mut visited: Vec<String> = Vec::new();
+
             while let Some(address) = to_ask.pop_front() {
                 // Nodes can name each other in a circle.
                 if visited.contains(&address) {
                     continue;
                 }
                 visited.push(address.clone());
+
                 let started = Instant::now();
                 // One node that does not answer must not use up the whole time.
                 let client = self.until(deadline.min(started + STATUS_TIMEOUT));
@@ -130,12 +133,14 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                     Ok(status) => (&status).into(),
                     Err(state) => state,
                 };
+
                 if let EndpointState::Follows(Some(leader)) = &state
                     && !leader.address.is_empty()
                 {
                     to_ask.push_front(leader.address.clone());
                     hint = Some(leader.address.clone());
                 }
+
                 // At the deadline, a node had no time to answer again.
                 let is_known = reports.iter().any(|report| report.address == address);
                 if !is_known || Instant::now() < deadline {
@@ -143,6 +148,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                     reports.push(EndpointReport { address, state });
                 }
             }
+
             // Waiting does not help a user whom all nodes refuse.
             if let Some(error) = denied_by_all(&reports) {
                 return Err(AdminError::Refused(error));
@@ -150,9 +156,11 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             if self.reason_to_stop().is_some() {
                 break;
             }
+
             // The pause must not go beyond the deadline.
             let _ = timeout_at(deadline, sleep(PAUSE)).await;
         }
+
         let cause = self.reason_to_stop().unwrap_or(Cause::Deadline);
         Err(AdminError::NotApplied(Failure {
             cause,

@@ -159,6 +159,7 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         if self.ended {
             return Ok(None);
         }
+
         let chunk = match self.first.take() {
             Some(chunk) => chunk,
             None => self.fetch().await?,
@@ -172,6 +173,7 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         let deadline = Instant::now() + self.silence;
         let address = self.address.clone();
         let received = self.received;
+
         loop {
             // Always the same node, because only this one has the backup.
             let ask = Ask::Backup {
@@ -199,6 +201,7 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
                 }
                 End::NotApplied(failure) | End::Unknown(failure) => failure,
             };
+
             // There is no time for another attempt, or it would end in the same way.
             if Instant::now() + PAUSE >= deadline || why.cause == Cause::Protocol {
                 return Err(BackupFailure::Lost {

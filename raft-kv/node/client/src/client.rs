@@ -116,6 +116,7 @@ pub enum ConnectError {
 fn tls(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
     let tls = raft_net_tcp::tls::Tls::for_client(dir);
     let tls = tls.map_err(|error| ConnectError::Tls(error.to_string()))?;
+
     let user = tls.own_certificate().and_then(|own| match own.user() {
         Some(user) => Some(Bytes::copy_from_slice(user.as_bytes())),
         // Nodes can write to the log anyway.
@@ -155,7 +156,7 @@ struct ClientInner<P: Protocol, X: Extension<P>> {
 }
 
 /// The key of a stream, and its messages.
-pub type OpenStream<P, X> = (StreamKey, mpsc::UnboundedReceiver<Message<P, X>>);
+pub type OpenedStream<P, X> = (StreamKey, mpsc::UnboundedReceiver<Message<P, X>>);
 
 #[derive(Clone, Copy)]
 enum Limit {
@@ -184,6 +185,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             None if options.token.is_some() => return Err(ConnectError::TokenWithoutTls),
             None => (Arc::new(Plain) as Arc<dyn Transport>, Bytes::new()),
         };
+
         // If there is a token, it says who the user is, and not the certificate.
         let by_token = options.token.as_ref().map(Token::user);
         options.machine.user =
@@ -223,13 +225,16 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 endpoint: endpoint.clone(),
             });
         }
+
         let seed = options
             .seed
             .unwrap_or_else(|| RandomState::new().hash_one(0_u8));
+
         // Reserve an eighth for urgent reads, which must not wait for other requests.
         let requests_max = options.machine.requests_max;
         let permits = (requests_max - requests_max / 8).clamp(1, Semaphore::MAX_PERMITS);
         let stream_bytes_max = options.machine.stream_bytes_max;
+
         let hello = match std::str::from_utf8(&options.machine.user) {
             Ok("") | Err(_) => Bytes::new(),
             Ok(user) => encode_hello(user, options.token.as_ref()),
@@ -239,6 +244,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             Some(_) => Arc::new(OnlyTls::new(transport, tokio::sync::watch::channel(true).1)),
             None => transport,
         };
+
         let machine = machine::Machine::new(options.machine, endpoints.iter().cloned(), seed);
         let connector = Connector {
             timeout: options.connect_timeout,
@@ -253,6 +259,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             stream_bytes_max,
             timeout: options.timeout,
         };
+
         Ok(Client {
             inner: Arc::new(inner),
             limit: Limit::After(options.timeout),
@@ -335,6 +342,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let deadline = self.deadline();
         let is_urgent = ask.is_urgent();
         let not_sent = |cause: Cause<P::Error>| End::NotApplied(cause.into());
+
         // Usually there is a permit, and no timer is necessary.
         let permit = match self.inner.permits.try_acquire() {
             Ok(permit) => Some(permit),
@@ -345,11 +353,13 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 Ok(Err(_)) | Err(_) => return not_sent(Cause::Busy),
             },
         };
+
         let submit =
             |machine: &mut Machine<P, X>, now, deadline| machine.submit(now, ask, deadline);
         let Ok(end) = self.inner.io.request(submit, deadline) else {
             return not_sent(Cause::Closed);
         };
+
         let end = end.await;
         // Held until here, so that the machine never has more requests than permits.
         drop(permit);
@@ -362,7 +372,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// If the client is closed.
-    pub fn open_stream(&self, cursor: X::Stream) -> Result<OpenStream<P, X>, Failure<P::Error>> {
+    pub fn open_stream(&self, cursor: X::Stream) -> Result<OpenedStream<P, X>, Failure<P::Error>> {
         let opened = self.inner.io.open_stream(cursor);
         opened.map_err(|_| Cause::Closed.into())
     }
@@ -421,6 +431,7 @@ fn is_endpoint(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };
+
     // An IPv6 address contains colons, so the port is only clear after brackets.
     let bracketed = host.starts_with('[') && host.ends_with(']');
     let host_fits = !host.is_empty()

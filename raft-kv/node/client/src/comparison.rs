@@ -70,6 +70,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub async fn compare_states(&self) -> Result<Comparison, ComparisonError<P::Error>> {
         let deadline = self.deadline();
         let within = |limit| self.until(deadline.min(Instant::now() + limit));
+
         loop {
             let hashing = within(RESPONSE_TIMEOUT).admin(Admin::HashState).await;
             let at = match hashing {
@@ -77,6 +78,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 // Without a leader, older hashes must do.
                 _ => 0,
             };
+
             let applied_by = Instant::now() + APPLY_MAX;
             // The members apply the entry at different times, so ask until all of them have its
             // hash.
@@ -87,6 +89,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 if let Some(compared) = compared.filter(|compared| compared.at >= at) {
                     return Ok(compared);
                 }
+
                 // The next attempt would come too late.
                 if Instant::now() + PAUSE >= deadline {
                     return Err(ComparisonError::NoCommonEntry);
@@ -129,6 +132,7 @@ fn compare<E: AppError>(overview: &Overview<E>) -> Result<Option<Comparison>, Co
         }
         _ => {}
     }
+
     Ok(newest_common(&statuses).map(|(at, hashes)| Comparison {
         at,
         not_compared: overview.members.len() - hashes.len(),
@@ -153,6 +157,7 @@ fn newest_common(statuses: &[&NodeStatus]) -> Option<(u64, Vec<(u64, u64)>)> {
         let found = status.hashes.iter().find(|(at, _)| *at == index);
         found.map(|(_, hash)| *hash)
     };
+
     // The newest first, because older hashes say less about the present.
     let mut indexes = statuses
         .first()?
@@ -164,6 +169,7 @@ fn newest_common(statuses: &[&NodeStatus]) -> Option<(u64, Vec<(u64, u64)>)> {
         let mut hashes = statuses.iter().map(|status| hash_at(status, *index));
         hashes.all(|hash| hash.is_some())
     })?;
+
     let hashes = statuses
         .iter()
         .filter_map(|status| Some((status.id, hash_at(status, index)?)));

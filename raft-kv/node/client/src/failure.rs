@@ -146,6 +146,7 @@ impl<E: AppError> fmt::Display for Failure<E> {
         ) {
             return Ok(());
         }
+
         for (position, EndpointReport { address, state }) in self.endpoints.iter().enumerate() {
             let separator = if position == 0 { " (" } else { "; " };
             write!(f, "{separator}{address}: {state}")?;

@@ -85,6 +85,7 @@ impl<E: AppError> Overview<E> {
                 ..Health::default()
             };
         };
+
         let leader = self.leader().map(|leader| leader.id);
         let mut failures = Vec::new();
         if leader.is_none() {
@@ -97,6 +98,7 @@ impl<E: AppError> Overview<E> {
         }
         failures.extend(self.full_disks());
         failures.extend(self.alarms());
+
         Health {
             leader,
             voters,
@@ -125,6 +127,7 @@ impl<E: AppError> Overview<E> {
         let full = self.answered().filter(|status| status.has_full_disk());
         let full: BTreeSet<u64> = full.map(|status| status.id).collect();
         let full: Vec<u64> = voters.intersection(&full).copied().collect();
+
         // With a full disk, a leader refuses all writes, even if the others have space.
         let leads = self
             .leader()
@@ -133,6 +136,7 @@ impl<E: AppError> Overview<E> {
         if !leads && voters.len() - full.len() > voters.len() / 2 {
             return None;
         }
+
         let ids: Vec<String> = full.iter().map(u64::to_string).collect();
         let nodes = if full.len() == 1 { "node" } else { "nodes" };
         Some(format!(
@@ -221,6 +225,7 @@ impl<E: AppError> Overview<E> {
         if std::env::var_os("NOTIFY_SOCKET").is_some() {
             return start_service(address);
         }
+
         let uses_tls = |status: &NodeStatus| status.certificate_days.is_some();
         let tls = if self.answered().any(uses_tls) {
             " --tls-dir DIR"
@@ -355,13 +360,16 @@ impl<E: AppError> Overview<E> {
                 }
             }
         }
+
         let lines = problems
             .iter()
             .map(|(members, problem)| format!("{}: {problem}", names(members)));
+
         let in_force = self.leader().map_or(0, |leader| leader.cluster_version);
         let held_back = self.held_back().map(|(newest, why)| {
             format!("cluster version {in_force} is in force, and not {newest}: {why}")
         });
+
         let access = self.leader().map_or("", |leader| leader.access.as_str());
         let access = match access {
             "open" => {
@@ -371,6 +379,7 @@ impl<E: AppError> Overview<E> {
             _ => None,
         };
         let access = access.map(str::to_owned);
+
         let differences = self.different_data();
         lines
             .chain(self.replacements().map(str::to_owned))
@@ -393,6 +402,7 @@ impl<E: AppError> Overview<E> {
         if !leader.held_back.is_empty() {
             return Some((leader.cluster_version_max, leader.held_back.clone()));
         }
+
         // A leader with an old release does not know the newer version.
         let members = || {
             self.members
@@ -402,6 +412,7 @@ impl<E: AppError> Overview<E> {
         // A member that does not answer may have any release.
         let supported = |member: &Member<E>| Some(member.status.as_ref().ok()?.cluster_version_max);
         let newest = members().filter_map(supported).max()?;
+
         let is_older = |member: &&Member<E>| supported(member).is_some_and(|max| max < newest);
         let older: Vec<&Member<E>> = members().filter(is_older).collect();
         let is_old = leader.cluster_version_max < newest;

@@ -23,7 +23,7 @@ use tokio::task::AbortHandle;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::client::OpenStream;
+use super::client::OpenedStream;
 use super::failure::{Cause, EndpointState};
 use super::in_process::LocalNode;
 use super::machine::{
@@ -96,6 +96,7 @@ impl<P: Protocol> Requests<P> {
                 return sent.map_err(|_| NotSent::Later);
             }
         };
+
         let sent = sender.try_send(
             wire::kind::REQUEST,
             request_id,
@@ -161,6 +162,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             wake_timer: Arc::default(),
             this: this.clone(),
         });
+
         let wake_timer = io.wake_timer.clone();
         tokio::spawn(run_timer(CloseAtEnd(Arc::downgrade(&io)), wake_timer));
         io
@@ -184,7 +186,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     }
 
     /// See [`Machine::open_stream`].
-    pub(super) fn open_stream(&self, cursor: X::Stream) -> Result<OpenStream<P, X>, Closed> {
+    pub(super) fn open_stream(&self, cursor: X::Stream) -> Result<OpenedStream<P, X>, Closed> {
         let (messages, receiver) = mpsc::unbounded_channel();
         self.update(|state, now| {
             let key = state.machine.open_stream(now, cursor);
@@ -240,9 +242,11 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         if state.closed {
             return Err(Closed);
         }
+
         let now = self.start.elapsed();
         let result = input(&mut state, now);
         self.carry_out(&mut state, now);
+
         let ended = std::mem::take(&mut state.ended);
         let next = state.machine.next_deadline();
         // Only an earlier deadline matters. The timer task finds a later one by itself.
@@ -251,6 +255,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             state.timer_at = next;
         }
         drop(state);
+
         if is_sooner {
             self.wake_timer.notify_one();
         }
@@ -326,15 +331,17 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                 task: task.abort_handle(),
             };
         }
+
         let mut config = Config {
             connect_timeout: self.connector.timeout.saturating_mul(patience),
             ..Config::default()
         };
         config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
         // A firewall may forget a connection to a leader that still works. The client asks for a
-        // ping each second, so it notices before a lock with the default time to live is lost.
+        // ping each second, so it notices that within a few seconds.
         config.client.silence_timeout = Duration::from_secs(3);
         config.client.ping_interval = Duration::from_secs(1);
+
         // With the id, a node of another cluster refuses the connection.
         let identity = Identity {
             cluster: ClusterId(cluster),
@@ -346,6 +353,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             ..Local::new(wire::PROTOCOL, identity)
         })
         .transport(self.connector.transport.clone());
+
         let io = self.this.clone();
         let task = self.runtime.spawn(async move {
             let ended = match dial.connect(&address).await {
@@ -366,6 +374,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                 });
             }
         });
+
         Connection {
             requests: None,
             task: task.abort_handle(),
@@ -386,6 +395,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                 }
             }
         }
+
         let updated = self.update(|state, now| {
             for (request_id, response) in responses {
                 state
@@ -461,6 +471,7 @@ fn endpoint_state<E: AppError>(error: &ConnectError, address: &str) -> EndpointS
     // Error messages name the endpoint before its answer.
     let why = text.strip_prefix(address);
     let why = why.and_then(|why| why.strip_prefix(": ")).unwrap_or(&text);
+
     let answer = match error {
         ConnectError::Silent { .. } => return EndpointState::Silent,
         ConnectError::Handshake { reason, .. } => match reason {
@@ -490,6 +501,7 @@ async fn receive<P: Protocol, X: Extension<P>>(
         let cluster = link.hello.identity.cluster.0;
         let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
     }
+
     loop {
         match link.receiver.recv_many().await {
             Ok(frames) => {
@@ -526,6 +538,7 @@ async fn connect_here<P: Protocol, X: Extension<P>>(
         let requests = Requests::Process(sender);
         let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
     }
+
     let to = io.clone();
     let respond = move |responses: Vec<(u64, Response<P>)>| {
         let Some(io) = to.upgrade() else { return };
@@ -537,6 +550,7 @@ async fn connect_here<P: Protocol, X: Extension<P>>(
         });
     };
     node.serve(requests, Box::new(respond)).await;
+
     if let Some(io) = io.upgrade() {
         let ended = "the node in this process has ended the connection";
         let _ = io.update(|state, now| state.on_down(now, connection, ended));
@@ -551,6 +565,7 @@ fn response<P: Protocol>(frame: Frame) -> Result<(u64, Response<P>), String> {
             frame.kind
         ));
     }
+
     let response = wire::decode_response(frame.body)
         .map_err(|error| format!("it sent a response that cannot be decoded: {error}"))?;
     Ok((frame.request_id, response))
@@ -563,6 +578,7 @@ async fn run_timer<P: Protocol, X: Extension<P>>(io: CloseAtEnd<P, X>, wake_time
         let Some(deadline) = io.0.upgrade().map(|io| io.tick()) else {
             return;
         };
+
         // Whatever comes first, `tick` finds out what is due.
         tokio::select! {
             () = wake(deadline) => {}

@@ -29,7 +29,7 @@ mod status;
 
 pub use admin::AdminError;
 pub use backup::{BackupFailure, BackupStream};
-pub use client::{Client, ConnectError, OpenStream, Options};
+pub use client::{Client, ConnectError, OpenedStream, Options};
 pub use comparison::{Comparison, ComparisonError};
 pub use failure::{Cause, EndpointReport, EndpointState, Failure};
 pub use health::{Health, MemberProblem, shell_word};

@@ -115,6 +115,7 @@ impl<E: AppError> Overview<E> {
         let incarnation = status
             .map(|s| s.incarnation)
             .or(seen.map(|s| s.incarnation));
+
         MemberRow {
             id: member.id,
             address: &member.address,
@@ -156,6 +157,7 @@ impl<E: AppError> Overview<E> {
     pub fn lag(&self, member: &Member<E>) -> Option<u64> {
         let applied = member.status.as_ref().ok()?.applied;
         let leader = self.leader()?;
+
         // A member with a slow disk applies entries before it has synced them.
         let seen = leader
             .members
@@ -219,6 +221,7 @@ impl<E: AppError> Overview<E> {
             let voters = leader.members.iter().filter(|member| member.voter);
             return Some((voters.count(), leader.voters_heard().count()));
         }
+
         let voters: BTreeSet<(u64, u64)> = self
             .best_informed()?
             .members
@@ -227,6 +230,7 @@ impl<E: AppError> Overview<E> {
             // A node with a new data directory is another member.
             .map(|member| (member.id, member.incarnation))
             .collect();
+
         let reached: BTreeSet<(u64, u64)> = self
             .answered()
             .map(|status| (status.id, status.incarnation))
@@ -288,12 +292,14 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let mut requests = JoinSet::new();
         let mut answers: Vec<StatusAt<P::Error>> = Vec::new();
         let mut to_ask: Vec<String> = client.known_addresses();
+
         if let Some((address, status)) = own {
             visited.insert(address.clone());
             let others = started_members(&status).filter(|m| !is_same(m, &status));
             to_ask.extend(others.map(|member| member.address.clone()));
             answers.push((address, Ok(status)));
         }
+
         loop {
             for address in to_ask.drain(..) {
                 // The limit is necessary, because an answer can name any address.
@@ -305,12 +311,14 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                     });
                 }
             }
+
             let Some(joined) = requests.join_next().await else {
                 break;
             };
             let Ok((address, status)) = joined else {
                 continue;
             };
+
             if let Ok(status) = &status {
                 let known = || answers.iter().filter_map(|(_, s)| s.as_ref().ok());
                 // A member that has answered at one address is not asked at another. Another node
@@ -323,6 +331,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             }
             answers.push((address, status));
         }
+
         Overview {
             members: merge(answers),
         }
@@ -336,6 +345,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             .members
             .iter()
             .find(|member| member.status.as_ref().is_ok_and(|s| s == status))?;
+
         // Prefer the address in the membership. The address that this client used may only work
         // locally.
         let address = status
@@ -377,6 +387,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             known.push(member.clone());
         }
     }
+
     // The node may have replaced its lost disk. But if the member runs, it is another node.
     let is_impostor = |status: &NodeStatus| {
         let member = known.iter().find(|member| member.id == status.id);
@@ -385,6 +396,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             !is_same(member, status) && (runs || leader.is_some_and(|leader| leader.hears(member)))
         })
     };
+
     // Without an answer, only the address says which member this is.
     let seen = |id: Option<u64>, address: &str| {
         known
@@ -392,6 +404,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             .find(|k| id.map_or(k.address == address, |id| k.id == id))
             .cloned()
     };
+
     let mut members = Vec::<Member<E>>::new();
     let mut silent = Vec::<Member<E>>::new();
     for (address, status) in &answers {
@@ -406,6 +419,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             });
             continue;
         }
+
         let id = status.as_ref().ok().map(|status| status.id);
         let seen = seen(id, address);
         let id = id.or(seen.as_ref().map(|seen| seen.id));
@@ -415,6 +429,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             seen,
             status: status.clone(),
         };
+
         // Added below, when it is known which nodes have answered.
         if member.status.is_err() {
             silent.push(member);
@@ -422,6 +437,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             members.push(member);
         }
     }
+
     let newest = statuses.first().into_iter().flat_map(|it| &it.members);
     silent.extend(newest.filter(|it| it.is_unstarted()).map(not_asked));
     // A node that has answered at one address is not missing because it is silent at another.
@@ -430,6 +446,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             members.push(member);
         }
     }
+
     members.sort_by_key(|member| (member.id.is_none(), member.id));
     members
 }

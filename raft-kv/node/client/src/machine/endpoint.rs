@@ -101,6 +101,7 @@ impl<E: AppError> Endpoints<E> {
             members_at: 0,
             rotation: 0,
         };
+
         for address in addresses {
             let index = endpoints.index_of(&address);
             if let Some(endpoint) = endpoints.get_mut(index) {
@@ -116,6 +117,7 @@ impl<E: AppError> Endpoints<E> {
         if let Some(index) = self.find(address) {
             return index;
         }
+
         let endpoint = Some(Endpoint::new(address.to_owned()));
         // Reused, so that the list does not grow with every address that was ever named.
         let free = self.list.iter_mut().enumerate().find(|(_, e)| e.is_none());
@@ -123,6 +125,7 @@ impl<E: AppError> Endpoints<E> {
             *free = endpoint;
             return index;
         }
+
         self.list.push(endpoint);
         self.list.len() - 1
     }
@@ -133,10 +136,12 @@ impl<E: AppError> Endpoints<E> {
         if members.at <= self.members_at {
             return;
         }
+
         self.members_at = members.at;
         for endpoint in self.list.iter_mut().flatten() {
             endpoint.member = false;
         }
+
         // Checked, because a faulty node could send anything.
         for address in members.addresses.iter().filter(|address| fits(address)) {
             let index = self.index_of(address);
@@ -144,6 +149,7 @@ impl<E: AppError> Endpoints<E> {
                 endpoint.member = true;
             }
         }
+
         // Former members are only needed as long as they are connected.
         for index in 0..self.list.len() {
             self.remove_unused(index);
@@ -230,6 +236,7 @@ impl<E: AppError> Endpoints<E> {
                 self.get(index)
                     .is_some_and(|endpoint| fits(index, endpoint))
             })?;
+
         self.rotation = index;
         Some(index)
     }

@@ -57,6 +57,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if self.contact.next_at.is_none_or(|at| now < at) {
             return;
         }
+
         let wait = if self.endpoints.any_up() {
             // The present node may be cut off or removed, and then it hears of no change. One more
             // connection is enough; `close_idle` closes the older one.
@@ -71,6 +72,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             self.contact.reconnect.next(&mut self.rng)
         };
+
         self.contact.next_at = Some(now + wait);
     }
 
@@ -90,6 +92,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(index) = self.endpoints.by_connection(connection) else {
             return;
         };
+
         if self.is_foreign(response.header.cluster) {
             self.disconnect(now, index, connection, EndpointState::OtherCluster);
         } else if let Ok(Reply::Addresses(members)) = &response.body {

@@ -49,11 +49,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if endpoint.link != Link::Down {
             return;
         }
+
         endpoint.link = Link::Connecting(connection);
         // An earlier answer says more than that the client is connecting.
         if matches!(endpoint.state, EndpointState::NotAsked) {
             endpoint.state = EndpointState::Connecting;
         }
+
         let address = endpoint.address.clone();
         self.outputs.push_back(Output::Connect {
             connection,
@@ -71,6 +73,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let (Some(connection), None) = (endpoint.connection(), endpoint.probe) else {
             return;
         };
+
         let attempt = Attempt {
             endpoint: index,
             connection,
@@ -95,9 +98,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.connect(index);
             return;
         };
+
         let Some(open) = self.requests.get(&key) else {
             return;
         };
+
         let request = match &open.ask {
             Ask::Admin { admin, .. } => Request::Admin(admin.clone()),
             Ask::Backup {
@@ -110,6 +115,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // Only reads and the status are left among the requests for one endpoint.
             ask => self.stale_request(ask).unwrap_or(Request::Status),
         };
+
         let attempt = Attempt {
             endpoint: index,
             connection,
@@ -131,6 +137,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     ) {
         // This node accepts the user.
         self.denials = 0;
+
         let leads = status.is_leader();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             let knows = leads || status.leader.is_some();
@@ -140,6 +147,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             endpoint.state = status.into();
         }
+
         // A term has only one leader, but a node may be known under several addresses. The present
         // connection to it stays, because all requests on it would have to be sent again.
         let is_known = self.leader.is_some_and(|leader| leader.term == status.term);
@@ -153,6 +161,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         } else if !leads {
             self.unset_leader(index);
         }
+
         if self.is_seeking(now) {
             self.follow_hint(status.leader.as_ref());
             // A restarted node that cannot reach the others does not know which membership is
@@ -190,6 +199,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         for id in stranded {
             self.lose_attempt(id);
         }
+
         self.leader = Some(leader);
         // Kept when the leader is lost, so that no older one is followed afterwards.
         self.leader_term = leader.term;
@@ -238,6 +248,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             endpoint.used_at = now;
             waiting = std::mem::take(&mut endpoint.waiting);
         }
+
         // The same node can lead on a connection to another of its addresses.
         if self
             .leader
@@ -245,6 +256,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         {
             self.leader = None;
         }
+
         let lost: Vec<u64> = self
             .attempts
             .iter()
@@ -256,10 +268,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 waiting.push(key);
             }
         }
+
         // These requests were only for this endpoint. All others are sent again.
         for key in waiting {
             self.fail(key, Cause::Endpoint(state.clone()));
         }
+
         self.note_unreachable(now, &state);
         self.endpoints.remove_unused(index);
         // If the connection was never open, `stay_in_contact` has planned the next attempt.
@@ -299,6 +313,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(connection) = endpoint.connection() else {
             return false;
         };
+
         let leads = self
             .leader
             .is_some_and(|leader| leader.connection == connection);
@@ -315,6 +330,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let Some(connection) = endpoint.connection() else {
                 continue;
             };
+
             if self.may_close_when_idle(now, endpoint)
                 && now >= endpoint.used_at + self.config.idle_close
             {

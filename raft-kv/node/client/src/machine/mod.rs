@@ -225,6 +225,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.outputs.push_back(Output::Complete { key, end });
             return key;
         }
+
         let bytes = ask.bytes();
         self.timers.insert((deadline, key));
         let open = Open {
@@ -237,6 +238,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             attempt: None,
             stale_retry_after: self.config.stale_retry_after,
         };
+
         match &open.ask {
             // Either there is no session, or it still has open writes. In the second case, it is
             // left to expire.
@@ -265,6 +267,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.enqueue(key);
             }
         }
+
         self.advance(now);
         key
     }
@@ -275,6 +278,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(index) = self.endpoints.by_connection(connection) else {
             return;
         };
+
         // Also if the cluster is another one, because the settings of TLS were right.
         self.was_connected = true;
         if self.is_foreign(cluster) {
@@ -282,6 +286,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.advance(now);
             return;
         }
+
         let mut waiting = Vec::new();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.link = Link::Up(connection);
@@ -293,11 +298,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         for key in waiting {
             self.ask_endpoint(now, index, key);
         }
+
         self.note_contact(now);
         // This node may know the leader.
         if self.is_seeking(now) {
             self.probe(now, index);
         }
+
         self.advance(now);
     }
 
@@ -336,12 +343,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 max,
             }),
         };
+
         let purpose = self.attempts.get(&request_id).map(|a| a.purpose);
         // Streams have queues of their own.
         if let Some(purpose @ (Purpose::Stream(_) | Purpose::CloseStream)) = purpose {
             self.stream_not_sent(now, request_id, purpose, refused);
             return self.advance(now);
         }
+
         let Some(attempt) = self.drop_attempt(request_id) else {
             return;
         };
@@ -361,6 +370,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // The next write registers again.
             self.session = Session::None;
         }
+
         self.advance(now);
     }
 
@@ -381,11 +391,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let now = self.now;
         let mut next = self.timers.first().map(|(time, _)| *time);
         let mut consider = |time: Time| next = Some(next.map_or(time, |next| next.min(time)));
+
         if self.is_seeking(now) {
             consider(self.next_round_at);
         } else if let Some(at) = self.suspect_at() {
             consider(at);
         }
+
         // Only times in the future count. After `hold_until`, the requests wait for something else,
         // and a deadline in the past would wake the I/O layer without end.
         if self.leader.is_some() && self.has_leader_bound_waiting() && self.hold_until > now {
@@ -394,17 +406,20 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if !self.stale_reads.is_empty() && self.stale_hold_until > now {
             consider(self.stale_hold_until);
         }
+
         let others = [
             self.streams.next_deadline(now),
             self.next_stream_check(),
             self.next_contact(),
         ];
         others.into_iter().flatten().for_each(&mut consider);
+
         for endpoint in self.endpoints.iter() {
             if self.may_close_when_idle(now, endpoint) {
                 consider(endpoint.used_at + self.config.idle_close);
             }
         }
+
         next
     }
 
@@ -444,12 +459,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.now = now;
         // First, so that no expired request is sent.
         self.expire(now);
+
         if self.is_seeking(now) && now >= self.next_round_at {
             self.run_round(now);
         }
+
         self.check_streams(now);
         self.flush(now);
         self.flush_streams(now);
+
         // After the requests were sent, because those keep a connection in use.
         self.close_idle(now);
         self.stay_in_contact(now);
@@ -464,6 +482,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.timers.pop_first();
                 continue;
             };
+
             let deadline = open.deadline;
             let attempt = open.attempt;
             if now >= deadline {
@@ -546,6 +565,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(open) = self.requests.get(&key) else {
             return;
         };
+
         let failure = Failure {
             cause,
             endpoints: self.endpoints.report(),
@@ -562,10 +582,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(open) = self.requests.remove(&key) else {
             return;
         };
+
         if let Some(id) = open.attempt {
             // Without the attempt, a late response is ignored.
             self.drop_attempt(id);
         }
+
         self.timers.remove(&(open.timer, key));
         for queue in [
             &mut self.fresh_writes,
@@ -576,10 +598,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         ] {
             queue.remove(&key);
         }
+
         // The cluster may then forget the reply.
         if let (Some(number), Session::Open(session)) = (open.number, &mut self.session) {
             session.finish(number);
         }
+
         self.outputs.push_back(Output::Complete { key, end });
     }
 

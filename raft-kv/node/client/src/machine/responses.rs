@@ -24,6 +24,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if request_id == NOT_ASKED {
             return self.on_announcement(now, connection, &response);
         }
+
         let Some(&attempt) = self.attempts.get(&request_id) else {
             return;
         };
@@ -31,6 +32,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if attempt.connection != connection {
             return;
         }
+
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
             endpoint.used_at = now;
         }
@@ -40,16 +42,19 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.disconnect(now, attempt.endpoint, connection, state);
             return self.advance(now);
         }
+
         if let Purpose::Stream(_) | Purpose::CloseStream = attempt.purpose {
             // A stream has many responses to one request.
             self.on_stream_response(now, request_id, attempt, response);
             return self.advance(now);
         }
+
         self.drop_attempt(request_id);
         if attempt.to_leader {
             // The leader works, so the time for the other requests begins again.
             self.unanswered_since = (self.in_flight > 0).then_some(now);
         }
+
         let header = response.header;
         match (attempt.purpose, response.body) {
             (Purpose::Probe, Ok(Reply::Status(status))) => {
@@ -75,6 +80,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Purpose::Probe, Ok(_)) => self.on_unexpected_response(now, attempt),
             (Purpose::Stream(_) | Purpose::CloseStream, _) => {}
         }
+
         self.advance(now);
     }
 
@@ -95,6 +101,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
         open.attempt = None;
+
         match (&open.ask, reply) {
             (
                 ask @ (Ask::Write(_) | Ask::EndSession),
@@ -190,6 +197,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
         let number = open.number;
         let maybe_applied = open.maybe_applied;
+
         // Another write may have noticed this first, and then a new session may be open.
         if let (Session::Open(session), Some(number)) = (&self.session, number)
             && session.id() == number.session
@@ -198,6 +206,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // A new session may also expire at once, so wait before registering it.
             self.hold(now);
         }
+
         if ends_session {
             let ended = Reply::Session(SessionReply::Ended);
             self.answer(key, header, ended);
@@ -269,6 +278,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if denying < all || self.denials < DENIALS_MAX * all {
             return;
         }
+
         // The leader itself answers the requests that were already sent.
         let waiting = [
             &self.fresh_writes,
@@ -297,10 +307,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.fail(key, Cause::Endpoint(EndpointState::Error(error)));
             return;
         }
+
         self.note_error(attempt.endpoint, &error);
         if !attempt.to_leader {
             self.hold_stale(now);
         }
+
         match error {
             // A follower may not know a new token or right yet.
             error if error.is_denial() && !attempt.to_leader => {
@@ -373,6 +385,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             error => EndpointState::Error(error.clone()),
         };
+
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.state = state;
         }

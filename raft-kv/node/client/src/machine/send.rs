@@ -10,6 +10,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Sends all requests that may be sent now.
     pub(super) fn flush(&mut self, now: Time) {
         self.flush_stale(now);
+
         let Some(leader) = self.leader else { return };
         while now >= self.hold_until && self.has_capacity() {
             // Only writes need a session. Reads do not wait for it.
@@ -18,9 +19,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 // That request counts too, so there may be no room left.
                 continue;
             }
+
             let Some(key) = self.next_sendable() else {
                 return;
             };
+
             for queue in [
                 &mut self.urgent_reads,
                 &mut self.fresh_writes,
@@ -46,6 +49,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if let Some(&key) = self.urgent_reads.first() {
             return Some(key);
         }
+
         let fresh = match &self.session {
             Session::Open(session) if session.has_capacity() => self.fresh_writes.first(),
             _ => None,
@@ -61,6 +65,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     fn register(&mut self, now: Time, leader: Leader) {
         // Set first, so that `flush` does not register twice.
         self.session = Session::Registering;
+
         let Leader {
             endpoint: index,
             connection,
@@ -73,6 +78,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             bytes: 0,
             to_leader: true,
         };
+
         // The session belongs to this user.
         let register = Command {
             principal: self.config.user.clone(),
@@ -85,6 +91,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(open) = self.requests.get_mut(&key) else {
             return;
         };
+
         let bytes = open.bytes;
         let request = match &open.ask {
             Ask::Write(_) | Ask::EndSession => {
@@ -111,6 +118,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 return;
             }
         };
+
         let attempt = Attempt {
             endpoint: leader.endpoint,
             connection: leader.connection,
@@ -139,6 +147,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // The session has ended, so there are no other open requests in it.
             _ => 1,
         };
+
         Command {
             session: number.session,
             sequence: number.sequence,
@@ -163,6 +172,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             else {
                 return;
             };
+
             self.stale_reads.remove(&key);
             let Some(open) = self.requests.get(&key) else {
                 continue;
@@ -170,6 +180,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let Some(request) = self.stale_request(&open.ask) else {
                 continue;
             };
+
             let attempt = Attempt {
                 endpoint: index,
                 connection,
@@ -177,6 +188,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 bytes: open.bytes,
                 to_leader: false,
             };
+
             let patience = open.stale_retry_after;
             self.start(now, attempt, request);
             // If this node is slow, another one gets the request.
@@ -214,6 +226,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             return;
         }
+
         self.drop_attempt(id);
         if let Some(open) = self.requests.get_mut(&key) {
             // If the answer is large or the network slow, each node needs this long.
@@ -231,6 +244,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.in_flight += 1;
             self.in_flight_bytes += attempt.bytes;
         }
+
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
             endpoint.used_at = now;
             // An unanswered status request must not keep a connection open.
@@ -238,6 +252,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 endpoint.in_flight += 1;
             }
         }
+
         self.outputs.push_back(Output::Send {
             connection: attempt.connection,
             request_id,
@@ -259,6 +274,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.in_flight -= 1;
             self.in_flight_bytes -= attempt.bytes;
         }
+
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
             if attempt.purpose != Purpose::Probe {
                 endpoint.in_flight -= 1;

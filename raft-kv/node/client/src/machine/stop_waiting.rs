@@ -55,6 +55,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if cluster == UNKNOWN {
             return false;
         }
+
         if self.cluster == UNKNOWN {
             self.cluster = cluster;
         }
@@ -73,9 +74,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if *state == EndpointState::OtherCluster && !self.endpoints.any_up() {
             self.only_others_since.get_or_insert(now);
         }
+
         let Some(cause) = self.reason_to_stop_at(now) else {
             return;
         };
+
         let requests = self.requests.iter();
         let waiting = requests.filter(|(_, open)| open.ask.address().is_none());
         let waiting: Vec<RequestKey> = waiting.map(|(key, _)| *key).collect();

@@ -97,6 +97,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         } else {
             None
         };
+
         let open = OpenStream {
             cursor,
             attempt: None,
@@ -107,6 +108,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             is_paused: false,
             refusals: 0,
         };
+
         // Inserted in any case, because `end_stream` only reports known streams.
         self.streams.all.insert(key, open);
         match cause {
@@ -115,6 +117,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.streams.waiting.insert(key);
             }
         }
+
         self.advance(now);
         key
     }
@@ -150,6 +153,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 request: Request::App(request(id)),
             });
         }
+
         self.advance(now);
     }
 
@@ -166,6 +170,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.streams.waiting.insert(key);
             }
         }
+
         self.advance(now);
     }
 
@@ -187,10 +192,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if now < self.streams.hold_until {
             return;
         }
+
         // End old streams first, because that frees capacity on the nodes.
         while let Some(id) = self.streams.to_close.pop_first() {
             self.send_close(id);
         }
+
         while let Some(&key) = self.streams.waiting.first() {
             let open = self.streams.all.get(&key);
             let (avoid, paused) = open.map_or((None, None), |w| (w.avoid, w.paused_at));
@@ -201,13 +208,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             let Some((index, connection)) = found else {
                 return;
             };
+
             self.streams.waiting.remove(&key);
             let Some(open) = self.streams.all.get_mut(&key) else {
                 continue;
             };
+
             open.paused_at = None;
             open.heard_at = now;
             let request = Request::App(open.cursor.start());
+
             if let Some(endpoint) = self.endpoints.get_mut(index) {
                 // Without streams, the endpoint was not checked.
                 if endpoint.streams == 0 {
@@ -216,6 +226,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 }
                 endpoint.streams += 1;
             }
+
             let attempt = Attempt {
                 endpoint: index,
                 connection,
@@ -320,12 +331,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(open) = self.streams.all.get_mut(&key) else {
             return;
         };
+
         open.pending_bytes += X::Stream::bytes(&message);
         let times = if open.cursor.is_within_batch() {
             WITHIN_BATCH_TIMES
         } else {
             1
         };
+
         if open.pending_bytes > self.config.stream_bytes_max.saturating_mul(times) {
             open.is_paused = true;
             if let Some(id) = open.attempt.take() {
@@ -334,6 +347,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.end_attempt(id);
             }
         }
+
         self.outputs.push_back(Output::Streamed { key, message });
     }
 
@@ -355,6 +369,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             open.avoid = Some(index);
         }
         self.restart_stream(key);
+
         // All connected endpoints may be partitioned from the cluster, so connect to others.
         if now >= self.next_round_at {
             self.run_round(now);
@@ -381,6 +396,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.streams.to_close.insert(request_id);
             return;
         };
+
         self.drop_attempt(request_id);
         match refused {
             Some(error) => self.end_stream(key, Cause::Refused(error)),
@@ -402,6 +418,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             if endpoint.streams == 0 || endpoint.connection().is_none() || now < endpoint.check_at {
                 continue;
             }
+
             endpoint.check_at = now + every;
             if now >= endpoint.proved_at + every * CHECKS_MAX {
                 endpoint.proved_at = now;
@@ -409,12 +426,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.move_streams(now, index, Time::ZERO);
                 continue;
             }
+
             if now >= endpoint.proved_at + every {
                 // Compare with what was known at the check before. A follower learns the newest
                 // commit index only with the next append.
                 endpoint.wanted_applied = std::mem::replace(&mut endpoint.known_applied, known);
                 self.probe(now, index);
             }
+
             // A single stream can be silent although its node works.
             self.move_streams(now, index, self.config.stream_silence);
         }
@@ -431,6 +450,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .filter(|(_, open)| silent(open))
             .filter_map(|(&key, open)| Some((key, open.attempt.filter(|&id| here(id))?)))
             .collect();
+
         for (key, id) in moved {
             self.end_attempt(id);
             self.move_stream(now, key, index);
@@ -454,12 +474,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(attempt) = self.attempts.get_mut(&id) else {
             return;
         };
+
         // Kept until the node has confirmed the end, so that late changes are recognized.
         attempt.purpose = Purpose::CloseStream;
         let index = attempt.endpoint;
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.streams -= 1;
         }
+
         self.send_close(id);
     }
 
