@@ -36,7 +36,7 @@ pub enum WatchMessage {
         revision: Revision,
     },
     /// The watch has ended: it was refused or [compacted](crate::api::RevisionError::Compacted),
-    /// there are too many watches, waiting is [no use](raft_node_client::machine::Machine::reason_to_stop), or the
+    /// there are too many watches, waiting is [no use](crate::Client::reason_to_stop), or the
     /// machine is closed.
     Ended(Failure),
 }

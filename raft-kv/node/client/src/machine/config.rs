@@ -47,16 +47,16 @@ pub struct Config {
     /// The most open streams. Further ones fail at once with
     /// [`Cause::Busy`](crate::Cause::Busy). Default 16,384.
     pub streams_max: usize,
-    /// The most bytes of a stream that wait for the caller, plus one message. Beyond that, the stream
-    /// pauses until the caller has taken half of them. Default 1 MiB.
+    /// The most bytes of a stream that wait for the caller, plus one message. Beyond that, the
+    /// stream pauses until the caller has taken half of them. Default 1 MiB.
     pub stream_bytes_max: usize,
     /// If an endpoint with streams sends nothing for this time, the client asks for its status. If
     /// it does not answer or knows no leader for three times as long, the streams move to another
     /// endpoint. A shorter time causes more such requests. A longer time delays the detection.
     /// Default 2 s.
     pub stream_check: Duration,
-    /// A stream that receives nothing for this time moves to another endpoint. Nodes report progress
-    /// every 10 to 20 s. Default 30 s.
+    /// A stream that receives nothing for this time moves to another endpoint. Nodes report
+    /// progress every 10 to 20 s. Default 30 s.
     pub stream_silence: Duration,
 }
 

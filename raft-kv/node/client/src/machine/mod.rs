@@ -4,9 +4,9 @@
 //! The machine has no sockets, clock or randomness. The I/O layer calls an input
 //! ([`submit`](Machine::submit), [`open_stream`](Machine::open_stream),
 //! [`close_stream`](Machine::close_stream), [`taken`](Machine::taken),
-//! [`connected`](Machine::connected),
-//! [`not_connected`](Machine::not_connected), [`disconnected`](Machine::disconnected),
-//! [`received`](Machine::received) or [`tick`](Machine::tick)), then carries out all outputs from
+//! [`connected`](Machine::connected), [`not_connected`](Machine::not_connected),
+//! [`disconnected`](Machine::disconnected), [`received`](Machine::received) or
+//! [`tick`](Machine::tick)), then carries out all outputs from
 //! [`next_output`](Machine::next_output). It must call `tick` at
 //! [`next_deadline`](Machine::next_deadline) at the latest.
 //!

@@ -1,8 +1,8 @@
 //! Sequence numbers, which ensure that a write is applied once (thesis §6.3).
 //!
 //! A write gets a number when it is first sent, and keeps it for all retries. Each write also
-//! carries the lowest number that is not answered yet. The cluster can discard all replies below it.
-//! A write that was given up can no longer be applied once a later one has been.
+//! carries the lowest number that is not answered yet. The cluster can discard all replies below
+//! it. A write that was given up can no longer be applied once a later one has been.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,8 @@ impl OpenSession {
     }
 
     /// Whether another write may get a number. This depends on the distance and not on the count of
-    /// unanswered writes, because the cluster keeps all replies from the first unanswered number on.
+    /// unanswered writes, because the cluster keeps all replies from the first unanswered number
+    /// on.
     pub(super) fn has_capacity(&self) -> bool {
         self.next - self.first_outstanding() < self.window
     }

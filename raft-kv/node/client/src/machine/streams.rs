@@ -159,7 +159,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     /// Reports that the caller has taken this many bytes of a stream, as [`Stream::bytes`]
     /// counts them. Call it at least for each quarter of
-    /// [`Config::stream_bytes_max`](super::Config::stream_bytes_max), because a stream with too many
+    /// [`Config::stream_bytes_max`], because a stream with too many
     /// pending bytes pauses.
     pub fn taken(&mut self, now: Time, key: StreamKey, bytes: usize) {
         let enough = self.config.stream_bytes_max / 2;
@@ -485,8 +485,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.send_close(id);
     }
 
-    /// Asks a node to end a stream. The answer has the same request id, so the attempt remains until
-    /// then.
+    /// Asks a node to end a stream. The answer has the same request id, so the attempt remains
+    /// until then.
     fn send_close(&mut self, id: u64) {
         if let Some(attempt) = self.attempts.get(&id) {
             self.outputs.push_back(Output::Send {
