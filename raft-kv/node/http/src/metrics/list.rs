@@ -3,8 +3,8 @@
 //! A value that dashboards and alerts for etcd use has its etcd name as well. Labels contain node
 //! ids and fixed words, never keys or addresses.
 //!
-//! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test -p raft-node-http documented` writes
-//! the first table in `docs/metrics.md`.
+//! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test -p raft-node-http documented`
+//! writes the first table in `docs/metrics.md`.
 
 use std::time::Duration;
 
