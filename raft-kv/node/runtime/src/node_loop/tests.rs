@@ -7,13 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_node_machine::{AnyMachine, ApplyError, StateMachine, StateSnapshot};
-use raft_node_protocol::RequestError;
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::wire::Encoded;
+use raft_node_protocol::wire::{Encoded, encode_command};
+use raft_node_protocol::{Command, RequestError};
 use raft_node_replica::{Freshness, NotDone, ReadRequest};
 
 use super::*;
 use crate::any_service::AnyService;
+use crate::clients::admission::{Admission, Admitted};
 use crate::clients::requests::{BackupState, ReadCallback};
 use crate::config::NodeConfig;
 use crate::launch::{Running, launch};
@@ -141,4 +142,23 @@ async fn a_node_stops_if_one_of_its_threads_panics() {
     spawn_thread("history", node.inbox.local.clone(), || panic!("a bug")).unwrap();
     let why = "thread history: a bug".into();
     assert_eq!(node.exit.await.unwrap(), Exit::Panicked(why));
+}
+
+#[test]
+fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
+    let application = AnyService::application(AnyMachine::new(Nothing));
+    let config = NodeConfig::joining(1, "", "");
+    let (clients, _closer) = Clients::new(&config, application.service, &application.machine, 1);
+    let admission = Admission::<AnyService> {
+        caller: &Caller::default(),
+        rules: clients.service.rules(&application.machine),
+        observed: *clients.observed(),
+    };
+
+    let register = Command::register_session();
+    let admitted = admission.admit(
+        encode_command(&register),
+        raft_node_protocol::Request::Write(register),
+    );
+    assert!(matches!(admitted, Ok(Admitted::Write(_))));
 }
