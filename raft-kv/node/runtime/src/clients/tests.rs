@@ -1,8 +1,11 @@
 //! Connections, without a socket and without a node loop.
 
 use bytes::Bytes;
+use raft_node_machine::{AnyMachine, Machine, State};
 use raft_node_protocol::RequestError;
+use raft_node_protocol::{Command, Request, wire};
 
+use super::admission::{Admission, Admitted};
 use super::response::PreparedResponse;
 use super::testing::TestConnection;
 use super::*;
@@ -29,4 +32,30 @@ fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
         connection.responses.try_recv().unwrap().response.error(),
         None
     );
+}
+
+#[test]
+fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    struct Nothing;
+
+    impl State for Nothing {
+        type Command = ();
+        type Output = ();
+
+        fn apply(&mut self, (): ()) {}
+    }
+
+    let application = AnyService::application(AnyMachine::new(Machine::<Nothing>::default()));
+    let config = NodeConfig::joining(1, "", "");
+    let (clients, _closer) = Clients::new(&config, application.service, &application.machine, 1);
+    let admission = Admission::<AnyService> {
+        caller: &Caller::default(),
+        rules: clients.service.rules(&application.machine),
+        observed: *clients.observed(),
+    };
+
+    let register = Command::register_session();
+    let admitted = admission.admit(wire::encode_command(&register), Request::Write(register));
+    assert!(matches!(admitted, Ok(Admitted::Write(_))));
 }
