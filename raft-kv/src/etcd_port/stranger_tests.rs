@@ -70,7 +70,7 @@ impl Server {
         // No token is valid.
         let admits = |caller: &Caller| caller.token.is_none() && caller.user != "removed";
         let handshake = Arc::new(handshake.with_clients(Box::new(admits)));
-        let node_security = Arc::new(NodeSecurity::load(&config).unwrap());
+        let node_security = Arc::new(NodeSecurity::load(&config, &[]).unwrap());
         let questions = Arc::<AtomicUsize>::default();
         let asked = questions.clone();
         let answer = move |question| {
