@@ -108,7 +108,8 @@ fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
         "raft-log-sim" | "xtask-process" => true,
         // Clients need a server, and the programs are tried with other state machines too.
-        "raft-kv" => ["raft-kv-client", "raft-cli"].contains(&name),
+        "raft-kv" => name == "raft-cli",
+        "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",
         "raft-node" => ["raft-kv", "raft-kv-sim", "raft-cli"].contains(&name),
         _ => false,
     }
@@ -298,7 +299,7 @@ mod tests {
         let server =
             json!([{ "name": "raft-kv", "req": "*", "path": "/w/raft-kv", "kind": "dev" }]);
 
-        assert!(package_faults(&package("raft-kv-client", &server)).is_empty());
+        assert!(package_faults(&package("raft-cli", &server)).is_empty());
         assert_eq!(
             package_faults(&package("raft-node", &server)),
             ["raft-node: must not depend on raft-kv"]
