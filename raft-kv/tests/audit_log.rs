@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use raft_kv::api::{Admin, KeyRange, Rights};
-use raft_kv::client::{Client, Options};
+use raft_kv::client::Client;
 use serde_json::Value;
 
 use crate::access::{change, user};

@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
-use raft_kv::api::{Command, CommandReply, Operation, Put, SessionReply};
+use raft_kv::api::{Command, Operation, Put, Reply, SessionReply};
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
 use raft_kv::client::Client;
 use raft_kv::{Server, ServerConfig};
@@ -305,7 +305,7 @@ fn a_session_of_the_old_cluster_has_ended_after_a_restore() {
         let reply = store
             .apply_command(LogId::new(index, 1), &command(1, sequence, put("c")))
             .unwrap();
-        assert_eq!(reply, CommandReply::Session(SessionReply::Expired));
+        assert_eq!(reply, Reply::Session(SessionReply::Expired));
     }
     assert_eq!(store.revision(), before + 1000);
     // The id of a session is its log index, and the new log starts after all indexes of the old
@@ -314,7 +314,7 @@ fn a_session_of_the_old_cluster_has_ended_after_a_restore() {
     let registered = store.apply_command(LogId::new(1006, 1), &register).unwrap();
     assert_eq!(
         registered,
-        CommandReply::Session(SessionReply::Registered { session: 1006 })
+        Reply::Session(SessionReply::Registered { session: 1006 })
     );
     for (at, jump) in [(1006, 1), (2000, u64::MAX), (u64::MAX, 1), (1 << 63, 1)] {
         assert!(

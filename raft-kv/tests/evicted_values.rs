@@ -468,7 +468,10 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
 async fn save(client: &Client, file: &Path, bases: &[PathBuf]) -> Result<Backup, BackupWriteError> {
     let base = Backup::read_chain(bases).unwrap();
     let mut stream = match &base {
-        Some(base) => client.incremental_backup(base).await.unwrap(),
+        Some(base) => {
+            let revision = base.summary().revision.unwrap();
+            client.incremental_backup(revision).await.unwrap()
+        }
         None => client.backup().await.unwrap(),
     };
     let mut draft = BackupWriter::create(file, false).unwrap();

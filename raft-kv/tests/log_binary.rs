@@ -9,7 +9,7 @@ use std::process::Stdio;
 use crate::binary::{alone, command, refused, run, start};
 use crate::free_ports::port;
 use crate::node_embedded::{self, Counter};
-use crate::nodes::{client_of, configs, stop};
+use crate::nodes::{client_of, configs, stop_node};
 use raft_kv::api::wire::encode_command;
 use raft_kv::api::{Command, Compact, KeyRange, Operation};
 use serde_json::Value;
@@ -337,7 +337,7 @@ async fn commands_of_other_state_machines_are_listed_as_bytes() {
     assert_eq!(operation[..], [6, 5]);
     nodes[0].propose("+++").await.unwrap();
     nodes[0].propose(operation).await.unwrap();
-    stop(&nodes[0]).await;
+    stop_node(&nodes[0]).await;
     drop(nodes);
     let (status, lines) = dump(&configs[0].data_dir, &[]);
     assert_eq!(status, Some(0), "{lines:?}");

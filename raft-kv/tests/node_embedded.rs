@@ -13,7 +13,7 @@ use raft_node::{
 };
 
 use crate::http::get;
-use crate::nodes::{PATIENCE, client_of, configs, found, stop_node};
+use crate::nodes::{PATIENCE, client_of, configs, found, soon, stop_node};
 
 /// Adds up the lengths of the commands.
 #[derive(Default)]
@@ -176,6 +176,20 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
         "{exit}"
     );
     stop_node(&second).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_changes_of_a_removed_node_end() {
+    let home = tempfile::tempdir().unwrap();
+    let nodes = start(&configs(home.path(), 3), Counter::default).await;
+    let leader = found(async || nodes[0].status().await.ok()?.leader).await;
+    let id = 1 + leader.node % 3;
+    let node = |id: u64| &nodes[id as usize - 1];
+    let (_, mut changes) = node(id).follow(|_| ()).await.unwrap();
+
+    let remove = Admin::RemoveMember { id, force: true };
+    node(leader.node).admin(remove).await.unwrap();
+    soon(async { while changes.next().await.is_some() {} }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::ServerConfig;
+use raft_kv::Exit;
 use raft_kv::api::wire::{self, kind};
 use raft_kv::api::{
-    Command, CommandReply, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest,
-    Operation, Put, Query, Reply, Request, RequestError, Response, SessionReply, Step, Watch,
-    WatchReply,
+    Command, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest, Operation, Put, Query,
+    Reply, Request, RequestError, Response, SessionReply, Step, Watch, WatchReply,
 };
 use raft_kv::client::{WriteError, WriteRefusal};
 use raft_kv_service::{KvService, StoreConfig};
@@ -210,5 +209,6 @@ async fn a_renewal_waits_until_the_state_contains_it() {
         // Nobody else writes, so the next command is a record.
         while ask(Request::Status).await.header.applied == renewed.header.applied {}
     }
-    stop(&server).await;
+    server.stop();
+    assert_eq!(server.ended().await, Exit::Stopped);
 }

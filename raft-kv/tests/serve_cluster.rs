@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv::api::Admin;
 use raft_kv::api::wire::PROTOCOL;
+use raft_kv::api::{Admin, KvStatus};
 use raft_kv::client::{Client, Options};
 use raft_kv::{Exit, Server, ServerConfig};
 use raft_net_tcp::{AdmitAll, Config, Identity, Listener, Local};
@@ -47,7 +47,7 @@ async fn a_single_node_is_a_cluster() {
     assert!(found.header.applied >= written.header.applied);
     let status = client.status(&nodes.cluster[&1]).await.unwrap();
     assert_eq!(
-        (status.role.as_str(), status.keys, status.error.as_str()),
+        (status.role.as_str(), status.keys(), status.error.as_str()),
         ("leader", Some(1), "")
     );
     assert_eq!((status.members.len(), status.first, status.boot), (1, 1, 1));
@@ -268,7 +268,7 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
     let flag = Admin::SetStandby { id, standby };
     client.admin(flag).await.unwrap();
     nodes.stop(2).await;
-    std::fs::remove_dir_all(&joining.data_dir).unwrap();
+    std::fs::remove_dir_all(&joining.node.data_dir).unwrap();
     nodes.run(joining).await;
     until_it_says(&client, &nodes.cluster[&1], |error| {
         assert!(!error.contains("member add"), "{error}");

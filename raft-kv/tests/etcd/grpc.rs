@@ -10,6 +10,7 @@ use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper::{HeaderMap, Request};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
+use raft_kv::api::KvStatus;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, block_in_place};
@@ -552,7 +553,7 @@ async fn a_watch_ends_with_its_connection() {
     let client = nodes.client();
     let open = async |count: u64| {
         let reached = async {
-            while client.status(&etcd.address).await.unwrap().activity.watches != count {
+            while client.status(&etcd.address).await.unwrap().watches() != count {
                 sleep(Duration::from_millis(5)).await;
             }
         };

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use raft_kv::ServerConfig;
-use raft_kv::api::Rights;
 use raft_kv::api::access::Token;
+use raft_kv::api::{KvStatus, Rights};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
@@ -183,7 +183,7 @@ async fn users_may_do_only_what_is_granted() {
     let mut addresses = nodes.cluster.values().cycle();
     let has_watch = async |address: &String| {
         let status = soon(admin.status(address)).await;
-        status.is_ok_and(|status| status.activity.watches > 0)
+        status.is_ok_and(|status| status.watches() > 0)
     };
     while !has_watch(addresses.next().unwrap()).await {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;

@@ -61,8 +61,7 @@ async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     let at_node = client_of(&address);
     let etcd = Etcd { address };
 
-    // Watches of all three kinds.
-    let (_, mut changes) = nodes.running[&id].follow(|_| ()).await.unwrap();
+    // Watches of both kinds.
     let mut ours = at_node
         .watch(KeyRange::Key("k".into()))
         .from(2)
@@ -84,7 +83,6 @@ async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     client.admin(remove).await.unwrap();
     let (_, refused) = soon(waiter).await.unwrap();
     assert!(refused.to_string().contains("was removed"), "{refused}");
-    soon(async { while changes.next().await.is_some() {} }).await;
     let ended = block_in_place(|| theirs.next());
     assert!(ended.to_string().contains("was removed"), "{ended}");
     block_in_place(|| assert_sends_clients_away(&etcd));
