@@ -252,10 +252,8 @@ fn bench_and_commands_with_a_lock_use_the_certificates() {
     certificates.ok(&["client", "admin"]);
     let home = certificates.0.path();
     let address = format!("127.0.0.1:{}", port());
-    let config = NodeConfig {
-        tls_dir: Some(home.join("certs/node-1")),
-        ..NodeConfig::new(1, home.join("data"), [(1, address.clone())])
-    };
+    let mut config = NodeConfig::new(1, home.join("data"), [(1, address.clone())]);
+    config.tls_dir = Some(home.join("certs/node-1"));
     let runtime = Runtime::new().unwrap();
     let server = runtime.block_on(Server::start(config)).unwrap();
 
