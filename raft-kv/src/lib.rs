@@ -30,9 +30,9 @@ pub use config::{ServerConfig, ServerConfigError};
 pub use raft_kv_api as api;
 pub use raft_kv_client as client;
 pub use raft_kv_service::StoreConfigError;
-pub use raft_node_replica::Exit;
+pub use raft_node_replica::{Exit, Fatal, ReplicaError};
 pub use raft_node_runtime::{
-    ClusterView, NodeConfig, NodeConfigError, StartError as NodeStartError,
+    AddressError, ClusterView, NodeConfig, NodeConfigError, StartError as NodeStartError,
 };
 pub use server::{Server, StartError};
 

@@ -125,7 +125,7 @@ impl Server {
     }
 
     /// Saves a backup to a new file. It contains all writes that were acknowledged before this
-    /// call. [`restore`](crate::backup::restore) creates a new cluster from it.
+    /// call. [`restore`](crate::backup::restore()) creates a new cluster from it.
     ///
     /// # Errors
     /// See [`NodeError`]. Then there is no file.

@@ -15,7 +15,7 @@ use raft_kv_store::{Settings, with_sessions};
 use raft_net_tcp::{Config, Dial, Link, Local, Role};
 use raft_node_runtime::Handle;
 
-use crate::nodes::{Nodes, client_of, configs, soon, stop, until};
+use crate::nodes::{Nodes, client_of, configs, soon, until};
 
 /// Connects as a client with a limit on the size of received frames.
 async fn connect(address: &str, frame_bytes_max: u32) -> Link {

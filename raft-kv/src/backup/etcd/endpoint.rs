@@ -10,6 +10,7 @@ use super::MoveError;
 
 /// How to reach a cluster of etcd.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct EtcdOptions {
     /// The client URLs of members, such as `https://HOST:PORT`, `HOST:PORT` or `unix://PATH`. The
     /// first one that answers is used.

@@ -122,20 +122,18 @@ impl EtcdFlags {
 
         let urls = self.urls.or(self.endpoints);
         let urls = urls.as_deref().unwrap_or("127.0.0.1:2379");
-        let default = EtcdOptions::new(urls.split(',').map(str::to_owned).collect());
+        let mut options = EtcdOptions::new(urls.split(',').map(str::to_owned).collect());
 
         // Limits that suit one request of etcdctl are too short for a move.
         let at_least = |least, given: Option<Duration>| given.unwrap_or_default().max(least);
-        Ok(EtcdOptions {
-            ca: self.cacert,
-            certificate: self.cert.zip(self.key),
-            skip_verify: self.insecure_skip_tls_verify == Some(true),
-            prefers_tls: self.insecure_transport == Some(false),
-            login,
-            connect_timeout: at_least(default.connect_timeout, self.dial_timeout),
-            call_timeout: at_least(default.call_timeout, self.command_timeout),
-            ..default
-        })
+        options.ca = self.cacert;
+        options.certificate = self.cert.zip(self.key);
+        options.skip_verify = self.insecure_skip_tls_verify == Some(true);
+        options.prefers_tls = self.insecure_transport == Some(false);
+        options.login = login;
+        options.connect_timeout = at_least(options.connect_timeout, self.dial_timeout);
+        options.call_timeout = at_least(options.call_timeout, self.command_timeout);
+        Ok(options)
     }
 
     fn login(&self) -> Result<Option<EtcdLogin>, Failure> {

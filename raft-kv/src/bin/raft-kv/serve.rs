@@ -4,10 +4,9 @@ use std::io::{IsTerminal, Read};
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use raft_kv::{Exit, NodeConfigError, NodeStartError, Server, StartError};
+use raft_kv::{Exit, Fatal, NodeConfigError, NodeStartError, ReplicaError, Server, StartError};
 use raft_kv_api::access::AUDIT;
 use raft_node_replica::bootstrap::BootstrapError;
-use raft_node_replica::{Fatal, ReplicaError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use tracing::level_filters::LevelFilter;
