@@ -13,7 +13,7 @@ const CI_SEEDS: u64 = 160;
 
 /// Optimize our crates, because simulations are long. The dependencies stay as they are for the
 /// programs of a cluster, so that cargo need not compile them again.
-const OPTIMIZED: [&str; 8] = [
+const OPTIMIZED: [&str; 11] = [
     "profile.dev.opt-level=3",
     "profile.dev.debug-assertions=false",
     "profile.dev.overflow-checks=false",
@@ -21,8 +21,11 @@ const OPTIMIZED: [&str; 8] = [
     "profile.dev.package.'*'.opt-level=0",
     "profile.dev.package.'*'.debug-assertions=true",
     "profile.dev.package.'*'.overflow-checks=true",
-    // Most of what a simulation uses of it is generic, and is optimized with the simulator.
-    "profile.dev.package.raft-kv.opt-level=0",
+    // Most of what a simulation uses of these is generic, and is optimized with the simulator.
+    "profile.dev.package.raft-kv-files.opt-level=0",
+    "profile.dev.package.raft-kv-service.opt-level=0",
+    "profile.dev.package.raft-node-disk.opt-level=0",
+    "profile.dev.package.raft-node-runtime.opt-level=0",
 ];
 
 /// Simulate whole clusters under faults

@@ -14,6 +14,7 @@ use crate::faults::damage::Data;
 use crate::faults::{Fault, Occurrence};
 use crate::invariants::Violation;
 use crate::network::Endpoint;
+use crate::node::host::COMMAND_BYTES_MAX;
 use crate::node::process::Process;
 use crate::node::storage::SimStorage;
 use crate::setup::Setup;
@@ -216,6 +217,7 @@ impl<A: App> World<A> {
         } else {
             timeout * 20
         };
+        let patience = patience + self.time_for_backlog(&core);
         self.wait_for(patience, "L2 requests succeed", |world| {
             world.app.acknowledged() >= acknowledged + 10
         })?;
@@ -225,7 +227,8 @@ impl<A: App> World<A> {
         })?;
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
-        self.wait_for(timeout * 20, "L3 all nodes catch up", |world| {
+        let patience = timeout * 20 + self.time_for_backlog(&core);
+        self.wait_for(patience, "L3 all nodes catch up", |world| {
             world.have_caught_up(&core)
         })?;
         // The last membership change may complete only now, and change the leader.
@@ -263,6 +266,33 @@ impl<A: App> World<A> {
         self.wait_for_history(&good)?;
         self.wait_for_watchers()?;
         Ok(good)
+    }
+
+    /// Returns how long the leader may need to send these nodes the entries that they lack. That is
+    /// next to nothing, unless the window of a seed holds only a few entries: faults can leave a
+    /// thousand, and new requests wait behind them.
+    fn time_for_backlog(&self, hosts: &[usize]) -> Duration {
+        let leader = self.leader(hosts);
+        let process = leader.and_then(|leader| self.hosts[leader].process.as_ref());
+        let Some(status) = process.and_then(|process| process.replica.status()) else {
+            return Duration::ZERO;
+        };
+
+        let is_among = |member| {
+            hosts
+                .iter()
+                .any(|&host| self.hosts[host].member == Some(member))
+        };
+        let followers = status.peers.iter().filter(|peer| is_among(peer.member));
+        let lacking = followers.map(|peer| status.last.index.0.saturating_sub(peer.match_index.0));
+        let backlog = lacking.max().unwrap_or(0);
+
+        // An append holds at least one entry.
+        let tuning = &self.setup.tuning;
+        let entries_per_append = (tuning.batch_bytes_max / COMMAND_BYTES_MAX).max(1);
+        let window = (tuning.inflight_appends_max * entries_per_append) as u64;
+        let round_trip = tuning.latency.1 * 2 + tuning.write.1;
+        round_trip * backlog.div_ceil(window) as u32
     }
 
     /// Lets the clients finish their operations, and begin no new ones.

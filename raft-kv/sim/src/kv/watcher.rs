@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_kv_api::{KeyRange, Revision, Watch};
+use raft_kv_api::{KeyRange, KvRequest, Revision, Watch};
 use raft_kv_client::raw::lock_queue as queue;
 use raft_kv_client::raw::machine::{Machine, WatchKey, WatchMessage};
 
@@ -106,7 +106,11 @@ impl Watcher {
             }
         }
         for &key in self.open.keys() {
-            machine.request_progress(now, key, self.newest);
+            let revision = self.newest;
+            machine.send_on_stream(now, key, |request| KvRequest::WatchProgress {
+                request,
+                revision,
+            });
         }
         while self.open.len() < self.open_max {
             let watch = self.draw();

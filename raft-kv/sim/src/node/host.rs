@@ -33,6 +33,9 @@ use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 
+/// The size of the largest command that the simulated nodes accept.
+pub(crate) const COMMAND_BYTES_MAX: usize = 4000;
+
 /// The data directory. Each machine has its own disk.
 pub(crate) fn dir() -> &'static Path {
     Path::new("/data")
@@ -408,7 +411,7 @@ impl<A: App> World<A> {
             batch_bytes_max: tuning.batch_bytes_max,
             inflight_appends_max: tuning.inflight_appends_max,
             log_cache_bytes_max: tuning.log_cache_bytes_max,
-            command_bytes_max: 4000,
+            command_bytes_max: COMMAND_BYTES_MAX,
             snapshots: Some(SnapshotPolicy {
                 entries_max: tuning.snapshot.0,
                 retained_entries: tuning.snapshot.1,
