@@ -1,5 +1,5 @@
 //! The process of a node: the node loop without a runtime. It passes the simulated events to the
-//! replica and carries out the actions, as `node::node_loop` does with the real ones.
+//! replica and carries out the actions, as `raft-node-runtime` does with the real ones.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
