@@ -51,6 +51,22 @@ struct Server {
     _home: tempfile::TempDir,
 }
 
+fn handshake_policy() -> Arc<HandshakePolicy> {
+    let identity = Identity {
+        cluster: ClusterId([1; 16]),
+        member: MemberId {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+        },
+        boot: Boot(1),
+    };
+    let handshake = HandshakePolicy::new(identity, Release::default());
+
+    // No token is valid.
+    let admits = |caller: &Caller| caller.token.is_none() && caller.user != "removed";
+    Arc::new(handshake.with_clients(Box::new(admits)))
+}
+
 impl Server {
     async fn start(security: Security) -> Self {
         let home = tempfile::tempdir().unwrap();
@@ -58,18 +74,7 @@ impl Server {
         let local_addr = socket.local_addr().unwrap();
         let address = local_addr.to_string();
         let config = NodeConfig::new(1, home.path(), [(1, address.clone())]);
-        let identity = Identity {
-            cluster: ClusterId([1; 16]),
-            member: MemberId {
-                node: NodeId(1),
-                incarnation: Incarnation(1),
-            },
-            boot: Boot(1),
-        };
-        let handshake = HandshakePolicy::new(identity, Release::default());
-        // No token is valid.
-        let admits = |caller: &Caller| caller.token.is_none() && caller.user != "removed";
-        let handshake = Arc::new(handshake.with_clients(Box::new(admits)));
+        let handshake = handshake_policy();
         let node_security = Arc::new(NodeSecurity::load(&config, &[]).unwrap());
         let questions = Arc::<AtomicUsize>::default();
         let asked = questions.clone();

@@ -399,6 +399,19 @@ mod tests {
 
     use super::*;
 
+    const FIGURES: &[Figure] = &[
+        Figure {
+            name: "leases",
+            singular: "lease",
+            is_replicated: true,
+        },
+        Figure {
+            name: "watches",
+            singular: "watch",
+            is_replicated: false,
+        },
+    ];
+
     /// Node 2 of three leads and draws the page. Node 3 does not answer.
     fn report() -> ClusterReport {
         let members: Vec<MemberStatus> = (1..=3)
@@ -475,18 +488,7 @@ mod tests {
             problems: overview.member_problems(0),
             overview,
             silent_for: BTreeMap::new(),
-            figures: &[
-                Figure {
-                    name: "leases",
-                    singular: "lease",
-                    is_replicated: true,
-                },
-                Figure {
-                    name: "watches",
-                    singular: "watch",
-                    is_replicated: false,
-                },
-            ],
+            figures: FIGURES,
         }
     }
 
