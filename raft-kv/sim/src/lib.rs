@@ -9,6 +9,7 @@
 //! - [`linearizability`] checks the history of any system.
 //! - [`shrink`] makes a failing run smaller. [`trace_json`] and [`html`] show it.
 //! - [`trace_tla`] writes a run for the TLA+ specification of the core.
+//! - [`scripted`] has a node that the tests of raft-kv drive step by step.
 //!
 //! In a run of the key-value store, three to six clients read and write single keys. In half of the
 //! runs, up to eight more clients use transactions, leases, locks and watches. For single keys, the
@@ -33,6 +34,7 @@ mod network;
 mod node;
 mod random;
 mod run;
+pub mod scripted;
 mod setup;
 mod shrink;
 mod trace;

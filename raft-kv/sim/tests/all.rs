@@ -1,4 +1,4 @@
-//! The tests of the simulator, and other tests that need a simulated disk.
+//! The tests of the simulator, and those that drive scripted nodes.
 //!
 //! `cargo test -p raft-kv-sim --test all replica_crash::` runs the tests of one file.
 #![allow(
@@ -7,24 +7,18 @@
     reason = "a test may fail by a panic"
 )]
 
-mod history_fetch;
-mod history_harness;
 mod linearizability_harness;
-mod lone_replica;
-mod replica_growth;
 mod replica_harness;
 
-mod data_files;
-mod history;
 mod linearizability_brute_force;
 mod linearizability_histories;
 mod linearizability_store;
 mod linearizability_transactions;
-mod repair_random_logs;
-mod repair_routes;
 mod replica_bootstrap;
 mod replica_crash;
 mod replica_damage;
+mod replica_files;
+mod replica_growth;
 mod replica_membership;
 mod replica_readability;
 mod replica_requests;
@@ -33,4 +27,3 @@ mod replica_strangers;
 mod replica_upgrade;
 mod restore;
 mod sim;
-mod watchers;

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use raft_kv::api::{
+use raft_kv_api::{
     Condition, Delete, Field, Grant, KeyRange, LeaseRequest, Operation, Put, Query, Relation,
     Revision, Step, Transaction,
 };

@@ -1,10 +1,13 @@
 //! The bootstrap of a cluster, with new and wiped directories, different lists of nodes, and nodes
 //! that start late.
 
-use crate::replica_harness::{Answer, ELECTION_TICKS, World, initial_members};
 use raft_core::{Incarnation, MemberId, NodeId};
-use raft_kv::node::bootstrap::{BootstrapError, BootstrapMessage, Hello, check_initial_members};
-use raft_kv::node::replica::{Fatal, NotDone, Notice, WriteFailure};
+use raft_node_replica::bootstrap::{
+    BootstrapError, BootstrapMessage, Hello, check_initial_members,
+};
+use raft_node_replica::{Fatal, NotDone, Notice, WriteFailure};
+
+use crate::replica_harness::{Answer, ELECTION_TICKS, World, initial_members};
 
 /// Returns every order of these nodes.
 fn orders(nodes: &[u64]) -> Vec<Vec<u64>> {

@@ -9,22 +9,24 @@ use raft_core::{
     Boot, Config, Entry, Envelope, HardState, Incarnation, Index, LogId, MemberId, Membership,
     Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
 };
-use raft_kv::api::{Command, Condition, Grant, Operation, Put};
-use raft_kv::internals::config::tick_times;
-use raft_kv::internals::inbox::DiskEvent;
-use raft_kv::internals::snapshot::{WorkerResult, Written};
-use raft_kv::node::Sessions;
-use raft_kv::node::data::{DataConfig, LostValues};
-use raft_kv::node::history::HistoryResult;
-use raft_kv::node::replica::{
-    Action, FormedDisk, Freshness, Origin, ReadRequest, Replica, ReplicaConfig, SnapshotAction,
-    Start, WorkerJob,
-};
-use raft_kv::store::large_value::{LARGE_VALUE_BYTES, ValueAddress, ValueFile};
-use raft_kv::store::{self, Item, Settings, Store};
-use raft_kv::wire::{self, SnapshotFile, SnapshotHead, SnapshotMessage};
+use raft_kv_api::wire::encode_command;
+use raft_kv_api::{Command, Condition, Grant, Operation, Put};
+use raft_kv_files::data::{DataConfig, LostValues};
+use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryResult};
+use raft_kv_files::{StoreJob, StoreResult, StoreStorage};
+use raft_kv_sim::scripted::ScriptedNode;
+use raft_kv_store::large_value::{LARGE_VALUE_BYTES, ValueAddress, ValueFile};
+use raft_kv_store::{Item, Settings, Store, StoreSessions, with_sessions};
 use raft_log::{FinishedSnapshot, Log, Options};
 use raft_log_sim::SimDisk;
+use raft_node_machine::Sessions;
+use raft_node_machine::wire::{SnapshotFile, SnapshotHead, cluster_id};
+use raft_node_replica::ticks::{TICK, tick_times};
+use raft_node_replica::wire::SnapshotMessage;
+use raft_node_replica::{
+    Action, DiskEvent, FormedDisk, Freshness, Origin, ReadRequest, Replica, ReplicaConfig, Start,
+    WorkerJob, WorkerResult, Written,
+};
 
 use crate::replica_harness::ELECTION_TICKS;
 
@@ -64,7 +66,7 @@ fn command(sequence: u64, operation: Operation) -> Command {
 
 /// The state at [`OWN`]: one lease and one large value.
 fn state() -> Sessions<Store> {
-    let mut store = store::with_sessions(Settings::default());
+    let mut store = with_sessions(Settings::default());
     let ttl_ms = tick_times(TTL_TICKS.into()).as_millis();
     let commands = [
         Command::register_session(),
@@ -80,7 +82,7 @@ fn state() -> Sessions<Store> {
 /// A command that reads the large value.
 fn compare_and_swap() -> Bytes {
     let put = Operation::Put(Put::new("k", ""), vec![Condition::value("k", VALUE)]);
-    wire::encode_command(&command(3, put))
+    encode_command(&command(3, put))
 }
 
 fn member(node: u64) -> MemberId {
@@ -120,7 +122,7 @@ fn disk(voters: u64) -> FormedDisk {
     let voters = (1..=voters).map(|node| (member(node), format!("host{node}:1").into()));
     let membership = Membership::of_voters(voters).unwrap();
     FormedDisk {
-        cluster: wire::cluster_id(&membership),
+        cluster: cluster_id(&membership),
         snapshot: Some(snapshot(OWN, &membership)),
         initial_membership: Some(membership),
         base: OWN,
@@ -137,12 +139,10 @@ fn disk(voters: u64) -> FormedDisk {
 
 /// Node 1. No other node answers its messages.
 struct Node {
-    replica: Replica<Sessions<Store>, (), ()>,
+    scripted: ScriptedNode<StoreStorage>,
     membership: Membership,
     /// For each read that has ended, whether it was answered.
     reads: Vec<bool>,
-    /// Whether a write has asked the log to remove the files that a repair has kept.
-    has_removed_damaged_files: bool,
 }
 
 impl Node {
@@ -152,10 +152,7 @@ impl Node {
             heartbeat_ticks: 3,
             ..Config::new(7)
         };
-        let config = ReplicaConfig {
-            data: DataConfig::new(0),
-            ..ReplicaConfig::new(core)
-        };
+        let storage = StoreStorage::new(HistoryConfig::new(HISTORY_BYTES_MAX), DataConfig::new(0));
         let membership = disk.initial_membership.clone().unwrap();
         let start = Start {
             member: member(1),
@@ -163,11 +160,11 @@ impl Node {
             origin: Origin::Join,
             disk: Some(disk),
         };
+        let replica = Replica::start(ReplicaConfig::new(core), start, machine, storage);
         Self {
-            replica: Replica::start(config, start, machine).unwrap(),
+            scripted: ScriptedNode::without_disk(replica.unwrap()),
             membership,
             reads: Vec::new(),
-            has_removed_damaged_files: false,
         }
     }
 
@@ -179,38 +176,30 @@ impl Node {
 
     /// Lets time pass. Writes the log and loads values, but restores no snapshot.
     fn run(&mut self, ticks: u32) {
-        let replica = &mut self.replica;
         for _ in 0..ticks {
-            let now = tick_times(replica.ticks() + 1);
-            replica.advance(now);
-            while let Some(action) =
-                (replica.next_action()).or_else(|| replica.next_deferred_action(|| now))
-            {
-                match action {
-                    // These tests have no file for the mark of a snapshot.
-                    Action::Persist(job) if job.snapshot.is_some() => replica.persisted(job.id),
-                    Action::Persist(job) => {
-                        let id = job.id;
-                        self.has_removed_damaged_files |=
-                            replica.log_batch(job).remove_damaged_files;
-                        replica.persisted(id);
-                    }
-                    Action::Snapshot(SnapshotAction::Do(WorkerJob::LoadValues { items })) => {
-                        let loaded = items.iter().try_for_each(Item::load_value);
-                        let loaded = loaded.map_err(|error| LostValues {
-                            items,
-                            why: error.to_string(),
-                        });
-                        let event = DiskEvent::Snapshot(WorkerResult::ValuesLoaded(loaded));
-                        event.pass_to(replica).unwrap();
-                    }
-                    Action::ReadReady(()) => self.reads.push(true),
-                    Action::ReadFailed { .. } => self.reads.push(false),
-                    Action::Fatal(why) => panic!("{why}"),
-                    _ => {}
+            self.scripted.advance(TICK);
+            let settled = self.scripted.settle(|replica, action| match action {
+                Action::Work(WorkerJob::Storage(StoreJob::LoadValues { items })) => {
+                    let loaded = items.iter().try_for_each(Item::load_value);
+                    let loaded = loaded.map_err(|error| LostValues {
+                        items,
+                        why: error.to_string(),
+                    });
+                    let result = WorkerResult::Storage(StoreResult::ValuesLoaded(loaded));
+                    DiskEvent::Worker(result).pass_to(replica).unwrap();
                 }
-            }
+                Action::ReadReady(()) => self.reads.push(true),
+                Action::ReadFailed { .. } => self.reads.push(false),
+                _ => {}
+            });
+            settled.unwrap();
         }
+    }
+
+    /// Whether a write has asked the log to remove the files that a repair has kept.
+    fn has_removed_damaged_files(&self) -> bool {
+        let writes = &self.scripted.writes;
+        writes.iter().any(|write| write.remove_damaged_files)
     }
 
     /// Passes a request of the leader, node 2.
@@ -220,9 +209,9 @@ impl Node {
 
     fn receive_in(&mut self, term: Term, message: impl FnOnce(RequestId) -> Message) {
         let boot = Boot(1);
-        let number = self.replica.ticks() + 1;
-        self.replica.receive(Envelope {
-            cluster: self.replica.identity().cluster,
+        let number = self.scripted.replica.ticks() + 1;
+        self.scripted.replica.receive(Envelope {
+            cluster: self.scripted.replica.identity().cluster,
             from: Sender {
                 member: member(2),
                 boot,
@@ -241,11 +230,12 @@ impl Node {
             term: Term(1),
             sources: Vec::new(),
         };
-        self.replica
+        self.scripted
+            .replica
             .receive_snapshot_message(member(2), announcement);
 
         let head = SnapshotHead {
-            cluster: self.replica.identity().cluster,
+            cluster: self.scripted.replica.identity().cluster,
             initial_membership: self.membership.clone(),
             snapshot: snapshot.clone(),
         };
@@ -255,14 +245,14 @@ impl Node {
             run: 1,
             written,
         };
-        DiskEvent::Snapshot(written)
-            .pass_to(&mut self.replica)
+        DiskEvent::Worker(written)
+            .pass_to(&mut self.scripted.replica)
             .unwrap();
         self.receive(|id| Message::SnapshotRequest { id, snapshot });
     }
 
     fn read_stale(&mut self) {
-        self.replica.read(vec![ReadRequest {
+        self.scripted.replica.read(vec![ReadRequest {
             freshness: Freshness::Stale,
             min_applied: Index::ZERO,
             waiter: (),
@@ -270,7 +260,7 @@ impl Node {
     }
 
     fn is_blocked(&mut self) -> bool {
-        let problem = self.replica.lost_value_problem();
+        let problem = self.scripted.replica.lost_value_problem();
         problem.is_some_and(|problem| problem.contains("cannot be applied"))
     }
 }
@@ -285,11 +275,11 @@ fn a_node_that_has_lost_its_state_answers_no_stale_read_until_a_snapshot_is_rest
         hard_state: intact.hard_state.after_damage(OWN),
         ..intact
     };
-    let mut node = Node::start(damaged, store::with_sessions(Settings::default()));
+    let mut node = Node::start(damaged, with_sessions(Settings::default()));
     node.read_stale();
     // The snapshot ends the claim at once, but the state is still empty.
     node.receive_snapshot();
-    assert_eq!(node.replica.raft().unwrap().claim(), None);
+    assert_eq!(node.scripted.replica.raft().unwrap().claim(), None);
     node.read_stale();
     node.run(3 * ELECTION_TICKS);
     assert_eq!(node.reads, [false, false]);
@@ -301,7 +291,7 @@ fn a_node_that_has_lost_its_state_answers_no_stale_read_until_a_snapshot_is_rest
     node.run(1);
     assert_eq!(node.reads, [false, false, false]);
 
-    drop(node.replica.snapshot_restored(RECEIVED, state()));
+    drop(node.scripted.replica.snapshot_restored(RECEIVED, state()));
     node.read_stale();
     node.run(1);
     assert_eq!(node.reads, [false, false, false, true]);
@@ -312,16 +302,16 @@ fn a_node_that_has_lost_its_state_answers_no_stale_read_until_a_snapshot_is_rest
 fn no_lease_expires_while_the_leader_waits_for_a_lost_value() {
     let mut node = Node::with_damaged_value(1);
     node.run(3 * ELECTION_TICKS);
-    node.replica.write(vec![(compare_and_swap(), ())]);
+    node.scripted.replica.write(vec![(compare_and_swap(), ())]);
     node.run(3 * TTL_TICKS);
     assert!(node.is_blocked());
-    evict(node.replica.machine(), File(Some(VALUE)));
+    evict(node.scripted.replica.machine(), File(Some(VALUE)));
     node.run(TTL_TICKS / 2);
-    let status = node.replica.status().unwrap();
+    let status = node.scripted.replica.status().unwrap();
     assert_eq!(status.applied, status.last.index);
-    assert_eq!(node.replica.machine().lease_count(), 1);
+    assert_eq!(node.scripted.replica.machine().lease_count(), 1);
     node.run(TTL_TICKS);
-    assert_eq!(node.replica.machine().lease_count(), 0);
+    assert_eq!(node.scripted.replica.machine().lease_count(), 0);
 }
 
 #[test]
@@ -341,9 +331,9 @@ fn a_snapshot_ends_the_wait_for_a_lost_value() {
     assert!(node.is_blocked());
     node.receive_snapshot();
     node.run(1);
-    drop(node.replica.snapshot_restored(RECEIVED, state()));
-    assert_eq!(node.replica.lost_value_problem(), None);
-    assert!(!node.replica.apply_waits_for_disk());
+    drop(node.scripted.replica.snapshot_restored(RECEIVED, state()));
+    assert_eq!(node.scripted.replica.lost_value_problem(), None);
+    assert!(!node.scripted.replica.apply_waits_for_disk());
 }
 
 /// Its log does not grow meanwhile, so only the snapshot shows that the disk is full.
@@ -357,16 +347,19 @@ fn the_history_gives_way_to_a_snapshot_that_finds_no_space() {
         let written = Written::Failed { why, is_full };
         WorkerResult::Written { file, run, written }
     };
-    let opened = WorkerResult::History(HistoryResult::Opened(Ok(Vec::new())));
+    let opened = StoreResult::History(HistoryResult::Opened(Ok(Vec::new())));
     for (result, gives_way) in [
-        (opened, false),
+        (WorkerResult::Storage(opened), false),
         (failed(false), false),
         (failed(true), true),
     ] {
-        let event = DiskEvent::Snapshot(result);
-        event.pass_to(&mut node.replica).unwrap();
+        let event = DiskEvent::Worker(result);
+        event.pass_to(&mut node.scripted.replica).unwrap();
         node.run(TTL_TICKS);
-        assert_eq!(node.replica.history().bytes_max() == 0, gives_way);
+        assert_eq!(
+            node.scripted.replica.storage().history().bytes_max() == 0,
+            gives_way
+        );
     }
 }
 
@@ -383,8 +376,8 @@ fn damaged_files_stay_until_there_is_a_leader() {
         transfer: false,
     });
     node.run(1);
-    assert_eq!(node.replica.view().term, Term(2));
-    assert!(!node.has_removed_damaged_files);
+    assert_eq!(node.scripted.replica.view().term, Term(2));
+    assert!(!node.has_removed_damaged_files());
 
     let entry = Entry {
         id: LogId::new(4, 2),
@@ -397,5 +390,5 @@ fn damaged_files_stay_until_there_is_a_leader() {
         entries: vec![entry].into(),
     });
     node.run(1);
-    assert!(node.has_removed_damaged_files);
+    assert!(node.has_removed_damaged_files());
 }

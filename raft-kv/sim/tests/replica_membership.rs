@@ -1,12 +1,13 @@
 //! Membership changes and leadership transfers with whole nodes.
 
-use crate::replica_harness::{ELECTION_TICKS, World};
 use bytes::Bytes;
 use raft_core::{
     ChangeStep, Incarnation, LogId, MemberId, MemberRole, Membership, MembershipChange, NodeId,
 };
-use raft_kv::node::bootstrap::{BootstrapMessage, Formed};
-use raft_kv::wire;
+use raft_node_machine::wire::cluster_id;
+use raft_node_replica::bootstrap::{BootstrapMessage, Formed};
+
+use crate::replica_harness::{ELECTION_TICKS, World};
 
 /// Enough for a change and its effects, and for finding a node that has moved.
 const LONG: u32 = 20 * ELECTION_TICKS;
@@ -117,7 +118,7 @@ fn introduction(of: &[MemberId]) -> BootstrapMessage {
     });
     let membership = Membership::of_voters(voters).unwrap();
     BootstrapMessage::Formed(Formed {
-        cluster: wire::cluster_id(&membership),
+        cluster: cluster_id(&membership),
         initial_membership: membership.clone(),
         current: membership,
         current_at: LogId::new(1, 1),

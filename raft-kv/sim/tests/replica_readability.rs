@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::replica_harness::{Answer, ELECTION_TICKS, World};
 use raft_core::{ChangeStep, MemberId, MemberRole, MembershipChange};
-use raft_kv::node::replica::Freshness;
+use raft_node_replica::Freshness;
+
+use crate::replica_harness::{Answer, ELECTION_TICKS, World};
 
 const LONG: u32 = 20 * ELECTION_TICKS;
 /// The number of commands that a cluster has at first.

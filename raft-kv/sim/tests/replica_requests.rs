@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::replica_harness::{Answer, ELECTION_TICKS, WRITES_MAX, World};
 use raft_core::LogId;
-use raft_kv::node::replica::{Fatal, Freshness, NotDone, WriteFailure};
+use raft_node_replica::{Fatal, Freshness, NotDone, WriteFailure};
+
+use crate::replica_harness::{Answer, ELECTION_TICKS, WRITES_MAX, World};
 
 fn formed(nodes: u64) -> (World, u64) {
     let mut world = World::new(nodes);

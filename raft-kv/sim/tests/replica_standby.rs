@@ -1,10 +1,11 @@
 //! Standbys replace dead voters, with whole nodes. Each test breaks one condition, checks that
 //! nothing is replaced, and then lets the replacement happen.
 
-use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS as T, World};
 use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange, Status};
-use raft_kv::node::replica::{Notice, pause_replacements, standbys};
-use raft_kv::wire::MemberContext;
+use raft_node_replica::wire::MemberContext;
+use raft_node_replica::{Notice, pause_replacements, standbys};
+
+use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS as T, World};
 
 /// Enough for an election, or for a change and the next pings.
 const SOON: u32 = 3 * ELECTION_TICKS;

@@ -1,18 +1,20 @@
 //! Messages of nodes that are not members. Such a node has the certificate of a removed member, or
 //! one that no member has ever used. `strangers.rs` of the replica lists what it can cause.
 
-use crate::replica_harness::{ELECTION_TICKS, Tally, TestReplica, World, initial_members};
 use bytes::Bytes;
 use raft_core::*;
-use raft_kv::internals::config::tick_times;
-use raft_kv::internals::inbox::PeerEvent;
-use raft_kv::node::bootstrap::{BootstrapMessage, Formed, Hello};
-use raft_kv::node::objects::Object;
-use raft_kv::node::replica::{Action, FormedDisk, Origin, ReplicaConfig, Start};
-use raft_kv::wire::{
-    BlockId, FetchMessage, FetchRequest, FetchRequestId, SnapshotFile, SnapshotMessage,
-    SnapshotProgress,
+use raft_kv_files::objects::StoreObject;
+use raft_node_machine::wire::SnapshotFile;
+use raft_node_replica::bootstrap::{BootstrapMessage, Formed, Hello};
+use raft_node_replica::ticks::tick_times;
+use raft_node_replica::wire::{
+    BlockId, FetchMessage, FetchRequest, FetchRequestId, SnapshotMessage, SnapshotProgress,
 };
+use raft_node_replica::{
+    Action, FormedDisk, InMemory, Origin, PeerEvent, PeerMessage, ReplicaConfig, Start,
+};
+
+use crate::replica_harness::{ELECTION_TICKS, Tally, TestReplica, World, initial_members};
 
 const LONG: u32 = 20 * ELECTION_TICKS;
 
@@ -170,19 +172,19 @@ fn forge(replica: &mut TestReplica, from: MemberId) {
     }
 
     let message = request_for_item();
-    PeerEvent::Fetch { from, message }.pass_to(replica);
+    PeerEvent::Message { from, message }.pass_to(replica);
 }
 
-fn request_for_item() -> FetchMessage {
-    FetchMessage::Request(FetchRequest {
+fn request_for_item() -> PeerMessage {
+    PeerMessage::Fetch(FetchMessage::Request(FetchRequest {
         id: FetchRequestId { boot: 1, number: 1 },
-        object: Object::Items {
+        object: StoreObject::Items {
             in_memory_too: true,
         }
         .name(),
         blocks: vec![BlockId { major: 2, minor: 0 }],
         bytes_max: 1000,
-    })
+    }))
 }
 
 /// Announces a membership, as a leader does, and asks to form a cluster.
@@ -216,7 +218,10 @@ fn assert_ignores(replica: &mut TestReplica, from: MemberId) {
     assert_eq!(replica.status(), before);
     while let Some(action) = replica.next_action() {
         match action {
-            Action::Send(envelope) => {
+            Action::Send {
+                message: PeerMessage::Raft(envelope),
+                ..
+            } => {
                 assert_eq!(envelope.to, from);
                 let is_answer = matches!(
                     envelope.message,
@@ -225,7 +230,10 @@ fn assert_ignores(replica: &mut TestReplica, from: MemberId) {
                 assert!(is_answer, "{envelope:?}");
             }
             // It says where the members are.
-            Action::SendBootstrap { to, .. } => assert_eq!(to, from.node),
+            Action::Send {
+                to,
+                message: PeerMessage::Bootstrap(_),
+            } => assert_eq!(to, from.node),
             other => panic!("{other:?}"),
         }
     }
@@ -434,7 +442,8 @@ fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
         }),
     };
     let config = ReplicaConfig::new(Config::new(1));
-    let mut damaged = TestReplica::start(config, start, Tally::default()).unwrap();
+    let mut damaged =
+        TestReplica::start(config, start, Tally::default(), InMemory::default()).unwrap();
     // Its empty log does not show the removal.
     assert!(!damaged.listens_to(NodeId(4)) && damaged.listens_to(member.node));
     let wiped = MemberId {
@@ -445,9 +454,9 @@ fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
         while replica.next_action().is_some() {}
         for from in [stranger(4), stranger(9), wiped, member] {
             let message = request_for_item();
-            PeerEvent::Fetch { from, message }.pass_to(replica);
+            PeerEvent::Message { from, message }.pass_to(replica);
             let action = replica.next_action();
-            assert_eq!(matches!(action, Some(Action::Snapshot(_))), from == member);
+            assert_eq!(matches!(action, Some(Action::Work(_))), from == member);
         }
     }
 

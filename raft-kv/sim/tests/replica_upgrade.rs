@@ -1,9 +1,10 @@
 //! The cluster version in clusters with two releases.
 
-use crate::replica_harness::{ELECTION_TICKS, World};
 use raft_core::{ChangeStep, MemberRole, MembershipChange};
-use raft_kv::node::StateMachine;
-use raft_kv::node::replica::{Fatal, NotDone};
+use raft_node_machine::StateMachine;
+use raft_node_replica::{Fatal, NotDone};
+
+use crate::replica_harness::{ELECTION_TICKS, World};
 
 const LONG: u32 = 20 * ELECTION_TICKS;
 

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::LogId;
-use raft_kv::api::{Command, Custom, Operation};
-use raft_kv::node::{
-    ApplyError, EntryReply, SessionSettings, Sessions, StateMachine, StateSnapshot,
-};
-use raft_kv::wire::encode_command;
-use raft_kv::{Machine, State};
 use raft_kv_sim::linearizability::Model;
 use raft_kv_sim::{
     Fault, Faults, Occurrence, Report, Setup, Workload, run_kv, run_workload, shrink,
 };
+use raft_node_machine::{
+    AnyMachine, ApplyError, EntryReply, Machine, SessionSettings, Sessions, State, StateMachine,
+    StateSnapshot,
+};
+use raft_node_protocol::wire::encode_command;
+use raft_node_protocol::{Command, Custom};
 use serde::{Deserialize, Serialize};
 
 /// A run with a shorter time of faults. These tests run without optimization.
@@ -217,14 +217,18 @@ impl State for Total {
     }
 }
 
+fn total(sessions: &Sessions<AnyMachine>) -> u64 {
+    sessions.downcast_ref::<Machine<Total>>().unwrap().state().0
+}
+
 struct TypedAdders;
 
 impl Workload for TypedAdders {
-    type Machine = Sessions<Machine<Total>>;
+    type Machine = Sessions<AnyMachine>;
     type Model = Adding;
 
     fn machine(&self) -> Self::Machine {
-        Sessions::new(Machine::default(), SessionSettings::default())
+        Sessions::of_any(Machine::<Total>::default(), SessionSettings::default())
     }
 
     fn model(&self) -> Adding {
@@ -232,7 +236,7 @@ impl Workload for TypedAdders {
     }
 
     fn state_hash(machine: &Self::Machine) -> u64 {
-        machine.state().0
+        total(machine)
     }
 
     fn ask(&self, rng: &mut fastrand::Rng) -> u64 {
@@ -246,7 +250,7 @@ impl Workload for TypedAdders {
             command,
         };
         let command = Command {
-            operation: Some(Operation::Custom(custom)),
+            operation: Some(custom),
             ..Command::register_session()
         };
         (*ask > 0).then(|| encode_command(&command))
@@ -262,7 +266,7 @@ impl Workload for TypedAdders {
     }
 
     fn read(&self, machine: &Self::Machine, _ask: &u64) -> u64 {
-        machine.state().0
+        total(machine)
     }
 }
 

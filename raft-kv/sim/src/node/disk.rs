@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use raft_core::{FetchJob, Index, JobId, MemberId};
 use raft_log::writer::OwnedBatch;
-use raft_log::{Batch, Space, WriteError};
+use raft_log::{Batch, Log, Space, WriteError};
+use raft_log_sim::SimDisk;
 use raft_node_replica::DiskEvent;
 
 use crate::app::App;
@@ -95,21 +96,10 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Writes and syncs all of these at once.
+    /// Returns `None` if the process has ended.
     fn write(&mut self, host: usize, units: &[OwnedBatch]) -> Option<Result<(), WriteError>> {
         let process = self.hosts[host].process.as_mut()?;
-        let mut batch = Batch::new();
-        for unit in units {
-            unit.add_to(&mut batch);
-        }
-        // Otherwise, the entries of other writes in the group would use up the reserve.
-        if units
-            .iter()
-            .all(|unit| unit.use_reserve || unit.records.is_empty())
-        {
-            batch.use_reserve();
-        }
-        Some(process.log.commit(&batch))
+        Some(commit(&mut process.log, units))
     }
 
     /// Writes up to `job` are durable.
@@ -244,6 +234,23 @@ impl<A: App> World<A> {
         }
         Ok(())
     }
+}
+
+/// Writes and syncs all of these at once.
+pub(crate) fn commit(log: &mut Log<SimDisk>, units: &[OwnedBatch]) -> Result<(), WriteError> {
+    let mut batch = Batch::new();
+    for unit in units {
+        unit.add_to(&mut batch);
+    }
+
+    // Otherwise, the entries of other writes in the group would use up the reserve.
+    if units
+        .iter()
+        .all(|unit| unit.use_reserve || unit.records.is_empty())
+    {
+        batch.use_reserve();
+    }
+    log.commit(&batch)
 }
 
 /// Returns whether an operation failed because the machine lost power.

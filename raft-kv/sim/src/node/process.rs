@@ -13,7 +13,7 @@ use raft_log::{Log, Reader};
 use raft_log_sim::SimDisk;
 use raft_node_replica::wire::PingMessage;
 use raft_node_replica::{
-    Action, DiskEvent, NotDone, PeerEvent, PeerMessage, ReadRequest, WriteFailure,
+    Action, DiskEvent, NotDone, PeerEvent, PeerMessage, ReadRequest, Replica, Storage, WriteFailure,
 };
 use raft_node_runtime::{Inspection, SharedHandshakePolicy};
 
@@ -135,6 +135,17 @@ impl<A: App> Process<A> {
     pub(crate) fn leads(&self) -> bool {
         self.replica.view().role == RoleName::Leader
     }
+}
+
+/// Takes the next action of a replica. Whenever that reads the clock, the clock moves by `pace`.
+pub(crate) fn next_action<S: Storage, W, R>(
+    replica: &mut Replica<S, W, R>,
+    clock: &Cell<Duration>,
+    pace: Duration,
+) -> Option<Action<S, W, R>> {
+    let now = || clock.replace(clock.get() + pace);
+    let action = replica.next_action();
+    action.or_else(|| replica.next_deferred_action(now))
 }
 
 /// What a process measures if it is always busy, and waits for `late` before each 5 ms of work.
@@ -299,12 +310,9 @@ impl<A: App> World<A> {
         let begun = self.since_start(host);
         // While its disk is slow, a node also takes long to apply entries.
         let pace = Duration::from_millis((self.hosts[host].slow - 1).into());
-        let applying = Cell::new(Duration::ZERO);
+        let clock = Cell::new(begun);
         while let Some(process) = &mut self.hosts[host].process {
-            let replica = &mut process.replica;
-            let now = || begun + applying.replace(applying.get() + pace);
-            let action = replica.next_action();
-            let action = action.or_else(|| replica.next_deferred_action(now));
+            let action = next_action(&mut process.replica, &clock, pace);
             let Some(action) = action else { break };
             self.carry_out_action(host, action)?;
         }

@@ -13,11 +13,11 @@
 
 use bytes::Bytes;
 use raft_core::LogId;
-use raft_kv::api::*;
-use raft_kv::node::Sessions;
-use raft_kv::store::{self, Settings, Store};
+use raft_kv_api::*;
 use raft_kv_sim::linearizability::Outcome;
 use raft_kv_sim::linearizability::kv::{History, Input, Output};
+use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
+use raft_node_machine::Sessions;
 
 use super::{Random, parse};
 
@@ -125,7 +125,7 @@ fn answer(input: &Input, text: &str) -> Output {
             current: kvs.into_iter().next(),
             revision: made(),
         }),
-        (_, "forgotten") => Output::Write(CommandReply::Session(SessionReply::Forgotten)),
+        (_, "forgotten") => Output::Session(SessionReply::Forgotten),
         (Input::Write(Operation::Put(_, _)), _) => Output::Write(CommandReply::Put(PutReply {
             revision: made(),
             previous: None,
@@ -172,7 +172,7 @@ pub(crate) struct RealStore {
 impl RealStore {
     pub(crate) fn new() -> Self {
         let mut new = Self {
-            store: store::with_sessions(Settings::default()),
+            store: with_sessions(Settings::default()),
             entry: 0,
             session: 0,
         };
@@ -181,7 +181,7 @@ impl RealStore {
         new
     }
 
-    fn command(&mut self, operation: Option<Operation>) -> CommandReply {
+    fn command(&mut self, operation: Option<Operation>) -> Reply {
         self.entry += 1;
         let sequence = if self.session == 0 { 0 } else { self.entry };
         let command = Command {
@@ -198,7 +198,11 @@ impl RealStore {
 
     pub(crate) fn apply(&mut self, input: &Input) -> Output {
         match input {
-            Input::Write(operation) => Output::Write(self.command(Some(operation.clone()))),
+            Input::Write(operation) => match self.command(Some(operation.clone())) {
+                Reply::Command(reply) => Output::Write(reply),
+                Reply::Session(reply) => Output::Session(reply),
+                other => panic!("{other:?}"),
+            },
             Input::Read(query) => Output::Read {
                 reply: self.store.query(query, 100).unwrap(),
                 revision: Some(self.store.revision()),

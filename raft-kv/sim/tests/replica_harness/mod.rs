@@ -1,32 +1,27 @@
-//! Whole nodes in one thread. The replica and the log are the production code, on simulated disks
-//! and a network that is a queue.
+//! A cluster of scripted nodes in one thread, on simulated disks and a network that is a queue.
 #![allow(
     dead_code,
     unreachable_pub,
     reason = "each test binary uses its own part"
 )]
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{
-    Boot, Config, Incarnation, Index, LogId, MemberId, Message, NodeId, RoleName, Term,
-};
-use raft_kv::convert;
-use raft_kv::internals::inbox::PeerEvent;
-use raft_kv::node::bootstrap::{BootstrapMessage, NodeAddresses};
-use raft_kv::node::replica::{
-    Action, Fatal, Freshness, Notice, Origin, ReadRequest, Replica, ReplicaConfig, SnapshotAction,
-    Start, WorkerJob, WriteFailure,
-};
-use raft_kv::node::{ApplyError, ReplicaState, StateMachine, StateSnapshot};
-use raft_kv::release::Release;
-use raft_kv::wire::{self, DirectoryIdentity};
-use raft_log::{Batch, Log, Options, Reader, peek_identity_with};
+use raft_core::{Config, Incarnation, Index, LogId, MemberId, Message, NodeId, RoleName, Term};
+use raft_kv_sim::scripted::{ScriptedNode, Stop};
+use raft_log::{OpenError, Options};
 use raft_log_sim::{Fault, Keep, SimDisk};
+use raft_node_disk::{DirectoryError, open_with};
+use raft_node_machine::{ApplyError, Hosted, StateMachine, StateSnapshot};
+use raft_node_protocol::release::Release;
+use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::{
+    Action, Exit, Fatal, Freshness, InMemory, Notice, Origin, PeerEvent, PeerMessage, ReadRequest,
+    Replica, ReplicaConfig, WorkerJob, WriteFailure,
+};
 
 pub const ELECTION_TICKS: u32 = 10;
 /// How long a voter has to be silent before a standby replaces it.
@@ -53,7 +48,13 @@ fn raises(command: &[u8]) -> Option<u16> {
     text.strip_prefix("raise ")?.parse().ok()
 }
 
-impl ReplicaState for Tally {}
+impl Hosted for Tally {
+    type Image = StateSnapshot;
+
+    fn image(&self) -> StateSnapshot {
+        self.snapshot()
+    }
+}
 
 impl StateMachine for Tally {
     type Output = usize;
@@ -105,7 +106,8 @@ impl StateMachine for Tally {
     }
 }
 
-pub type TestReplica = Replica<Tally, u64, u64>;
+pub type TestReplica = Replica<InMemory<Tally>, u64, u64>;
+pub type Live = ScriptedNode<InMemory<Tally>, u64, u64>;
 
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,38 +119,17 @@ pub enum Answer {
     ReadFailed,
 }
 
-enum Packet {
-    Envelope(Bytes),
-    Ping(MemberId, Bytes),
-    Bootstrap {
-        from: MemberId,
-        message: Box<BootstrapMessage>,
-    },
+/// A message, encoded as on a real connection.
+struct Packet {
+    from: MemberId,
+    kind: u8,
+    body: Bytes,
 }
 
-pub struct Live {
-    pub replica: TestReplica,
-    /// The time since the start of the node.
-    now: Duration,
-    log: Log<SimDisk>,
-    reader: Reader<SimDisk>,
-}
-
-impl Live {
-    fn write(&mut self, job: raft_core::PersistJob) -> Result<(), String> {
-        let unit = convert::batch(self.replica.identity().cluster, job, None);
-        let mut batch = Batch::new();
-        if let Some(metadata) = &unit.metadata {
-            batch.metadata(metadata);
-        }
-        if let Some(from) = unit.truncate_from {
-            batch.truncate_from(from);
-        }
-        for record in &unit.records {
-            batch.append(record.as_record());
-        }
-        self.log.commit(&batch).map_err(|error| error.to_string())
-    }
+/// Why a node has not started.
+enum Refusal {
+    Disk,
+    Other(String),
 }
 
 pub struct Host {
@@ -268,12 +249,9 @@ impl World {
         for _ in 0..3 {
             match self.try_start(node) {
                 Ok(()) => return,
-                Err(error) => {
+                Err(Refusal::Other(why)) => panic!("node {node} does not start: {why}"),
+                Err(Refusal::Disk) => {
                     self.crashes += 1;
-                    assert!(
-                        error.contains("disk"),
-                        "node {node} does not start: {error}"
-                    );
                     self.power_cycle(node);
                 }
             }
@@ -313,65 +291,44 @@ impl World {
         self.hosts.keys().copied().collect()
     }
 
-    fn try_start(&mut self, node: u64) -> Result<(), String> {
+    fn try_start(&mut self, node: u64) -> Result<(), Refusal> {
         let host = self.hosts.get_mut(&node).unwrap();
         assert!(host.live.is_none());
         host.fatal = None;
         host.peers.clear();
-        let disk = |error: raft_log::OpenError| match error {
-            raft_log::OpenError::Io(_) => format!("disk: {error}"),
-            other => other.to_string(),
-        };
-        let identity = match peek_identity_with(&host.disk, dir()).map_err(disk)? {
-            Some(blob) => wire::decode_identity(blob.into()).unwrap(),
-            None => {
-                host.lives += 1;
-                DirectoryIdentity {
-                    node: NodeId(node),
-                    incarnation: Incarnation(node * 1000 + host.lives),
-                    restored: false,
-                }
-            }
-        };
+
         let options = Options {
             segment_bytes: 4096,
             record_bytes_max: 1024,
             background: false,
-            ..Options::new(wire::encode_identity(&identity).to_vec())
+            ..Options::default()
         };
-        let (log, recovery) = Log::open_with(host.disk.clone(), dir(), options).map_err(disk)?;
-        let reader = log.reader();
-        let mut disk = raft_kv::node::recovered(&recovery, &reader, |_| {
-            Err(std::io::Error::other("no snapshots here"))
-        })
-        .map_err(|error| format!("disk: {error}"))?;
-        if let (Some(disk), Some(claim)) = (&mut disk, self.claims.get(&node)) {
+        let incarnation = || {
+            host.lives += 1;
+            Incarnation(node * 1000 + host.lives)
+        };
+        let opened = open_with(host.disk.clone(), dir(), node, options, (), incarnation);
+        let mut directory = opened.map_err(|error| match error {
+            DirectoryError::Open {
+                source: OpenError::Io(_),
+                ..
+            }
+            | DirectoryError::Content { .. } => Refusal::Disk,
+            other => Refusal::Other(other.to_string()),
+        })?;
+        if let (Some(disk), Some(claim)) = (&mut directory.disk, self.claims.get(&node)) {
             disk.hard_state.claim = Some(*claim);
         }
-        let member = MemberId {
-            node: identity.node,
-            incarnation: identity.incarnation,
-        };
-        let start = Start {
-            member,
-            boot: Boot(recovery.boot),
-            origin: if host.joins {
-                Origin::Join
-            } else {
-                Origin::Bootstrap(host.initial_members.clone())
-            },
-            disk,
+
+        let origin = if host.joins {
+            Origin::Join
+        } else {
+            Origin::Bootstrap(host.initial_members.clone())
         };
         let version_max = self.version_max.get(&node).copied().unwrap_or_default();
         let machine = Tally(Vec::new(), version_max, 0);
-        let replica =
-            Replica::start(config(), start, machine).map_err(|error| error.to_string())?;
-        host.live = Some(Live {
-            replica,
-            now: Duration::ZERO,
-            log,
-            reader,
-        });
+        let live = Live::start(directory, origin, config(), machine, InMemory::default());
+        host.live = Some(live.map_err(|error| Refusal::Other(error.to_string()))?);
         Ok(())
     }
 
@@ -438,8 +395,7 @@ impl World {
     pub fn tick(&mut self) {
         for host in self.hosts.values_mut() {
             if let Some(live) = &mut host.live {
-                live.now += TICK;
-                live.replica.advance(live.now);
+                live.advance(TICK);
             }
         }
     }
@@ -485,120 +441,92 @@ impl World {
             };
             info.pass_to(&mut live.replica);
         }
-        match packet {
-            Packet::Envelope(bytes) => {
-                let envelope = wire::decode_envelope(bytes).unwrap();
-                let is_append = matches!(envelope.message, Message::AppendRequest { .. });
-                if !(is_append && self.without_appends.contains(&to)) {
-                    live.replica.receive(envelope);
-                }
-            }
-            Packet::Ping(from, bytes) => {
-                let message = wire::decode_ping(bytes).unwrap();
-                live.replica.receive_ping(from, message);
-            }
-            Packet::Bootstrap { from, message } => {
-                // Encoded and decoded, as on a real connection.
-                let bytes = wire::encode_bootstrap(&message);
-                let message = wire::decode_bootstrap(bytes).unwrap();
-                live.replica.receive_bootstrap(from, message);
-            }
+
+        let message = PeerMessage::decode(packet.kind, packet.body).unwrap();
+        let is_append = matches!(&message, PeerMessage::Raft(envelope)
+            if matches!(envelope.message, Message::AppendRequest { .. }));
+        if !(is_append && self.without_appends.contains(&to)) {
+            live.replica.receive_message(packet.from, message);
         }
         true
     }
 
+    /// Lets a node carry out all its actions.
     fn act(&mut self, node: u64) {
-        let spent = Cell::new(Duration::ZERO);
-        loop {
-            let Some(live) = self
-                .hosts
-                .get_mut(&node)
-                .and_then(|host| host.live.as_mut())
-            else {
-                return;
-            };
-            let replica = &mut live.replica;
-            let now = || live.now + spent.replace(spent.get() + self.pace);
-            let action = replica.next_action();
-            let Some(action) = action.or_else(|| replica.next_deferred_action(now)) else {
-                return;
-            };
-            let me = live.replica.identity().member;
-            match action {
-                Action::Send(envelope) => {
-                    let bytes: Vec<u8> = wire::encode_envelope(&envelope).concat();
-                    self.post(node, envelope.to.node, Packet::Envelope(bytes.into()));
-                }
-                Action::SendBootstrap { to, message } => {
-                    let message = Box::new(message);
-                    self.post(node, to, Packet::Bootstrap { from: me, message });
-                }
-                Action::SendPing { to, message } => {
-                    self.post(node, to, Packet::Ping(me, wire::encode_ping(&message)));
-                }
-                Action::Persist(job) => {
-                    let id = job.id;
-                    match live.write(job) {
-                        Ok(()) => live.replica.persisted(id),
-                        Err(error) => {
-                            assert!(error.contains("closed permanently"), "{error}");
-                            self.crashes += 1;
-                            self.crash(node);
-                        }
-                    }
-                }
-                Action::Fetch(job) => {
-                    let entries = match live.reader.read(job.from.0, job.bytes_max) {
-                        Ok(records) => convert::entries(records).unwrap(),
-                        Err(_) => Vec::new(),
-                    };
-                    live.replica.fetched(job.id, entries);
-                }
-                Action::Peers(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
-                // A damaged node finds no copies here, so only a leader can repair it.
-                Action::Members(_)
-                | Action::SendFetch { .. }
-                | Action::CloseBulk { .. }
-                | Action::Snapshot(SnapshotAction::Do(
-                    WorkerJob::Read { .. } | WorkerJob::RecordMembers { .. },
-                )) => {}
-                Action::Notice(notice) => self.notices.push((node, notice)),
-                Action::Written { waiter, at, .. } => self.answer(waiter, Answer::Written(at)),
-                Action::WriteFailed { waiter, why } => {
-                    self.answer(waiter, Answer::WriteFailed(why));
-                }
-                Action::ReadReady(waiter) => {
-                    let count = live.replica.machine().0.len();
-                    self.answer(waiter, Answer::Read(count));
-                }
-                Action::ReadFailed { waiter, .. } => self.answer(waiter, Answer::ReadFailed),
-                Action::Changed { id, outcome } => self.changes.push((node, id, outcome)),
-                Action::Snapshot(_)
-                | Action::History(_)
-                | Action::CompactLog { .. }
-                | Action::RetireSegments => panic!("no snapshots are taken here"),
-                Action::Fatal(why) => {
-                    let host = self.hosts.get_mut(&node).unwrap();
-                    host.fatal = Some(why);
-                    host.live = None;
-                    host.disk.kill();
-                }
+        let Some(mut live) = self.hosts.get_mut(&node).unwrap().live.take() else {
+            return;
+        };
+        live.pace = self.pace;
+        let settled = live.settle(|replica, action| self.on_action(node, replica, action));
+
+        let host = self.hosts.get_mut(&node).unwrap();
+        host.live = Some(live);
+        match settled {
+            Ok(()) => {}
+            Err(Stop::Exit(Exit::Fatal(why))) => {
+                host.fatal = Some(why);
+                host.live = None;
+                host.disk.kill();
+            }
+            Err(stop) => {
+                let is_fault = match &stop {
+                    Stop::Write(error) => error.to_string().contains("closed permanently"),
+                    Stop::Read(_) => self.plan.is_some(),
+                    Stop::Exit(_) => false,
+                };
+                assert!(is_fault, "{stop}");
+                self.crashes += 1;
+                self.crash(node);
             }
         }
     }
 
+    fn on_action(
+        &mut self,
+        node: u64,
+        replica: &TestReplica,
+        action: Action<InMemory<Tally>, u64, u64>,
+    ) {
+        match action {
+            Action::Send { to, message } => self.post(replica.identity().member, to, &message),
+            Action::Peers(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
+            Action::Members(_)
+            | Action::CloseBulk { .. }
+            | Action::Work(WorkerJob::Read { .. } | WorkerJob::RecordMembers { .. }) => {}
+            Action::Notice(notice) => self.notices.push((node, notice)),
+            Action::Written { waiter, at, .. } => self.answer(waiter, Answer::Written(at)),
+            Action::WriteFailed { waiter, why } => self.answer(waiter, Answer::WriteFailed(why)),
+            Action::ReadReady(waiter) => {
+                self.answer(waiter, Answer::Read(replica.machine().0.len()));
+            }
+            Action::ReadFailed { waiter, .. } => self.answer(waiter, Answer::ReadFailed),
+            Action::Changed { id, outcome } => self.changes.push((node, id, outcome)),
+            other => panic!("no snapshots are taken here: {other:?}"),
+        }
+    }
+
     /// Sends a message if the sender knows the address.
-    fn post(&mut self, from: u64, to: NodeId, packet: Packet) {
-        let Some(dialled) = self.hosts[&from].peers.get(&to) else {
+    fn post(&mut self, from: MemberId, to: NodeId, message: &PeerMessage) {
+        match message {
+            // A damaged node finds no copies here, so only a leader can repair it.
+            PeerMessage::Fetch(_) => return,
+            PeerMessage::Snapshot(_) => panic!("no snapshots are taken here"),
+            _ => {}
+        }
+        let Some(dialled) = self.hosts[&from.node.0].peers.get(&to) else {
             return;
         };
-        *self.sent.entry(from).or_default() += 1;
+
+        *self.sent.entry(from.node.0).or_default() += 1;
         let is_there = self
             .moved
             .get(&to.0)
             .is_none_or(|address| address == dialled);
         if is_there {
-            self.net.push_back((from, to.0, packet));
+            let (kind, chunks) = message.encode();
+            let body = chunks.concat().into();
+            self.net
+                .push_back((from.node.0, to.0, Packet { from, kind, body }));
         }
     }
 

@@ -1,8 +1,8 @@
 //! Compares the routes of a repair with an oracle that knows all logs as they were.
 
 use raft_core::{LogId, NodeId, Term};
-use raft_kv::node::replica::repair::route::{Inventories, OwnLog, Route};
-use raft_kv::wire::{EntryRun, Inventory, ListedSnapshot};
+use raft_node_replica::route::{Inventories, OwnLog, Route};
+use raft_node_replica::wire::{EntryRun, Inventory, ListedSnapshot};
 
 /// The terms of the entries in all longest logs. Three leaders have replaced each other's entries.
 const BRANCHES: [[u64; 4]; 3] = [[1, 1, 1, 1], [1, 1, 2, 2], [1, 1, 2, 3]];

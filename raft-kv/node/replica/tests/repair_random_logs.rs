@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
 use raft_core::{LogId, NodeId};
-use raft_kv::node::replica::repair::route::{Inventories, OwnLog};
-use raft_kv::wire::{EntryRun, Inventory, ListedSnapshot};
 use raft_log::{Batch, Log, Options, Record, RecordId, Remains, SUPERBLOCK, Salvage};
 use raft_log_sim::SimDisk;
+use raft_node_replica::route::{Inventories, OwnLog};
+use raft_node_replica::wire::{EntryRun, Inventory, ListedSnapshot};
 
 fn dir() -> &'static Path {
     Path::new("/log")

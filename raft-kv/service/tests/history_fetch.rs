@@ -1,7 +1,7 @@
 //! Nodes fetch the history that they lack, and repair their damaged history files.
 
-use raft_kv::api::{Compact, Operation, Put, RequestError, Step, Transaction};
-use raft_kv::node::history::HistoryConfig;
+use raft_kv_api::{Compact, Operation, Put, RequestError, Step, Transaction};
+use raft_kv_files::history::HistoryConfig;
 use raft_log_sim::{Fault, SimDisk};
 
 use crate::history_harness::{Cluster, Node, SMALL, all, at, dir, empty_store, joined};

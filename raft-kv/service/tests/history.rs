@@ -7,21 +7,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{ClusterId, Index};
-use raft_kv::access::Caller;
-use raft_kv::api::{
+use raft_kv_api::access::Caller;
+use raft_kv_api::{
     Compact, KeyRange, KeyValue, Operation, Put, Query, RequestError, Revision, SortBy, Step,
     Transaction, Watch,
 };
-use raft_kv::internals::inbox::DiskEvent;
-use raft_kv::internals::snapshot::WorkerResult;
-use raft_kv::internals::watchers::Watchers;
-use raft_kv::node::history::HistoryConfig;
+use raft_kv_files::history::HistoryConfig;
+use raft_kv_service::watchers::Watchers;
 use raft_log_sim::SimDisk;
 
 use crate::history_harness::{
     Cluster, Node, SMALL, all, at, delete, dir, empty_store, joined, key_of, put,
 };
-use crate::lone_replica::LoneReplica;
 
 fn random_key(rng: &mut Rng) -> Bytes {
     format!("{}{}", rng.char('a'..='d'), rng.u8(0..4)).into()
@@ -150,39 +147,6 @@ fn saved_changes_survive_a_power_loss_at_every_operation() {
         }
     }
     assert_eq!(snapshot.revision(), 15);
-}
-
-#[test]
-fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
-    let mut node = LoneReplica::start(10, |_| {});
-    node.write_during(1..=30);
-    assert!(node.snapshots == 0 && node.replica.machine().revision() > 20);
-    let mut worker = Node::start(SimDisk::new(), SMALL, &empty_store(3)).worker;
-    for second in 31..=40 {
-        for task in node.history_tasks.drain(..) {
-            if let Some(result) = worker.run(task, &|| false) {
-                let event = DiskEvent::Snapshot(WorkerResult::History(result));
-                event.pass_to(&mut node.replica).unwrap();
-            }
-        }
-        node.write_during(second..=second);
-    }
-    assert_eq!(node.snapshots, 1);
-}
-
-/// Saving a deletion of many evicted values can take minutes.
-#[test]
-fn commands_go_on_while_a_checkpoint_waits_for_the_history_until_they_fill_the_memory() {
-    let mut node = LoneReplica::start(10, |config| {
-        config.data.file_bytes = 100;
-        config.data.value_memory = 0;
-        config.history.unsaved_bytes_max = 50_000;
-    });
-    node.write_during(1..=40);
-    assert!(node.snapshots == 0 && node.replica.machine().revision() > 30);
-    node.write_during(41..=600);
-    assert_eq!(node.snapshots, 1);
-    assert!(node.replica.apply_waits_for_disk());
 }
 
 #[test]

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::Index;
-use raft_kv::access::Caller;
-use raft_kv::api::{
-    CommandReply, Delete, Event, KeyRange, Operation, Put, RequestError, Revision, RevisionError,
-    VALUE_BYTES_MAX, Watch, WatchReply,
+use raft_kv_api::access::Caller;
+use raft_kv_api::{
+    CommandReply, Delete, Event, KeyRange, KvError, Operation, Put, RequestError, Revision,
+    RevisionError, VALUE_BYTES_MAX, Watch, WatchReply,
 };
-use raft_kv::internals::watchers::{Bounds, Notification, WatchId, Watchers};
-use raft_kv::node::history::Archive;
-use raft_kv::store::{Settings, Store};
+use raft_kv_files::history::Archive;
+use raft_kv_service::watchers::{Bounds, Notification, WatchId, Watchers};
+use raft_kv_store::{Settings, Store};
 
 fn bounds() -> Bounds {
     Bounds::default()
@@ -604,7 +604,9 @@ fn every_watcher_receives_every_change_once() {
                         seen.extend(changes.iter().map(|change| change.revision));
                     }
                     Ok(_) => {}
-                    Err(RequestError::Revision(RevisionError::Compacted { oldest })) => {
+                    Err(RequestError::App(KvError::Revision(RevisionError::Compacted {
+                        oldest,
+                    }))) => {
                         let expected = expected(&truth, watched, *from);
                         let next = expected.get(seen.len());
                         // Its next change must be compacted.

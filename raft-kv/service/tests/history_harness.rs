@@ -5,20 +5,20 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raft_core::{Boot, ClusterId, Incarnation, Index, MemberId, NodeId};
-use raft_kv::access::Caller;
-use raft_kv::api::{
+use raft_kv_api::access::Caller;
+use raft_kv_api::{
     Change, Delete, Event, KeyRange, Operation, Put, Query, QueryReply, RequestError, Revision,
     RevisionError, Watch, WatchReply,
 };
-use raft_kv::internals::watchers::{Bounds, Watchers};
-use raft_kv::node::blocks::Progress;
-use raft_kv::node::fetch::{self, FetchConfig, Requester};
-use raft_kv::node::history::{ChangeReader, HistoryConfig, HistoryTask, HistoryWorker, Keeper};
-use raft_kv::node::objects::Object;
-use raft_kv::store::{Settings, Store};
-use raft_kv::wire::{FetchRequest, FetchResponse};
+use raft_kv_files::history::{ChangeReader, HistoryConfig, HistoryTask, HistoryWorker, Keeper};
+use raft_kv_files::objects::StoreObject;
+use raft_kv_service::watchers::{Bounds, Watchers};
+use raft_kv_store::{Settings, Store};
 use raft_log::Files;
 use raft_log_sim::{Keep, SimDisk};
+use raft_node_disk::Progress;
+use raft_node_replica::fetch::{self, FetchConfig, Requester};
+use raft_node_replica::wire::{FetchRequest, FetchResponse};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub(crate) const SMALL: HistoryConfig = HistoryConfig {
@@ -131,7 +131,8 @@ impl Node {
 
     /// None while its disk hangs, or it has not listed its files.
     fn respond(&self, request: &FetchRequest) -> Option<FetchResponse> {
-        let Some(Object::History { compacted }) = Object::with_name(&request.object) else {
+        let Some(StoreObject::History { compacted }) = StoreObject::with_name(&request.object)
+        else {
             panic!("{request:?}");
         };
         let archive = self.keeper.listed_files().filter(|_| !self.hangs)?;

@@ -6,26 +6,26 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{Boot, Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
+use raft_kv_api::wire::encode_command;
+use raft_kv_api::{
+    Command, Condition, Delete, Field, KeyRange, Operation, Put, Query, Relation, SortBy, Step,
+    Transaction,
+};
+use raft_kv_files::data::{DataConfig, DataFiles, MissingItems};
+use raft_kv_files::objects::StoreObject;
+use raft_kv_files::{HoldsStore, StoreJob, StoreObjectToRead, StoreResult, StoreStorage};
+use raft_kv_store::large_value::{LARGE_VALUE_BYTES, without_evicted};
+use raft_kv_store::{Item, Settings, Store};
 use raft_log::{Batch, FinishedSnapshot, Log, Options, SnapshotId};
 use raft_log_sim::{Fault, Keep, SimDisk};
+use raft_node_disk::{Task, Worker, snapshot};
+use raft_node_machine::wire::{SnapshotFile, SnapshotHead, cluster_id};
+use raft_node_replica::fetch::{Block, Download, FetchConfig, Requester};
+use raft_node_replica::objects::{Object, snapshot_blocks};
+use raft_node_replica::wire::FetchResponse;
+use raft_node_replica::{Garbage, ObjectToRead, Received, WorkerJob, WorkerResult, Written};
 
-use raft_kv::api::{
-    Command, Condition, Delete, Field, FileKind, KeyRange, Operation, Put, Query, Relation, SortBy,
-    Step, Transaction,
-};
-use raft_kv::internals::inbox::{DiskEvent, FoundDamage};
-use raft_kv::internals::snapshot::{self, Task, Worker, WorkerResult, Written};
-use raft_kv::node::StateMachine;
-use raft_kv::node::data::{DataConfig, DataFiles, Garbage, MissingItems};
-use raft_kv::node::fetch::{Block, Download, FetchConfig, Requester};
-use raft_kv::node::objects::{Object, item_block, snapshot_blocks};
-use raft_kv::node::replica::fetch::ObjectToRead;
-use raft_kv::node::replica::{Received, WorkerJob};
-use raft_kv::store::large_value::{LARGE_VALUE_BYTES, without_evicted};
-use raft_kv::store::{Item, Settings, Store};
-use raft_kv::wire::{self, FetchResponse, SnapshotFile, SnapshotHead};
-
-use crate::lone_replica::LoneReplica;
+type Storage = StoreStorage<Store>;
 
 const CONFIG: DataConfig = DataConfig {
     file_bytes: 8_000,
@@ -51,7 +51,7 @@ fn empty() -> Store {
 fn head(index: u64) -> SnapshotHead {
     let membership = Membership::of_voters([(MEMBER, "a:1".into())]).unwrap();
     SnapshotHead {
-        cluster: wire::cluster_id(&membership),
+        cluster: cluster_id(&membership),
         initial_membership: membership.clone(),
         snapshot: Snapshot {
             last: LogId::new(index, 1),
@@ -82,7 +82,7 @@ fn put(key: usize, bytes: usize) -> Operation {
 
 fn command(operation: Operation) -> Bytes {
     let operation = Some(operation);
-    wire::encode_command(&Command {
+    encode_command(&Command {
         operation,
         ..Command::register_session()
     })
@@ -141,7 +141,7 @@ struct Node {
     disk: SimDisk,
     log: Log<SimDisk>,
     data: DataFiles<SimDisk>,
-    worker: Worker<SimDisk>,
+    worker: Worker<Storage, SimDisk>,
     store: Store,
     applied: u64,
 }
@@ -165,7 +165,7 @@ impl Node {
         let mut store = empty();
         let file = log.snapshot().map(snapshot_file);
         if let Some(file) = file {
-            snapshot::restore(&log.snapshots(), &data, file, &mut store, &|| false)?;
+            snapshot::restore::<Storage, _>(&log.snapshots(), &data, file, &mut store, &|| false)?;
         }
         Ok(Self {
             worker: Worker::new(log.snapshots(), data.clone(), disk.clone(), dir()),
@@ -199,7 +199,7 @@ impl Node {
         }
     }
 
-    fn run(&mut self, job: WorkerJob) -> Option<WorkerResult<Store>> {
+    fn run(&mut self, job: WorkerJob<Storage>) -> Option<WorkerResult<Storage>> {
         self.worker.run(Task::Job(job), &|| false)
     }
 
@@ -211,7 +211,7 @@ impl Node {
     fn checkpoint_with(&mut self, garbage: Garbage) -> Option<SnapshotFile> {
         self.applied += 1;
         let head = Box::new(head(self.applied));
-        let image = self.store.snapshot();
+        let image = self.store.store_image();
         match self.run(WorkerJob::Take {
             head,
             image,
@@ -227,12 +227,16 @@ impl Node {
             .commit(Batch::new().install_snapshot(finished))
             .ok()?;
         let recorded = Index(finished.id().index);
-        self.run(WorkerJob::RemoveRetired { recorded });
+        self.run(WorkerJob::Storage(StoreJob::RemoveRetired { recorded }));
         Some(snapshot_file(finished.id()))
     }
 
     /// Responds to the next request of a download, and returns its blocks.
-    fn respond(&mut self, download: &mut Download, object: ObjectToRead) -> Vec<Block> {
+    fn respond(
+        &mut self,
+        download: &mut Download,
+        object: ObjectToRead<StoreObjectToRead>,
+    ) -> Vec<Block> {
         let response_bytes = match object {
             ObjectToRead::Snapshot { .. } => u32::MAX,
             _ => 2000,
@@ -265,7 +269,7 @@ impl Node {
         blocks
     }
 
-    fn write(&mut self, file: SnapshotFile, received: Received) -> Written {
+    fn write(&mut self, file: SnapshotFile, received: Received<Box<Store>>) -> Written {
         match self.run(WorkerJob::Write {
             file,
             run: 1,
@@ -280,7 +284,7 @@ impl Node {
         let file = self.record(finished).unwrap();
         self.store = empty();
         self.applied = file.last.index.0;
-        snapshot::restore(
+        snapshot::restore::<Storage, _>(
             &self.log.snapshots(),
             &self.data,
             file,
@@ -306,16 +310,16 @@ impl Node {
         let received = Received::File {
             cluster: head(1).cluster,
             blocks: from.respond(&mut download, ObjectToRead::Snapshot { file, log_end }),
-            store: Some(Box::new(self.store.clone())),
+            base: Some(Box::new(self.store.clone())),
         };
         let mut written = self.write(file, received);
 
         let mut item_bytes = 0;
         if let Written::Lacks(ids) = written.clone() {
-            let object = Object::Items {
+            let object = StoreObject::Items {
                 in_memory_too: false,
             };
-            download = Download::new(object.name(), ids.into_iter().map(item_block), &[MEMBER]);
+            download = Download::new(object.name(), ids.into_iter(), &[MEMBER]);
         }
         for _ in 0..responses {
             match written {
@@ -325,9 +329,10 @@ impl Node {
             }
 
             meanwhile(self, from);
-            let blocks = from.respond(&mut download, ObjectToRead::Items { store: None });
+            let items = ObjectToRead::Storage(StoreObjectToRead::Items { store: None });
+            let blocks = from.respond(&mut download, items);
             item_bytes += blocks.iter().map(|it| it.content.len()).sum::<usize>();
-            written = self.write(file, Received::Items(blocks));
+            written = self.write(file, Received::Parts(blocks));
         }
 
         from.run(WorkerJob::Release { file });
@@ -532,21 +537,6 @@ fn garbage_stays_limited_with_rare_checkpoints() {
     }
 }
 
-/// Deletions take so little space in the log that the next regular checkpoint may never come.
-#[test]
-fn files_that_are_far_larger_than_the_state_cause_a_checkpoint() {
-    for (keys, checkpoints) in [(5, 0), (50, 1)] {
-        let mut files = Node::new();
-        files.apply((0..keys).map(|key| put(key, 1000)));
-        files.checkpoint().unwrap();
-        let mut node = LoneReplica::start(1000, |config| config.data = CONFIG);
-        node.replica.set_catalog(files.data.catalog.clone());
-        // Fewer writes than the history in memory holds, so nothing waits for its files.
-        node.write_during(1..=3);
-        assert_eq!(node.snapshots, checkpoints);
-    }
-}
-
 #[test]
 fn small_files_are_merged() {
     let mut node = Node::new();
@@ -690,7 +680,7 @@ fn no_checkpoint_relies_on_the_items_of_an_incomplete_transfer() {
     assert!(follower.data.catalog.staged_revision().is_some());
     follower.apply((0..40).map(|key| put(key, 1000)));
     follower.checkpoint().unwrap();
-    follower.run(WorkerJob::RemoveStaged);
+    follower.run(WorkerJob::Storage(StoreJob::RemoveStaged));
 
     let follower = follower.restart(Keep::All).unwrap();
     assert_eq!(follower.data_files().len(), leader.data_files().len());
@@ -781,27 +771,6 @@ fn a_checkpoint_replaces_a_damaged_file_from_memory() {
         .assert_equals(&expected);
 }
 
-#[test]
-fn only_new_damage_costs_a_segment_and_it_does_so_at_once() {
-    let mut node = LoneReplica::start(1000, |_| {});
-    let reports = [("2.seg", 1), ("2.seg", 1), ("1.seg", 1), ("3.seg", 2)];
-
-    for (second, (name, retirements)) in (1..).zip(reports) {
-        let found = FoundDamage {
-            kind: FileKind::Segment,
-            name: name.into(),
-            what: String::new(),
-            snapshot: None,
-        };
-        DiskEvent::Damage(found).pass_to(&mut node.replica).unwrap();
-        node.write_during(second..=second);
-        assert_eq!(node.retirements, retirements);
-
-        let retired = DiskEvent::SegmentsRetired(Index(1));
-        retired.pass_to(&mut node.replica).unwrap();
-    }
-}
-
 /// The log refers to the checksum of the damaged file, and accepts no other one for that entry.
 #[test]
 fn a_snapshot_that_is_taken_again_keeps_its_form() {
@@ -822,7 +791,7 @@ fn a_snapshot_that_is_taken_again_keeps_its_form() {
 
     let taken = node.run(WorkerJob::Take {
         head: Box::new(head(node.applied)),
-        image: node.store.snapshot(),
+        image: node.store.store_image(),
         garbage: Garbage::Limit,
     });
     let Some(WorkerResult::Taken { finished, .. }) = taken else {
@@ -887,11 +856,16 @@ fn a_start_refuses_a_damaged_value_only_after_the_node_has_given_up() {
         .rot(&node.data_files()[0], |bytes| bytes[500] ^= 1);
     let mut node = node.restart(Keep::All).unwrap();
     let items = node.store.items().cloned().collect();
-    let loaded = node.run(WorkerJob::LoadValues { items });
-    assert!(matches!(loaded, Some(WorkerResult::ValuesLoaded(Err(lost))) if lost.items.len() == 1));
+    let loaded = node.run(WorkerJob::Storage(StoreJob::LoadValues { items }));
+    let Some(WorkerResult::Storage(StoreResult::ValuesLoaded(Err(lost)))) = loaded else {
+        panic!("no value is lost");
+    };
+    assert_eq!(lost.items.len(), 1);
     let mut node = node.restart(Keep::All).unwrap();
     node.data.verify(|_| true);
-    node.run(WorkerJob::GiveUpValues { why: String::new() });
+    node.run(WorkerJob::Storage(StoreJob::GiveUpValues {
+        why: String::new(),
+    }));
     let error = node.restart(Keep::All).err().unwrap();
     assert!(
         error.to_string().contains("lack 1 of the snapshot's keys"),

@@ -1,0 +1,179 @@
+//! A node that a test drives step by step. It is for the tests of raft-kv itself, and its types are
+//! those of internal crates.
+//!
+//! In a simulated run, the seed decides when a round begins, a write ends and a message arrives.
+//! Here, only the test does: the clock stands still, every write is durable at once, and messages
+//! go to the test. So a test can fail each single operation of a disk, stop between two steps of a
+//! repair, or begin with a state that breaks the invariants of a run.
+//!
+//! It takes actions and writes the log with the same code as the node of a run. Reads of the log
+//! and the worker are the production code.
+
+use std::cell::Cell;
+use std::path::Path;
+use std::time::Duration;
+
+use raft_core::{FetchJob, PersistJob};
+use raft_log::writer::OwnedBatch;
+use raft_log::{Log, Reader, WriteError};
+use raft_log_sim::SimDisk;
+use raft_node_disk::{Directory, StorageFiles, Task, Worker};
+use raft_node_replica::{
+    Action, DiskEvent, Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start,
+};
+
+use crate::node::disk::commit;
+use crate::node::process::next_action;
+
+/// A replica with its disk. `W` and `R` are the waiters of writes and reads.
+pub struct ScriptedNode<S: StorageFiles, W = (), R = ()> {
+    /// The test passes requests and messages directly to it.
+    pub replica: Replica<S, W, R>,
+    /// The time since the start. The replica learns it in [`Self::advance`].
+    pub now: Duration,
+    /// How long it takes to apply an entry.
+    pub pace: Duration,
+    /// The writes of a node without a disk, except those with a snapshot.
+    pub writes: Vec<OwnedBatch>,
+    files: Option<Files<S>>,
+    worker: Option<Worker<S, SimDisk>>,
+}
+
+struct Files<S: StorageFiles> {
+    log: Log<SimDisk>,
+    reader: Reader<SimDisk>,
+    data: S::Open<SimDisk>,
+}
+
+/// Why a node cannot continue.
+#[derive(Debug, thiserror::Error)]
+pub enum Stop {
+    /// The log cannot be written.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The log cannot be read.
+    #[error("{0}")]
+    Read(String),
+    /// The replica has given up.
+    #[error(transparent)]
+    Exit(#[from] Exit),
+}
+
+impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
+    /// Starts a node from an open data directory. Its jobs go to the test.
+    pub fn start(
+        directory: Directory<S, SimDisk>,
+        origin: Origin,
+        config: ReplicaConfig,
+        machine: S::Machine,
+        mut storage: S,
+    ) -> Result<Self, ReplicaError> {
+        let start = Start {
+            member: directory.member,
+            boot: directory.boot,
+            origin,
+            disk: directory.disk,
+        };
+        storage.attach::<SimDisk>(&directory.data);
+        let replica = Replica::start(config, start, machine, storage)?;
+
+        let files = Files {
+            log: directory.log,
+            reader: directory.reader,
+            data: directory.data,
+        };
+        Ok(Self {
+            files: Some(files),
+            ..Self::without_disk(replica)
+        })
+    }
+
+    /// A node whose disk the test plays. Its jobs and its reads of the log go to the test.
+    pub fn without_disk(replica: Replica<S, W, R>) -> Self {
+        Self {
+            replica,
+            now: Duration::ZERO,
+            pace: Duration::ZERO,
+            writes: Vec::new(),
+            files: None,
+            worker: None,
+        }
+    }
+
+    /// From now on, the node does its jobs itself, at once.
+    ///
+    /// # Panics
+    ///
+    /// If the node has no disk.
+    pub fn start_worker(&mut self, disk: SimDisk, dir: &Path) {
+        let files = self.files.as_ref().expect("a worker needs a disk");
+        let (snapshots, data) = (files.log.snapshots(), files.data.clone());
+        self.worker = Some(Worker::new(snapshots, data, disk, dir));
+    }
+
+    /// Lets time pass, and carries out no action.
+    pub fn advance(&mut self, time: Duration) {
+        self.now += time;
+        self.replica.advance(self.now);
+    }
+
+    /// Carries out actions until there are none. `script` gets all that the node does not carry out
+    /// itself, such as messages and answers.
+    pub fn settle(
+        &mut self,
+        mut script: impl FnMut(&mut Replica<S, W, R>, Action<S, W, R>),
+    ) -> Result<(), Stop> {
+        let clock = Cell::new(self.now);
+        while let Some(action) = next_action(&mut self.replica, &clock, self.pace) {
+            if let Some(action) = self.carry_out(action)? {
+                script(&mut self.replica, action);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the action if it is for the test.
+    fn carry_out(&mut self, action: Action<S, W, R>) -> Result<Option<Action<S, W, R>>, Stop> {
+        let event = match (action, &self.files, &mut self.worker) {
+            (Action::Persist(job), ..) => return self.persist(job).map(|()| None),
+            (Action::Fetch(job), Some(files), _) => Some(files.fetch(job)?),
+            (Action::Work(job), _, Some(worker)) => {
+                worker.run(Task::Job(job), &|| false).map(DiskEvent::Worker)
+            }
+            (Action::Fatal(why), ..) => return Err(Exit::Fatal(why).into()),
+            (action, ..) => return Ok(Some(action)),
+        };
+
+        if let Some(event) = event {
+            event.pass_to(&mut self.replica)?;
+        }
+        Ok(None)
+    }
+
+    fn persist(&mut self, job: PersistJob) -> Result<(), Stop> {
+        let id = job.id;
+        match &mut self.files {
+            Some(files) => commit(&mut files.log, &[self.replica.log_batch(job)])?,
+            // There is no file for the mark of a snapshot.
+            None if job.snapshot.is_some() => {}
+            None => self.writes.push(self.replica.log_batch(job)),
+        }
+
+        self.replica.persisted(id);
+        Ok(())
+    }
+}
+
+impl<S: StorageFiles> Files<S> {
+    fn fetch(&self, job: FetchJob) -> Result<DiskEvent<S>, Stop> {
+        raft_node_disk::fetch(&self.reader, job).map_err(Stop::Read)
+    }
+}
+
+impl<S: StorageFiles, W, R> std::fmt::Debug for ScriptedNode<S, W, R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ScriptedNode")
+            .field("now", &self.now)
+            .finish_non_exhaustive()
+    }
+}

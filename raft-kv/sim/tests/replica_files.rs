@@ -1,0 +1,241 @@
+//! When a replica of the store begins a snapshot or a new segment. Its background work happens only
+//! when a test does it.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::{
+    Boot, Config, Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot, SnapshotPolicy,
+};
+use raft_kv_api::wire::{encode_command, split_command};
+use raft_kv_api::{Command, FileKind, Operation, Put};
+use raft_kv_files::data::{DataConfig, DataFiles, VALUE_MEMORY_BYTES};
+use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryTask, HistoryWorker};
+use raft_kv_files::{HoldsStore, StoreJob, StoreResult, StoreStorage};
+use raft_kv_sim::scripted::ScriptedNode;
+use raft_kv_store::{Settings, Store};
+use raft_log::{Files, Options};
+use raft_log_sim::SimDisk;
+use raft_node_disk::{Directory, StorageFiles, Task, Worker, open_with};
+use raft_node_machine::wire::{SnapshotHead, cluster_id};
+use raft_node_replica::{
+    Action, DiskEvent, FoundDamage, Garbage, Origin, Replica, ReplicaConfig, Start, WorkerJob,
+    WorkerResult,
+};
+
+const MEMBER: MemberId = MemberId {
+    node: NodeId(1),
+    incarnation: Incarnation(1),
+};
+const HISTORY: HistoryConfig = HistoryConfig::new(HISTORY_BYTES_MAX);
+const DATA: DataConfig = DataConfig::new(VALUE_MEMORY_BYTES);
+
+type Storage = StoreStorage<Store>;
+
+fn dir() -> &'static Path {
+    Path::new("/data")
+}
+
+fn empty_store() -> Store {
+    Store::new(Settings {
+        history_revisions_max: 3,
+        ..Settings::default()
+    })
+}
+
+fn put(key: impl Into<Bytes>, value: Vec<u8>) -> Operation {
+    Operation::Put(Put::new(key, value), vec![])
+}
+
+/// The data files of a checkpoint with this number of keys, each with 1000 bytes.
+fn data_files(config: DataConfig, keys: u8) -> DataFiles<SimDisk> {
+    let mut store = empty_store();
+    for key in 0..keys {
+        let operation = put(format!("k{key:04}"), vec![key; 1000]);
+        store.execute(Index(u64::from(key) + 1), &operation);
+    }
+    let membership = Membership::of_voters([(MEMBER, "a:1".into())]).unwrap();
+    let head = SnapshotHead {
+        cluster: cluster_id(&membership),
+        initial_membership: membership.clone(),
+        snapshot: Snapshot {
+            last: LogId::new(u64::from(keys) + 1, 1),
+            membership,
+            membership_at: LogId::new(1, 1),
+        },
+    };
+
+    let options = Options {
+        segment_bytes: 4096,
+        record_bytes_max: 1024,
+        background: false,
+        ..Options::default()
+    };
+    let disk = SimDisk::new();
+    let opened =
+        open_with::<Storage, _>(disk.clone(), dir(), 1, options, config, || Incarnation(1));
+    let Directory { log, data, .. } = opened.unwrap();
+
+    let mut worker = Worker::<Storage, _>::new(log.snapshots(), data.clone(), disk, dir());
+    let job = WorkerJob::Take {
+        head: Box::new(head),
+        image: store.store_image(),
+        garbage: Garbage::Limit,
+    };
+    let taken = worker.run(Task::Job(job), &|| false);
+    assert!(matches!(
+        taken,
+        Some(WorkerResult::Taken {
+            finished: Ok(_),
+            ..
+        })
+    ));
+    data
+}
+
+/// A replica that is the only voter, and whose log is always durable.
+struct LoneReplica {
+    scripted: ScriptedNode<Storage>,
+    /// The tasks that wait for the disk.
+    history_tasks: Vec<HistoryTask>,
+    /// How many snapshots it has begun. None of them ends.
+    snapshots: usize,
+    /// How many new segments it has asked for.
+    retirements: usize,
+}
+
+impl LoneReplica {
+    fn start(entries_max: u64, history: HistoryConfig, data: DataConfig) -> Self {
+        let snapshots = Some(SnapshotPolicy {
+            entries_max,
+            ..SnapshotPolicy::new()
+        });
+        let config = ReplicaConfig::new(Config {
+            snapshots,
+            ..Config::new(1)
+        });
+        let start = Start {
+            member: MEMBER,
+            boot: Boot(1),
+            origin: Origin::Bootstrap([(NodeId(1), "node:1".into())].into()),
+            disk: None,
+        };
+
+        let storage = Storage::new(history, data);
+        let replica = Replica::start(config, start, empty_store(), storage).unwrap();
+        Self {
+            scripted: ScriptedNode::without_disk(replica),
+            history_tasks: Vec::new(),
+            snapshots: 0,
+            retirements: 0,
+        }
+    }
+
+    /// Writes a value of 100 bytes in each of these seconds.
+    fn write_during(&mut self, seconds: RangeInclusive<u64>) {
+        let command = encode_command(&Command {
+            operation: Some(put("k", vec![0; 100])),
+            ..Command::end_session(1)
+        });
+        let operation = split_command(&command).unwrap().1.unwrap();
+
+        let node = &mut self.scripted;
+        for now in seconds.map(Duration::from_secs) {
+            node.advance(now - node.now);
+            node.replica.write(vec![(operation.clone(), ())]);
+            let settled = node.settle(|_, action| match action {
+                Action::Work(WorkerJob::Storage(StoreJob::History(task))) => {
+                    self.history_tasks.push(task);
+                }
+                Action::Work(WorkerJob::Take { .. }) => self.snapshots += 1,
+                Action::RetireSegments => self.retirements += 1,
+                _ => {}
+            });
+            settled.unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
+    let mut node = LoneReplica::start(10, HISTORY, DATA);
+    node.write_during(1..=30);
+    assert!(node.snapshots == 0 && node.scripted.replica.machine().revision() > 20);
+
+    let disk = SimDisk::new();
+    disk.create_dir(dir()).unwrap();
+    let mut worker = HistoryWorker::new(disk, dir());
+    for second in 31..=40 {
+        for task in node.history_tasks.drain(..) {
+            if let Some(result) = worker.run(task, &|| false) {
+                let result = WorkerResult::Storage(StoreResult::History(result));
+                let event = DiskEvent::Worker(result);
+                event.pass_to(&mut node.scripted.replica).unwrap();
+            }
+        }
+        node.write_during(second..=second);
+    }
+    assert_eq!(node.snapshots, 1);
+}
+
+/// Saving a deletion of many evicted values can take minutes.
+#[test]
+fn commands_go_on_while_a_checkpoint_waits_for_the_history_until_they_fill_the_memory() {
+    let history = HistoryConfig {
+        unsaved_bytes_max: 50_000,
+        ..HISTORY
+    };
+    let data = DataConfig {
+        file_bytes: 100,
+        value_memory: 0,
+    };
+    let mut node = LoneReplica::start(10, history, data);
+    node.write_during(1..=40);
+    assert!(node.snapshots == 0 && node.scripted.replica.machine().revision() > 30);
+    node.write_during(41..=600);
+    assert_eq!(node.snapshots, 1);
+    assert!(node.scripted.replica.apply_waits_for_disk());
+}
+
+/// Deletions take so little space in the log that the next regular checkpoint may never come.
+#[test]
+fn files_that_are_far_larger_than_the_state_cause_a_checkpoint() {
+    let config = DataConfig {
+        file_bytes: 8_000,
+        value_memory: 600,
+    };
+    for (keys, checkpoints) in [(5, 0), (50, 1)] {
+        let mut node = LoneReplica::start(1000, HISTORY, config);
+        let storage = node.scripted.replica.storage_mut();
+        storage.attach::<SimDisk>(&data_files(config, keys));
+
+        // Fewer writes than the history in memory holds, so nothing waits for its files.
+        node.write_during(1..=3);
+        assert_eq!(node.snapshots, checkpoints);
+    }
+}
+
+#[test]
+fn only_new_damage_costs_a_segment_and_it_does_so_at_once() {
+    let mut node = LoneReplica::start(1000, HISTORY, DATA);
+    let reports = [("2.seg", 1), ("2.seg", 1), ("1.seg", 1), ("3.seg", 2)];
+
+    for (second, (name, retirements)) in (1..).zip(reports) {
+        let found = FoundDamage {
+            kind: FileKind::Segment,
+            name: name.into(),
+            what: String::new(),
+            snapshot: None,
+        };
+        DiskEvent::Damage(found)
+            .pass_to(&mut node.scripted.replica)
+            .unwrap();
+        node.write_during(second..=second);
+        assert_eq!(node.retirements, retirements);
+
+        let retired = DiskEvent::SegmentsRetired(Index(1));
+        retired.pass_to(&mut node.scripted.replica).unwrap();
+    }
+}
