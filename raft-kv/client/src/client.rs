@@ -101,8 +101,8 @@ impl Client {
         self.inner.close().await;
     }
 
-    pub(crate) async fn ask(&self, ask: Ask) -> End {
-        self.inner.ask(ask).await
+    pub(crate) fn ask(&self, ask: Ask) -> impl Future<Output = End> {
+        self.inner.ask(ask)
     }
 
     /// The deadline of a request that starts now.

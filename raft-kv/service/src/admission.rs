@@ -183,11 +183,9 @@ fn decides(admission: &Admission<'_, KvService>, request: &Request) -> bool {
     match request {
         // Refuse it early, so that a removed user cannot fill the log.
         Request::Write(_) => admission.observed.leads && admission.rules.is_closed(),
-        // The node answers it without the state. A follower may not know a new user yet, and sends
-        // a linearizable one to the leader.
-        Request::Confirm { stale, .. } => *stale,
         Request::Status | Request::Admin(_) | Request::Backup { .. } => true,
-        Request::App(
+        Request::Confirm { .. }
+        | Request::App(
             KvRequest::Read { .. }
             | KvRequest::ReadTransaction { .. }
             | KvRequest::Lease(_)

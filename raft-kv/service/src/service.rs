@@ -110,6 +110,13 @@ impl Service for KvService {
         Ok(())
     }
 
+    fn authorize_confirm(store: &Sessions<Store>, user: &[u8]) -> Result<(), RequestError> {
+        if !store.rules().is_idle() {
+            store.authorize(user, |check| check(Need::KnownUser))?;
+        }
+        Ok(())
+    }
+
     fn select_writes(
         &self,
         waiting: &mut LongWrites,

@@ -131,6 +131,11 @@ pub trait Service: Admit {
     /// Checks whether a client may administer the cluster, according to this state.
     fn authorize_admin(machine: &MachineOf<Self>, caller: &Caller) -> Result<(), ErrorOf<Self>>;
 
+    /// Checks whether a user may get the answer to [`Request::Confirm`], according to this state.
+    fn authorize_confirm(_machine: &MachineOf<Self>, _user: &[u8]) -> Result<(), ErrorOf<Self>> {
+        Ok(())
+    }
+
     // Writes.
 
     /// Called in each round, before the batch is proposed. It may answer writes, hold them back in

@@ -22,7 +22,7 @@ use raft_kv_api::*;
 use raft_kv_store::{Settings, Store, decode_reply, with_sessions};
 use raft_node_machine::{Sessions, StateMachine};
 use raft_node_replica::View;
-use raft_node_runtime::{Admission, Admitted, Observed, decode};
+use raft_node_runtime::{Admission, Admitted, Observed, Service, decode};
 
 use crate::reads::read_store;
 use crate::watchers::Watchers;
@@ -207,6 +207,10 @@ impl Node {
                     Ok(()),
                 )
                 .map(Some)
+            }
+            Admitted::Confirm { .. } => {
+                KvService::authorize_confirm(&self.machine, &caller.unwrap().user)?;
+                Ok(Some(Reply::Confirmed))
             }
             Admitted::Stream(WatchRequest::Begin(watch)) => {
                 let store: &Store = &self.machine;

@@ -301,17 +301,20 @@ fn confirm(stale: bool) -> Request {
     Request::Confirm { stale, min_applied }
 }
 
-/// The node answers a confirmation without asking the store.
 #[test]
 fn a_leader_confirms_only_for_known_users() {
-    let node = Node::closed(&[]);
+    let mut node = Node::closed(&[]);
     let is_admitted = |user, leads| {
         node.admit(Some(&caller(user)), &confirm(false), leads)
             .is_ok()
     };
     assert!(is_admitted("web", true) && !is_admitted("stranger", true));
-    // A follower names the leader.
+
+    // A follower names the leader. A new leader checks the state that it answers from.
     assert!(is_admitted("stranger", false));
+    assert_eq!(node.read("web", &confirm(false)), Ok(Reply::Confirmed));
+    let refused = node.read("stranger", &confirm(false)).unwrap_err();
+    assert!(refused.is_about_stranger());
 }
 
 fn backup(id: u64) -> Request {

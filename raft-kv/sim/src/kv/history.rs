@@ -68,7 +68,7 @@ pub(super) fn output(end: &End) -> Option<Output> {
     match reply {
         // This attempt was not applied, but an earlier one may have been.
         Reply::Session(SessionReply::Expired) => None,
-        Reply::Session(reply) => Some(Output::Session(reply.clone())),
+        Reply::Session(reply) => Some(Output::Session(*reply)),
         Reply::Command(reply) => Some(Output::Write(reply.clone())),
         Reply::App(KvReply::Query(reply)) => Some(Output::Read {
             reply: reply.clone(),

@@ -289,7 +289,10 @@ impl<S: Service> Connection<S> {
             }) => batch.reads.push(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: ClientRead::Confirm(responder),
+                waiter: ClientRead::Confirm {
+                    user: self.user(),
+                    responder,
+                },
             }),
             Ok(Admitted::Status) => batch.statuses.push(responder),
             // These two may take long. They run in other tasks, so the connection keeps serving

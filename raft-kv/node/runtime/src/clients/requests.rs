@@ -132,7 +132,10 @@ pub enum ClientRead<S: Service> {
     /// A client that waits for the answer of the service.
     Client(PendingRead<S>),
     /// A client that only asks whether a read succeeds.
-    Confirm(Responder<S>),
+    Confirm {
+        user: Bytes,
+        responder: Responder<S>,
+    },
     /// A function of this process.
     Process(ReadCallback<S>),
 }
@@ -200,9 +203,10 @@ impl<S: Service> ClientRead<S> {
                     .answer_read(read, context, has_time)
                     .map(Self::Client);
             }
-            Self::Confirm(client) => {
+            Self::Confirm { user, responder } => {
+                let allowed = S::authorize_confirm(context.machine, &user);
                 let header = header::<S>(&context.view, context.machine);
-                client.send(header, Ok(Reply::Confirmed));
+                responder.send(header, allowed.map(|()| Reply::Confirmed));
             }
             Self::Process(inspect) => inspect(Ok(context.machine)),
         }
@@ -212,7 +216,7 @@ impl<S: Service> ClientRead<S> {
     /// Passes an error on.
     pub(crate) fn fail(self, header: Header, why: NotDone) {
         match self {
-            Self::Client(PendingRead { responder, .. }) | Self::Confirm(responder) => {
+            Self::Client(PendingRead { responder, .. }) | Self::Confirm { responder, .. } => {
                 responder.send(header, Err(not_done(why)));
             }
             Self::Process(inspect) => inspect(Err(why)),
