@@ -364,7 +364,7 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
     let config = with_long_log(nodes.config(3));
     let exit = soon(Server::start(config.clone()).await.unwrap().ended()).await;
     assert!(
-        matches!(&exit, Exit::ValueLost(why) if why.contains("data-")),
+        matches!(&exit, Exit::PartsLost(why) if why.contains("data-")),
         "{exit}"
     );
     client.put(key(0), value(0)).await.unwrap();

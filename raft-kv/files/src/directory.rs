@@ -27,6 +27,9 @@ impl<M: HoldsStore> StorageFiles for StoreStorage<M> {
     type PartList = ItemIds;
     type Expected = Archive;
 
+    const WRITE_NAME: &'static str = "history";
+    const READ_NAME: &'static str = "value-load";
+
     /// Only opens the data files. The keeper lists the history files when it knows the cluster.
     fn open<F: Files>(
         files: F,
@@ -101,17 +104,17 @@ impl<M: HoldsStore> StorageFiles for StoreStorage<M> {
     fn lane(job: &StoreJob) -> Lane {
         match job {
             StoreJob::RemoveRetired { .. } => Lane::Take,
-            StoreJob::LoadValues { .. } | StoreJob::GiveUpValues { .. } => Lane::Load,
+            StoreJob::LoadValues { .. } | StoreJob::GiveUpValues { .. } => Lane::StorageRead,
             StoreJob::RemoveStaged | StoreJob::History(HistoryTask::Free(_)) => Lane::Receive,
-            StoreJob::History(_) => Lane::History,
+            StoreJob::History(_) => Lane::StorageWrite,
         }
     }
 
     fn holds_requests(&self, lane: Lane, machine: &M) -> bool {
         match lane {
             Lane::Take => self.apply_waits_for_checkpoint(),
-            Lane::History => self.waits_for_history(machine.store()),
-            Lane::Send | Lane::Receive | Lane::Load => false,
+            Lane::StorageWrite => self.waits_for_history(machine.store()),
+            Lane::Send | Lane::Receive | Lane::StorageRead => false,
         }
     }
 

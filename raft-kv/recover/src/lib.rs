@@ -1,5 +1,5 @@
-//! Creates a backup from the data directories of stopped nodes, however damaged they are. The
-//! directories are not changed.
+//! Creates a backup of the key-value store from the data directories of stopped nodes, however
+//! damaged they are. The directories are not changed.
 //!
 //! This crate is internal, and has no stable API. Programs use `raft-kv`.
 //!

@@ -260,7 +260,7 @@ impl Node {
     }
 
     fn is_blocked(&mut self) -> bool {
-        let problem = self.scripted.replica.lost_value_problem();
+        let problem = self.scripted.replica.storage_problem();
         problem.is_some_and(|problem| problem.contains("cannot be applied"))
     }
 }
@@ -332,7 +332,7 @@ fn a_snapshot_ends_the_wait_for_a_lost_value() {
     node.receive_snapshot();
     node.run(1);
     drop(node.scripted.replica.snapshot_restored(RECEIVED, state()));
-    assert_eq!(node.scripted.replica.lost_value_problem(), None);
+    assert_eq!(node.scripted.replica.storage_problem(), None);
     assert!(!node.scripted.replica.apply_waits_for_disk());
 }
 

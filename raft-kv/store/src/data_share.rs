@@ -167,7 +167,16 @@ impl Store {
         match operation {
             Operation::Put(put, _) => self.growth_of_put(put),
             Operation::Transaction(transaction) => self.growth_of_transaction(transaction),
-            _ => 0,
+            Operation::Delete(..)
+            | Operation::Grant(_)
+            | Operation::Revoke(_)
+            | Operation::Expire(_)
+            | Operation::Compact(_)
+            | Operation::SetClusterVersion(_)
+            | Operation::SetAccess(_)
+            | Operation::LeaseCheckpoint(_)
+            | Operation::SetAlarm(_)
+            | Operation::SetFull(_) => 0,
         }
     }
 

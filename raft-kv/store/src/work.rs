@@ -44,7 +44,17 @@ impl Store {
             }
             Some(Operation::Revoke(Revoke { lease })) => self.lease_key_count(lease),
             Some(Operation::Transaction(transaction)) => self.work_of_transaction(transaction),
-            _ => 1,
+            Some(
+                Operation::Grant(_)
+                | Operation::Expire(_)
+                | Operation::Compact(_)
+                | Operation::SetClusterVersion(_)
+                | Operation::SetAccess(_)
+                | Operation::LeaseCheckpoint(_)
+                | Operation::SetAlarm(_)
+                | Operation::SetFull(_),
+            )
+            | None => 1,
         };
         // Large values take time too, although they belong to few keys.
         keys + command.len() / BYTES_PER_KEY

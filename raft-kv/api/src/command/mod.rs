@@ -149,7 +149,16 @@ impl Operation {
         match self {
             Self::Put(put, _) => vec![put],
             Self::Transaction(transaction) => transaction.puts(),
-            _ => Vec::new(),
+            Self::Delete(..)
+            | Self::Grant(_)
+            | Self::Revoke(_)
+            | Self::Expire(_)
+            | Self::Compact(_)
+            | Self::SetClusterVersion(_)
+            | Self::SetAccess(_)
+            | Self::LeaseCheckpoint(_)
+            | Self::SetAlarm(_)
+            | Self::SetFull(_) => Vec::new(),
         }
     }
 

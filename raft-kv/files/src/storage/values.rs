@@ -149,7 +149,7 @@ impl Values {
 
         if repair.repaired > 0 {
             let count = repair.repaired;
-            context.notify(Notice::ValuesRepaired { count });
+            context.notify(Notice::PartsRepaired { count });
         }
         self.on_fetched(repair.not_found, repair.download.applied_max(), context);
     }

@@ -113,7 +113,7 @@ impl<E: AppError> Overview<E> {
         let raised = leader.alarms.iter().map(|alarm| alarm.kind).max();
         let full = || {
             leader
-                .has_full_store()
+                .has_full_state()
                 .then(|| RequestError::<E>::StateFull.to_string())
         };
         raised.map(|kind| kind.to_string()).or_else(full)

@@ -22,6 +22,10 @@ impl<M: Hosted> StorageFiles for InMemory<M> {
     type PartList = ();
     type Expected = ();
 
+    /// Nothing runs under this name. It gives the metrics of all nodes the same labels.
+    const WRITE_NAME: &'static str = "history";
+    const READ_NAME: &'static str = "storage-read";
+
     fn open<F: Files>(_: F, _: &Path, _: Incarnation, (): ()) -> Result<(), Failure> {
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The data directory of a node: opens, checks, repairs and restores it.
+//! Does the file work that the replica of a node orders. It also opens, checks, repairs and
+//! restores the data directory.
 //!
 //! This crate is internal. Programs use `raft-node` or `raft-kv`.
 //!

@@ -33,6 +33,11 @@ pub trait StorageFiles: Storage {
     /// The files that only the node loop knows, for a check.
     type Expected: Send + 'static;
 
+    /// The name of the thread of [`Lane::StorageWrite`], and of its task in the metrics.
+    const WRITE_NAME: &'static str;
+    /// The name of the thread of [`Lane::StorageRead`].
+    const READ_NAME: &'static str;
+
     // Starting.
 
     /// Opens the files in a directory, and removes what a crash has left. Damage is no error.
@@ -91,7 +96,7 @@ pub trait StorageFiles: Storage {
     /// The thread for a job.
     fn lane(job: &Self::Job) -> Lane;
 
-    /// Whether requests wait for the thread of [`Lane::Take`] or [`Lane::History`].
+    /// Whether requests wait for the thread of [`Lane::Take`] or [`Lane::StorageWrite`].
     fn holds_requests(&self, lane: Lane, machine: &Self::Machine) -> bool {
         false
     }

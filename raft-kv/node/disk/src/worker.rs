@@ -34,9 +34,37 @@ pub enum Lane {
     /// Receives and restores snapshots, and frees memory.
     Receive,
     /// Only for the storage: saves what has happened between snapshots.
-    History,
+    StorageWrite,
     /// Only for the storage: loads what the next entry reads.
-    Load,
+    StorageRead,
+}
+
+impl Lane {
+    const ALL: [Self; 5] = [
+        Self::Take,
+        Self::Send,
+        Self::Receive,
+        Self::StorageWrite,
+        Self::StorageRead,
+    ];
+
+    /// The name of its thread in a node with the storage `S`.
+    pub fn thread_name<S: StorageFiles>(self) -> &'static str {
+        match self {
+            Self::Take => "snapshot-take",
+            Self::Send => "block-read",
+            Self::Receive => "snapshot-receive",
+            Self::StorageWrite => S::WRITE_NAME,
+            Self::StorageRead => S::READ_NAME,
+        }
+    }
+
+    /// The lane of the thread with this name, if it has one.
+    pub fn of_thread<S: StorageFiles>(name: &str) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|lane| lane.thread_name::<S>() == name)
+    }
 }
 
 impl<S: StorageFiles> Task<S> {

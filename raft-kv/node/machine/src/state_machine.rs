@@ -51,8 +51,11 @@ pub trait StateMachine: Any + Send {
     /// program is built with `panic = "abort"`, a panic ends the process at once.
     fn apply(&mut self, at: LogId, command: &Bytes) -> Result<Self::Output, ApplyError>;
 
-    /// Called instead of [`apply`](Self::apply) for an entry that contains no command. Implement
-    /// this if the state machine keeps track of the applied index. The default does nothing.
+    /// Called instead of [`apply`](Self::apply) for an entry that contains no command, such as a
+    /// change of the membership. The default does nothing.
+    ///
+    /// The indexes may still have gaps. Neither function is called for an entry that the client
+    /// sessions handle alone, such as the retry of an applied command.
     fn skip(&mut self, at: LogId) {
         let _ = at;
     }

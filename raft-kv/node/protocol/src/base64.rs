@@ -1,4 +1,4 @@
-//! Base64, for keys and values that are not text.
+//! Base64, for bytes that are not text.
 
 /// Encodes bytes with padding (RFC 4648 §4).
 #[must_use]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{Alarm, AlarmKind, LeaderHint};
 use crate::wire::packed;
 
-/// Whether a node shows its own state to clients: in stale reads, and to watchers.
+/// Whether a node shows its own state to clients: in stale reads, and on streams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Readability {
     /// Not yet, because the state may be much older than before the start of the node.
@@ -187,16 +187,16 @@ impl NodeStatus {
             .collect()
     }
 
-    /// The alarm NOSPACE of this node, while its disk or its store is full.
+    /// The alarm NOSPACE of this node, while its disk or its state is full.
     #[must_use]
     pub fn space_alarm(&self) -> Option<Alarm> {
-        (self.has_full_store() || self.has_full_disk()).then_some(Alarm {
+        (self.has_full_state() || self.has_full_disk()).then_some(Alarm {
             member: self.id,
             kind: AlarmKind::NoSpace,
         })
     }
 
-    /// Whether the alarm NOSPACE is in force: the node refuses new keys, or would if it led.
+    /// Whether the alarm NOSPACE is in force: the node refuses new data, or would if it led.
     #[must_use]
     pub fn has_no_space(&self) -> bool {
         let alarms = self.alarms_in_force();
@@ -226,7 +226,7 @@ impl NodeStatus {
 
     /// Whether the data has reached `state_max`.
     #[must_use]
-    pub fn has_full_store(&self) -> bool {
+    pub fn has_full_state(&self) -> bool {
         self.state_max != 0 && self.state_bytes >= self.state_max
     }
 
@@ -237,7 +237,7 @@ impl NodeStatus {
     }
 
     /// The lines of [`error`](Self::error) that make the node unhealthy because of its disk, even
-    /// if it still serves requests. Each comes after its kind, which names no file and no key.
+    /// if it still serves requests. Each comes after its kind, which names no file and no data.
     pub fn disk_faults(&self) -> impl Iterator<Item = (&'static str, &str)> {
         self.error.lines().filter_map(|line| {
             let mut kinds = [DISK_HANGS, TASK_FAILED, FILE_DAMAGED].into_iter();

@@ -291,8 +291,8 @@ pub enum Notice {
         /// The reason.
         why: &'static str,
     },
-    /// Another node has supplied values that are damaged here.
-    ValuesRepaired {
+    /// Another node has supplied parts of the state that are damaged here.
+    PartsRepaired {
         /// Their number.
         count: usize,
     },
@@ -407,12 +407,12 @@ pub enum Exit {
     /// An entry is damaged that the node has not applied. The next start repairs the log.
     #[error("the log is damaged, so this node stopped; start it again, which repairs the log: {0}")]
     Damaged(String),
-    /// The node cannot continue without values that are damaged here, and that the other nodes no
-    /// longer have. The next start repairs the directory.
+    /// The node cannot continue without parts of its state that are damaged here, and that the
+    /// other nodes no longer have. The next start repairs the directory.
     #[error(
         "a data file is damaged, so this node stopped; start it again, and it fetches a snapshot from the other nodes: {0}"
     )]
-    ValueLost(String),
+    PartsLost(String),
     /// The data directory was deleted or replaced while the node used it.
     #[error(
         "the data directory {} was deleted or replaced, so this node stopped; put the directory back before you start the node again, or replace the node", .0.display()

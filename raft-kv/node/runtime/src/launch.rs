@@ -1,11 +1,12 @@
 //! Starts a node: data directory, replica, listener, threads and node loop, in this order.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raft_core::{Identity, Membership, NodeId, Raft};
-use raft_net_tcp::BindError;
+use raft_net_tcp::{BindError, Listener, Secured};
 use raft_node_disk::{Directory, DirectoryError, LoadedState, StorageFiles, WatchedFiles};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
@@ -13,7 +14,7 @@ use raft_node_replica::{
     Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses, panic_message,
 };
 use tokio::net::TcpSocket;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::info;
 
@@ -158,8 +159,100 @@ struct Endpoint<S: Service> {
     http: Option<ServeHttp<S>>,
 }
 
+/// A port that listens, but whose connections nobody takes yet.
+struct Listening<S: Service> {
+    listener: Listener,
+    /// The server for HTTP and its connections, until it is started.
+    http: Option<(ServeHttp<S>, mpsc::Receiver<Secured>)>,
+    dialer: Dialer,
+    security: Arc<NodeSecurity>,
+    handshakes: HandshakeThread,
+}
+
+impl<S: Service> Endpoint<S> {
+    /// Starts the thread of the handshakes, and listens on it.
+    fn listen(
+        self,
+        config: &NodeConfig,
+        replica: &ReplicaOf<S>,
+        clients: &Arc<Clients<S>>,
+    ) -> Result<Listening<S>, StartError> {
+        // The first client may be a removed node.
+        if let Some(raft) = replica.raft() {
+            self.security
+                .set_members(replica.identity().member, raft.membership());
+        }
+
+        let handshakes = HandshakeThread::start().map_err(StartError::Thread)?;
+        let dialer = Dialer {
+            config: self.network,
+            transport: self.security.transport.clone(),
+            handshake: handshake_policy(replica, clients),
+            runtime: handshakes.runtime.clone(),
+        };
+        let _ = clients.dialer.set(dialer.clone());
+
+        // A node has one port, so the listener passes the connections of HTTP on.
+        let (to_http, connections) = mpsc::channel(HTTP_WAITING_MAX);
+        let to_http = self.http.is_some().then_some(to_http);
+        Ok(Listening {
+            listener: listen(config, self.socket, &dialer, to_http)?,
+            http: self.http.map(|serve| (serve, connections)),
+            dialer,
+            security: self.security,
+            handshakes,
+        })
+    }
+}
+
+impl<S: Service> Listening<S> {
+    /// Starts the server for HTTP, if there is one. The returned channel closes when it has ended.
+    fn serve_http(
+        &mut self,
+        config: &NodeConfig,
+        inbox: &Inbox<S>,
+        liveness: &Arc<Liveness>,
+        clients: &LocalClients<S>,
+    ) -> Result<Option<oneshot::Receiver<Infallible>>, StartError> {
+        let Some((serve, connections)) = self.http.take() else {
+            return Ok(None);
+        };
+
+        let ended = serve(HttpPort {
+            connections,
+            config: config.clone(),
+            local_addr: self.listener.local_addr(),
+            client_connections_max: self.dialer.config.client.connections_max,
+            handshake: self.dialer.handshake.clone(),
+            security: self.security.clone(),
+            liveness: liveness.clone(),
+            runtime: self.dialer.runtime.clone(),
+            send: inbox.monitor(),
+            clients: clients.clone(),
+        });
+        ended.map(Some).map_err(StartError::Thread)
+    }
+
+    /// Begins to take connections. Returns the port, and what opens connections to other nodes.
+    fn accept(
+        self,
+        http_ended: Option<oneshot::Receiver<Infallible>>,
+        inbox: &Inbox<S>,
+        clients: &Arc<Clients<S>>,
+    ) -> (Port, Dialer) {
+        let port = Port::open(
+            self.listener,
+            http_ended,
+            self.handshakes,
+            self.security,
+            inbox,
+            clients,
+        );
+        (port, self.dialer)
+    }
+}
+
 /// Opens the port, and starts the threads and the node loop.
-#[allow(clippy::too_many_lines, reason = "it creates each part of a node once")]
 fn run<S: Service>(
     config: &NodeConfig,
     loaded: Loaded<S>,
@@ -173,33 +266,10 @@ fn run<S: Service>(
         files,
         is_restored,
     } = loaded;
-    let Endpoint {
-        socket,
-        network,
-        security,
-        http,
-    } = endpoint;
 
-    let member = directory.member;
-    // The first client may be a removed node.
-    if let Some(raft) = replica.raft() {
-        security.set_members(member, raft.membership());
-    }
-
-    let handshakes = HandshakeThread::start().map_err(StartError::Thread)?;
     let processor = ProcessorMonitor::start().map_err(StartError::Thread)?;
-    let dialer = Dialer {
-        config: network,
-        transport: security.transport.clone(),
-        handshake: handshake_policy(&replica, &clients),
-        runtime: handshakes.runtime.clone(),
-    };
-    let _ = clients.dialer.set(dialer.clone());
-
-    // A node has one port, so the listener passes the connections of HTTP on.
-    let (to_http, connections) = mpsc::channel(HTTP_WAITING_MAX);
-    let listener = listen(config, socket, &dialer, http.is_some().then_some(to_http))?;
-    let local_addr = listener.local_addr();
+    let mut listening = endpoint.listen(config, &replica, &clients)?;
+    let local_addr = listening.listener.local_addr();
     if !is_local(config, local_addr) {
         replica.hold_bootstrap();
     }
@@ -212,33 +282,14 @@ fn run<S: Service>(
 
     let liveness = Arc::new(Liveness::new());
     let (view, seen) = watch::channel(ClusterView::default());
-    let local = LocalClients::new(
-        config,
-        local_addr,
-        &clients,
-        &inbox.requests,
-        &security,
-        seen,
-    );
-
-    let http_ended = http.map(|serve| {
-        serve(HttpPort {
-            connections,
-            config: config.clone(),
-            local_addr,
-            client_connections_max: dialer.config.client.connections_max,
-            handshake: dialer.handshake.clone(),
-            security: security.clone(),
-            liveness: liveness.clone(),
-            runtime: dialer.runtime.clone(),
-            send: inbox.monitor(),
-            clients: local.clone(),
-        })
-    });
-    let http_ended = http_ended.transpose().map_err(StartError::Thread)?;
+    let requests = &inbox.requests;
+    let security = &listening.security;
+    let local = LocalClients::new(config, local_addr, &clients, requests, security, seen);
+    let http_ended = listening.serve_http(config, &inbox, &liveness, &local)?;
+    let (port, dialer) = listening.accept(http_ended, &inbox, &clients);
 
     let parts = Parts {
-        port: Port::open(listener, http_ended, handshakes, security, &inbox, &clients),
+        port,
         handshake: dialer.handshake.clone(),
         peers: peers(config, replica.identity(), dialer),
         removed: recall_removal(config, &mut replica),
@@ -259,7 +310,7 @@ fn run<S: Service>(
     Ok(Running {
         inbox,
         liveness,
-        member,
+        member: directory.member,
         local_addr,
         clients: local,
         files,

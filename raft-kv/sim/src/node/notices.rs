@@ -55,7 +55,7 @@ impl<A: App> World<A> {
                 self.hit(Mark::Joined);
                 self.rejoined(host);
             }
-            Notice::ValuesRepaired { .. } => self.hit(Mark::ValuesRepaired),
+            Notice::PartsRepaired { .. } => self.hit(Mark::ValuesRepaired),
             Notice::Replacing { voter, .. } => return self.check_replacement(host, *voter),
             Notice::VersionRaised { .. } => self.hit(Mark::VersionRaised),
             Notice::Wiped { .. } => self.hit(Mark::WipedKeptOut),

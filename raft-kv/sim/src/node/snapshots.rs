@@ -109,7 +109,7 @@ impl<A: App> World<A> {
 
     /// Checks that a node stops for lack of items only if a fault has damaged its disk (I25).
     pub(crate) fn check_data_files(&self, host: usize, exit: &Exit) -> Checked {
-        let lacks_items = matches!(exit, Exit::ValueLost(_) | Exit::Snapshot(_));
+        let lacks_items = matches!(exit, Exit::PartsLost(_) | Exit::Snapshot(_));
         let machine = &self.hosts[host];
         let why = exit.to_string();
         // After a downgrade, a received snapshot may be too new. The next start checks that.
@@ -142,8 +142,8 @@ impl<A: App> World<A> {
         let epoch = self.hosts[host].epoch;
         let operations = match lane {
             // These write a whole file and sync several times.
-            Lane::Take | Lane::History => 4,
-            Lane::Send | Lane::Receive | Lane::Load => 1,
+            Lane::Take | Lane::StorageWrite => 4,
+            Lane::Send | Lane::Receive | Lane::StorageRead => 1,
         };
         let delay = self.disk_time_of(host, operations);
         self.events

@@ -80,7 +80,18 @@ pub(crate) fn puts_that_need_space<'a>(
             }
             puts
         }
-        _ => Vec::new(),
+        // This put has a false condition.
+        Operation::Put(..)
+        | Operation::Delete(..)
+        | Operation::Grant(_)
+        | Operation::Revoke(_)
+        | Operation::Expire(_)
+        | Operation::Compact(_)
+        | Operation::SetClusterVersion(_)
+        | Operation::SetAccess(_)
+        | Operation::LeaseCheckpoint(_)
+        | Operation::SetAlarm(_)
+        | Operation::SetFull(_) => Vec::new(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The list of the metrics that every node has. Its service adds further ones.
 //!
 //! A value that dashboards and alerts for etcd use has its etcd name as well. Labels contain node
-//! ids and fixed words, never keys or addresses.
+//! ids and fixed words, never data or addresses.
 //!
 //! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test -p raft-node-http documented`
 //! writes the first table in `docs/metrics.md`.

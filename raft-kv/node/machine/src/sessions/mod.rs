@@ -402,6 +402,7 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
 
     fn skip(&mut self, at: LogId) {
         self.assert_next(at.index);
+        self.machine.skip(at);
         self.advance(at.index);
     }
 

@@ -1,5 +1,7 @@
 //! Sessions over a state machine that counts what it applies.
 
+use std::cell::RefCell;
+
 use proptest::prelude::*;
 use raft_node_protocol::Custom;
 use raft_node_protocol::wire::Numbers;
@@ -12,12 +14,21 @@ type Command = raft_node_protocol::Command<Custom>;
 #[derive(Clone, Debug, Default)]
 struct Counter(u64);
 
+thread_local! {
+    /// The entries that a [`Counter`] of this test has skipped.
+    static SKIPPED: RefCell<Vec<LogId>> = const { RefCell::new(Vec::new()) };
+}
+
 impl StateMachine for Counter {
     type Output = Encoded;
 
     fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         self.0 += 1;
         Ok([&self.0.to_le_bytes()[..], command].concat().into())
+    }
+
+    fn skip(&mut self, at: LogId) {
+        SKIPPED.with_borrow_mut(|skipped| skipped.push(at));
     }
 
     fn state_hash(&self) -> u64 {
@@ -88,6 +99,17 @@ fn register(sessions: &mut Sessions<Counter>, user: &'static str) -> u64 {
         EntryReply::Session(SessionReply::Registered { session }) => session,
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn the_state_machine_learns_of_an_entry_without_a_command() {
+    let mut sessions = Sessions::new(Counter::default(), SessionSettings::default());
+    register(&mut sessions, "");
+
+    let at = next(&sessions);
+    sessions.skip(at);
+    assert_eq!(SKIPPED.take(), [at]);
+    assert_eq!(sessions.applied(), at.index);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Sends the commit index to the followers soon, because clients may watch on them.
+//! Sends the commit index to the followers soon, because clients may follow changes there.
 
 use std::time::Duration;
 

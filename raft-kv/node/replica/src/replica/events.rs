@@ -226,7 +226,7 @@ impl<S: Storage> WorkerResult<S> {
                 replica.snapshot_taken(last, None);
                 replica.on_storage_result(cause);
             }
-            Self::PartsLost(why) => return Err(Exit::ValueLost(why)),
+            Self::PartsLost(why) => return Err(Exit::PartsLost(why)),
             Self::Verified { file, sound } => replica.snapshot_verified(file, sound.is_ok()),
             Self::Written { run, written, .. } => replica.snapshot_written(run, written),
             Self::Restored { last, machine } => {

@@ -39,7 +39,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.storage.is_blocked() {
-            let why = NotDone::NotNow(self.lost_value_problem().unwrap_or_default());
+            let why = NotDone::NotNow(self.storage_problem().unwrap_or_default());
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.backlog.is_stalled() {

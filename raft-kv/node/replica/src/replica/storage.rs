@@ -33,7 +33,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
     /// Describes what the storage has lost, and says what an operator can do.
     #[must_use]
-    pub fn lost_value_problem(&self) -> Option<String> {
+    pub fn storage_problem(&self) -> Option<String> {
         self.storage.problem(&self.machine, self.local.applied)
     }
 

@@ -16,7 +16,7 @@ pub(crate) enum MemberCommand {
     Add {
         /// The node that answers at the address.
         node: FoundNode,
-        /// Whether the operator has given the id of the node. Clients of etcd give only an address.
+        /// Whether the operator has given the id of the node. Some clients give only an address.
         is_named: bool,
         address: String,
         role: NewRole,

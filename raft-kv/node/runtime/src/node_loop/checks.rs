@@ -15,8 +15,8 @@ use crate::threads::checks::CheckJob;
 
 const REGULAR_MIB_PER_SECOND: u32 = 8;
 const OPERATOR_MIB_PER_SECOND: u32 = 64;
-/// The time from the start to the first check, in ticks. A start skips the history and most large
-/// values, and a node may never run for a whole interval.
+/// The time from the start to the first check, in ticks. A start skips most files of the storage,
+/// and a node may never run for a whole interval.
 const FIRST_CHECK_TICKS: u64 = 60_000;
 /// The shortest pause before a check that only damage has caused, in ticks.
 const DAMAGE_PAUSE_TICKS: u64 = 30_000;

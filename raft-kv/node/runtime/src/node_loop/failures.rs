@@ -32,15 +32,18 @@ pub(super) enum Task {
     Files,
 }
 
-const TASKS: [(Task, &str); 7] = [
-    (Task::Snapshot, "snapshot"),
-    (Task::Send, "send"),
-    (Task::Transfer, "transfer"),
-    (Task::Receive, "receive"),
-    (Task::Storage, "history"),
-    (Task::Check, "check"),
-    (Task::Files, "files"),
-];
+/// The tasks, with their names in the metrics.
+fn tasks(storage_name: &'static str) -> [(Task, &'static str); 7] {
+    [
+        (Task::Snapshot, "snapshot"),
+        (Task::Send, "send"),
+        (Task::Transfer, "transfer"),
+        (Task::Receive, "receive"),
+        (Task::Storage, storage_name),
+        (Task::Check, "check"),
+        (Task::Files, "files"),
+    ]
+}
 
 /// What ends a failure, apart from a success of its task.
 #[derive(Clone, Copy, Debug)]
@@ -149,7 +152,12 @@ impl Failures {
         })
     }
 
-    pub(super) fn metrics(&self, damage: &DamagedFiles) -> Vec<TaskMetrics> {
+    /// `storage_name` is the label of [`Task::Storage`].
+    pub(super) fn metrics(
+        &self,
+        storage_name: &'static str,
+        damage: &DamagedFiles,
+    ) -> Vec<TaskMetrics> {
         let of_task = |(task, name)| {
             let mut is_failing = self.present.contains_key(&task);
             let mut failures = self.counts.get(&task).copied().unwrap_or(0);
@@ -163,7 +171,7 @@ impl Failures {
                 failures,
             }
         };
-        TASKS.map(of_task).to_vec()
+        tasks(storage_name).map(of_task).to_vec()
     }
 }
 
@@ -189,7 +197,8 @@ mod tests {
 
         failures.expire(None, SHOWN_TICKS + 10);
         assert_eq!(status(&failures).error, "");
-        let files = failures.metrics(&DamagedFiles::default()).pop().unwrap();
+        let mut metrics = failures.metrics("storage", &DamagedFiles::default());
+        let files = metrics.pop().unwrap();
         assert_eq!((files.is_failing, files.failures), (false, 2));
     }
 

@@ -15,7 +15,7 @@ pub(super) fn notice(notice: &Notice) {
         Notice::Core(event) => core_event(event),
         Notice::Rejected { from, why } => debug!(%from, %why, "an envelope was not used"),
         Notice::Formed { cluster } => info!(%cluster, "cluster ready"),
-        Notice::ValuesRepaired { count } => {
+        Notice::PartsRepaired { count } => {
             info!(count, "received damaged values from other nodes");
         }
         Notice::VersionRaised { version } => info!(version, "cluster version changed"),

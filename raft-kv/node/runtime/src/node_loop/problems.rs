@@ -38,7 +38,7 @@ pub(super) struct Problems {
     lost_entries: Option<String>,
     /// Since when it has waited for these entries without a leader, and whether that was logged.
     no_sender: Option<(u64, bool)>,
-    lost_value: Option<String>,
+    storage: Option<String>,
     /// Why the node of an unstarted member is refused.
     cannot_join: Option<String>,
     state_size: StateSize,
@@ -202,12 +202,12 @@ impl Problems {
         self.lost_entries = Some(problem);
     }
 
-    /// Records the problem of a damaged value that no node has supplied, if there is one.
-    pub(super) fn lost_value(&mut self, problem: Option<String>) {
-        if let Some(new) = problem.as_ref().filter(|_| problem != self.lost_value) {
+    /// Records what the storage has lost and no node has supplied, if there is anything.
+    pub(super) fn storage(&mut self, problem: Option<String>) {
+        if let Some(new) = problem.as_ref().filter(|_| problem != self.storage) {
             warn!("{new}");
         }
-        self.lost_value = problem;
+        self.storage = problem;
     }
 
     /// Records why the node of an unstarted member is refused, if one is.
@@ -286,7 +286,7 @@ impl Problems {
         full.into_iter()
             .chain(slow)
             .chain(self.lost_entries.clone())
-            .chain(self.lost_value.clone())
+            .chain(self.storage.clone())
             .chain(self.cannot_join.clone())
     }
 }

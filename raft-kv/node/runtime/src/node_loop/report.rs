@@ -48,8 +48,8 @@ impl<S: Service> NodeLoop<S> {
         let replica = &self.parts.replica;
         self.problems
             .lost_entries(replica.raft(), replica.not_found(), ticks);
-        let lost_value = self.parts.replica.lost_value_problem();
-        self.problems.lost_value(lost_value);
+        let lost = self.parts.replica.storage_problem();
+        self.problems.storage(lost);
 
         self.watch_disk(elapsed);
         self.poll_damage();
@@ -259,7 +259,7 @@ impl<S: Service> NodeLoop<S> {
             repairs: self.damage.repairs(),
             damaged_files: self.damage.unrepaired(),
             hanging_seconds: self.watchdog.hanging_seconds(),
-            tasks: self.failures.metrics(&self.damage),
+            tasks: self.failures.metrics(S::Storage::WRITE_NAME, &self.damage),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
             sessions: replica.machine().session_count(),
             traffic: self.parts.clients.traffic.metrics(),

@@ -14,6 +14,15 @@ use crate::service::Service;
 /// How often a node checks that its files are still there, in ticks.
 const NAME_CHECK_TICKS: u64 = 200;
 
+/// The threads without a lane that do not count. The core watches the writes to the log itself, and
+/// no request waits for a check. All others read for commands, clients or followers.
+const UNAWAITED_THREADS: [&str; 4] = [
+    "raft-log-write",
+    "raft-log-prepare",
+    "file-check",
+    "name-check",
+];
+
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     /// The oldest call, if it has taken too long.
@@ -24,21 +33,25 @@ pub(super) struct Watchdog {
 /// The work in the background that requests wait for at present.
 #[derive(Clone, Copy, Debug)]
 struct Awaited {
-    checkpoint: bool,
-    history: bool,
+    take: bool,
+    storage_write: bool,
 }
 
 impl Awaited {
     /// Whether requests wait for the thread with this name.
-    fn includes(self, thread: &str) -> bool {
-        match thread {
-            // The core watches the writes to the log itself.
-            "raft-log-write" | "raft-log-prepare" => false,
-            "file-check" | "name-check" | "snapshot-receive" => false,
-            "snapshot-take" => self.checkpoint,
-            "history" => self.history,
-            // All others read for commands, clients or followers.
-            _ => true,
+    fn includes<T: StorageFiles>(self, thread: &str) -> bool {
+        match Lane::of_thread::<T>(thread) {
+            Some(lane) => self.includes_lane(lane),
+            None => !UNAWAITED_THREADS.contains(&thread),
+        }
+    }
+
+    fn includes_lane(self, lane: Lane) -> bool {
+        match lane {
+            Lane::Take => self.take,
+            Lane::StorageWrite => self.storage_write,
+            Lane::Receive => false,
+            Lane::Send | Lane::StorageRead => true,
         }
     }
 }
@@ -76,13 +89,14 @@ impl<S: Service> NodeLoop<S> {
         let storage = replica.storage();
         let machine = replica.machine();
         let awaited = Awaited {
-            checkpoint: storage.holds_requests(Lane::Take, machine),
-            history: storage.holds_requests(Lane::History, machine),
+            take: storage.holds_requests(Lane::Take, machine),
+            storage_write: storage.holds_requests(Lane::StorageWrite, machine),
         };
 
         // A node that sleeps always wakes up slightly late, so a pause is longer than that.
         let awake = elapsed.min(2 * replica.sleep_ticks_max());
-        let waits = self.parts.files.advance(awake, |it| awaited.includes(it));
+        let is_awaited = |thread: &str| awaited.includes::<S::Storage>(thread);
+        let waits = self.parts.files.advance(awake, is_awaited);
 
         replica.set_disk_wait(waits.held_ticks);
         let limit = replica.disk_stall_ticks();
@@ -107,12 +121,12 @@ mod tests {
 
     #[test]
     fn a_writer_in_the_background_counts_only_while_its_backlog_holds_up_requests() {
-        let awaited = |checkpoint, history| {
+        let awaited = |take, storage_write| {
             let awaited = Awaited {
-                checkpoint,
-                history,
+                take,
+                storage_write,
             };
-            ["snapshot-take", "history"].map(|thread| awaited.includes(thread))
+            [Lane::Take, Lane::StorageWrite].map(|lane| awaited.includes_lane(lane))
         };
         assert_eq!(awaited(true, false), [true, false]);
         assert_eq!(awaited(false, true), [false, true]);

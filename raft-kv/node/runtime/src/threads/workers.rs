@@ -35,16 +35,17 @@ impl<T: StorageFiles> Workers<T> {
         let mut threads = Vec::with_capacity(5);
 
         // A thread for each lane, so that a long task does not delay the others.
-        let mut lane = |name: &'static str, low_priority: bool| {
+        let mut spawn = |lane: Lane| {
             let (tasks, to_do) = mpsc::channel();
             let node = node.clone();
             let worker = Worker::new(node.snapshots, node.data, node.files, dir);
             let answers = answers.clone();
             let stopping = stopping.clone();
 
+            let name = lane.thread_name::<T>();
             threads.push(spawn_thread(name, answers.clone(), move || {
                 // Taking a snapshot can wait, but requests cannot.
-                if low_priority {
+                if lane == Lane::Take {
                     lower_priority();
                 }
                 run_tasks(worker, &to_do, &answers, &stopping);
@@ -54,11 +55,11 @@ impl<T: StorageFiles> Workers<T> {
 
         // In the order of `Lane`.
         let lanes = [
-            lane("snapshot-take", true)?,
-            lane("block-read", false)?,
-            lane("snapshot-receive", false)?,
-            lane("history", false)?,
-            lane("value-load", false)?,
+            spawn(Lane::Take)?,
+            spawn(Lane::Send)?,
+            spawn(Lane::Receive)?,
+            spawn(Lane::StorageWrite)?,
+            spawn(Lane::StorageRead)?,
         ];
         Ok(Self {
             lanes,
@@ -69,13 +70,13 @@ impl<T: StorageFiles> Workers<T> {
 
     /// Queues a task for its thread.
     pub(crate) fn submit(&self, task: Task<T>) {
-        let [take, send, receive, history, load] = &self.lanes;
+        let [take, send, receive, write, read] = &self.lanes;
         let lane = match task.lane() {
             Lane::Take => take,
             Lane::Send => send,
             Lane::Receive => receive,
-            Lane::History => history,
-            Lane::Load => load,
+            Lane::StorageWrite => write,
+            Lane::StorageRead => read,
         };
         let _ = lane.send(task);
     }
