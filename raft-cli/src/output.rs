@@ -9,7 +9,7 @@ use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use raft_kv_client::api::{KeyValue, base64, escape, escape_json};
+use raft_kv_api::{KeyValue, base64, escape, escape_json};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::time::sleep;

@@ -3,9 +3,9 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
 
-use raft_kv::api::{DELETED_MAX, Operation, Put, STEPS_MAX, Step, Transaction};
 use raft_kv::client::raw::write;
 use raft_kv::fake::Fault;
+use raft_kv_api::{DELETED_MAX, Operation, Put, STEPS_MAX, Step, Transaction};
 use serde_json::json;
 
 use crate::common::{Ran, World, alone, command, run};

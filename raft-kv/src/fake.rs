@@ -16,12 +16,15 @@ use raft_kv_api::{
 };
 use raft_kv_files::history::Archive;
 use raft_kv_service::watchers::{Notification, Watchers};
+#[doc(no_inline)]
+pub use raft_kv_store::Store;
 use raft_kv_store::large_value::without_evicted;
-use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
+use raft_kv_store::{Settings, StoreSessions, with_sessions};
 use raft_net_tcp::{
     ClusterId, Config, Frame, Hello, Identity, Link, Listener, Local, Refusal, Sender, Versions,
 };
-use raft_node_machine::Sessions;
+#[doc(no_inline)]
+pub use raft_node_machine::Sessions;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};

@@ -20,6 +20,7 @@
 
 pub mod backup;
 mod config;
+pub mod error;
 #[cfg(feature = "etcd")]
 mod etcd_port;
 #[cfg(feature = "test-util")]
@@ -27,8 +28,8 @@ pub mod fake;
 mod server;
 
 pub use config::{ServerConfig, ServerConfigError};
-pub use raft_kv_api as api;
 pub use raft_kv_client as client;
+pub use raft_kv_client::api;
 pub use raft_kv_service::StoreConfigError;
 pub use raft_node_replica::{Exit, Fatal, ReplicaError};
 pub use raft_node_runtime::{

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::ServerConfig;
-use raft_kv::api::access::{Token, encode_hello};
-use raft_kv::api::wire::{self, NOT_ASKED, kind};
-use raft_kv::api::*;
 use raft_kv::client::{
     Cause, Client, ConnectError, LockError, Options, ReadError, WatchError, WriteError,
     WriteRefusal,
 };
+use raft_kv_api::access::{Token, encode_hello};
+use raft_kv_api::wire::{self, NOT_ASKED, kind};
+use raft_kv_api::*;
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Config, Dial, Identity, Link, Local, Role};
 use tokio::task::spawn_blocking;
@@ -170,7 +170,7 @@ impl Raw {
     async fn connect(address: &str, certificates: &Path, hello: Bytes) -> Result<Self, String> {
         let claims = move || Local {
             application: hello.clone(),
-            ..Local::new(raft_kv::api::wire::PROTOCOL, Identity::default())
+            ..Local::new(raft_kv_api::wire::PROTOCOL, Identity::default())
         };
         let dial = Dial::new(Config::default(), Role::Client, claims);
         let dial = dial.transport(Arc::new(Tls::for_client(certificates).unwrap()));
@@ -244,7 +244,7 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     // An operator has forgotten to change it back.
     let config = tls::migrating(early(nodes.config(alone)));
     nodes.again(alone, config).await;
-    let claims = || Local::new(raft_kv::api::wire::PROTOCOL, Identity::default());
+    let claims = || Local::new(raft_kv_api::wire::PROTOCOL, Identity::default());
     let peer = Dial::new(Config::default(), Role::Peer, claims);
     let error = soon(peer.connect(&address)).await.unwrap_err().to_string();
     assert!(error.contains("TLS only"), "{error}");
@@ -499,7 +499,7 @@ async fn closing_ends_connections_without_tls() {
         node: 2,
         ..Identity::default()
     };
-    let claims = move || Local::new(raft_kv::api::wire::PROTOCOL, identity);
+    let claims = move || Local::new(raft_kv_api::wire::PROTOCOL, identity);
     let dial = Dial::new(Config::default(), Role::Peer, claims);
     let mut peer = soon(dial.connect(address)).await.unwrap();
     let status = |address: String, path: &'static str| async move {

@@ -7,10 +7,10 @@ use std::process::Stdio;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
-use raft_kv::api::{Command, Operation, Put, Reply, SessionReply};
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
 use raft_kv::client::Client;
 use raft_kv::{Server, ServerConfig};
+use raft_kv_api::{Command, Operation, Put, Reply, SessionReply};
 use raft_kv_store::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
 use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
 use raft_log::SnapshotEncoder;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv::ServerConfig;
-use raft_kv::api::{NodeStatus, Operation, Put, wire};
 use raft_kv::client::Client;
+use raft_kv_api::{NodeStatus, Operation, Put, wire};
 use raft_log::{Batch, Log, Record};
 
 use crate::nodes::{Nodes, found};

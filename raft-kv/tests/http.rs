@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raft_kv::ServerConfig;
 use raft_kv::client::Client;
+use raft_node_client::member_row;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
@@ -61,7 +62,7 @@ async fn alone() -> (Nodes, Client, String) {
 async fn the_json_status_extends_that_of_the_command_line() {
     let (_nodes, client, address) = alone().await;
     let overview = client.overview().await;
-    let Value::Object(expected) = json!(overview.row(&overview.members[0], None)) else {
+    let Value::Object(expected) = json!(member_row(&overview, &overview.members[0], None)) else {
         panic!("no row");
     };
     let answer = spawn_blocking(move || get(&address, "/status.json")).await;

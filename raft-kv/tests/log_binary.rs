@@ -10,8 +10,8 @@ use crate::binary::{alone, command, refused, run, start};
 use crate::free_ports::port;
 use crate::node_embedded::{self, Counter};
 use crate::nodes::{client_of, configs, stop_node};
-use raft_kv::api::wire::encode_command;
-use raft_kv::api::{Command, Compact, KeyRange, Operation};
+use raft_kv_api::wire::encode_command;
+use raft_kv_api::{Command, Compact, KeyRange, Operation};
 use serde_json::Value;
 use xtask_process::Signal;
 

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::Exit;
-use raft_kv::api::wire::{self, kind};
-use raft_kv::api::{
+use raft_kv::client::{WriteError, WriteRefusal};
+use raft_kv_api::wire::{self, kind};
+use raft_kv_api::{
     Command, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest, Operation, Put, Query,
     Reply, Request, RequestError, Response, SessionReply, Step, Watch, WatchReply,
 };
-use raft_kv::client::{WriteError, WriteRefusal};
 use raft_kv_service::{KvService, StoreConfig};
 use raft_kv_store::{Settings, with_sessions};
 use raft_net_tcp::{Config, Dial, Link, Local, Role};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv::api::wire::PROTOCOL;
 use raft_kv::api::{Admin, KvStatus};
 use raft_kv::client::{Client, Options};
 use raft_kv::{Exit, Server, ServerConfig};
+use raft_kv_api::wire::PROTOCOL;
 use raft_net_tcp::{AdmitAll, Config, Identity, Listener, Local};
 use raft_node_replica::Fatal;
 use raft_node_replica::bootstrap::BootstrapError;

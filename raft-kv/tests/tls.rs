@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raft_kv::api::Admin;
-use raft_kv::api::access::encode_hello;
 use raft_kv::client::{Client, Options, WriteError};
 use raft_kv::{Server, ServerConfig};
+use raft_kv_api::access::encode_hello;
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{CloseReason, Config, Dial, Identity, Link, Local, Refusal, Role};
 use tempfile::TempDir;
@@ -271,7 +271,7 @@ async fn clients_need_a_certificate() {
     // A claim in the hello does not help.
     let claims = || Local {
         application: "x".into(),
-        ..Local::new(raft_kv::api::wire::PROTOCOL, Identity::default())
+        ..Local::new(raft_kv_api::wire::PROTOCOL, Identity::default())
     };
     let tls = Arc::new(Tls::for_client(&stranger).unwrap());
     let dial = Dial::new(Config::default(), Role::Client, claims).transport(tls);
@@ -372,7 +372,7 @@ async fn clients_refuse_an_impostor_at_every_address() {
 fn dial(certificates: &Path) -> Dial {
     let local = || Local {
         application: encode_hello("web", None),
-        ..Local::new(raft_kv::api::wire::PROTOCOL, Identity::default())
+        ..Local::new(raft_kv_api::wire::PROTOCOL, Identity::default())
     };
     let config = Config {
         connect_timeout: Duration::from_secs(30),
@@ -397,7 +397,7 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
             incarnation,
             boot: 1,
         };
-        let local = move || Local::new(raft_kv::api::wire::PROTOCOL, identity);
+        let local = move || Local::new(raft_kv_api::wire::PROTOCOL, identity);
         let dial = Dial::new(Config::default(), Role::Peer, local).transport(tls.clone());
         open.extend(soon(dial.connect(address)).await);
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raft_kv_client::api::{DamagedFile, FileCheck, RequestError, bytes_text, counted};
+use raft_kv_api::{DamagedFile, FileCheck, RequestError, bytes_text, counted};
 use raft_kv_client::{Client, EndpointState, Member};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use clap::Args;
-use raft_kv_client::api::{NodeStatus, counted};
+use raft_kv_api::{NodeStatus, counted};
 use raft_kv_client::{Health, Overview};
 use serde_json::json;
 use tokio::time::{Instant, sleep};

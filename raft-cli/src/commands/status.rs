@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raft_kv_client::{Member, Overview};
-use raft_node_client::{COLUMNS, NUMBER_COLUMNS};
+use raft_node_client::{COLUMNS, NUMBER_COLUMNS, member_cell, member_row};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
@@ -91,7 +91,11 @@ pub(super) fn no_answer(overview: &Overview) -> Failure {
 fn overview_json(overview: &Overview) -> Value {
     let row = |member: &Member| {
         let error = overview.problems(member).join("; ");
-        json!(overview.row(member, Some(error).filter(|error| !error.is_empty())))
+        json!(member_row(
+            overview,
+            member,
+            Some(error).filter(|error| !error.is_empty())
+        ))
     };
     json!({
         "members": overview.members.iter().map(row).collect::<Vec<_>>(),
@@ -110,7 +114,9 @@ fn render(overview: &Overview, wide: bool) -> String {
         &NARROW_COLUMNS[..]
     };
     let row = |member| {
-        let cells = heading.iter().map(|name| overview.cell(member, name));
+        let cells = heading
+            .iter()
+            .map(|name| member_cell(overview, member, name));
         // The text comes from the nodes, and must not control the terminal.
         cells.map(|cell| printable(&cell)).collect::<Vec<String>>()
     };

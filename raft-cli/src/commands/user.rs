@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
 use clap::{Args, Subcommand};
-use raft_kv_client::access::{ADMIN, ROOT, Token, check_name};
-use raft_kv_client::api::{Access, AccessToken, KeyGrant, User, bytes_text, ends_in};
+use raft_kv_api::access::check_name;
+use raft_kv_api::{Access, AccessToken, KeyGrant, User, bytes_text, ends_in};
+use raft_kv_client::access::{ADMIN, ROOT, Token};
 use serde_json::{Value, json};
 
 use super::access::{allow, deny, format_grants, format_limit, grant, read, replace, update};

@@ -1,6 +1,6 @@
 //! The requests, replies and limits of the key-value store.
 //!
-//! This crate is internal. Programs use `raft-kv-client`, which shows it as its module `api`.
+//! This crate is internal. Programs use `raft-kv-client`, whose module `api` has what they need.
 //!
 //! [`Kv`] is the store's [`Protocol`]. Its commands are the variants of [`Operation`], and its
 //! other requests those of [`KvRequest`].

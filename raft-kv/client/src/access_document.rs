@@ -1,10 +1,11 @@
 //! Reads and replaces the access document.
 
+use raft_kv_api::{Access, AccessReply, CommandReply, KvReply, Operation, Reply, SetAccess};
+
 use super::machine::{Ask, End, Read};
 use super::read::{ReadError, refused};
 use super::write::{WriteError, unexpected_reply, write};
 use super::{Cause, Client};
-use crate::api::{Access, AccessReply, CommandReply, KvReply, Operation, Reply, SetAccess};
 
 impl Client {
     /// Reads the users, their rights, and what would be refused if access were closed.

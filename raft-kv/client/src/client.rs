@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+use raft_kv_api::Kv;
 use tokio::time::Instant;
 
-use crate::api::Kv;
 use crate::machine::{Ask, End, ReadsAndWatches};
 use crate::{Cause, ConnectError, Options};
 

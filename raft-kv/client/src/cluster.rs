@@ -2,8 +2,8 @@
 //! of any state machine.
 
 use bytes::Bytes;
+use raft_kv_api::{Admin, AdminReply, FileCheck, Kv, KvError, LeaderHint, NodeStatus, Revision};
 
-use crate::api::{Admin, AdminReply, FileCheck, Kv, KvError, LeaderHint, NodeStatus, Revision};
 use crate::machine::ReadsAndWatches;
 use crate::{Client, Comparison, EndpointState};
 

@@ -1,8 +1,9 @@
 //! Discards old revisions.
 
+use raft_kv_api::{CommandReply, Compact, CompactReply, Operation, Revision};
+
 use super::Client;
 use super::write::{WriteError, unexpected_reply, write};
-use crate::api::{CommandReply, Compact, CompactReply, Operation, Revision};
 
 impl Client {
     /// Discards the history before a revision. Watches from an older one end with an error.

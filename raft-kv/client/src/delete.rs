@@ -1,16 +1,16 @@
 //! Deletes keys.
 
 use bytes::Bytes;
+use raft_kv_api::{
+    self as api, CommandReply, Condition, DELETED_MAX, Header, KeyRange, KeyValue, Operation,
+    Refusal, RequestError, Revision,
+};
 
 use super::Cause;
 use super::Client;
 use super::lock::Lock;
 use super::read::ReadError;
 use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
-use crate::api::{
-    self, CommandReply, Condition, DELETED_MAX, Header, KeyRange, KeyValue, Operation, Refusal,
-    RequestError, Revision,
-};
 
 /// The most keys in a part of [`Client::delete_all`], except for the last one. It is far below the
 /// limit, because others may add keys meanwhile.

@@ -9,6 +9,7 @@ use crate::api::{Header, KeyRange, KeyValue, Query, Revision};
 
 /// The result of reading a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Found {
     /// The key-value. None if the key does not exist.
     pub kv: Option<KeyValue>,

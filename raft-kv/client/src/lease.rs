@@ -11,6 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api::{
+    CommandReply, Grant, GrantReply, Header, KvError, KvReply, LeaseId, LeaseInfo, LeaseReply,
+    LeaseRequest, Operation, Refusal, Reply, RequestError, Revision, Revoke, RevokeReply,
+};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -20,10 +24,6 @@ use super::machine::{Ask, End, Read};
 use super::read::{ReadError, refused};
 use super::write::{WriteError, WriteRefusal, unexpected_reply, write};
 use super::{Cause, Failure};
-use crate::api::{
-    CommandReply, Grant, GrantReply, Header, KvError, KvReply, LeaseId, LeaseInfo, LeaseReply,
-    LeaseRequest, Operation, Refusal, Reply, RequestError, Revision, Revoke, RevokeReply,
-};
 
 /// The clocks of the client and the leader may differ by one part in this number.
 const MARGIN: u32 = 50;

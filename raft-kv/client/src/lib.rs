@@ -16,7 +16,9 @@
 //!   client has already seen.
 //! - Concurrent requests may be applied in any order.
 
+pub mod access;
 mod access_document;
+pub mod api;
 mod client;
 mod cluster;
 mod compact;
@@ -38,6 +40,7 @@ mod watch;
 mod watch_cursor;
 mod write;
 
+pub use bytes::Bytes;
 pub use client::Client;
 pub use cluster::{AdminError, BackupFailure, BackupStream, ComparisonError, Member, Overview};
 pub use delete::{Delete, Deleted};
@@ -47,12 +50,8 @@ pub use get::{Found, Get};
 pub use lease::{Lease, LeaseError, Revoked};
 pub use lock::{Acquire, Lock, LockError};
 pub use put::{Put, Written};
-#[doc(inline)]
-pub use raft_kv_api as api;
-#[doc(no_inline)]
-pub use raft_kv_api::access;
 pub use raft_node_client::machine::Config as MachineConfig;
-pub use raft_node_client::{Comparison, ConnectError, Health, MemberProblem, MemberRow, Options};
+pub use raft_node_client::{Comparison, ConnectError, Health, MemberProblem, Options};
 pub use range::{Listed, Range};
 pub use read::ReadError;
 pub use transaction::{Transacted, Transaction};

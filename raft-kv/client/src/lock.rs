@@ -6,6 +6,10 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_api::{
+    Condition, KeyRange, KeyValue, KvError, LeaseId, Operation, Refusal, RequestError, Revision,
+    Token, escape,
+};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -16,10 +20,6 @@ use super::read::{ReadError, read};
 use super::watch::WatchError;
 use super::write::{WriteError, WriteRefusal, into_future, write};
 use super::{Cause, Failure};
-use crate::api::{
-    Condition, KeyRange, KeyValue, KvError, LeaseId, Operation, Refusal, RequestError, Revision,
-    Token, escape,
-};
 
 /// The default time to live of a lock's lease.
 const TTL: Duration = Duration::from_secs(10);

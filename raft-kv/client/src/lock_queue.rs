@@ -11,8 +11,7 @@
 //! answers. The simulator's clients use it too.
 
 use bytes::Bytes;
-
-use crate::api::{
+use raft_kv_api::{
     CommandReply, Event, KeyRange, KeyValue, LeaseId, Put, Query, QueryReply, SortBy, Step,
     StepReply, Token, Transaction,
 };

@@ -1,11 +1,11 @@
 //! The request machine of `raft-node-client`, with the reads and watches of the store.
 
+use raft_kv_api::{Kv, KvReply, KvRequest, LeaseRequest, Query, Transaction};
 use raft_node_client::machine::{self, Extension};
 pub use raft_node_client::machine::{
     Config, ConnectionId, NotSent, RequestKey, StreamKey as WatchKey, Time,
 };
 
-use crate::api::{Kv, KvReply, KvRequest, LeaseRequest, Query, Transaction};
 pub use crate::watch_cursor::{WatchCursor, WatchMessage};
 
 /// Makes all decisions of a client, without sockets or a clock.

@@ -1,16 +1,17 @@
 //! Sets a key.
 
 use bytes::Bytes;
+use raft_kv_api::{
+    self as api, CommandReply, Condition, Header, KeyValue, LeaseId, Operation, PutReply, Revision,
+};
 
 use super::Client;
 use super::lock::Lock;
 use super::write::{WriteError, into_future, unexpected_reply, write};
-use crate::api::{
-    self, CommandReply, Condition, Header, KeyValue, LeaseId, Operation, PutReply, Revision,
-};
 
 /// The result of a put.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Written {
     /// The revision of the change.
     pub revision: Revision,

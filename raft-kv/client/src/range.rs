@@ -7,6 +7,7 @@ use crate::api::{Header, KeyRange, KeyValue, Query, QueryReply, Revision, SortBy
 
 /// The result of reading a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Listed {
     /// The keys, in the requested order.
     pub kvs: Vec<KeyValue>,

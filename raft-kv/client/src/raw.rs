@@ -1,12 +1,12 @@
-//! Requests in the types of [`api`](crate::api), for the etcd API and the simulator. This module
+//! Requests in the types of [`raft_kv_api`], for the etcd API and the simulator. This module
 //! has no stable API. Other programs use [`Client`].
 
 use std::sync::Arc;
 
+use raft_kv_api::{Header, Kv, NodeStatus};
 use raft_net_tcp::Transport;
 use raft_node_client::LocalNode;
 
-use crate::api::{Header, Kv, NodeStatus};
 pub use crate::lease::{all_leases, lease_request};
 pub use crate::lock::key_changed;
 pub use crate::read::{NO_KEYS, Readable, read, read_first};

@@ -1,14 +1,14 @@
 //! What all reads have in common: the request and its errors.
 
 use bytes::Bytes;
+use raft_kv_api::{
+    Header, KeyRange, KvError, KvReply, Query, QueryReply, Refusal, Reply, RequestError,
+    RevisionError, Transaction, TransactionReply,
+};
 
 use super::Client;
 use super::machine::{Ask, End, Read};
 use super::{Cause, EndpointState, Failure};
-use crate::api::{
-    Header, KeyRange, KvError, KvReply, Query, QueryReply, Refusal, Reply, RequestError,
-    RevisionError, Transaction, TransactionReply,
-};
 
 /// Why a read failed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,15 +1,15 @@
 //! Transactions: several steps at one revision, depending on conditions.
 
 use bytes::Bytes;
+use raft_kv_api::{
+    self as api, CommandReply, Condition, Delete, Field, Header, KeyRange, LeaseId, Operation, Put,
+    Query, Relation, Revision, Step, StepReply, TransactionReply,
+};
 
 use super::Client;
 use super::lock::Lock;
 use super::read::{ReadError, read};
 use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
-use crate::api::{
-    self, CommandReply, Condition, Delete, Field, Header, KeyRange, LeaseId, Operation, Put, Query,
-    Relation, Revision, Step, StepReply, TransactionReply,
-};
 
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,6 +2,10 @@
 
 use std::collections::VecDeque;
 
+use raft_kv_api::{
+    self as api, Change, Event, KeyRange, KvError, KvRequest, Query, RequestError, Revision,
+    RevisionError,
+};
 use tokio::sync::mpsc;
 
 use super::Client;
@@ -9,9 +13,6 @@ use super::machine::{WatchKey, WatchMessage};
 use super::read::{NO_KEYS, ReadError, read};
 use super::write::into_future;
 use super::{Cause, Failure};
-use crate::api::{
-    self, Change, Event, KeyRange, KvError, KvRequest, Query, RequestError, Revision, RevisionError,
-};
 
 /// Why a watch cannot begin, or has ended.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

@@ -2,12 +2,13 @@
 
 use std::pin::Pin;
 
+use raft_kv_api::{
+    CommandReply, Header, KeyValue, Operation, Refusal, Reply, RequestError, Revision,
+};
+
 use super::Client;
 use super::machine::{Ask, End};
 use super::{Cause, Failure};
-use crate::api::{
-    CommandReply, Header, KeyValue, Operation, Refusal, Reply, RequestError, Revision,
-};
 
 /// The future of a request.
 pub type RequestFuture<'a, T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;

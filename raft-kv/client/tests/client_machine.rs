@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use raft_kv_client::api::{
+use raft_kv_api::{
     Command, CommandReply, Header, KeyRange, KvError, KvReply, KvRequest, LeaderHint, MemberStatus,
     NodeStatus, Operation, Put, PutReply, Query, QueryReply, Reply, Request, RequestError,
     Response, SessionReply,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::{Index, LogId, Term};
-use raft_kv_client::api::{
+use raft_kv_api::{
     Command, Header, KeyRange, KvReply, KvRequest, LeaderHint, NodeStatus, Operation, Put, Query,
     Reply, Request, RequestError, Response, validate_command,
 };

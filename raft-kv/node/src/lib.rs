@@ -39,6 +39,7 @@
 //! - `http`: the status page, health checks and metrics on the port of a node.
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
 
+pub mod error;
 mod node;
 mod replicated;
 mod restore;
@@ -58,17 +59,22 @@ pub use raft_node_protocol::wire::Encoded;
 
 // The node.
 pub use node::{Node, NodeHandle};
+pub use raft_node_protocol::Opaque;
 pub use raft_node_runtime::{COMMAND_BYTES_MAX, Changes, ClusterView, NodeConfig, NodeControl};
 
 // Its cluster.
-pub use raft_node_client::{Comparison, Member, Overview};
-pub use raft_node_protocol::{Admin, AdminReply, LeaderHint, MemberStatus, NodeStatus};
+pub use raft_core::{ClusterId, NodeId};
+pub use raft_node_client::{Comparison, EndpointState, Health, Member, MemberProblem, Overview};
+pub use raft_node_protocol::{
+    Activity, Admin, AdminReply, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint,
+    MemberStatus, NodeStatus, QuotaUse,
+};
 
 // Backups.
 pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, Summary};
 pub use restore::{RestoreError, restore};
 
-// Errors.
+// Errors. Their causes are in `error`.
 pub use raft_node_disk::DirectoryError;
 pub use raft_node_protocol::RequestError;
 pub use raft_node_replica::bootstrap::InitialMembersError;

@@ -10,7 +10,7 @@ use raft_node_disk::{
 use raft_node_machine::Sessions;
 use raft_node_machine::backup_file::{Backup, BackupError, EncodedState, JumpTooFar, Summary};
 use raft_node_replica::bootstrap::check_initial_members;
-use raft_node_runtime::{NodeConfig, NodeConfigError};
+use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 
 /// Why a restore failed.
 #[derive(thiserror::Error)]
@@ -41,7 +41,7 @@ pub enum RestoreError {
 /// See [`RestoreError`].
 pub fn restore(config: &NodeConfig, backup: impl AsRef<Path>) -> Result<Summary, RestoreError> {
     // The list comes first. The node's own address is taken from it, and may be empty.
-    let members = config.initial_members();
+    let members = initial_members_of(config);
     check_initial_members(&members, NodeId(config.id)).map_err(NodeConfigError::from)?;
     config.validate()?;
 

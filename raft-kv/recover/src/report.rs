@@ -9,6 +9,7 @@ use raft_log::FlippedBit;
 
 /// The result of a recovery.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Recovered {
     /// The directories that were used, in the order in which they were given.
     pub candidates: Vec<Candidate>,

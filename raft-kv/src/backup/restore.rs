@@ -10,7 +10,7 @@ use raft_node_disk::{
     DirectoryError, NotRestored, REVISION_JUMP, draw_incarnation, log_options, restore_with,
 };
 use raft_node_replica::bootstrap::{InitialMembersError, check_initial_members};
-use raft_node_runtime::{NodeConfig, NodeConfigError};
+use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 
 /// The options of [`restore`].
 #[derive(Clone, Debug)]
@@ -116,7 +116,7 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
         options.data_dir.clone(),
         options.cluster.clone(),
     );
-    let initial_members = config.initial_members();
+    let initial_members = initial_members_of(&config);
     // Check the list before the configuration. The node's own address comes from the list, and
     // would be empty.
     check_initial_members(&initial_members, NodeId(options.id))?;

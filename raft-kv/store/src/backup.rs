@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raft_core::{ClusterId, Index, LogId};
 use raft_log::{Files, SnapshotReader};
 use raft_node_machine::backup_file::{
-    self, BUFFER_BYTES, BackupContent, BackupInput, EncodedState,
+    self, BUFFER_BYTES, BackupContent, BackupInput, EncodedState, read_error,
 };
 use raft_node_machine::{Sessions, StateMachine, StateSnapshot};
 
@@ -169,11 +169,11 @@ fn explain(path: &Path, error: io::Error) -> BackupError {
     let file = path.to_path_buf();
     let error = match error.downcast::<StoreSnapshotError>() {
         Ok(error) => error,
-        Err(error) => return BackupError::of_read(path, error),
+        Err(error) => return read_error(path, error),
     };
 
     match error {
-        StoreSnapshotError::Io { source, .. } => BackupError::of_read(path, source),
+        StoreSnapshotError::Io { source, .. } => read_error(path, source),
         StoreSnapshotError::NeedsBase { revision } => BackupError::NeedsBase { file, revision },
         error @ (StoreSnapshotError::UnknownVersion { .. }
         | StoreSnapshotError::ClusterVersionTooNew { .. }) => BackupError::Newer {

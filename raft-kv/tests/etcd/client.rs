@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use raft_kv::api::base64;
+use raft_kv_api::base64;
 use serde_json::{Value, json};
 
 use crate::binary::PATIENCE;

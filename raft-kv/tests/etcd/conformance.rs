@@ -259,7 +259,7 @@ impl<'a> Case<'a> {
     }
 
     fn short_text(&self, base64: &str) -> String {
-        let bytes = raft_kv::api::base64::decode(base64).expect("standard base64");
+        let bytes = raft_kv_api::base64::decode(base64).expect("standard base64");
         let text: String = match String::from_utf8(bytes) {
             Ok(text) => text.replace(&self.prefix, "~"),
             Err(error) => error.into_bytes().into_iter().map(char::from).collect(),

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use raft_kv::ServerConfig;
-use raft_kv::api::access::Token;
 use raft_kv::api::{KvStatus, Rights};
+use raft_kv_api::access::Token;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 

@@ -5,7 +5,7 @@ mod format;
 use std::ffi::OsString;
 
 use clap::Subcommand;
-use raft_kv_client::api::{Access, AccessReply, KeyGrant, Refusal, counted};
+use raft_kv_api::{Access, AccessReply, KeyGrant, Refusal, counted};
 use raft_kv_client::{WriteError, WriteRefusal};
 use serde_json::{Value, json};
 

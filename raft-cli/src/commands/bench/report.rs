@@ -1,6 +1,6 @@
 //! The results of `bench`, as text and as JSON.
 
-use raft_kv_client::api::counted;
+use raft_kv_api::counted;
 use serde_json::{Value, json};
 
 use super::load::{Counts, Op, Results};

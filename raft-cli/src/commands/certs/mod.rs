@@ -142,7 +142,7 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
 
 #[cfg(not(feature = "tls"))]
 pub(crate) fn certs(_: CertsCommand, _: &mut Output) -> Outcome {
-    Err(Failure::usage(raft_kv_client::api::release::NO_TLS))
+    Err(Failure::usage(raft_kv_api::release::NO_TLS))
 }
 
 /// The node that a certificate is for.

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raft_kv_client::api::{days_until, ends_in};
+use raft_kv_api::{days_until, ends_in};
 use raft_net_tcp::ANY_NODE;
 use raft_net_tcp::tls::CertificateInfo;
 use rcgen::date_time_ymd;

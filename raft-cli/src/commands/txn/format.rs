@@ -6,7 +6,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use raft_kv_client::api::{
+use raft_kv_api::{
     Condition, Delete, Field, KeyRange, LeaseId, Put, Query, Relation, Step, Transaction, base64,
 };
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};

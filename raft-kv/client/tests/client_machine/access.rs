@@ -1,6 +1,6 @@
 //! Refusals by access control. A follower may not know a new token or right yet.
 
-use raft_kv_client::api::{Denied, DeniedAction, Watch, WatchReply};
+use raft_kv_api::{Denied, DeniedAction, Watch, WatchReply};
 
 use super::*;
 

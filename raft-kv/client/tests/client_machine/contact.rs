@@ -1,8 +1,8 @@
 //! Clients of a cluster whose members move to other addresses, one after the other.
 
 use super::*;
-use raft_kv_client::api::wire::NOT_ASKED;
-use raft_kv_client::api::{KeyRange, MemberAddresses, Request, SessionReply, Watch, WatchReply};
+use raft_kv_api::wire::NOT_ASKED;
+use raft_kv_api::{KeyRange, MemberAddresses, Request, SessionReply, Watch, WatchReply};
 
 /// The shortest time that an operator needs for each step of a move.
 const STEP_MS: u64 = 500;

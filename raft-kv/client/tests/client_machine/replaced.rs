@@ -1,7 +1,7 @@
 //! Clients of a cluster that another one replaces, as after a restore.
 
 use super::*;
-use raft_kv_client::api::Watch;
+use raft_kv_api::Watch;
 
 /// Advances the time. Only the nodes at `own` belong to the cluster. At `b:1` is another one.
 fn pass(script: &mut Script, millis: u64, own: &[&str]) {

@@ -2,7 +2,7 @@
 //! simulated nodes, with random faults.
 
 use super::*;
-use raft_kv_client::api::{
+use raft_kv_api::{
     Change, Event, KeyValue, LeaseReply, LeaseRequest, RevisionError, Watch, WatchReply,
 };
 

@@ -176,7 +176,7 @@ impl<E: AppError> Overview<E> {
             let command = match row.map(|row| &row.status) {
                 // Other programs have their own way to start a node.
                 Some(Err(EndpointState::Unreachable(_))) if self.is_store() => {
-                    self.start_command(id, &member.address, "")
+                    start_command(self, id, &member.address, "")
                 }
                 // The process runs, or it is another program.
                 _ => ask_it(),
@@ -218,24 +218,6 @@ impl<E: AppError> Overview<E> {
         }
     }
 
-    /// The command that starts a node of the store that does not run. `options` may have more
-    /// options for `raft-kv serve`.
-    pub fn start_command(&self, id: u64, address: &str, options: &str) -> String {
-        // If systemd started this process, it probably starts the other nodes, too.
-        if std::env::var_os("NOTIFY_SOCKET").is_some() {
-            return start_service(address);
-        }
-
-        let uses_tls = |status: &NodeStatus| status.certificate_days.is_some();
-        let tls = if self.answered().any(uses_tls) {
-            " --tls-dir DIR"
-        } else {
-            ""
-        };
-        let address = shell_word(address);
-        format!("raft-kv serve --id {id} --listen {address} --data-dir DIR{options}{tls}")
-    }
-
     /// Names the nodes whose disk hangs or whose background tasks fail, a line for each fault.
     pub fn disk_faults(&self) -> impl Iterator<Item = String> {
         self.answered().flat_map(|status| {
@@ -247,7 +229,7 @@ impl<E: AppError> Overview<E> {
     /// The command that starts the node of an unstarted member. None if the cluster belongs to
     /// another program.
     fn join_command(&self, member: &MemberStatus) -> Option<String> {
-        let command = || self.start_command(member.id, &member.address, " --join");
+        let command = || start_command(self, member.id, &member.address, " --join");
         self.is_store().then(command)
     }
 
@@ -418,6 +400,29 @@ impl<E: AppError> Overview<E> {
         let is_old = leader.cluster_version_max < newest;
         is_old.then(|| (newest, format!("upgrade {}", names(&older))))
     }
+}
+
+/// The command that starts a node of the store that does not run. `options` may have more
+/// options for `raft-kv serve`.
+pub fn start_command<E: AppError>(
+    overview: &Overview<E>,
+    id: u64,
+    address: &str,
+    options: &str,
+) -> String {
+    // If systemd started this process, it probably starts the other nodes, too.
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        return start_service(address);
+    }
+
+    let uses_tls = |status: &NodeStatus| status.certificate_days.is_some();
+    let tls = if overview.answered().any(uses_tls) {
+        " --tls-dir DIR"
+    } else {
+        ""
+    };
+    let address = shell_word(address);
+    format!("raft-kv serve --id {id} --listen {address} --data-dir DIR{options}{tls}")
 }
 
 /// What is said of a node that runs, and that the leader does not count.

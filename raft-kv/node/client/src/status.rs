@@ -105,53 +105,6 @@ impl<E: AppError> Member<E> {
 }
 
 impl<E: AppError> Overview<E> {
-    /// The member's row. `error` says what is wrong with the member.
-    pub fn row<'a>(&'a self, member: &'a Member<E>, error: Option<String>) -> MemberRow<'a> {
-        let status = member.status.as_ref().ok();
-        let seen = member.seen.as_ref();
-        let number = |of: fn(&NodeStatus) -> u64| status.map(of);
-        let keys = status.and_then(|status| status.figure(STORE_FIGURE));
-        // If the node does not answer, another one may still know it.
-        let incarnation = status
-            .map(|s| s.incarnation)
-            .or(seen.map(|s| s.incarnation));
-
-        MemberRow {
-            id: member.id,
-            address: &member.address,
-            role: member.role(),
-            reachable: status.is_some(),
-            term: number(|s| s.term),
-            commit: number(|s| s.commit),
-            applied: number(|s| s.applied),
-            first: number(|s| s.first),
-            last: number(|s| s.last),
-            lag: self.lag(member),
-            disk_bytes: number(|s| s.disk_bytes).filter(|bytes| *bytes > 0),
-            // These numbers are only valid for the store, and only the store has keys.
-            state_bytes: keys.and(number(|s| s.state_bytes)),
-            state_max: keys.and(number(|s| s.state_max)),
-            keys,
-            syncs: number(|s| s.syncs),
-            boot: number(|s| s.boot),
-            incarnation: incarnation.map(|i| format!("{i:016x}")),
-            member: self.is_member(member),
-            voter: seen.map(|seen| seen.voter),
-            standby: seen.map(|seen| seen.standby),
-            match_index: seen.map(|seen| seen.match_index),
-            silent_ms: seen.and_then(|seen| seen.silent_ms),
-            answers_leader: self.leader().and_then(|leader| Some(leader.hears(seen?))),
-            version: status.map(|s| s.version.as_str()),
-            cluster_version: status.map(|s| s.cluster_version),
-            cluster_version_max: status.map(|s| s.cluster_version_max),
-            certificate_days: status.and_then(|s| s.certificate_days),
-            leader: status
-                .and_then(|s| s.leader.as_ref())
-                .map(|leader| leader.node),
-            error,
-        }
-    }
-
     /// How many of the leader's committed entries a member has not yet applied or written to disk.
     /// None without a leader, and for a member that does not answer.
     pub fn lag(&self, member: &Member<E>) -> Option<u64> {
@@ -237,6 +190,59 @@ impl<E: AppError> Overview<E> {
             .filter(|member| voters.contains(member))
             .collect();
         (!voters.is_empty()).then_some((voters.len(), reached.len()))
+    }
+}
+
+/// The member's row. `error` says what is wrong with the member.
+pub fn member_row<'a, E: AppError>(
+    overview: &'a Overview<E>,
+    member: &'a Member<E>,
+    error: Option<String>,
+) -> MemberRow<'a> {
+    let status = member.status.as_ref().ok();
+    let seen = member.seen.as_ref();
+    let number = |of: fn(&NodeStatus) -> u64| status.map(of);
+    let keys = status.and_then(|status| status.figure(STORE_FIGURE));
+    // If the node does not answer, another one may still know it.
+    let incarnation = status
+        .map(|s| s.incarnation)
+        .or(seen.map(|s| s.incarnation));
+
+    MemberRow {
+        id: member.id,
+        address: &member.address,
+        role: member.role(),
+        reachable: status.is_some(),
+        term: number(|s| s.term),
+        commit: number(|s| s.commit),
+        applied: number(|s| s.applied),
+        first: number(|s| s.first),
+        last: number(|s| s.last),
+        lag: overview.lag(member),
+        disk_bytes: number(|s| s.disk_bytes).filter(|bytes| *bytes > 0),
+        // These numbers are only valid for the store, and only the store has keys.
+        state_bytes: keys.and(number(|s| s.state_bytes)),
+        state_max: keys.and(number(|s| s.state_max)),
+        keys,
+        syncs: number(|s| s.syncs),
+        boot: number(|s| s.boot),
+        incarnation: incarnation.map(|i| format!("{i:016x}")),
+        member: overview.is_member(member),
+        voter: seen.map(|seen| seen.voter),
+        standby: seen.map(|seen| seen.standby),
+        match_index: seen.map(|seen| seen.match_index),
+        silent_ms: seen.and_then(|seen| seen.silent_ms),
+        answers_leader: overview
+            .leader()
+            .and_then(|leader| Some(leader.hears(seen?))),
+        version: status.map(|s| s.version.as_str()),
+        cluster_version: status.map(|s| s.cluster_version),
+        cluster_version_max: status.map(|s| s.cluster_version_max),
+        certificate_days: status.and_then(|s| s.certificate_days),
+        leader: status
+            .and_then(|s| s.leader.as_ref())
+            .map(|leader| leader.node),
+        error,
     }
 }
 
@@ -478,36 +484,38 @@ pub const COLUMNS: [&str; 12] = [
 /// The columns that contain numbers.
 pub const NUMBER_COLUMNS: [&str; 6] = ["ID", "TERM", "COMMIT", "APPLIED", "LAG", "DISK"];
 
-impl<E: AppError> Overview<E> {
-    /// The text of one of the [`COLUMNS`] for a member. `-` if the member did not answer.
-    pub fn cell(&self, member: &Member<E>, column: &str) -> String {
-        let status = member.status.as_ref().ok();
-        let of = |text: fn(&NodeStatus) -> String| status.map_or_else(|| "-".to_owned(), text);
-        match column {
-            "ID" => member
-                .id
-                .map_or_else(|| "?".to_owned(), |id| id.to_string()),
-            "ADDRESS" => member.address.clone(),
-            "ROLE" => member.role().to_owned(),
-            "TERM" => of(|s| s.term.to_string()),
-            "COMMIT" => of(|s| s.commit.to_string()),
-            "APPLIED" => of(|s| s.applied.to_string()),
-            "LOG" => of(|s| format!("{}..{}", s.first, s.last)),
-            "LAG" => self
-                .lag(member)
-                .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
-            "DISK" => of(|s| match s.disk_bytes {
-                0 => "-".to_owned(),
-                bytes => bytes_text(bytes),
-            }),
-            "VERSION" => of(|s| s.version.clone()),
-            "CLUSTER" => of(|s| format!("{} of {}", s.cluster_version, s.cluster_version_max)),
-            "CERTIFICATE" => match status.and_then(|s| s.certificate_days) {
-                Some(days) => counted(days, "day"),
-                None => "-".to_owned(),
-            },
-            _ => String::new(),
-        }
+/// The text of one of the [`COLUMNS`] for a member. `-` if the member did not answer.
+pub fn member_cell<E: AppError>(
+    overview: &Overview<E>,
+    member: &Member<E>,
+    column: &str,
+) -> String {
+    let status = member.status.as_ref().ok();
+    let of = |text: fn(&NodeStatus) -> String| status.map_or_else(|| "-".to_owned(), text);
+    match column {
+        "ID" => member
+            .id
+            .map_or_else(|| "?".to_owned(), |id| id.to_string()),
+        "ADDRESS" => member.address.clone(),
+        "ROLE" => member.role().to_owned(),
+        "TERM" => of(|s| s.term.to_string()),
+        "COMMIT" => of(|s| s.commit.to_string()),
+        "APPLIED" => of(|s| s.applied.to_string()),
+        "LOG" => of(|s| format!("{}..{}", s.first, s.last)),
+        "LAG" => overview
+            .lag(member)
+            .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
+        "DISK" => of(|s| match s.disk_bytes {
+            0 => "-".to_owned(),
+            bytes => bytes_text(bytes),
+        }),
+        "VERSION" => of(|s| s.version.clone()),
+        "CLUSTER" => of(|s| format!("{} of {}", s.cluster_version, s.cluster_version_max)),
+        "CERTIFICATE" => match status.and_then(|s| s.certificate_days) {
+            Some(days) => counted(days, "day"),
+            None => "-".to_owned(),
+        },
+        _ => String::new(),
     }
 }
 

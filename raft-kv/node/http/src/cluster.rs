@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use raft_node_client::{
     Client, EndpointState, Health, Member, MemberProblem, Options, Overview, shell_word,
+    start_command,
 };
 use raft_node_protocol::{AppError, NodeStatus, Protocol, RequestError};
 use raft_node_replica::Freshness;
@@ -234,7 +235,7 @@ impl Members {
                 Err(_) => (
                     format!("node {id} does not answer"),
                     if overview.is_store() {
-                        overview.start_command(id, &member.address, &options)
+                        start_command(overview, id, &member.address, &options)
                     } else {
                         format!("raft-cli --endpoints {address} status")
                     },

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use raft_core::ClusterId;
-use raft_node_client::{COLUMNS, Member, MemberProblem, NUMBER_COLUMNS, Overview, shell_word};
+use raft_node_client::{
+    COLUMNS, Member, MemberProblem, NUMBER_COLUMNS, Overview, member_cell, shell_word,
+};
 use raft_node_protocol::{Activity, NodeStatus};
 use raft_node_runtime::monitoring::{Figure, SeenLeader};
 
@@ -169,7 +171,7 @@ fn table(report: &ClusterReport) -> String {
 
     let row = |member: &Member| {
         let cell = |(position, column): (usize, &&str)| {
-            let cell = report.overview.cell(member, column);
+            let cell = member_cell(&report.overview, member, column);
             // Cells contain addresses and messages from other nodes, so they are escaped.
             let cell = text(&with_separators(&cell));
             let class = class(column);

@@ -9,7 +9,7 @@ use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use raft_net_tcp::Security;
-use raft_node_client::{Member, MemberRow, Overview};
+use raft_node_client::{Member, MemberRow, Overview, member_row};
 use raft_node_protocol::access::{Caller, NODE, Token, may_monitor};
 use raft_node_protocol::base64;
 use raft_node_replica::Freshness;
@@ -404,7 +404,7 @@ impl Site {
             members: vec![member.clone()],
         };
         let status = json!(Status {
-            row: overview.row(&member, error),
+            row: member_row(&overview, &member, error),
             election_timeout_ms,
             election_in_ms: election_in
                 .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),

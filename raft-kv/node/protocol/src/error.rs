@@ -67,15 +67,6 @@ pub enum RequestError<E = Never> {
 }
 
 impl<E: AppError> RequestError<E> {
-    /// The error for a request that the node cannot decode.
-    #[must_use]
-    pub fn unreadable(error: DecodeError) -> Self {
-        match error {
-            DecodeError::OtherProtocol { why } => Self::Invalid(why.to_owned()),
-            error => Self::Invalid(format!("cannot decode the request: {error}")),
-        }
-    }
-
     /// Whether access control refuses the request. A follower may do that only because it does not
     /// know a new token or right yet.
     pub fn is_denial(&self) -> bool {
@@ -93,6 +84,15 @@ impl<E: AppError> RequestError<E> {
             Self::App(error) => error.is_about_stranger(),
             _ => false,
         }
+    }
+}
+
+/// The error for a request that the node cannot decode.
+#[must_use]
+pub fn unreadable_request<E: AppError>(error: DecodeError) -> RequestError<E> {
+    match error {
+        DecodeError::OtherProtocol { why } => RequestError::Invalid(why.to_owned()),
+        error => RequestError::Invalid(format!("cannot decode the request: {error}")),
     }
 }
 

@@ -34,7 +34,7 @@ pub mod wire_format;
 pub use admin::{Admin, AdminReply, PAUSE_MS_MAX};
 pub use alarm::{Alarm, AlarmKind};
 pub use command::{Command, SessionId, SessionReply, validate_numbers};
-pub use error::{LeaderHint, RequestError, at_most};
+pub use error::{LeaderHint, RequestError, at_most, unreadable_request};
 pub use file_check::{DamagedFile, FileCheck, FileKind};
 pub use protocol::{AppError, Custom, LogOperation, Never, Opaque, Part, Protocol};
 pub use reply::{BackupChunk, Header, Reply, Response};

@@ -224,16 +224,8 @@ impl NodeConfig {
         }
     }
 
-    /// The initial members, with their ids as [`NodeId`].
-    pub fn initial_members(&self) -> NodeAddresses {
-        self.cluster
-            .iter()
-            .map(|(&node, address)| (NodeId(node), address.clone()))
-            .collect()
-    }
-
     /// The settings of the core. `seed` is for its random election timeouts.
-    pub fn core(&self, seed: u64) -> Result<Config, NodeConfigError> {
+    pub(crate) fn core(&self, seed: u64) -> Result<Config, NodeConfigError> {
         let election_timeout_ticks = ticks("election_timeout", self.election_timeout)?;
         let heartbeat_ticks = ticks("heartbeat", self.heartbeat)?;
 
@@ -276,7 +268,7 @@ impl NodeConfig {
             return Err(NodeConfigError::BadId);
         }
         if !self.cluster.is_empty() {
-            check_initial_members(&self.initial_members(), NodeId(self.id))?;
+            check_initial_members(&initial_members_of(self), NodeId(self.id))?;
         }
 
         let cluster = self.cluster.values().map(|address| ("cluster", address));
@@ -316,6 +308,15 @@ impl NodeConfig {
         .validate()?;
         self.core(0).map(drop)
     }
+}
+
+/// The initial members, with their ids as [`NodeId`].
+pub fn initial_members_of(config: &NodeConfig) -> NodeAddresses {
+    config
+        .cluster
+        .iter()
+        .map(|(&node, address)| (NodeId(node), address.clone()))
+        .collect()
 }
 
 /// Checks that an address has the form `host:port`. The host may not exist.

@@ -20,7 +20,7 @@ use tracing::info;
 
 use crate::clients::in_process::LocalClients;
 use crate::clients::{Clients, Closer};
-use crate::config::{NodeConfig, NodeConfigError};
+use crate::config::{NodeConfig, NodeConfigError, initial_members_of};
 use crate::monitoring::Liveness;
 use crate::monitoring::status::ClusterView;
 use crate::node_loop::inbox::{Inbox, inbox};
@@ -426,7 +426,7 @@ fn origin(loaded: Option<LoadedState>, config: &NodeConfig) -> Origin {
             restored,
         },
         None if config.join => Origin::Join,
-        None => Origin::Bootstrap(config.initial_members()),
+        None => Origin::Bootstrap(initial_members_of(config)),
     }
 }
 
@@ -438,10 +438,13 @@ fn check_initial_members(
 ) -> Result<(), DirectoryError> {
     let given = if config.join {
         "`join`".to_owned()
-    } else if config.cluster.is_empty() || config.initial_members() == *initial_members {
+    } else if config.cluster.is_empty() || initial_members_of(config) == *initial_members {
         return Ok(());
     } else {
-        format!("`cluster` {}", format_addresses(&config.initial_members()))
+        format!(
+            "`cluster` {}",
+            format_addresses(&initial_members_of(config))
+        )
     };
 
     Err(DirectoryError::OtherInitialMembers {
@@ -456,10 +459,10 @@ fn log_list_differences(config: &NodeConfig, membership: Option<&Membership>) {
     let members = membership.map(addresses).unwrap_or_default();
     let differs = |(node, address): (&NodeId, &String)| members.get(node) != Some(address);
     // The membership is empty before the cluster exists, and on a node that has just joined.
-    if !members.is_empty() && config.initial_members().iter().any(differs) {
+    if !members.is_empty() && initial_members_of(config).iter().any(differs) {
         info!(
             membership = format_addresses(&members),
-            cluster = format_addresses(&config.initial_members()),
+            cluster = format_addresses(&initial_members_of(config)),
             "--cluster differs from the membership and does not change it; its addresses are only a fallback; \
              use `raft-cli member add` or `raft-cli member update`"
         );
@@ -483,7 +486,7 @@ fn peers(config: &NodeConfig, Identity { member, boot, .. }: Identity, dialer: D
         member.node,
         dialer,
         overrides,
-        config.initial_members(),
+        initial_members_of(config),
         seed,
     )
 }

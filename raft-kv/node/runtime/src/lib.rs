@@ -41,7 +41,9 @@ pub use clients::response::{
     PreparedResponse, for_applied, for_command, header, header_at, not_done,
 };
 pub use clients::testing;
-pub use config::{AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError, reachable};
+pub use config::{
+    AddressError, COMMAND_BYTES_MAX, NodeConfig, NodeConfigError, initial_members_of, reachable,
+};
 pub use control::{NodeControl, NodeError};
 pub use handle::{Changes, Handle};
 pub use launch::{Application, StartError};
@@ -51,6 +53,7 @@ pub use port::handshake::{Admits, HandshakePolicy, MAY_LACK_USERS, SharedHandsha
 pub use port::http::{HttpPort, ServeHttp};
 pub use port::network::network;
 pub use port::security::NodeSecurity;
+pub use raft_net_tcp::BindError;
 pub use service::{Access, Admit, ErrorOf, MachineOf, ReplicaOf, Service};
 pub use threads::disk_use::{Cached, DiskUse};
 

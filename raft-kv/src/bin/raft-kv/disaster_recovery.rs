@@ -4,11 +4,11 @@
 use std::io::{self, Write};
 use std::net::IpAddr;
 
-use raft_kv::api::host_of;
 use raft_kv::backup::{
     BackupError, DirectoryError, RecoverError, RestoreError, RestoreOptions, Restored, recover,
     restore,
 };
+use raft_kv_api::host_of;
 use raft_kv_store::backup::{BackupWriter, is_stdout};
 use serde_json::{Value, json};
 

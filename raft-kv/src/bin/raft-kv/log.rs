@@ -6,7 +6,7 @@ use std::io::{self, BufWriter, Write};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use raft_kv::api::{counted, escape_json};
+use raft_kv_api::{counted, escape_json};
 use raft_kv_files::StoreStorage;
 use raft_kv_store::ItemIds;
 use raft_log::inspect::{InspectError, Inspection, Verified};

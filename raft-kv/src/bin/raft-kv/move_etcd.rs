@@ -8,9 +8,9 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use raft_kv::ServerConfig;
-use raft_kv::api::{bytes_text, counted};
 use raft_kv::backup::BackupError;
 use raft_kv::backup::etcd::{EtcdLogin, EtcdOptions, MoveError, Moved, from_etcd, to_etcd};
+use raft_kv_api::{bytes_text, counted};
 use raft_kv_store::backup::{BackupWriter, is_stdout};
 
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};

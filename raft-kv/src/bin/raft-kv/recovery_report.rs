@@ -4,8 +4,8 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use raft_core::MemberId;
-use raft_kv::api::{KeyRange, counted};
 use raft_kv::backup::{Candidate, LostKeys, Obstacle, OlderState, Recovered, Summary, Unapplied};
+use raft_kv_api::{KeyRange, counted};
 use serde_json::{Value, json};
 
 use crate::flags::RecoverFlags;

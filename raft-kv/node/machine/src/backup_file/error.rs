@@ -134,32 +134,32 @@ impl BackupError {
             },
         }
     }
+}
 
-    /// Converts an error of reading the content: damage, or an error of the decoder.
-    pub fn of_read(path: &Path, error: io::Error) -> Self {
-        let file = path.to_path_buf();
-        if error.kind() == io::ErrorKind::UnexpectedEof {
-            let what = "it ends inside its header".into();
-            return Self::Content { file, what };
-        }
+/// Converts an error of reading the content: damage, or an error of the decoder.
+pub fn read_error(path: &Path, error: io::Error) -> BackupError {
+    let file = path.to_path_buf();
+    if error.kind() == io::ErrorKind::UnexpectedEof {
+        let what = "it ends inside its header".into();
+        return BackupError::Content { file, what };
+    }
 
-        let what = error.to_string();
-        let is_content = error.kind() == io::ErrorKind::InvalidData;
-        let Some(inner) = error.into_inner() else {
-            return Self::Io { file, what };
-        };
+    let what = error.to_string();
+    let is_content = error.kind() == io::ErrorKind::InvalidData;
+    let Some(inner) = error.into_inner() else {
+        return BackupError::Io { file, what };
+    };
 
-        // The reader of the file wraps its own errors in those of I/O.
-        let inner = match inner.downcast::<SnapshotReadError>() {
-            Ok(error) => return Self::of_file(path, *error),
-            Err(inner) => inner,
-        };
-        match inner.downcast_ref::<DecodeError>() {
-            Some(DecodeError::UnknownVersion { .. }) => Self::Newer { file, what },
-            Some(_) => Self::Content { file, what },
-            None if is_content => Self::Content { file, what },
-            None => Self::Io { file, what },
-        }
+    // The reader of the file wraps its own errors in those of I/O.
+    let inner = match inner.downcast::<SnapshotReadError>() {
+        Ok(error) => return BackupError::of_file(path, *error),
+        Err(inner) => inner,
+    };
+    match inner.downcast_ref::<DecodeError>() {
+        Some(DecodeError::UnknownVersion { .. }) => BackupError::Newer { file, what },
+        Some(_) => BackupError::Content { file, what },
+        None if is_content => BackupError::Content { file, what },
+        None => BackupError::Io { file, what },
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use raft_log::{SnapshotReadError, SnapshotReader};
 
-use super::{BackupError, padding, scratch};
+use super::{BackupError, padding, read_error, scratch};
 use crate::wire::{self, SnapshotHead};
 
 /// Formats in which backups are often stored: the offset and the bytes that identify each, what the
@@ -93,7 +93,7 @@ impl<'a> BackupInput<'a> {
     /// See [`BackupError`].
     pub fn read_head(&self, from: &mut dyn io::Read) -> Result<SnapshotHead, BackupError> {
         let read = wire::read_head_and_ids(from);
-        match read.map_err(|error| BackupError::of_read(self.path, error))? {
+        match read.map_err(|error| read_error(self.path, error))? {
             (head, None) => Ok(head),
             (_, Some(_)) => Err(self.foreign(
                 "it is a node's snapshot, whose keys are in other files; `raft-kv recover` creates a backup from the directory",

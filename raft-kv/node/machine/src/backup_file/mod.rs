@@ -20,7 +20,7 @@ use raft_core::{ClusterId, Index, LogId};
 use crate::StateSnapshot;
 use crate::wire::{self, SnapshotFile, SnapshotHead};
 
-pub use error::BackupError;
+pub use error::{BackupError, read_error};
 pub use input::BackupInput;
 pub use state::{EncodedState, JumpTooFar};
 pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};

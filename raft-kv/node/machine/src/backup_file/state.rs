@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_node_protocol::wire::Encoded;
 
-use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary};
+use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary, read_error};
 use crate::{ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot};
 
 /// A restored cluster cannot start at this revision: it would exceed the highest possible one, or
@@ -33,7 +33,7 @@ impl BackupContent for Sessions<EncodedState> {
 
         let mut state = Self::new(EncodedState::default(), SessionSettings::default());
         let restored = state.restore(last, &mut reader);
-        restored.map_err(|error| BackupError::of_read(input.path, error))?;
+        restored.map_err(|error| read_error(input.path, error))?;
         Ok(state)
     }
 

@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use raft_core::Index;
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::{Admin, Header, Protocol, Request, RequestError, at_most, wire};
+use raft_node_protocol::{
+    Admin, Header, Protocol, Request, RequestError, at_most, unreadable_request, wire,
+};
 use raft_node_replica::Freshness;
 
 use super::backup::CHUNK_BYTES;
@@ -86,7 +88,7 @@ fn waiting_bytes(min_applied: Index) -> usize {
 
 /// Decodes a request.
 pub fn decode<P: Protocol>(body: &Bytes) -> Result<Request<P>, RequestError<P::Error>> {
-    wire::decode_request(body.clone()).map_err(RequestError::unreadable)
+    wire::decode_request(body.clone()).map_err(unreadable_request)
 }
 
 /// What the admission of a request depends on, besides the request.
@@ -159,7 +161,7 @@ impl<A: Admit> Admission<'_, A> {
 
     /// Checks the version and the size of a command.
     fn check_encoded(&self, command: &Bytes) -> Result<(), ErrorOf<A>> {
-        let header = wire::command_header(command).map_err(RequestError::unreadable)?;
+        let header = wire::command_header(command).map_err(unreadable_request)?;
         let needed = header.cluster_version;
         let in_force = self.observed.cluster_version;
 

@@ -10,6 +10,7 @@ use raft_node_replica::{Replica, Storage, convert, standbys};
 /// What a node knows of its cluster. See
 /// [`NodeControl::watch_cluster`](crate::NodeControl::watch_cluster).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClusterView {
     /// The leader, if this node knows one.
     pub leader: Option<LeaderHint>,

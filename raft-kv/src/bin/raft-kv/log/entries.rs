@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use raft_core::{MemberId, Membership, Payload};
-use raft_kv::api::release::CLUSTER_VERSION_MAX;
-use raft_kv::api::{KeyRange, Operation, base64};
+use raft_kv_api::release::CLUSTER_VERSION_MAX;
+use raft_kv_api::{KeyRange, Operation, base64};
 use raft_log::OwnedRecord;
 use raft_node_machine::wire::decode_payload;
 use raft_node_protocol::wire::{command_header, decode_command};

@@ -1,0 +1,30 @@
+//! The types of keys, conditions, events and replies, and their limits.
+
+// Keys and reads.
+pub use raft_kv_api::{
+    Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Revision, SortBy, VALUE_BYTES_MAX,
+};
+
+// Writes and transactions.
+pub use raft_kv_api::{
+    CONDITIONS_MAX, CompactReply, Condition, DELETED_MAX, DEPTH_MAX, Delete, Field, Put, Relation,
+    STEPS_MAX, Step, StepReply, Transaction,
+};
+
+// Leases, locks and watches.
+pub use raft_kv_api::{Event, LeaseId, LeaseInfo, TTL_MS_MAX, TTL_MS_MIN, Token};
+
+// Users and their rights.
+pub use raft_kv_api::{
+    Access, AccessReply, AccessToken, KeyGrant, Rights, Role, User, WouldRefuse,
+};
+
+// The cluster.
+pub use raft_kv_api::{
+    Activity, Admin, AdminReply, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, KvStatus,
+    LeaderHint, MemberStatus, NodeStatus, PAUSE_MS_MAX, QuotaUse, Readability,
+};
+
+// Errors.
+pub use raft_kv_api::{Denied, DeniedAction, KvError, Refusal, RequestError, RevisionError};
+pub use raft_node_protocol::wire::DecodeError;
