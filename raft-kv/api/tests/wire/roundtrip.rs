@@ -157,8 +157,9 @@ fn reply() -> impl Strategy<Value = Reply> {
     ];
     prop_oneof![
         command.prop_map(Reply::Command),
-        (many(), any::<u64>(), any::<bool>())
-            .prop_map(|(kvs, count, more)| Reply::App(KvReply::Query(QueryReply { kvs, count, more }))),
+        (many(), any::<u64>(), any::<bool>()).prop_map(|(kvs, count, more)| Reply::App(
+            KvReply::Query(QueryReply { kvs, count, more })
+        )),
     ]
 }
 

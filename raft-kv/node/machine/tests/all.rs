@@ -1,4 +1,8 @@
 //! The tests of this crate. They are one program, because linking one for each file takes long.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail so")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a test may fail so"
+)]
 
 mod wire;

@@ -22,7 +22,7 @@ use crate::setup::Setup;
 
 /// The offset of the required cluster version in the body of a write. It is the same in both
 /// versions.
-const NEEDS_AT: usize = 3;
+const NEEDS_AT: usize = 4;
 
 /// A client of the key-value store.
 pub(super) struct Client {
@@ -152,6 +152,9 @@ impl Client {
             let mut bytes = first.to_vec();
             bytes[NEEDS_AT] = 2;
             *first = bytes.into();
+
+            let header = wire::command_header(&wire::command_in(first));
+            assert_eq!(header.map(|header| header.cluster_version), Ok(2));
         }
     }
 

@@ -42,7 +42,11 @@ pub(super) fn access() -> Vec<Sample> {
                 5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5aac0201ad02000114010172010000016b000103 \
                 6f6c64",
         ),
-        ("ask for access", Value::Request(Request::App(KvRequest::Access)), "010201 04"),
+        (
+            "ask for access",
+            Value::Request(Request::App(KvRequest::Access)),
+            "010201 04",
+        ),
         (
             "access is set",
             reply(CommandReply::AccessSet(300)),
@@ -76,9 +80,9 @@ pub(super) fn refusals() -> Vec<Sample> {
         ),
         (
             "may not read",
-            respond(Err(RequestError::App(KvError::Forbidden(denied(DeniedAction::Read(
-                keys(),
-            )))))),
+            respond(Err(RequestError::App(KvError::Forbidden(denied(
+                DeniedAction::Read(keys()),
+            ))))),
             "0101 636c75737465722d6964656e7469747901020304 010c02 037765620100016b",
         ),
         (

@@ -173,13 +173,10 @@ pub(super) fn other_replies() -> Vec<Sample> {
         count: 3,
         more: true,
     };
-    vec![
-        (
-            "query reply",
-            respond(Ok(Reply::App(KvReply::Query(found)))),
-            "0101 636c75737465722d6964656e7469747901020304 000600 \
+    vec![(
+        "query reply",
+        respond(Ok(Reply::App(KvReply::Query(found)))),
+        "0101 636c75737465722d6964656e7469747901020304 000600 \
                 020161036f6e6502ac02040001620002ac0204000301",
-        ),
-    ]
+    )]
 }
-

@@ -39,8 +39,8 @@ impl Value {
     /// The length of the last field, if it contains all remaining bytes. Then only the length and
     /// the checksum of the frame reveal a missing or additional byte.
     pub(crate) fn open_tail(&self) -> Option<usize> {
-None
-}
+        None
+    }
 }
 
 fn command(operation: Operation) -> Command {
@@ -81,7 +81,22 @@ fn reply(reply: CommandReply) -> Value {
 
 /// All samples.
 pub(crate) fn samples() -> Vec<Sample> {
-[clients::commands(), clients::requests(), clients::command_replies(), clients::refusals(), clients::other_replies(), coordination::commands(), coordination::replies(), coordination::read_transactions(), coordination::refusals(), coordination::questions(), coordination::watches(), access::access(), access::refusals()].concat()
+    [
+        clients::commands(),
+        clients::requests(),
+        clients::command_replies(),
+        clients::refusals(),
+        clients::other_replies(),
+        coordination::commands(),
+        coordination::replies(),
+        coordination::read_transactions(),
+        coordination::refusals(),
+        coordination::questions(),
+        coordination::watches(),
+        access::access(),
+        access::refusals(),
+    ]
+    .concat()
 }
 
 /// Lists with the shortest elements.

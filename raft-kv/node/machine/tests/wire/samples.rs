@@ -1,7 +1,10 @@
 //! A value of every type that has an encoding, with its exact bytes.
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Incarnation, LogId, Member, MemberId, Membership, MembershipParts, NodeId, Payload, Snapshot};
+use raft_core::{
+    ClusterId, Incarnation, LogId, Member, MemberId, Membership, MembershipParts, NodeId, Payload,
+    Snapshot,
+};
 use raft_node_machine::wire::{self, RestoredStateHead, SnapshotFile, SnapshotHead};
 use raft_node_protocol::wire::DecodeError;
 
@@ -40,8 +43,8 @@ impl Value {
     /// The length of the last field, if it contains all remaining bytes. Then only the length and
     /// the checksum of the frame reveal a missing or additional byte.
     pub(crate) fn open_tail(&self) -> Option<usize> {
-None
-}
+        None
+    }
 }
 
 /// Reads a header, and checks that nothing follows.
@@ -105,11 +108,15 @@ fn full_membership() -> Membership {
 pub(crate) fn samples() -> Vec<Sample> {
     let restored_state_head = RestoredStateHead {
         source_cluster: ClusterId(*b"cluster-identity"),
-        source: SnapshotFile { last: LogId::new(120, 3), bytes: 512, checksum: 0xdead_beef },
+        source: SnapshotFile {
+            last: LogId::new(120, 3),
+            bytes: 512,
+            checksum: 0xdead_beef,
+        },
         initial_members: [(NodeId(1), "a:1".into()), (NodeId(2), "b:2".into())].into(),
     };
-vec![
-(
+    vec![
+        (
             "snapshot head",
             Value::SnapshotHead(SnapshotHead {
                 cluster: ClusterId(*b"cluster-identity"),
@@ -127,25 +134,25 @@ vec![
                 02 01 02 01 01 00 00 00 \
                 10000000 01 01 0111 03613a31 0000 01 01 00 00 00 00",
         ),
-(
+        (
             "head of a restored state",
             Value::RestoredStateHead(restored_state_head),
             "01 000000 37000000 636c75737465722d6964656e74697479 \
                 7800000000000000 0300000000000000 0002000000000000 efbeadde 020103613a310203623a32",
         ),
-(
+        (
             "membership",
             Value::Membership(Payload::Membership(membership())),
             "01 03 0111 03613a31 0000 0222 03623a32 0000 0333 00 0000 \
                 02 01 02 01 01 00 00 00",
         ),
-(
+        (
             "membership with all there is",
             Value::Membership(Payload::Membership(full_membership())),
             "01 03 0111 00 0700 0222 00 0000 0333 00 0001 \
                 01 01 02 01 02 01 02 01 03 9901 02 09 04",
         ),
-]
+    ]
 }
 
 /// A list of members with a claimed length of 2^63.

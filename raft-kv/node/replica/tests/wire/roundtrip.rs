@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
-use raft_core::{AppendResult, Boot, ClusterId, Entry, Envelope, HardState, Incarnation, Index, LogId, MemberId, Message, NodeId, Payload, RequestId, Sender, Snapshot, Term};
+use raft_core::{
+    AppendResult, Boot, ClusterId, Entry, Envelope, HardState, Incarnation, Index, LogId, MemberId,
+    Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
+};
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::DecodeError;

@@ -8,8 +8,7 @@ use raft_node_machine::wire::{MEMBERS_MAX, SnapshotFile};
 use raft_node_protocol::wire::LIST_MAX;
 use raft_node_replica::wire::{
     self, BlockId, EntryRun, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, Inventory,
-    ListedSnapshot, PingMessage, SnapshotMessage,
-    SnapshotProgress,
+    ListedSnapshot, PingMessage, SnapshotMessage, SnapshotProgress,
 };
 
 /// No index, revision or size of a file gets this high.

@@ -51,7 +51,12 @@ fn decode(alike: &Value, bytes: &[u8]) -> bool {
 #[test]
 fn malicious_bytes_cause_no_panic_and_little_memory() {
     for (at, (alike, bytes, good)) in crafted().into_iter().enumerate() {
-        assert_eq!(decode(&alike, &bytes), good, "input {at} of {} bytes", bytes.len());
+        assert_eq!(
+            decode(&alike, &bytes),
+            good,
+            "input {at} of {} bytes",
+            bytes.len()
+        );
     }
 
     let samples = samples();

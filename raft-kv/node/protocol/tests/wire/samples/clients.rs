@@ -3,19 +3,19 @@
 use super::*;
 
 pub(super) fn requests() -> Vec<Sample> {
-vec![
-(
+    vec![
+        (
             "register session",
             Value::Command(Command::register_session()),
             "0101000000000000",
         ),
-(
+        (
             "end session",
             Value::Command(Command::end_session(300)),
             "010100ac0200000000",
         ),
-("status", Value::Request(Request::Status), "010100 01"),
-(
+        ("status", Value::Request(Request::Status), "010100 01"),
+        (
             "a command of another state machine",
             Value::Request(Request::Write(command(Custom {
                 version: 2,
@@ -23,51 +23,62 @@ vec![
             }))),
             "010000 01020005ac0202026d6501636d64",
         ),
-("confirm", Value::Request(Request::Confirm { stale: true, min_applied: 300 }), "010100 00 01 ac02"),
-]
+        (
+            "confirm",
+            Value::Request(Request::Confirm {
+                stale: true,
+                min_applied: 300,
+            }),
+            "010100 00 01 ac02",
+        ),
+    ]
 }
 
 pub(super) fn command_replies() -> Vec<Sample> {
-vec![
-(
+    vec![
+        (
             "registered",
             respond(Ok(Reply::Session(SessionReply::Registered {
                 session: 300,
             }))),
             "0101 636c75737465722d6964656e7469747901020304 0000 00ac02",
         ),
-(
+        (
             "ended",
             respond(Ok(Reply::Session(SessionReply::Ended))),
             "0101 636c75737465722d6964656e7469747901020304 0000 01",
         ),
-(
+        (
             "hashed",
             respond(Ok(Reply::Session(SessionReply::Hashed))),
             "0101 636c75737465722d6964656e7469747901020304 0000 05",
         ),
-(
+        (
             "session expired",
             respond(Ok(Reply::Session(SessionReply::Expired))),
             "0101 636c75737465722d6964656e7469747901020304 0000 02",
         ),
-(
+        (
             "forgotten",
             respond(Ok(Reply::Session(SessionReply::Forgotten))),
             "0101 636c75737465722d6964656e7469747901020304 0000 03",
         ),
-(
+        (
             "refused: too many outstanding",
             respond(Ok(Reply::Session(SessionReply::TooManyOutstanding))),
             "0101 636c75737465722d6964656e7469747901020304 0000 04",
         ),
-(
+        (
             "reply of another state machine",
             reply("out".into()),
             "0100 636c75737465722d6964656e7469747901020304 6f7574",
         ),
-("confirmed", respond(Ok(Reply::Confirmed)), "0101 636c75737465722d6964656e7469747901020304 0001"),
-]
+        (
+            "confirmed",
+            respond(Ok(Reply::Confirmed)),
+            "0101 636c75737465722d6964656e7469747901020304 0001",
+        ),
+    ]
 }
 
 pub(super) fn other_replies() -> Vec<Sample> {
@@ -76,8 +87,8 @@ pub(super) fn other_replies() -> Vec<Sample> {
         bytes: 5000,
         max: 4096,
     };
-vec![
-(
+    vec![
+        (
             "status reply",
             respond(Ok(Reply::Status(Box::new(status())))),
             "0101 636c75737465722d6964656e7469747901020304 0002 \
@@ -86,60 +97,64 @@ vec![
                 69636820666f6c6c6f777320757020746f2076657273696f6e203101720165e8070c0d010e011101 \
                 120101022203623a3201000008011401030001046b6579730a",
         ),
-(
+        (
             "not leader",
             respond(Err(RequestError::NotLeader {
                 leader: Some(hint()),
             })),
             "0101 636c75737465722d6964656e7469747901020304 0100 010203623a32",
         ),
-(
+        (
             "no leader",
             respond(Err(RequestError::NotLeader { leader: None })),
             "0101 636c75737465722d6964656e7469747901020304 0100 00",
         ),
-(
+        (
             "busy",
             respond(Err(RequestError::Busy)),
             "0101 636c75737465722d6964656e7469747901020304 0101",
         ),
-(
+        (
             "not formed",
             respond(Err(RequestError::NotFormed("why".into()))),
             "0101 636c75737465722d6964656e7469747901020304 0104 03776879",
         ),
-(
+        (
             "unknown",
             respond(Err(RequestError::Unknown)),
             "0101 636c75737465722d6964656e7469747901020304 0105",
         ),
-(
+        (
             "read failed",
             respond(Err(RequestError::ReadFailed)),
             "0101 636c75737465722d6964656e7469747901020304 0106",
         ),
-(
+        (
             "invalid",
             respond(Err(RequestError::Invalid("why".into()))),
             "0101 636c75737465722d6964656e7469747901020304 0107 03776879",
         ),
-(
+        (
             "too large",
             respond(Err(too_large)),
             "0101 636c75737465722d6964656e7469747901020304 0109 07746865206b657988278020",
         ),
-(
+        (
             "nobody",
             respond(Err(RequestError::Unauthenticated)),
             "0101 636c75737465722d6964656e7469747901020304 010a",
         ),
-("unknown user", respond(Err(RequestError::UnknownUser("web".into()))), "0101 636c75737465722d6964656e7469747901020304 010b 03776562"),
-]
+        (
+            "unknown user",
+            respond(Err(RequestError::UnknownUser("web".into()))),
+            "0101 636c75737465722d6964656e7469747901020304 010b 03776562",
+        ),
+    ]
 }
 
 pub(super) fn backups() -> Vec<Sample> {
-vec![
-(
+    vec![
+        (
             "backup",
             Value::Request(Request::Backup {
                 id: 7,
@@ -148,7 +163,7 @@ vec![
             }),
             "010100 03 07800403",
         ),
-(
+        (
             "backup reply",
             respond(Ok(Reply::Backup(BackupChunk {
                 id: 7,
@@ -158,7 +173,7 @@ vec![
             }))),
             "0101 636c75737465722d6964656e7469747901020304 0004 07800405706965636501",
         ),
-]
+    ]
 }
 
 fn hint() -> LeaderHint {

@@ -37,12 +37,17 @@ impl Value {
     /// The length of the last field, if it contains all remaining bytes. Then only the length and
     /// the checksum of the frame reveal a missing or additional byte.
     pub(crate) fn open_tail(&self) -> Option<usize> {
-match self {
-Self::Request(Request::Write(command)) => Some(command.operation.as_ref()?.command.len()),
-Self::Response(Response { body: Ok(Reply::Command(output)), .. }) => Some(output.len()),
-_ => None,
-}
-}
+        match self {
+            Self::Request(Request::Write(command)) => {
+                Some(command.operation.as_ref()?.command.len())
+            }
+            Self::Response(Response {
+                body: Ok(Reply::Command(output)),
+                ..
+            }) => Some(output.len()),
+            _ => None,
+        }
+    }
 }
 
 fn command(operation: Custom) -> Command<Custom> {
@@ -72,7 +77,17 @@ fn reply(reply: Bytes) -> Value {
 
 /// All samples.
 pub(crate) fn samples() -> Vec<Sample> {
-[clients::requests(), clients::admin(), clients::file_check(), clients::command_replies(), clients::other_replies(), clients::no_room(), clients::announcements(), clients::backups()].concat()
+    [
+        clients::requests(),
+        clients::admin(),
+        clients::file_check(),
+        clients::command_replies(),
+        clients::other_replies(),
+        clients::no_room(),
+        clients::announcements(),
+        clients::backups(),
+    ]
+    .concat()
 }
 
 /// The most elements that a response may have, and one more.

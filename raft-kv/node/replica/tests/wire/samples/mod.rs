@@ -11,7 +11,10 @@ use raft_core::{
 };
 use raft_node_machine::wire::{RestoredState, SnapshotFile};
 use raft_node_protocol::wire::DecodeError;
-use raft_node_replica::wire::{self, BlockId, BootstrapMessage, DirectoryIdentity, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, Formed, Hello, Metadata, SnapshotMessage, SnapshotProgress};
+use raft_node_replica::wire::{
+    self, BlockId, BootstrapMessage, DirectoryIdentity, FetchMessage, FetchRequest, FetchRequestId,
+    FetchResponse, Formed, Hello, Metadata, SnapshotMessage, SnapshotProgress,
+};
 
 use super::checks::{Crafted, Sample, join};
 
@@ -56,8 +59,8 @@ impl Value {
     /// The length of the last field, if it contains all remaining bytes. Then only the length and
     /// the checksum of the frame reveal a missing or additional byte.
     pub(crate) fn open_tail(&self) -> Option<usize> {
-None
-}
+        None
+    }
 }
 
 fn member(node: u64, incarnation: u64) -> MemberId {
@@ -88,7 +91,19 @@ const ID: RequestId = RequestId {
 
 /// All samples.
 pub(crate) fn samples() -> Vec<Sample> {
-[envelopes::votes(), envelopes::appends(), envelopes::conflicts(), envelopes::heartbeats(), envelopes::fullness_and_reads(), envelopes::pings(), stored::stored(), stored::backups(), stored::transfers(), stored::fetches()].concat()
+    [
+        envelopes::votes(),
+        envelopes::appends(),
+        envelopes::conflicts(),
+        envelopes::heartbeats(),
+        envelopes::fullness_and_reads(),
+        envelopes::pings(),
+        stored::stored(),
+        stored::backups(),
+        stored::transfers(),
+        stored::fetches(),
+    ]
+    .concat()
 }
 
 /// Lists with the shortest elements, and wrong counts.
