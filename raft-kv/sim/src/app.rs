@@ -205,6 +205,7 @@ impl<'a, A: App> Context<'a, A> {
 pub(crate) fn concurrent(spans: impl Iterator<Item = (u64, u64)>) -> u64 {
     let mut spans: Vec<(u64, u64)> = spans.collect();
     spans.sort_unstable();
+
     let mut overlaps = vec![false; spans.len()];
     let mut longest = 0;
     for next in 1..spans.len() {
@@ -217,6 +218,7 @@ pub(crate) fn concurrent(spans: impl Iterator<Item = (u64, u64)>) -> u64 {
             longest = next;
         }
     }
+
     overlaps.into_iter().filter(|overlaps| *overlaps).count() as u64
 }
 

@@ -86,6 +86,7 @@ impl Clocks {
         let mut times: Vec<Time> = changes.filter(|at| (from..to).contains(at)).collect();
         times.extend([from, to]);
         times.sort_unstable();
+
         // No clock changes its speed between two of these times.
         let most = |pair: &[Time]| {
             let hosts = 0..self.0.len();
@@ -105,14 +106,17 @@ mod tests {
         let ms = Duration::from_millis;
         let mut clock = Clock::new(ms(500));
         assert_eq!(clock.local(ms(10)), ms(510));
+
         clock.set_rate(ms(10), 2000);
         assert_eq!(clock.local(ms(20)), ms(530));
         assert_eq!(clock.virtual_time(ms(530)), ms(20));
+
         clock.set_rate(ms(20), 700);
         for micros in [0, 1, 999, 12_345] {
             let local = ms(530) + Duration::from_micros(micros);
             assert!(clock.local(clock.virtual_time(local)) >= local);
         }
+
         clock.jump(ms(1000));
         assert_eq!(clock.local(ms(20)), ms(1530));
     }

@@ -66,6 +66,7 @@ impl<E> EventQueue<E> {
         // Events at the same time happen in this order, so that a run can be repeated.
         let number = self.scheduled;
         self.scheduled += 1;
+
         let at = at.max(self.now);
         self.heap
             .push(Reverse(ScheduledEvent { at, number, event }));
@@ -85,6 +86,7 @@ impl<E> EventQueue<E> {
                 return None;
             }
         }
+
         let Reverse(next) = self.heap.pop()?;
         self.now = next.at;
         Some(next.event)
@@ -102,9 +104,11 @@ mod tests {
         for (time, event) in [(3, "d"), (1, "a"), (2, "b"), (2, "c"), (9, "late")] {
             events.schedule(at(time), event);
         }
+
         let seen: Vec<_> = std::iter::from_fn(|| events.next(at(5))).collect();
         assert_eq!(seen, ["a", "b", "c", "d"]);
         assert_eq!(events.now(), at(5));
+
         events.schedule(at(1), "past");
         assert_eq!(events.next(at(6)), Some("past"));
         assert_eq!(events.now(), at(5));

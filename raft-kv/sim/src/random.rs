@@ -39,6 +39,7 @@ pub(crate) fn stream(seed: u64, purpose: Purpose, part: u64) -> Rng {
         Purpose::Setup | Purpose::Faults | Purpose::Fault => seed % VARIANT,
         _ => seed,
     };
+
     // A generator for each step, so that similar numbers have independent streams.
     let mix = |mixed, number| Rng::with_seed(mixed ^ number).u64(..);
     Rng::with_seed([seed, purpose as u64, part].into_iter().fold(0, mix))

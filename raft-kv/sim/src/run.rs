@@ -73,6 +73,7 @@ pub(crate) fn run<A: App>(setup: &Setup, app: A, whole_trace: bool) -> Report {
     let mut world = World::new(setup.clone(), app, whole_trace);
     // A panic is a violation too, and its seed must be reported.
     let outcome = catch_unwind(AssertUnwindSafe(|| world.run_to_end()));
+
     let mut inconclusive = None;
     let violation = match outcome {
         Ok(Ok(HistoryResult::Good)) => None,
@@ -86,6 +87,7 @@ pub(crate) fn run<A: App>(setup: &Setup, app: A, whole_trace: bool) -> Report {
             what: panic_message(panic.as_ref()),
         }),
     };
+
     Report {
         setup: setup.clone(),
         violation,
@@ -124,6 +126,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
         .map(ToString::to_string)
         .or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "no message".into());
+
     if place.is_empty() {
         what
     } else {
@@ -137,6 +140,7 @@ impl<A: App> World<A> {
         let horizon = self.setup.horizon;
         self.run_until(horizon)?;
         let good = self.recover()?;
+
         let hosts = self.hosts.iter().filter(|host| !host.damaged);
         let stores = hosts.filter_map(|host| {
             let replica = &host.process.as_ref()?.replica;
@@ -145,6 +149,7 @@ impl<A: App> World<A> {
         });
         let stores: Vec<_> = stores.collect();
         let result = self.app.check_history(&stores, &mut self.marks);
+
         // Last, because it may stop the cluster for good. I4 to I6 still show a lost entry.
         if let HistoryResult::Good = result {
             self.damage_everywhere(&good)?;
@@ -169,6 +174,7 @@ impl<A: App> World<A> {
                 }
             })
         };
+
         // A node that has asked in vain during the faults pauses for a long time.
         let invariant = "L8 every node has the history since the last compaction";
         self.wait_for(Duration::from_secs(240), invariant, |world| {
@@ -195,11 +201,13 @@ impl<A: App> World<A> {
     fn recover(&mut self) -> Checked<Vec<usize>> {
         let (good, core) = self.end_faults()?;
         let timeout = self.setup.tuning.election_timeout;
+
         self.wait_for(
             timeout * 20 + Duration::from_secs(5),
             "L1 a leader is elected",
             |world| world.leader(&core).is_some(),
         )?;
+
         // An earlier leader may still lose its leadership, because of messages that were lost
         // during the faults.
         let settled = self.now() + timeout * 4;
@@ -207,6 +215,7 @@ impl<A: App> World<A> {
         self.wait_for(timeout * 20, "L1 a leader is elected", |world| {
             world.leader(&core).is_some()
         })?;
+
         let elections = self.checks.elections();
         let acknowledged = self.app.acknowledged();
         // While a member is missing, an upgrade cannot complete. Commands that need it fail at
@@ -221,22 +230,26 @@ impl<A: App> World<A> {
         self.wait_for(patience, "L2 requests succeed", |world| {
             world.app.acknowledged() >= acknowledged + 10
         })?;
+
         // If the faults left time for few operations, wait until there are enough to check.
         self.wait_for(Duration::from_secs(120), "L2 requests succeed", |world| {
             world.app.acknowledged() >= ENOUGH
         })?;
+
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
         let patience = timeout * 20 + self.time_for_backlog(&core);
         self.wait_for(patience, "L3 all nodes catch up", |world| {
             world.have_caught_up(&core)
         })?;
+
         // The last membership change may complete only now, and change the leader.
         let elections = if self.setup.changes_members() {
             self.checks.elections()
         } else {
             elections
         };
+
         let end = self.now() + timeout * 30;
         self.run_until(end)?;
         let since = self.checks.elections() - elections;
@@ -246,25 +259,30 @@ impl<A: App> World<A> {
                 what: format!("{since} elections without faults"),
             });
         }
+
         // The nodes that were left out come back.
         for &host in good.iter().filter(|host| !core.contains(host)) {
             self.hosts[host].abandoned = false;
             self.start(host)?;
         }
+
         // A snapshot may take several seconds, because some seeds send it in very small chunks.
         self.wait_for(timeout * 60, "L4 nodes that come back catch up", |world| {
             world.have_caught_up(&good)
         })?;
+
         self.wait_for(timeout * 20, "L5 pending promotions finish", |world| {
             world.have_promoted_all(&good)
         })?;
         self.wait_for(timeout * 20, "L6 the cluster version rises", |world| {
             world.is_version_raised(&good)
         })?;
+
         self.check_dead_voters(&good)?;
         self.check_slow_nodes()?;
         self.wait_for_history(&good)?;
         self.wait_for_watchers()?;
+
         Ok(good)
     }
 
@@ -308,6 +326,7 @@ impl<A: App> World<A> {
     fn end_faults(&mut self) -> Checked<(Vec<usize>, Vec<usize>)> {
         self.heal_all();
         self.upgrade_all();
+
         let changes = self.setup.changes_members();
         // Without membership changes, the spare nodes never join.
         let belong = if changes {
@@ -315,6 +334,7 @@ impl<A: App> World<A> {
         } else {
             self.setup.nodes
         };
+
         for host in 0..belong {
             // Only a start shows whether a damaged node can repair itself.
             if let Data::Damaged { .. } = self.hosts[host].data {
@@ -322,9 +342,11 @@ impl<A: App> World<A> {
                 self.start(host)?;
             }
         }
+
         let good: Vec<usize> = (0..belong)
             .filter(|&host| !self.hosts[host].wiped && self.hosts[host].data != Data::Refused)
             .collect();
+
         let majority = belong / 2 + 1;
         let rng = &mut self.rngs.nodes;
         // While the membership may change, it is unknown which nodes are a majority.
@@ -336,15 +358,18 @@ impl<A: App> World<A> {
             let out = rng.usize(0..core.len());
             core.remove(out);
         }
+
         for host in (0..belong).filter(|host| !core.contains(host)) {
             self.hosts[host].on = false;
             self.kill_process(host, "stopped for good");
             self.hosts[host].abandoned = true;
             self.power_cycle(host);
         }
+
         for &host in &core {
             self.start(host)?;
         }
+
         // Nothing waits for the stopped nodes.
         self.release_packets();
         Ok((good, core))
@@ -365,6 +390,7 @@ impl<A: App> World<A> {
                     what: format!("not within {patience:?}: {}", self.describe_nodes()),
                 });
             }
+
             let next = self.now() + Duration::from_millis(20);
             self.run_until(next)?;
         }
@@ -389,6 +415,7 @@ impl<A: App> World<A> {
         let raft = leader.and_then(|process| process.replica.raft());
         let raft = raft.filter(|raft| raft.membership().voters().len() > 1);
         let members = raft.iter().flat_map(|raft| raft.membership().members());
+
         let host_of = |member| {
             hosts
                 .iter()
@@ -406,10 +433,12 @@ impl<A: App> World<A> {
             .and_then(|leader| self.hosts[leader].process.as_ref()?.replica.raft())
             .map(raft_core::Raft::membership);
         let Some(members) = members else { return false };
+
         let belongs = |host: &&usize| {
             let member = self.hosts[**host].member;
             member.is_some_and(|member| members.contains(member))
         };
+
         hosts.iter().filter(belongs).all(|&host| {
             let process = self.hosts[host].process.as_ref();
             process.is_some_and(|process| {
@@ -429,6 +458,7 @@ impl<A: App> World<A> {
         let leader = self.leader(hosts);
         let process = leader.and_then(|leader| self.hosts[leader].process.as_ref());
         let raft = process.and_then(|process| process.replica.raft());
+
         raft.is_some_and(|raft| {
             hosts.iter().all(|&host| {
                 let here = self.hosts[host].member;
@@ -463,9 +493,11 @@ impl<A: App> World<A> {
             };
             format!("node {} {state}", host + 1)
         });
+
         let open = self.app.open();
         let links = self.net.of(Endpoint::Host(0)).len();
         let nodes: Vec<_> = nodes.collect();
+
         // A deposed leader may not know it yet. If several nodes lead, this shows only the first.
         let members = (0..self.hosts.len())
             .find_map(|host| {
@@ -474,6 +506,7 @@ impl<A: App> World<A> {
                 Some(format!("the leader's membership: {:?}", raft.membership()))
             })
             .unwrap_or_default();
+
         format!(
             "{}; {open} operations open, {links} connections at node 1; {members}",
             nodes.join(", ")

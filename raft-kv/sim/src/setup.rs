@@ -68,6 +68,7 @@ impl Coordination {
         if rng.bool() {
             return Self::NONE;
         }
+
         Self {
             transactors: rng.usize(0..=2),
             lockers: [0, 2, 3, 4][rng.usize(0..4)],
@@ -145,6 +146,7 @@ impl Setup {
         let faults = Faults::draw(seed);
         // From a stream of its own, so that this does not change the other values of a seed.
         let spares = stream(seed, Purpose::Setup, 2).usize(0..=2);
+
         Self {
             seed,
             nodes,
@@ -186,6 +188,7 @@ impl Setup {
             // Writing to a string cannot fail.
             let _ = write!(command, " {text}");
         };
+
         if self.nodes != drawn.nodes {
             add(format!("--nodes {}", self.nodes));
         }
@@ -218,6 +221,7 @@ impl Setup {
             };
             add(format!("--only {names}"));
         }
+
         command
     }
 }
@@ -232,6 +236,7 @@ impl Tuning {
         let near = between(&mut rng, micros(50), ms(2));
         let fast = between(&mut rng, micros(50), ms(1));
         let data = draw_data(seed);
+
         Self {
             heartbeat,
             election_timeout: heartbeat * timeout,
@@ -278,6 +283,7 @@ fn draw_history(seed: u64) -> HistoryConfig {
         0 => (file_bytes + rng.u64(0..20_000), rng.u64(2_000..50_000)),
         _ => (u64::MAX, u64::MAX),
     };
+
     HistoryConfig {
         bytes_max,
         file_bytes,

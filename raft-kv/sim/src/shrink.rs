@@ -12,12 +12,14 @@ pub fn shrink(failed: Report, runs_max: usize, run: impl Fn(&Setup) -> Report) -
     let Some(violation) = &failed.violation else {
         return failed;
     };
+
     let mut shrinker = Shrinker {
         invariant: violation.invariant,
         left: runs_max,
         best: failed,
         run,
     };
+
     // First, because all other attempts are faster if the run is short.
     shrinker.horizon();
     shrinker.classes();
@@ -41,8 +43,10 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
         if self.left == 0 || *setup == self.best.setup {
             return false;
         }
+
         self.left -= 1;
         let report = (self.run)(setup);
+
         let same = report
             .violation
             .as_ref()
@@ -68,6 +72,7 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
             self.try_out(&setup);
             return;
         }
+
         let mut step = self.best.setup.horizon / 2;
         while step > Duration::from_millis(100) {
             let setup = self.with(|setup| setup.horizon -= step);
@@ -92,6 +97,7 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
                 break;
             }
         }
+
         for leave_out in [
             (|coordination| coordination.transactors = 0) as fn(&mut Coordination),
             |coordination| coordination.lockers = 0,
@@ -100,6 +106,7 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
             let setup = self.with(|setup| leave_out(&mut setup.coordination));
             self.try_out(&setup);
         }
+
         for clients in 1..self.best.setup.clients {
             let setup = self.with(|setup| setup.clients = clients);
             if self.try_out(&setup) {
@@ -128,6 +135,7 @@ impl<R: Fn(&Setup) -> Report> Shrinker<R> {
                     begin = end;
                 }
             }
+
             if !smaller && size == 1 {
                 return;
             }

@@ -189,6 +189,7 @@ impl Trace {
         self.steps += 1;
         // Also for records that are not kept, because equal hashes have to mean equal runs.
         (self.steps, at, node, &what).hash(&mut self.hasher);
+
         if !self.whole && self.kept.len() >= KEPT {
             self.kept.pop_front();
         }

@@ -25,6 +25,7 @@ const EMPTY: &str = r#"State("follower", 0, None, Id(0, 0), 0, NoMembers)"#;
 /// Returns the errors of `out`.
 pub fn write(records: &[Record], out: &mut impl io::Write) -> io::Result<()> {
     let mut lines = Lines::default();
+
     // The state of a leader shows a new entry before a record shows its content.
     for record in records {
         if let TraceEvent::Ordered { entries, .. } = &record.what {
@@ -33,6 +34,7 @@ pub fn write(records: &[Record], out: &mut impl io::Write) -> io::Result<()> {
         }
     }
     records.iter().for_each(|record| lines.add(record));
+
     writeln!(out, "LET")?;
     for (number, membership) in lines.names.memberships.iter().enumerate() {
         writeln!(out, "M{number} == {membership}")?;
@@ -67,13 +69,16 @@ impl<'a> Lines<'a> {
         if let (TraceEvent::Started { .. }, Some(node)) = (&record.what, record.node) {
             self.processes.remove(&node);
         }
+
         let Some(state) = &record.state else {
             return;
         };
+
         if self.process(record).state.is_none() {
             self.restart(record, state);
         }
         self.change(record, record.before.as_ref().unwrap_or(state), None);
+
         match &record.what {
             TraceEvent::Sent(envelope) => self.send(record, envelope),
             // A forged message is left out, so it must change nothing.
@@ -123,6 +128,7 @@ impl<'a> Lines<'a> {
             }
             _ => false,
         };
+
         let found = if has_data {
             self.names.state(state)
         } else {
@@ -138,6 +144,7 @@ impl<'a> Lines<'a> {
             let fields = format!("{}, <<>>", self.names.state(state));
             return self.push(record, "Changes", &fields);
         };
+
         let term = old.hard_state.term;
         let role = old.role;
         // A leader steps down in a line of its own, because it may send messages just before.
@@ -151,6 +158,7 @@ impl<'a> Lines<'a> {
         } else {
             self.add_change(record, &old, state, message);
         }
+
         self.process(record).state = Some(state.clone());
     }
 
@@ -164,6 +172,7 @@ impl<'a> Lines<'a> {
         let state = self.names.state(new);
         let is_same = state == self.names.state(old);
         let fields = format!("{state}, <<{}>>", self.appended(old, new));
+
         let term = old.hard_state.term;
         let line = self.lines.len();
         match message.map(|message| self.names.message(message)) {
@@ -178,6 +187,7 @@ impl<'a> Lines<'a> {
             }
             Some(message) => self.push(record, "Receives", &format!("{message}, {fields}")),
         }
+
         let left = &mut self.process(record).left;
         left.retain(|&(_, _, at, _)| at == record.at);
         left.push((term, old.role, record.at, line));
@@ -188,6 +198,7 @@ impl<'a> Lines<'a> {
         if new.role != RoleName::Leader {
             return String::new();
         }
+
         let term = new.last.term;
         let entries = (old.last.index.0 + 1..=new.last.index.0).map(|index| {
             match self.entries.get(&LogId::new(index, term.0)) {
@@ -206,6 +217,7 @@ impl<'a> Lines<'a> {
     /// that round, the line for an earlier message comes before that change.
     fn send(&mut self, record: &Record, envelope: &'a Envelope) {
         self.sent.insert(envelope);
+
         let needs_leader = matches!(
             envelope.message,
             Message::AppendRequest { .. }
@@ -214,8 +226,10 @@ impl<'a> Lines<'a> {
         );
         let fits =
             |term, role| term == envelope.term && (role == RoleName::Leader || !needs_leader);
+
         let message = self.names.message(envelope);
         let line = self.line(record, "Sends", &message);
+
         let process = self.process(record);
         let fits_now = (process.state.iter()).any(|now| fits(now.hard_state.term, now.role));
         let mut left = process.left.iter().rev();
@@ -250,6 +264,7 @@ impl Names {
             let numbers = members.map(|member| self.member(member).to_string());
             numbers.collect::<Vec<_>>().join(", ")
         };
+
         let text = format!(
             "[voters |-> {{{}}}, outgoing |-> {{{}}}, learners |-> {{{}}}]",
             set(membership.voters(), &[]),
@@ -265,12 +280,14 @@ impl Names {
             RoleName::Candidate => "candidate",
             _ => "follower",
         };
+
         let vote = state.hard_state.voted_for;
         let vote = vote.map_or_else(|| "None".into(), |vote| self.member(vote).to_string());
         let term = state.hard_state.term;
         let last = id(state.last);
         let commit = state.commit;
         let members = self.membership(&state.membership);
+
         format!("State(\"{role}\", {term}, {vote}, {last}, {commit}, {members})")
     }
 

@@ -124,11 +124,13 @@ impl<W: Workload> Custom<W> {
 
     fn ask(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
         let ask = self.workload.ask(sim.rng);
+
         self.last += 1;
         let waiter = self.last;
         let id = self
             .history
             .invoke(client as u64, ask.clone(), nanos(sim.now));
+
         let call = match self.workload.command(&ask) {
             Some(command) => LocalRequest::Write(command, waiter),
             None => LocalRequest::Read(ReadRequest {
@@ -137,6 +139,7 @@ impl<W: Workload> Custom<W> {
                 waiter,
             }),
         };
+
         let deadline = sim.now + PATIENCE;
         self.open.insert(
             waiter,
@@ -147,6 +150,7 @@ impl<W: Workload> Custom<W> {
                 deadline,
             },
         );
+
         let host = self.goes_to[client];
         sim.emit(Effect::CallNode { host, call });
     }
@@ -159,6 +163,7 @@ impl<W: Workload> Custom<W> {
             .filter(|(_, open)| open.deadline <= now)
             .map(|(waiter, _)| *waiter)
             .collect();
+
         for waiter in late {
             if let Some(open) = self.open.remove(&waiter) {
                 // The node may be cut off from the others.
@@ -171,6 +176,7 @@ impl<W: Workload> Custom<W> {
         let Some(open) = self.open.remove(&waiter) else {
             return;
         };
+
         self.history.never_applied(open.id);
         let elsewhere = match why {
             NotDone::NotLeader {
@@ -183,6 +189,7 @@ impl<W: Workload> Custom<W> {
                 self.turns[open.client]
             }
         };
+
         self.goes_to[open.client] = elsewhere % self.hosts;
     }
 

@@ -161,6 +161,7 @@ impl<A: App> World<A> {
                 .map(|&fault| stream(seed, Purpose::Faults, fault as u64))
                 .collect(),
         };
+
         let mut world = Self {
             events: EventQueue::new(),
             hosts: first_releases(&setup)
@@ -185,20 +186,24 @@ impl<A: App> World<A> {
             reorder: 0,
             setup,
         };
+
         for host in 0..world.hosts.len() {
             let delay = Time::from_millis(world.rngs.nodes.u64(0..500));
             world.events.schedule(delay, Event::Start { host });
         }
+
         for client in 0..world.setup.clients {
             let delay = Time::from_millis(world.rngs.clients.u64(0..1000));
             world.events.schedule(delay, Event::Client { client });
         }
+
         // From streams of their own, so that these clients do not change the rest of the run.
         for client in world.setup.clients..world.setup.clients() {
             let mut rng = stream(seed, Purpose::Coordination, client as u64);
             let delay = Time::from_millis(rng.u64(0..1000));
             world.events.schedule(delay, Event::Client { client });
         }
+
         world.schedule_faults();
         world
     }
@@ -229,6 +234,7 @@ impl<A: App> World<A> {
         if self.defer_if_suspended(&event) {
             return Ok(());
         }
+
         match event {
             Event::Start { host } => self.start(host),
             Event::Wake { host, epoch } => {
@@ -309,9 +315,11 @@ impl<A: App> World<A> {
             // These are not for the process. The operating system accepts connections meanwhile.
             _ => return false,
         };
+
         let Some(host) = self.hosts.get_mut(host).filter(|host| host.paused) else {
             return false;
         };
+
         host.deferred.push(event.clone());
         true
     }
@@ -326,6 +334,7 @@ impl<A: App> World<A> {
             effects: &mut effects,
         };
         act(&mut self.app, &mut sim);
+
         self.apply_effects(&mut effects)?;
         self.effects = effects;
         Ok(())
@@ -380,6 +389,7 @@ impl<A: App> World<A> {
         else {
             return self.app.call_failed(call);
         };
+
         match call {
             LocalRequest::Write(command, waiter) => process.inbox.writes.push((command, waiter)),
             LocalRequest::Read(request) => process.inbox.reads.push(request),
@@ -405,6 +415,7 @@ impl<A: App> World<A> {
     pub(crate) fn traced_state(&self, host: usize) -> Option<NodeState> {
         let host = self.hosts.get(host).filter(|_| self.trace.whole)?;
         let status = host.process.as_ref()?.replica.status()?;
+
         Some(NodeState {
             member: status.identity.member,
             role: status.role,

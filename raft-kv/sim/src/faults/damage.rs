@@ -40,6 +40,7 @@ impl<A: App> World<A> {
         if !self.may_lose_data(host) || matches!(self.hosts[host].data, Data::Damaged { .. }) {
             return Ok(());
         }
+
         // Update the watermark, as an idle log does. Otherwise, damage to the last batch may look
         // like an incomplete write.
         if let Some(process) = &mut self.hosts[host].process
@@ -47,10 +48,12 @@ impl<A: App> World<A> {
         {
             return self.write_failed(host, &error.to_string());
         }
+
         if rng.u8(0..3) == 0 {
             self.rot_while_running(host, time, rng);
             return Ok(());
         }
+
         self.kill_process(host, "killed");
         let disk = self.hosts[host].disk.clone();
         let mut files = disk.files();
@@ -58,12 +61,14 @@ impl<A: App> World<A> {
         if !hits_all {
             files = rng.choice(files).into_iter().collect();
         }
+
         for file in &files {
             // Lost bytes in several files at once can destroy every sign of the last writes.
             let how = if hits_all { 0 } else { rng.u8(0..7) };
             let what = damage(&disk, file, how, rng);
             self.record_fault(format!("node {}: {} {what}", host + 1, file.display()));
         }
+
         self.note_damage(host, &files);
         self.hosts[host].damaged = true;
         self.start_in(host, time / 2);
@@ -100,6 +105,7 @@ impl<A: App> World<A> {
     fn rot_while_running(&mut self, host: usize, time: Duration, rng: &mut Rng) {
         let disk = self.hosts[host].disk.clone();
         let epoch = self.hosts[host].epoch;
+
         let is_checked = |file: &PathBuf| {
             file.ends_with(SUPERBLOCK)
                 || is_history(file)
@@ -112,6 +118,7 @@ impl<A: App> World<A> {
         let Some(file) = rng.choice(files) else {
             return;
         };
+
         let before = disk.content(&file).unwrap_or_default();
         damage(&disk, &file, rng.u8(0..4), rng);
 
@@ -126,6 +133,7 @@ impl<A: App> World<A> {
         if self.find_damage(host).is_empty() && !self.has_damaged_data_file(host) {
             return disk.rot(&file, |bytes| *bytes = before);
         }
+
         self.record_fault(format!(
             "node {} runs, and {} is damaged",
             host + 1,
@@ -157,6 +165,7 @@ impl<A: App> World<A> {
         let Some(process) = self.process(host, epoch) else {
             return;
         };
+
         // A retired file is needed again if the node starts from the snapshot before.
         let catalog = process.replica.storage().data_catalog();
         let is_replaced = !in_data_file && catalog.and_then(Catalog::oldest_retirement).is_none();
@@ -164,6 +173,7 @@ impl<A: App> World<A> {
             self.note_claim(host);
             return self.hit(Mark::ReplacedWhileRunning);
         }
+
         process
             .inbox
             .disk
@@ -179,6 +189,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
+
         match process.log.retire_segments() {
             Ok(last) => process
                 .inbox
@@ -187,6 +198,7 @@ impl<A: App> World<A> {
             Err(WriteError::Full { .. }) => {}
             Err(error) => return self.write_failed(host, &error.to_string()),
         }
+
         self.schedule_round(host);
         Ok(())
     }
@@ -196,17 +208,20 @@ impl<A: App> World<A> {
         let Data::Damaged { may_refuse } = self.hosts[host].data else {
             return Ok(true);
         };
+
         let files = self.hosts[host].disk.clone();
         let options = (
             self.log_options(),
             A::Storage::file_config(&self.setup.tuning),
         );
+
         // Half of the attempts are interrupted, if there are such faults.
         if self.faults_active && self.setup.faults.has(super::Fault::Power) && self.rngs.disk.bool()
         {
             let at = files.operations() + self.rngs.disk.u64(1..60);
             files.fail(at, raft_log_sim::Fault::PowerLoss);
         }
+
         let machine = self.app.machine(self.hosts[host].version_max);
         let mut machine = Observed::new(machine, A::state_hash);
         let id = host as u64 + 1;
@@ -236,6 +251,7 @@ impl<A: App> World<A> {
             }
             Err(error) => return self.on_open_error(host, &error).map(|()| false),
         }
+
         Ok(true)
     }
 
@@ -246,6 +262,7 @@ impl<A: App> World<A> {
         } else {
             Data::Whole
         };
+
         if (std::mem::replace(&mut self.hosts[host].data, data), data)
             == (Data::Claimed, Data::Whole)
         {
@@ -271,6 +288,7 @@ fn damage(disk: &SimDisk, file: &Path, how: u8, rng: &mut Rng) -> &'static str {
         disk.lose(file);
         return "is deleted";
     }
+
     let place = rng.u64(..);
     let length = [1_usize, 8, 512, 4096][rng.usize(0..4)];
     // In a spare segment, it would matter only much later, when it cannot be foreseen.
@@ -279,6 +297,7 @@ fn damage(disk: &SimDisk, file: &Path, how: u8, rng: &mut Rng) -> &'static str {
         disk.break_sector(file, place % bytes.max(1) as u64);
         return "has a bad sector";
     }
+
     disk.rot(file, |bytes| {
         // Files end with preallocated zeros, so damage the part before them.
         let last = bytes.iter().rposition(|byte| *byte != 0);
@@ -297,5 +316,6 @@ fn damage(disk: &SimDisk, file: &Path, how: u8, rng: &mut Rng) -> &'static str {
             _ => range.for_each(|byte| *byte ^= 0x55),
         }
     });
+
     "is damaged"
 }

@@ -81,6 +81,7 @@ impl OneCopy {
                 }
             }
         }
+
         Self { offsets }
     }
 
@@ -91,6 +92,7 @@ impl OneCopy {
             for &offset in offsets.into_iter().flatten() {
                 bytes[offset] ^= 1;
             }
+
             match rng.u8(0..16) {
                 0 => bytes.iter_mut().take(512).for_each(|byte| *byte = 0),
                 1 => bytes.push(0),
@@ -151,6 +153,7 @@ impl<A: App> World<A> {
         if self.running_voters().is_none() {
             return Ok(false);
         }
+
         self.run_clients(rng.u64(10..30))?;
         let Some((leader, mut others)) = self.running_voters() else {
             return self.stop_clients().map(|()| false);

@@ -69,11 +69,13 @@ impl<A: App> World<A> {
             self.run_until(self.now() + Duration::from_millis(rng.u64(0..2000)))?;
             self.app.set_resting(true);
         }
+
         self.damage_all(hosts, pattern, &mut rng)?;
         let all_have_lost = hosts
             .iter()
             .all(|&host| self.hosts[host].data != Data::Whole);
         let timeout = self.setup.tuning.election_timeout;
+
         // A crash during the repair must not end it.
         self.run_until(self.now() + timeout * 2 + timeout.mul_f64(rng.f64() / 4.0))?;
         if let Some(host) = rng.choice(hosts).copied().filter(|_| rng.bool()) {
@@ -81,6 +83,7 @@ impl<A: App> World<A> {
             self.power_cycle(host);
             self.start(host)?;
         }
+
         let has_healed = self.wait_for(timeout * 100, HEALS, |world| world.have_caught_up(hosts));
         match has_healed {
             Ok(()) if all_have_lost => self.hit(Mark::RepairedWithoutLeader),
@@ -90,6 +93,7 @@ impl<A: App> World<A> {
             }
             Err(violation) => return Err(violation),
         }
+
         self.run_clients(30)?;
         self.stop_clients()
     }
@@ -121,6 +125,7 @@ impl<A: App> World<A> {
             let snapshot = reader.snapshot().map_or(0, |id| id.index);
             Some((reader.first_index(), snapshot))
         };
+
         let pairs = hosts
             .iter()
             .flat_map(|a| hosts.iter().map(move |b| (*a, *b)));
@@ -128,6 +133,7 @@ impl<A: App> World<A> {
             let both = first_and_snapshot(log).zip(first_and_snapshot(snapshot));
             log != snapshot && both.is_some_and(|((first, _), (_, last))| first <= last + 1)
         };
+
         let (log, snapshot) = rng.choice(pairs.filter(fits).collect::<Vec<_>>())?;
         Some(Pattern::Sparing { log, snapshot })
     }
@@ -148,6 +154,7 @@ impl<A: App> World<A> {
             .map(|&it| self.hosts[it].disk.clone())
             .collect();
         let one_copy = (pattern == Pattern::OneCopy).then(|| OneCopy::draw(&disks, rng));
+
         for (turn, (&host, disk)) in hosts.iter().zip(disks).enumerate() {
             for file in disk.files().iter().filter(|file| file.starts_with(dir())) {
                 let is_of_log = has_extension(file, "seg") || file.ends_with(SUPERBLOCK);
@@ -169,20 +176,24 @@ impl<A: App> World<A> {
                     }
                     _ => damage_tenth(&disk, file, rng),
                 }
+
                 // Without the ends of their logs, the nodes cannot know that they have everything.
                 if pattern != Pattern::Anywhere && is_of_log && !knows_its_end(&disk) {
                     disk.rot(file, |bytes| *bytes = before);
                 }
             }
+
             self.hosts[host].data = Data::Damaged { may_refuse: false };
             self.hosts[host].damaged = true;
         }
+
         hosts.iter().try_for_each(|&host| self.start(host))
     }
 
     /// Checks that each node which lacks entries says what it could not find.
     fn check_stopped(&mut self, hosts: &[usize]) -> Checked {
         self.hit(Mark::StoppedByDamage);
+
         for &host in hosts {
             let Some(replica) = self.hosts[host].process.as_ref().map(|it| &it.replica) else {
                 continue;
@@ -190,6 +201,7 @@ impl<A: App> World<A> {
             let Some(raft) = replica.raft().filter(|raft| raft.leader().is_none()) else {
                 continue;
             };
+
             let is_explained = replica.not_found().is_some_and(|it| it.silent.is_empty());
             hold(raft.claim().is_none() || is_explained, HEALS, || {
                 let node = host + 1;
@@ -197,6 +209,7 @@ impl<A: App> World<A> {
                 format!("node {node} lacks entry {next}: {:?}", replica.not_found())
             })?;
         }
+
         self.stop_clients()
     }
 }
@@ -223,6 +236,7 @@ fn damage_in_turn(disk: &SimDisk, file: &Path, (turn, turns): (usize, usize)) {
                 bytes[at] ^= 1;
             }
         }
+
         if has_extension(file, "seg") {
             for record in records(bytes) {
                 if record

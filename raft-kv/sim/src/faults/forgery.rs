@@ -23,11 +23,13 @@ impl<A: App> World<A> {
         let (to, Some(raft)) = (replica.identity(), replica.raft()) else {
             return Ok(());
         };
+
         // A node that is no member may be added by anyone, and one without a leader may have to
         // follow anyone.
         if raft.status().member_role.is_none() || raft.leader().is_none() {
             return Ok(());
         }
+
         // It may have been added again. Then another member has told this node about it.
         let is_member = |node: NodeId| {
             let mut memberships = self.checks.possible_memberships();
@@ -37,11 +39,13 @@ impl<A: App> World<A> {
         };
         let removed = raft.membership().removed().last().copied();
         let from = removed.filter(|node| !is_member(*node)).unwrap_or(UNKNOWN);
+
         let state = |raft: &Raft| {
             let role = raft.status().member_role;
             (raft.term(), raft.leader(), raft.last(), raft.commit(), role)
         };
         let before = state(raft);
+
         let term = raft.term().next();
         let message = message(raft.last(), term, to.boot, amount);
         replica.receive(Envelope {
@@ -57,11 +61,14 @@ impl<A: App> World<A> {
             term,
             message,
         });
+
         let after = replica.raft().map(state);
         self.schedule_round(host);
+
         if after == Some(before) {
             return Ok(());
         }
+
         Err(Violation {
             invariant: "no message of a stranger changes a node",
             what: format!(
@@ -84,6 +91,7 @@ fn message(last: LogId, term: Term, boot: Boot, amount: u64) -> Message {
     };
     // The node has sent a request with this number, or a higher one.
     let asked = RequestId { boot, number: 0 };
+
     match amount % 4 {
         0 => Message::AppendRequest {
             id,

@@ -215,6 +215,7 @@ impl Faults {
         if rng.u8(0..16) == 0 {
             return Self::NONE;
         }
+
         let drawn = Fault::ALL.into_iter().filter(|_| rng.bool());
         let set = drawn.fold(Self::NONE, Self::with);
         if rng.bool() {
@@ -268,12 +269,14 @@ impl FromStr for Faults {
                     Self::NONE.with(fault.ok_or_else(|| UnknownFault(word.to_owned()))?)
                 }
             };
+
             set = Self(if leave_out {
                 set.0 & !named.0
             } else {
                 set.0 | named.0
             });
         }
+
         Ok(set)
     }
 }
@@ -288,6 +291,7 @@ mod tests {
             let set: Faults = text.parse().unwrap();
             assert_eq!(set.to_string(), text);
         }
+
         let set: Faults = "all,-rot".parse().unwrap();
         assert!(!set.has(Fault::Rot) && set.has(Fault::Loss));
         assert!("losss".parse::<Faults>().is_err());

@@ -76,8 +76,10 @@ impl<A: App> World<A> {
         if !self.faults_active {
             return Ok(());
         }
+
         // First, because a fault that is left out below must not end its class.
         self.schedule_next_fault(fault);
+
         let number = self.fault_counts[fault as usize];
         self.fault_counts[fault as usize] += 1;
         let occurrence = Occurrence { fault, number };
@@ -87,6 +89,7 @@ impl<A: App> World<A> {
             return Ok(());
         }
         self.occurrences.push(occurrence);
+
         let part = (fault as u64) << 32 | u64::from(number);
         // Each fault has its own random numbers, so that leaving one out does not change the
         // others.
@@ -95,6 +98,7 @@ impl<A: App> World<A> {
         let amount = rng.u64(0..1000);
         let time = between(&mut rng, ms(100), ms(4000));
         let running = self.hosts[host].process.is_some();
+
         match fault {
             Fault::Loss | Fault::Duplicate | Fault::Reorder => {}
             Fault::Replay => self.replay(amount),
@@ -137,6 +141,7 @@ impl<A: App> World<A> {
             Fault::Standby => self.provoke_replacement(host, amount),
             _ => {}
         }
+
         Ok(())
     }
 
@@ -147,6 +152,7 @@ impl<A: App> World<A> {
             disk.fail(disk.operations() + 1 + amount % 7, DiskFault::PowerLoss);
             return;
         }
+
         if !self.hosts[host]
             .process
             .as_ref()
@@ -154,11 +160,13 @@ impl<A: App> World<A> {
         {
             self.hit(Mark::CrashAtRest);
         }
+
         self.power_off(host);
     }
 
     fn fill_disk(&mut self, host: usize, room: u64, time: Duration) {
         self.record_fault(format!("node {}: full disk for {time:?}", host + 1));
+
         let disk = &self.hosts[host].disk;
         let contents = disk
             .files()
@@ -166,6 +174,7 @@ impl<A: App> World<A> {
             .filter_map(|file| disk.content(&file));
         let used: usize = contents.map(|content| content.len()).sum();
         disk.set_capacity(Some(used as u64 + room));
+
         self.events
             .schedule_in(time * 2, Event::Heal(Heal::Disk { host }));
     }
@@ -195,6 +204,7 @@ impl<A: App> World<A> {
     pub(crate) fn resume(&mut self, host: usize) {
         self.record_fault(format!("node {} continues", host + 1));
         self.hosts[host].paused = false;
+
         let now = self.now();
         for event in std::mem::take(&mut self.hosts[host].deferred) {
             self.events.schedule(now, event);
@@ -220,6 +230,7 @@ impl<A: App> World<A> {
         // These are drawn last, so that the other values do not depend on the number of these
         // clients.
         client_sides.extend((clients..self.setup.clients()).map(|_| rng.bool()));
+
         let mut cut = |from: Endpoint, to: Endpoint| {
             self.net.cut.insert((from, to));
         };
@@ -232,6 +243,7 @@ impl<A: App> World<A> {
             4 => "except for a bridge",
             _ => "into a chain",
         };
+
         for a in 0..nodes {
             for b in (0..nodes).filter(|b| *b != a) {
                 let parted = match kind {
@@ -247,6 +259,7 @@ impl<A: App> World<A> {
                     cut(from, to);
                 }
             }
+
             for (client, side) in client_sides.iter().enumerate() {
                 // The other kinds of partitions are only between nodes.
                 if kind <= 1 && *side != sides[a] {
@@ -255,6 +268,7 @@ impl<A: App> World<A> {
                 }
             }
         }
+
         self.record_fault(format!("the network is partitioned {what} for {time:?}"));
         self.events.schedule_in(time, Event::Heal(Heal::Links));
     }
@@ -283,6 +297,7 @@ impl<A: App> World<A> {
         else {
             return;
         };
+
         // The connection does not recover, because TCP never skips lost bytes.
         link.to_acceptor.black_hole |= !amount.is_multiple_of(3);
         link.to_dialer.black_hole |= amount % 3 != 1;
@@ -296,6 +311,7 @@ impl<A: App> World<A> {
         else {
             return;
         };
+
         let pipe = if amount < 500 {
             &mut link.to_acceptor
         } else {
@@ -309,15 +325,18 @@ impl<A: App> World<A> {
         let Some(process) = &self.hosts[host].process else {
             return Ok(());
         };
+
         let own = process.replica.identity();
         let mut identity = convert::identity_to_net(own);
         identity.incarnation = amount + 1;
+
         // Without a committed membership, a node accepts every node of its cluster. So these
         // strangers are only sent to nodes that have one.
         let knows = |raft: &raft_core::Raft| {
             !raft.membership().voters().is_empty() && raft.commit() > raft_core::Index::ZERO
         };
         let formed = process.replica.raft().is_some_and(knows);
+
         match amount % 5 {
             4 => return self.forge(host, amount / 5),
             0 if formed => {
@@ -336,6 +355,7 @@ impl<A: App> World<A> {
                 return Ok(());
             }
         }
+
         self.dial_stranger(host, Some(identity));
         Ok(())
     }
@@ -350,6 +370,7 @@ impl<A: App> World<A> {
             self.record_fault(format!("node {}: the clock runs at {rate} ‰", host + 1));
             self.hosts[host].clock.set_rate(now, rate);
         }
+
         self.clock_changed(host);
     }
 
@@ -386,6 +407,7 @@ impl<A: App> World<A> {
             let here = self.hosts.get(host).zip(member);
             without != Some(host) && here.is_some_and(|(host, member)| host.is_intact(member))
         };
+
         let half = |voters: &[NodeId], silent: usize| {
             let all = voters.len() + silent;
             all == 0 || voters.iter().filter(intact).count() * 2 > all
@@ -397,15 +419,18 @@ impl<A: App> World<A> {
         if !self.may_lose_data(host) {
             return;
         }
+
         self.kill_process(host, "killed");
         self.record_fault(format!("node {}: its disk is wiped", host + 1));
         self.hosts[host].wiped = true;
         self.hosts[host].member = None;
         self.hosts[host].data = Data::Whole;
         self.hosts[host].disk = raft_log_sim::SimDisk::new();
+
         // If there is an operator, the node starts as a new member. Otherwise it starts with its
         // old options and must be kept out.
         self.hosts[host].joins |= self.setup.changes_members();
+
         self.checks.on_wipe(host);
         self.start_in(host, time / 2);
     }
@@ -417,6 +442,7 @@ impl<A: App> World<A> {
         self.duplicate = 0;
         self.reorder = 0;
         self.net.cut.clear();
+
         let now = self.now();
         for host in 0..self.hosts.len() {
             self.hosts[host].slow = 1;
@@ -429,10 +455,12 @@ impl<A: App> World<A> {
             if self.hosts[host].paused {
                 self.resume(host);
             }
+
             // A disk that was hanging continues.
             let epoch = self.hosts[host].epoch;
             self.events.schedule(now, Event::WriteDone { host, epoch });
         }
+
         self.release_packets();
         self.record_fault("all faults end");
     }

@@ -27,6 +27,7 @@ impl<A: App> World<A> {
         let Some(status) = process.replica.status() else {
             return;
         };
+
         if amount.is_multiple_of(4) {
             let voters = status.membership.voters();
             let to = rng.bool().then(|| voters[rng.usize(0..voters.len())]);
@@ -36,6 +37,7 @@ impl<A: App> World<A> {
         } else if let Some((what, change)) = self.draw_change(&status.membership, amount, rng) {
             return self.ask_for_change(leader, &what, change);
         }
+
         self.schedule_round(leader);
     }
 
@@ -48,13 +50,16 @@ impl<A: App> World<A> {
         let Some(status) = process.replica.status() else {
             return;
         };
+
         // The leader knows the release of a new node from their connection.
         for (member, boot, release) in heard {
             process.replica.hear_release(member, boot, release);
         }
+
         let taken = process
             .replica
             .change_membership(change, status.membership_at);
+
         let outcome = match taken {
             Ok(_) => "taken".to_owned(),
             Err(why) => format!("{why:?}"),
@@ -72,6 +77,7 @@ impl<A: App> World<A> {
             ChangeStep::Add { member, .. } => Some((member.node.0 - 1) as usize),
             _ => None,
         });
+
         let says = |host: usize| {
             let replica = &self.hosts[host].process.as_ref()?.replica;
             let identity = replica.identity();
@@ -90,6 +96,7 @@ impl<A: App> World<A> {
         let hosts = self.hosts.len();
         let picked = rng.usize(0..hosts);
         let node = NodeId(picked as u64 + 1);
+
         // The operator reads the incarnation from the data directory.
         let here = self.hosts[picked]
             .process
@@ -97,15 +104,18 @@ impl<A: App> World<A> {
             .replica
             .identity()
             .member;
+
         let add = |role| ChangeStep::add(here, address(picked).into(), role);
         let role = if rng.u8(0..4) == 0 {
             MemberRole::Learner
         } else {
             MemberRole::Promotable
         };
+
         let Some(known) = now.member(node) else {
             return Some((format!("add {here}"), MembershipChange::of(add(role))));
         };
+
         let member = MemberId {
             node,
             incarnation: known.incarnation,
@@ -118,6 +128,7 @@ impl<A: App> World<A> {
                 MembershipChange { steps },
             ));
         }
+
         let may_go = !now.is_voter(member) || self.may_leave(now, node);
         match amount % 3 {
             0 if !now.is_voter(member) => Some((
@@ -144,6 +155,7 @@ impl<A: App> World<A> {
             .copied()
             .filter(|id| *id != node)
             .collect();
+
         let intact = voters.iter().filter(|id| {
             let host = &self.hosts[(id.0 - 1) as usize];
             let known = now.member(**id).zip(host.member);

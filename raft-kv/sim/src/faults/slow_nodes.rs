@@ -47,10 +47,12 @@ impl<A: App> World<A> {
         let Some(replica) = process.filter(|it| it.leads()).map(|it| &it.replica) else {
             return Ok(());
         };
+
         let applied = replica.view().applied;
         if applied > self.checks.durable(host) {
             self.marks.hit(Mark::AppliedBeforeDurable);
         }
+
         let waits = applied < self.checks.commit(host)
             && !replica.has_work_left()
             && !replica.apply_waits_for_disk();
@@ -70,18 +72,21 @@ impl<A: App> World<A> {
         let Some((leader, voters)) = self.running_voters().filter(|_| is_wanted) else {
             return Ok(());
         };
+
         self.resume_clients();
         // The leader may be the successor of a slow one, and then it might have to stay.
         if let Some(process) = &mut self.hosts[leader].process {
             let _ = process.replica.transfer_leadership(None);
             self.schedule_round(leader);
         }
+
         // Nodes that have just started do not know their delays yet.
         if self.run_under_load(&voters, 8, |_| {})?
             && let Some((leader, voters)) = self.running_voters()
         {
             self.check_leader_changes(leader, &voters)?;
         }
+
         self.heal_all();
         self.stop_clients()?;
         // The last leases have to expire before the history is checked.
@@ -96,6 +101,7 @@ impl<A: App> World<A> {
             2 | 3 => Slow::Leader,
             _ => Slow::EachLeader,
         };
+
         let (least, most) = self.setup.tuning.write;
         // Slow down either the disk or the process. The factor makes an average write take about
         // `DELAY`, so both have the same effect.
@@ -106,11 +112,13 @@ impl<A: App> World<A> {
         } else {
             (1, DELAY)
         };
+
         // Long enough for one transfer more than is right.
         let timeouts = if is_quota { 12 } else { 8 };
         self.record_fault(format!(
             "slow: {slow:?}, disk times {factor}, {late:?} late"
         ));
+
         let follower = voters.iter().copied().find(|host| *host != leader);
         let before = self.checks.elections();
         let has_run = self.run_under_load(voters, timeouts, |world| {
@@ -125,6 +133,7 @@ impl<A: App> World<A> {
                 host.wakes_late = if is_slow { late } else { Duration::ZERO };
             }
         })?;
+
         let (expected, mark) = match slow {
             // Another leader would not be faster, so there must be no election.
             Slow::Follower | Slow::All => (0..=0, Mark::SlowNodesTolerated),
@@ -133,6 +142,7 @@ impl<A: App> World<A> {
             Slow::EachLeader => (1..=2, Mark::SlowSuccessorStayed),
         };
         self.hit(mark);
+
         let elections = self.checks.elections() - before;
         hold(
             has_run && expected.contains(&elections),
@@ -147,6 +157,7 @@ impl<A: App> World<A> {
         let leader =
             (0..self.hosts.len()).find(|host| process(*host).is_some_and(Process::leads))?;
         let membership = process(leader)?.replica.raft()?.membership();
+
         let runs = |host: &usize| {
             process(*host).is_some_and(|it| membership.is_voter(it.replica.identity().member))
         };
@@ -167,10 +178,12 @@ impl<A: App> World<A> {
             process.map_or(0, |process| process.commits)
         };
         let goals: Vec<u64> = voters.iter().map(|it| syncs(self, *it) + SYNCS).collect();
+
         let began = self.now();
         while self.now() < began + Duration::from_secs(120) {
             each_step(self);
             self.run_until(self.now() + Duration::from_millis(20))?;
+
             let mut all = voters.iter().zip(&goals);
             if self.now() >= began + self.setup.tuning.election_timeout * timeouts
                 && all.all(|(host, goal)| syncs(self, *host) >= *goal)
@@ -178,6 +191,7 @@ impl<A: App> World<A> {
                 return Ok(true);
             }
         }
+
         Ok(false)
     }
 }

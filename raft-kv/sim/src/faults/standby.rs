@@ -45,6 +45,7 @@ impl<A: App> World<A> {
         if !self.ensure_standby(leader) {
             return;
         }
+
         let time = self.replace_after() * (500 + 2 * amount as u32) / 1000;
         if amount.is_multiple_of(3) {
             self.disconnect(leader, host);
@@ -61,6 +62,7 @@ impl<A: App> World<A> {
             one + 1,
             other + 1
         ));
+
         let one = Endpoint::Host(one);
         let other = Endpoint::Host(other);
         self.net.cut.extend([(one, other), (other, one)]);
@@ -72,19 +74,23 @@ impl<A: App> World<A> {
         let Some(status) = replica(leader).and_then(Replica::status) else {
             return false;
         };
+
         let now = &status.membership;
         if standbys(now).next().is_some() {
             return true;
         }
+
         let mut running =
             (0..self.hosts.len()).filter_map(|it| Some(replica(it)?.identity().member));
         let Some(member) = running.find(|it| !now.is_voter(*it)) else {
             return false;
         };
+
         let known = now.member(member.node);
         let mut context = known.map_or_else(Default::default, |it| convert::context(&it.context));
         context.address = address(host_of(member));
         context.standby = true;
+
         let steps = vec![
             ChangeStep::add(member, context.encode(), MemberRole::Learner),
             ChangeStep::Context(member, context.encode()),
@@ -100,6 +106,7 @@ impl<A: App> World<A> {
         let Some(status) = process.and_then(|process| process.replica.status()) else {
             return Ok(());
         };
+
         self.hit(Mark::VoterReplaced);
         let old = status.membership.outgoing();
         let new = status.membership.voters();
@@ -108,6 +115,7 @@ impl<A: App> World<A> {
             "I26 a replacement keeps the number of voters",
             || format!("node {} changes the voters {old:?} to {new:?}", leader + 1),
         )?;
+
         let now = self.now();
         let after = self.replace_after();
         // The nodes measure the times below with their own clocks, which may be wrong until the
@@ -115,6 +123,7 @@ impl<A: App> World<A> {
         if self.setup.faults.has(Fault::Clock) && now < self.setup.horizon + after * 4 {
             return Ok(());
         }
+
         // What the other voters have told the leader may be a third of that time old.
         let window = now.saturating_sub(after * 5 / 6)..now.saturating_sub(after / 2);
         let has_heard = |host: usize| {
@@ -128,6 +137,7 @@ impl<A: App> World<A> {
             "I26 only a voter that is silent for a majority is replaced",
             || format!("{voter} was silent for {witnesses} of {} voters", old.len()),
         )?;
+
         let mut begun = self.replacements.begun.iter();
         let recent = begun.find(|(at, id)| now - *at < after * 4 && self.checks.is_committed(*id));
         hold(
@@ -135,6 +145,7 @@ impl<A: App> World<A> {
             "I26 replacements have a wait between them",
             || format!("{voter} is replaced too soon after {recent:?}"),
         )?;
+
         self.replacements.begun.push((now, status.membership_at));
         Ok(())
     }
@@ -147,9 +158,11 @@ impl<A: App> World<A> {
         let Some(leader) = self.leader(good).filter(|_| is_wanted) else {
             return Ok(());
         };
+
         let after = self.replace_after();
         self.ensure_standby(leader);
         self.run_until(self.now() + after)?;
+
         let voters = self.replaceable_voters(good).unwrap_or_default();
         let Some(follower) = voters.into_iter().map(host_of).find(|it| *it != leader) else {
             return Ok(());
@@ -157,22 +170,27 @@ impl<A: App> World<A> {
         self.disconnect(leader, follower);
         self.run_until(self.now() + after * 3 / 2)?;
         self.heal(Heal::Links)?;
+
         for _ in 0..2 {
             self.wait_for(after * 10, NAME, |world| world.have_caught_up(good))?;
             let Some(voters) = self.replaceable_voters(good) else {
                 break;
             };
+
             let dead = voters[self.rngs.nodes.usize(..voters.len())];
             self.kill_process(host_of(dead), "killed until it is replaced");
             self.hosts[host_of(dead)].abandoned = true;
+
             // A new leader may have to repeat a part of the wait after the last replacement.
             self.wait_for(after * 10, NAME, |world| {
                 let now = world.leading_raft(good).map(raft_core::Raft::membership);
                 now.is_some_and(|now| standbys(now).any(|standby| standby == dead))
             })?;
+
             self.hosts[host_of(dead)].abandoned = false;
             self.start(host_of(dead))?;
         }
+
         self.wait_for(after * 10, NAME, |world| world.have_caught_up(good))
     }
 

@@ -45,9 +45,11 @@ impl<A: App> World<A> {
         if back && amount >= 300 {
             return;
         }
+
         self.hosts[host].version_max = if back { OLDER } else { NEWER };
         self.hosts[host].downgraded |= back;
         let which = if back { "older" } else { "newer" };
+
         self.kill_process(host, "killed, to change its release");
         self.record_fault(format!("node {} gets the {which} release", host + 1));
         self.start_in(host, time / 4);
@@ -58,6 +60,7 @@ impl<A: App> World<A> {
         if !self.setup.faults.has(Fault::Upgrade) {
             return;
         }
+
         for host in 0..self.hosts.len() {
             if self.hosts[host].version_max != NEWER {
                 self.hosts[host].version_max = NEWER;
@@ -74,6 +77,7 @@ impl<A: App> World<A> {
             let mut all = self.checks.possible_memberships();
             all.all(|membership| membership.contains(member))
         });
+
         let machine = &mut self.hosts[host];
         if machine.version_max == OLDER && (machine.downgraded || !counts) {
             machine.version_max = NEWER;
@@ -81,6 +85,7 @@ impl<A: App> World<A> {
             self.start_in(host, Duration::from_millis(500));
             return Ok(());
         }
+
         Err(Violation {
             invariant: "a node does not stop by itself",
             what: format!("node {} stops: {why}", host + 1),
@@ -100,6 +105,7 @@ impl<A: App> World<A> {
             let mut all = hosts.iter();
             all.any(|&host| self.hosts[host].member == Some(member))
         };
+
         self.leading_raft(hosts).is_some_and(|raft| {
             let mut members = raft.membership().members();
             !members.all(|(member, _)| is_here(member))
@@ -112,10 +118,12 @@ impl<A: App> World<A> {
         let Some(raft) = self.leading_raft(hosts) else {
             return false;
         };
+
         // Without an answer of every member, the version cannot rise.
         if self.is_member_missing(hosts) {
             return true;
         }
+
         hosts.iter().all(|&host| {
             let belongs = |member| raft.membership().contains(member);
             let process = self.hosts[host].process.as_ref();

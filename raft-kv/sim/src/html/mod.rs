@@ -42,6 +42,7 @@ pub fn page(report: &Report) -> String {
     let title = format!("seed {}", report.setup.seed);
     let mut page = String::new();
     let mut rest = PAGE;
+
     // Inserted text may contain `{{`, so only the template is searched.
     while let Some((before, after)) = rest.split_once("{{") {
         page.push_str(before);
@@ -55,6 +56,7 @@ pub fn page(report: &Report) -> String {
         }
         rest = behind;
     }
+
     page.push_str(rest);
     page
 }
@@ -70,6 +72,7 @@ fn data(report: &Report) -> String {
             ("what", violation.what.clone().into()),
         ])
     });
+
     let about = Field::from([
         // As text, because JavaScript rounds numbers above 2^53.
         ("seed", setup.seed.to_string().into()),
@@ -95,11 +98,13 @@ fn data(report: &Report) -> String {
                 .into(),
         ),
     ]);
+
     let mut lines = Lines::default();
     let mut packer = Packer::default();
     for record in &report.records {
         packer.record(lines.line(record));
     }
+
     let about = serde_json::to_string(&about).unwrap_or_else(|_| "{}".into());
     packer.finish(&about).replace('<', "\\u003c")
 }

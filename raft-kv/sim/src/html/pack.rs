@@ -36,10 +36,12 @@ impl Packer {
         let Field::Object(fields) = line else {
             return;
         };
+
         let node = fields.iter().find_map(|(name, value)| match value {
             Field::Number(node) if *name == "node" => Some(*node),
             _ => None,
         });
+
         let mut kept = Fields::new();
         for (name, value) in fields {
             match (name, value) {
@@ -55,6 +57,7 @@ impl Packer {
                 other => kept.push(other),
             }
         }
+
         let mut out = String::new();
         self.object(&kept, &mut out);
         self.records.push(out);
@@ -67,11 +70,13 @@ impl Packer {
             self.states.remove(&node);
             return Field::Null;
         };
+
         let before = self.states.get(&node);
         let is_new =
             |field: &&(&'static str, Field)| before.is_none_or(|before| !before.contains(field));
         let changed: Fields = state.iter().filter(is_new).cloned().collect();
         self.states.insert(node, state);
+
         if changed.is_empty() {
             Field::Number(0)
         } else {
@@ -87,11 +92,13 @@ impl Packer {
                 _ => (*name, None),
             })
             .collect();
+
         let next = self.kept_shapes.len();
         let id = *self.shapes.entry(shape).or_insert_with_key(|shape| {
             self.kept_shapes.push(text(shape));
             next
         });
+
         out.push('[');
         out.push_str(&id.to_string());
         for (name, value) in fields {
@@ -99,6 +106,7 @@ impl Packer {
             if matches!(value, Field::Word(_)) {
                 continue;
             }
+
             out.push(',');
             let is_long = matches!(value, Field::Object(_) | Field::Text(_));
             // Long values that occur often are stored only once.
@@ -109,6 +117,7 @@ impl Packer {
                 self.value(value, out);
             }
         }
+
         out.push(']');
     }
 
@@ -116,8 +125,10 @@ impl Packer {
         if let Some(&id) = self.values.get(value) {
             return id;
         }
+
         let mut packed = String::new();
         self.value(value, &mut packed);
+
         let id = self.kept_values.len();
         self.kept_values.push(packed);
         self.values.insert(value.clone(), id);

@@ -23,6 +23,7 @@ fn unpack(value: &Value, data: &Value) -> Value {
     let Some(items) = value.as_array() else {
         return value.clone();
     };
+
     let rest = &items[1..];
     match items[0].as_i64().unwrap() {
         -1 => rest.iter().map(|item| unpack(item, data)).collect(),
@@ -39,6 +40,7 @@ fn unpack(value: &Value, data: &Value) -> Value {
                 };
                 object.insert(name, value);
             }
+
             assert_eq!(rest.next(), None);
             Value::Object(object)
         }
@@ -62,9 +64,11 @@ fn a_whole_trace_has_every_step_and_changes_nothing() {
 #[test]
 fn what_is_packed_is_every_line_of_the_trace() {
     let data = data(&page(&REPORT));
+
     let mut written = Vec::new();
     trace_json::write(&REPORT.records, &mut written).unwrap();
     let text = String::from_utf8(written).unwrap();
+
     let first_step = data["about"]["first_step"].as_u64().unwrap();
     let mut time = 0;
     let mut states: BTreeMap<u64, Value> = BTreeMap::new();
@@ -73,9 +77,11 @@ fn what_is_packed_is_every_line_of_the_trace() {
         let line: Value = serde_json::from_str(line).unwrap();
         let mut record = unpack(packed.next().unwrap(), &data);
         let fields = record.as_object_mut().unwrap();
+
         time += fields.remove("since_ns").unwrap().as_u64().unwrap();
         fields.insert("time_ns".into(), time.into());
         fields.insert("step".into(), step.into());
+
         if let Some(node) = fields["node"].as_u64() {
             let state = states.entry(node).or_default();
             match &fields["state"] {
@@ -86,8 +92,10 @@ fn what_is_packed_is_every_line_of_the_trace() {
             }
             fields.insert("state".into(), state.clone());
         }
+
         assert_eq!(record, line);
     }
+
     assert_eq!(packed.next(), None);
 }
 
@@ -98,6 +106,7 @@ fn a_violation_and_the_command_that_replays_it_stand_in_the_page() {
         invariant: "I0 nothing is wrong",
         what: "</script> was found".into(),
     });
+
     let page = page(&report);
     let about = &data(&page)["about"];
     assert_eq!(about["violation"]["what"], "</script> was found");
@@ -109,6 +118,7 @@ fn a_violation_and_the_command_that_replays_it_stand_in_the_page() {
 #[test]
 fn the_page_needs_nothing_from_anywhere() {
     let page = page(&REPORT);
+
     for outside in ["http:", "https:", "src=", "href=", "@import", "url(", "{{"] {
         assert!(!page.contains(outside), "{outside}");
     }

@@ -46,11 +46,13 @@ impl LogDigest {
         if base > log_of_snapshot || end != self.last() {
             return false;
         }
+
         let before = Self(self.0.get(..base.0 as usize).unwrap_or_default().to_vec());
         let fits = before
             .0
             .last()
             .map_or(raft_core::Term::ZERO, |digest| digest.term);
+
         let mut log = before;
         for entry in &stored.entries {
             log.append(entry);
@@ -118,6 +120,7 @@ impl DiskImage {
         for entry in &stored.entries {
             disk.append(entry);
         }
+
         Self {
             disk,
             hard_state: stored.hard_state,
@@ -184,6 +187,7 @@ impl DiskImage {
             Some(snapshot) => self.log_of_snapshot(snapshot, committed)?,
             None => None,
         };
+
         // The snapshot comes first, because the entries may follow it.
         if let Some(reset) = &reset {
             self.requested = reset.clone();
@@ -191,6 +195,7 @@ impl DiskImage {
         if let Some(from) = job.truncate_from {
             self.requested.truncate(from);
         }
+
         let mut appended = Vec::new();
         for entry in job.entries.iter() {
             let next = self.requested.last().next();
@@ -202,6 +207,7 @@ impl DiskImage {
             }
             appended.push((entry.id, self.requested.append(entry)));
         }
+
         self.pending.push_back(PendingWrite {
             job: job.id.0,
             hard_state: job.hard_state,
@@ -209,6 +215,7 @@ impl DiskImage {
             truncate: job.truncate_from,
             digests: appended.iter().map(|(_, digest)| *digest).collect(),
         });
+
         Ok(appended)
     }
 
@@ -238,10 +245,12 @@ impl DiskImage {
                 "a snapshot of {last} becomes valid, but that entry is not committed"
             ));
         };
+
         // The log contains the last entry of the snapshot, so it stays.
         if self.requested.get(last.index) == known.last().copied() {
             return Ok(None);
         }
+
         self.memberships.clear();
         let at = snapshot.membership_at.index;
         self.memberships.insert(at, snapshot.membership.clone());
@@ -270,6 +279,7 @@ impl DiskImage {
                 self.memberships = memberships(stored);
                 return Ok(states);
             }
+
             let Some(write) = self.pending.pop_front() else {
                 return Err(format!(
                     "its disk had a log up to {} with {:?} at least, and now has one up to {} with {:?}",
@@ -279,6 +289,7 @@ impl DiskImage {
                     stored.hard_state
                 ));
             };
+
             states.extend(write.hard_state);
             self.apply(write);
         }
@@ -294,6 +305,7 @@ fn memberships(stored: &StoredLog) -> BTreeMap<Index, Membership> {
             Payload::Membership(membership) => Some((entry.id.index, membership.clone())),
             _ => None,
         });
+
     let log_of_snapshot = stored
         .snapshot
         .iter()

@@ -13,23 +13,28 @@ impl Checks {
     pub(super) fn on_memberships(&mut self, host: usize, job: &PersistJob, raft: &Raft) -> Checked {
         const NAME: &str = "I11 one membership change at a time";
         let leads = raft.role() == RoleName::Leader;
+
         if let Some(from) = job.truncate_from {
             self.images[host].truncate_memberships(from);
         }
+
         for entry in job.entries.iter() {
             let Payload::Membership(next) = &entry.payload else {
                 continue;
             };
+
             let at = entry.id;
             // Each node appends the same entry.
             if !self.memberships.iter().any(|(known, _)| *known == at) {
                 self.memberships.push((at, next.clone()));
             }
+
             let before = self.images[host].membership_before(at.index);
             self.images[host].add_membership(at.index, next);
             let Some((index, before)) = before else {
                 continue;
             };
+
             let committed = !leads || index <= raft.commit();
             hold(committed, NAME, || {
                 format!(
@@ -37,6 +42,7 @@ impl Checks {
                     host + 1
                 )
             })?;
+
             let follows = follows(&before, next);
             hold(follows, NAME, || {
                 format!(
@@ -45,6 +51,7 @@ impl Checks {
                 )
             })?;
         }
+
         Ok(())
     }
 }
@@ -62,11 +69,13 @@ fn follows(before: &Membership, next: &Membership) -> bool {
         };
         ids.iter().map(member).collect()
     };
+
     let was = voters(before, before.voters());
     // Outside of a joint membership, only the learners may change.
     if !next.is_joint() {
         return voters(next, next.voters()) == was;
     }
+
     let old = voters(next, next.outgoing()).map(|mut old| {
         old.extend(next.replaced().iter().copied());
         old

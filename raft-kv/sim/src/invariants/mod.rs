@@ -209,14 +209,17 @@ impl Checks {
         hold(boot > before, "a boot number is never reused", || {
             format!("node {}: boot {} after {}", host + 1, boot.0, before.0)
         })?;
+
         // The commit index and the applied index may go back, because a node does not sync them.
         self.seen[host] = Seen::default();
         self.members[host] = Some(member);
+
         let image = &mut self.images[host];
         let states = image.restart(stored).map_err(|what| Violation {
             invariant: "I8 durable data survives a crash",
             what: format!("node {}: {what}", host + 1),
         })?;
+
         // The disk may contain more than the node had reported, for example a vote.
         for state in states {
             self.on_vote(member, state)?;
@@ -253,6 +256,7 @@ impl Checks {
                 format!("node {} leads and truncates its log from {from}", host + 1)
             })?;
         }
+
         let committed: Vec<EntryDigest> = match &job.snapshot {
             Some(_) => self.committed.iter().map(|known| known.digest).collect(),
             None => Vec::new(),
@@ -263,6 +267,7 @@ impl Checks {
                 invariant: "I10 a log has no gaps",
                 what: format!("node {}: {what}", host + 1),
             })?;
+
         for (at, digest) in digests {
             // The first node with this entry decides what the others must have.
             let known = *self.prefixes.entry(at).or_insert(digest.prefix);
@@ -277,6 +282,7 @@ impl Checks {
                 },
             )?;
         }
+
         // After the writes above: a snapshot in the same write comes before its entries.
         self.on_memberships(host, job, raft)
     }
@@ -294,6 +300,7 @@ impl Checks {
         let Some(vote) = state.voted_for else {
             return Ok(());
         };
+
         let term = state.term;
         let known = *self.votes.entry((member, term)).or_insert(vote);
         hold(known == vote, "I13 a node votes once per term", || {
@@ -304,20 +311,24 @@ impl Checks {
     /// A node sends a message. What it claims has to be on its disk (I12).
     pub(crate) fn on_send(&self, host: usize, envelope: &Envelope) -> Checked {
         const NAME: &str = "I12 a node sends only what is durable";
+
         let image = &self.images[host];
         let node = host + 1;
         let term = envelope.term;
         let disk = image.hard_state().unwrap_or_default();
+
         hold(disk.term >= term, NAME, || {
             format!(
                 "node {node} sends in term {term}, but its disk has term {}",
                 disk.term
             )
         })?;
+
         // In a later term, the disk no longer has the earlier vote.
         let voted = |candidate: MemberId| {
             disk.term > term || (disk.term == term && disk.voted_for == Some(candidate))
         };
+
         match &envelope.message {
             Message::VoteResponse { granted: true, .. } => hold(voted(envelope.to), NAME, || {
                 format!(
@@ -355,9 +366,11 @@ impl Checks {
         hold(known == member, "I1 a term has one leader", || {
             format!("{known} and {member} lead in term {term}")
         })?;
+
         self.seen[host].leads = true;
         // The log that it was elected with. The no-op follows after it.
         self.seen[host].led_from = self.images[host].requested_last();
+
         // These are the entries that it must have (Raft paper §5.4, Leader Completeness).
         let needed = self.committed.partition_point(|entry| entry.by < term);
         let Some(last) = needed
@@ -366,6 +379,7 @@ impl Checks {
         else {
             return Ok(());
         };
+
         let index = Index(needed as u64);
         let has = self.images[host].requested(index);
         hold(
@@ -388,6 +402,7 @@ impl Checks {
         let seen = &mut self.seen[host];
         let term = raft.term();
         let commit = raft.commit();
+
         let grows = term >= seen.term && commit >= seen.commit && applied >= seen.applied;
         hold(
             grows,
@@ -398,6 +413,7 @@ impl Checks {
                 )
             },
         )?;
+
         let ordered = applied <= commit && commit <= raft.last().index;
         hold(ordered, "I10 applied ≤ committed ≤ last index", || {
             format!(
@@ -405,14 +421,17 @@ impl Checks {
                 raft.last()
             )
         })?;
+
         let from = seen.commit;
         seen.term = term;
         seen.commit = commit;
         seen.applied = applied;
         seen.leads = raft.role() == RoleName::Leader;
+
         if commit > from {
             self.on_commit(host, raft, from)?;
         }
+
         let seen = &mut self.seen[host];
         // Copied only after a change, because this runs after each step.
         if seen.membership.as_ref() != Some(raft.membership()) {
@@ -424,6 +443,7 @@ impl Checks {
     fn on_commit(&mut self, host: usize, raft: &Raft, from: Index) -> Checked {
         let node = host + 1;
         let commit = raft.commit();
+
         let first = Index(from.0.min(self.committed.len() as u64) + 1);
         for index in (first.0..=commit.0).map(Index) {
             let Some(digest) = self.images[host].requested(index) else {
@@ -433,6 +453,7 @@ impl Checks {
                     what,
                 });
             };
+
             let place = (index.0 - 1) as usize;
             if let Some(known) = self.committed.get(place) {
                 hold(
@@ -454,15 +475,18 @@ impl Checks {
                     .memberships
                     .iter()
                     .position(|(at, _)| at.index == index && at.term == digest.term);
+
                 // A committed membership replaces all earlier ones.
                 if let Some(newest) = newest {
                     let (at, _) = self.memberships[newest];
                     self.memberships
                         .retain(|(other, _)| other.index >= at.index);
                 }
+
                 self.is_on_a_quorum(host, index, digest, raft.membership())?;
             }
         }
+
         Ok(())
     }
 
@@ -478,6 +502,7 @@ impl Checks {
         // The membership may have changed in the same step.
         let good = self.has_quorum(index, digest, membership)
             || before.is_some_and(|before| self.has_quorum(index, digest, before));
+
         hold(
             good,
             "I7 a committed entry is on a majority of the disks",
@@ -497,10 +522,12 @@ impl Checks {
             let Some(known) = membership.member(*id) else {
                 return false;
             };
+
             let member = Some(MemberId {
                 node: *id,
                 incarnation: known.incarnation,
             });
+
             let here = self.members.iter().position(|now| *now == member);
             let here = here.and_then(|host| self.images.get(host));
             // A member that lost its disk had the entry when it acknowledged it.
@@ -511,6 +538,7 @@ impl Checks {
             let mut images = here.into_iter().chain(former.map(|(_, image)| image));
             images.any(|image| image.on_disk(index) == Some(digest))
         };
+
         // Replaced members do not answer any more, but still count.
         let half = |voters: &[NodeId], silent: usize| {
             let having = voters.iter().filter(|id| has(id)).count();
@@ -537,6 +565,7 @@ impl Checks {
         for entry in entries {
             let place = (entry.at.index.0 - 1) as usize;
             let node = host + 1;
+
             let committed = self.committed.get(place).map(|known| known.digest.term);
             hold(
                 committed == Some(entry.at.term),
@@ -548,6 +577,7 @@ impl Checks {
                     )
                 },
             )?;
+
             if self.states.len() <= place {
                 self.states.resize(place + 1, None);
             }
@@ -564,6 +594,7 @@ impl Checks {
                 },
             )?;
         }
+
         Ok(())
     }
 }

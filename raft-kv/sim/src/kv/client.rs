@@ -61,6 +61,7 @@ impl Client {
         let name = rights::name(setup, number);
         let mut config = user.config();
         config.user = name.clone();
+
         Self {
             machine: Machine::new(config, given.clone(), machine_seed),
             name,
@@ -101,6 +102,7 @@ impl Client {
         let Some(&connection) = self.names.get(&link) else {
             return;
         };
+
         if frame.kind == kind::RESPONSE {
             let response = wire::decode_response(frame.body);
             let response = response.expect("I27: a node sends only responses that can be decoded");
@@ -139,6 +141,7 @@ impl Client {
         let api::Request::Write(command) = request else {
             return;
         };
+
         let keys = matches!(
             command.operation,
             Some(api::Operation::Put(_, _) | api::Operation::Delete(_, _))
@@ -146,6 +149,7 @@ impl Client {
         if !self.mixes || !keys || !command.sequence.is_multiple_of(3) {
             return;
         }
+
         self.newer_open.extend(self.machine.request_of(request_id));
         // No real command needs the newer version, so this one only says that it does.
         if let Some(first) = body.first_mut() {
@@ -167,6 +171,7 @@ impl Client {
         let Some(at) = next.into_iter().chain(own).chain(governor).min() else {
             return;
         };
+
         // Otherwise, the client could wake up again and again at the same time.
         let at = at.max(now + Duration::from_micros(1));
         if self.woken_at.is_none_or(|planned| at < planned) {
@@ -195,11 +200,13 @@ impl Client {
         if let Some(write) = write {
             self.retries += u64::from(!self.sent.insert(write));
         }
+
         if let Some(key) = self.machine.stream_of(request_id)
             && let Some(address) = self.addresses.get(&connection)
         {
             self.user.sent(sim.now, key, address);
         }
+
         let Some(&link) = self.links.get(&connection) else {
             return;
         };
@@ -209,6 +216,7 @@ impl Client {
             link,
             write,
         });
+
         let mut body = wire::encode_request(request);
         self.age(request_id, request, &mut body);
         sim.emit(Effect::SendRequest {
@@ -228,6 +236,7 @@ fn given(setup: &Setup, number: usize) -> Vec<String> {
     if number == 0 {
         return (0..setup.hosts()).map(address).collect();
     }
+
     let mut rng = stream(setup.seed, Purpose::Clients, 1000 + number as u64);
     let one = rng.usize(0..setup.nodes);
     let initial_members = 0..setup.nodes;
@@ -245,9 +254,11 @@ impl Kv {
         let Some(client) = self.clients.get_mut(number) else {
             return;
         };
+
         if client.woken_at.is_some_and(|at| at <= now) {
             client.woken_at = None;
         }
+
         // At the end of a run, only the open operations continue.
         if !resting {
             let open = client.open.len();
@@ -256,6 +267,7 @@ impl Kv {
             let governor = client.governor.as_mut();
             let change = governor.and_then(|governor| governor.next_request(now));
             requests.extend(change.map(NewRequest::of));
+
             for NewRequest { ask, patience } in requests {
                 sim.emit(Effect::Trace(trace_events::asked(
                     number,
@@ -273,9 +285,11 @@ impl Kv {
                 self.open += 1;
             }
         }
+
         if let User::Watcher(watcher) = &mut client.user {
             watcher.act(now, resting, &mut client.machine);
         }
+
         client.machine.tick(now);
         self.act(number, sim);
     }
@@ -287,6 +301,7 @@ impl Kv {
         let Some(client) = self.clients.get_mut(number) else {
             return;
         };
+
         let mut ended = Vec::new();
         while let Some(output) = client.machine.next_output() {
             match output {
@@ -349,6 +364,7 @@ impl Kv {
                 }
             }
         }
+
         client.plan(now, number, resting, sim);
         for (operation, end) in ended {
             self.end(operation, end, sim);
@@ -360,6 +376,7 @@ impl Kv {
         self.open -= 1;
         self.acknowledged += u64::from(matches!(end, End::Replied { .. }));
         self.unknown += u64::from(matches!(end, End::Unknown(_)));
+
         let number = operation;
         let operation = &mut self.history[number];
         let client = operation.client;
@@ -369,6 +386,7 @@ impl Kv {
             &operation.ask,
             &end,
         )));
+
         operation.ended = Some((sim.now, end));
     }
 }

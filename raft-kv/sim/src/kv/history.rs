@@ -28,6 +28,7 @@ pub(super) fn describe(ask: &Ask, end: &End) -> String {
         Ask::Backup { address, .. } => format!("backup of {address}"),
         _ => unreachable!("no client makes another request"),
     };
+
     match end {
         End::Replied {
             reply: Reply::App(reply),
@@ -65,6 +66,7 @@ pub(super) fn output(end: &End) -> Option<Output> {
     let End::Replied { header, reply } = end else {
         return None;
     };
+
     match reply {
         // This attempt was not applied, but an earlier one may have been.
         Reply::Session(SessionReply::Expired) => None,
@@ -105,6 +107,7 @@ pub(super) fn concurrent_on_a_key(operations: &[Operation]) -> u64 {
             } => key,
             _ => continue,
         };
+
         // Without an answer, an operation can still take effect at any time.
         let end = operation
             .ended
@@ -115,6 +118,7 @@ pub(super) fn concurrent_on_a_key(operations: &[Operation]) -> u64 {
             .or_default()
             .push((nanos(operation.invoked), end));
     }
+
     spans
         .into_values()
         .map(|spans| concurrent(spans.into_iter()))

@@ -40,6 +40,7 @@ impl HistoryChecker<'_> {
         let executed = self.executed(oracle)?;
         self.order(oracle, &executed, marks)?;
         self.older_reads(oracle, marks)?;
+
         for effect in executed.values() {
             match effect.reply {
                 CommandReply::Transaction(TransactionReply {
@@ -61,6 +62,7 @@ impl HistoryChecker<'_> {
             let Some(effect) = oracle.effect(write) else {
                 continue;
             };
+
             if let Some(other) = executed.insert(number, effect) {
                 return Err(Violation {
                     invariant: "I15 a write is applied at most once",
@@ -73,6 +75,7 @@ impl HistoryChecker<'_> {
                 });
             }
         }
+
         for (number, operation) in self.operations.iter().enumerate() {
             let end = operation.ended.as_ref().map(|(_, end)| end);
             let wrong = match (end, executed.get(&number)) {
@@ -99,11 +102,13 @@ impl HistoryChecker<'_> {
                 }
                 _ => continue,
             };
+
             return Err(Violation {
                 invariant: LINEARIZABILITY,
                 what: format!("{wrong}: {}", self.describe(number)),
             });
         }
+
         Ok(executed)
     }
 
@@ -121,8 +126,10 @@ impl HistoryChecker<'_> {
             let Some(input) = input(&operation.ask) else {
                 continue;
             };
+
             let answer = operation.ended.as_ref();
             let answer = answer.and_then(|(at, end)| Some((*at, end, output(end)?)));
+
             // The model of the store does not include access rights, so they are checked here.
             let effect = executed.get(&number);
             let expected = effect.is_some_and(|effect| is_forbidden(&effect.reply));
@@ -141,6 +148,7 @@ impl HistoryChecker<'_> {
                 marks.hit(Mark::Forbidden);
                 continue;
             }
+
             let (place, outcome) = match (answer, executed.get(&number)) {
                 (Some((at, _, output)), Some(effect)) => {
                     let at = nanos(at);
@@ -155,6 +163,7 @@ impl HistoryChecker<'_> {
                 }
                 _ => continue,
             };
+
             let place = (place.0, place.1, operation.invoked);
             all.push((
                 place,
@@ -167,6 +176,7 @@ impl HistoryChecker<'_> {
                 },
             ));
         }
+
         // These end leases, which changes what clients see.
         for command in &oracle.leader_commands {
             let when = oracle.when(command.index);
@@ -181,6 +191,7 @@ impl HistoryChecker<'_> {
                 },
             ));
         }
+
         all.sort_by_key(|(place, _)| *place);
         let order: Vec<_> = all.iter().map(|(_, operation)| operation).collect();
         check_order(&StoreModel, &order).map_err(|violation| Violation {
@@ -204,6 +215,7 @@ impl HistoryChecker<'_> {
             let Some((at, end)) = operation.ended.as_ref().filter(|_| query.revision > 0) else {
                 continue;
             };
+
             let good = match end {
                 End::Replied {
                     header,
@@ -228,11 +240,13 @@ impl HistoryChecker<'_> {
                 },
                 _ => Ok(()),
             };
+
             good.map_err(|why| Violation {
                 invariant: "I14 an older revision never changes",
                 what: format!("{why}: {}", self.describe(number)),
             })?;
         }
+
         Ok(())
     }
 

@@ -52,6 +52,7 @@ impl LockChecker<'_> {
             self.one_holder(&lock, oracle, marks)?;
             guarded_writes(&lock, self.operations, marks)?;
         }
+
         let left: Vec<_> = oracle.state(oracle.last()).leases().collect();
         // They were not renewed for a long time, so they must have expired.
         hold(left.is_empty(), NAME_END, || {
@@ -67,16 +68,19 @@ impl LockChecker<'_> {
             let api::Operation::Expire(Expire { leases, .. }) = &command.operation else {
                 continue;
             };
+
             let ended = oracle.when(command.index);
             // A lease that was revoked before does not expire.
             let there = oracle.state(command.index - 1);
             let lives = self.lockers.iter().flat_map(|locker| locker.leases());
             let all = lives.filter(|held| leases.contains(&held.lease) && there.has(held.lease));
+
             for held in all {
                 marks.hit(Mark::LeaseExpired);
                 let Some(promise) = held.promises.iter().max_by_key(|promise| promise.asked) else {
                     continue;
                 };
+
                 // Long leases keep their remaining time when the leader changes. So several clocks
                 // matter.
                 let passed = match command.leader {
@@ -94,6 +98,7 @@ impl LockChecker<'_> {
                 })?;
             }
         }
+
         Ok(())
     }
 
@@ -109,21 +114,25 @@ impl LockChecker<'_> {
         let mut beliefs: Vec<(&Belief, Option<Loss>)> =
             all.map(|belief| (belief, loss(belief, oracle))).collect();
         beliefs.sort_by_key(|(belief, _)| belief.token);
+
         for (at, (belief, lost)) in beliefs.iter().enumerate() {
             marks.hit(Mark::LockHeld);
             if let Some(lost) = lost {
                 self.believes_no_news(belief, lost, marks)?;
             }
+
             for (earlier, lost) in &beliefs[..at] {
                 hold(earlier.token < belief.token, NAME_TOKEN, || {
                     format!("{belief:?} and {earlier:?} have the same token")
                 })?;
+
                 let (first, second) = if earlier.from <= belief.from {
                     (earlier, belief)
                 } else {
                     (belief, earlier)
                 };
                 let both = self.believes(first, second.from);
+
                 // The holder has released the lock, or another client has deleted the key (the
                 // second exception above).
                 let gone = lost.as_ref().filter(|lost| lost.lease_lives);
@@ -134,6 +143,7 @@ impl LockChecker<'_> {
                     }
                     continue;
                 }
+
                 hold(earlier.from <= belief.from, NAME_TOKEN, || {
                     format!("{earlier:?} comes after {belief:?}")
                 })?;
@@ -141,10 +151,12 @@ impl LockChecker<'_> {
                     format!("{belief:?} and {earlier:?} hold the lock at the same time")
                 })?;
             }
+
             if at > 0 && beliefs[at - 1].0.client != belief.client {
                 marks.hit(Mark::LockHandedOver);
             }
         }
+
         Ok(())
     }
 
@@ -153,9 +165,11 @@ impl LockChecker<'_> {
         let Some(learned_at) = self.told_at(belief, lost.revision) else {
             return Ok(());
         };
+
         if lost.lease_lives && belief.given_up == Some(learned_at) {
             marks.hit(lost.mark);
         }
+
         let gave_up = belief
             .given_up
             .is_some_and(|given_up| given_up <= learned_at);
@@ -173,12 +187,14 @@ impl LockChecker<'_> {
         let own = queue::key(&belief.lock, belief.lease);
         let client = |locker: &&&Locker| locker.number == belief.client;
         let locker = self.lockers.iter().find(client)?;
+
         let streams = locker.watches.streams().iter();
         let watched = streams.flat_map(|stream| &stream.messages).filter(|(_, message)| {
             matches!(message, WatchMessage::Changes { changes, .. } if changes.iter().any(|change| {
                 change.revision == revision && change.events.iter().any(|event| *key(event) == own)
             }))
         });
+
         let read = self.operations.iter().filter_map(|operation| {
             let (at, end) = operation.ended.as_ref()?;
             let is_own = operation.client == belief.client
@@ -189,6 +205,7 @@ impl LockChecker<'_> {
                 _ => None,
             }
         });
+
         watched.map(|(at, _)| *at).chain(read).min()
     }
 
@@ -197,12 +214,14 @@ impl LockChecker<'_> {
     fn believes(&self, belief: &Belief, at: Time) -> bool {
         let held = self.lockers.iter().flat_map(|locker| locker.leases());
         let mut held = held.filter(|held| held.lease == belief.lease);
+
         let relies = |held: &HeldLease| {
             held.promises.iter().any(|promise| {
                 let aged = self.clocks.most_between(promise.asked, at);
                 promise.answered <= at && at < promise.until && aged < held.ttl
             })
         };
+
         belief.given_up.is_none_or(|given_up| at < given_up) && held.any(relies)
     }
 }
@@ -220,7 +239,9 @@ fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
         };
         Some((revision, mark))
     });
+
     let (revision, mark) = changes.next()?;
+
     // Without its lease, the key still keeps its place in the queue.
     let has_place = |mark: Mark| mark == Mark::LockLeaseRemoved;
     let gone = if has_place(mark) {
@@ -228,6 +249,7 @@ fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
     } else {
         Some((revision, mark))
     };
+
     Some(Loss {
         revision,
         mark,
@@ -243,6 +265,7 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
         let Some((_, End::Replied { reply, .. })) = &operation.ended else {
             continue;
         };
+
         if let Ask::Read {
             read: Read::Query(query),
             ..
@@ -252,6 +275,7 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
         {
             marks.hit(Mark::LockKeyRead);
         }
+
         let Some(token) = guards(&operation.ask, lock) else {
             continue;
         };
@@ -268,6 +292,7 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
             _ => {}
         }
     }
+
     // In the order of the revisions, because answers can overtake each other.
     written.sort_unstable();
     for pair in written.windows(2) {
@@ -280,6 +305,7 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
             )
         })?;
     }
+
     Ok(())
 }
 
@@ -290,6 +316,7 @@ fn guards(ask: &Ask, lock: &Bytes) -> Option<Token> {
         Ask::Write(api::Operation::Transaction(transaction)) => &transaction.conditions,
         _ => return None,
     };
+
     conditions.iter().find_map(|condition| match condition {
         Condition {
             keys: api::KeyRange::Key(key),

@@ -27,6 +27,7 @@ impl Locker {
     pub(super) fn step(&mut self, now: Time, machine: &mut Machine) -> Option<NewRequest> {
         let lease = self.lease();
         let won = self.won.clone();
+
         let ask = match self.stage {
             Stage::Idle => {
                 // Most clients want the same lock, so that they have to wait.
@@ -77,6 +78,7 @@ impl Locker {
                 }),
             },
         };
+
         self.asked += 1;
         Some(NewRequest::of(ask))
     }
@@ -95,11 +97,13 @@ impl Locker {
                 ..Put::new(other.key.clone(), value.clone())
             })
         };
+
         let then = match (other.lease, self.rng.u8(0..3)) {
             (0, _) | (_, 0) => vec![delete],
             (lease, 1) => vec![delete, put(lease)],
             _ => vec![put(0)],
         };
+
         let lease = Field::Lease(other.lease);
         Ask::Write(Operation::Transaction(Transaction {
             conditions: vec![Condition::new(other.key.clone(), Relation::Equal, lease)],
@@ -144,6 +148,7 @@ impl Locker {
                 ..Put::default()
             })
         };
+
         Ask::Write(Operation::Transaction(Transaction {
             conditions: vec![won.holds()],
             then: vec![put(key, 0), put(self.member(), lease)],
@@ -163,6 +168,7 @@ impl Locker {
                 vec![Condition::new(key, Relation::Equal, Field::Lease(lease))],
             ));
         }
+
         Ask::Write(Operation::Put(
             Put {
                 key,

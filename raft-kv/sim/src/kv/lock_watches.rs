@@ -69,6 +69,7 @@ impl KeyWatches {
             from: seen + 1,
             want_previous: false,
         };
+
         let key = Some(machine.open_stream(now, watch.clone()));
         self.streams.push(Stream::new(watch));
         let stream = self.streams.len() - 1;
@@ -123,6 +124,7 @@ impl KeyWatches {
             Some(own) => (own, true),
             None => (self.before.as_mut().filter(is_it)?, false),
         };
+
         let changed = match &message {
             WatchMessage::Changes { changes, .. } => changes
                 .iter()
@@ -130,11 +132,13 @@ impl KeyWatches {
             WatchMessage::Progress { .. } | WatchMessage::Ended(_) => false,
         };
         let ended = matches!(message, WatchMessage::Ended(_));
+
         let stream = &mut self.streams[watch.stream];
         stream.messages.push((now, message));
         if ended {
             watch.key = None;
         }
+
         if is_own {
             return match (changed, ended) {
                 (true, _) => Some(News::Lost),
@@ -142,6 +146,7 @@ impl KeyWatches {
                 _ => None,
             };
         }
+
         // One change is enough, because the client then looks at the queue again.
         if changed {
             stream.stopped = true;

@@ -111,6 +111,7 @@ impl Locker {
         if !self.urgent.is_empty() {
             return Time::ZERO;
         }
+
         let step = self.awaits.is_none().then_some(self.next_at);
         let held = self.held.as_ref();
         let keep = held.filter(|_| !self.keeping && !self.forsakes);
@@ -123,6 +124,7 @@ impl Locker {
         if !self.urgent.is_empty() {
             return std::mem::take(&mut self.urgent);
         }
+
         let mut wishes = Vec::new();
         if self.held.as_ref().is_some_and(|held| held.until() <= now) {
             // A process that was suspended writes before it looks at the clock.
@@ -134,6 +136,7 @@ impl Locker {
             }
             self.lose(now, machine);
         }
+
         if let Some(held) = &self.held
             && !self.keeping
             && !self.forsakes
@@ -146,6 +149,7 @@ impl Locker {
                 patience: held.ttl / 3,
             });
         }
+
         if self.awaits.is_none() && now >= self.next_at {
             self.next_at = now + until_next(&mut self.rng, self.pause);
             if let Stage::Holding { .. } = self.stage
@@ -157,6 +161,7 @@ impl Locker {
                 wishes.push(wish);
             }
         }
+
         wishes
     }
 
@@ -172,6 +177,7 @@ impl Locker {
                 return None;
             }
         };
+
         self.give_up(now, machine);
         self.awaits = Some(now);
         Some(NewRequest::of(Ask::Write(operation)))
@@ -180,6 +186,7 @@ impl Locker {
     /// Leaves the queue and gives up the lock.
     pub(super) fn give_up(&mut self, now: Time, machine: &mut Machine) {
         self.watches.stop(now, machine);
+
         if let Some(belief) = self.beliefs.last_mut() {
             belief.given_up.get_or_insert(now);
         }
@@ -192,6 +199,7 @@ impl Locker {
     fn lose(&mut self, now: Time, machine: &mut Machine) {
         self.give_up(now, machine);
         self.former.extend(self.held.take());
+
         self.stage = Stage::Idle;
         self.forsakes = false;
         self.keeping = false;
@@ -207,6 +215,7 @@ impl Locker {
             let revoke = Operation::Revoke(Revoke { lease });
             self.urgent.push(NewRequest::of(Ask::Write(revoke)));
         }
+
         self.lose(now, machine);
     }
 
@@ -238,6 +247,7 @@ impl Locker {
         let Some(own) = missed.cloned() else {
             return;
         };
+
         match end {
             End::Replied {
                 header,
@@ -264,14 +274,17 @@ impl Locker {
         let (Some(held), Some(QueuePosition { own, before })) = (&self.held, place) else {
             return self.lose(now, machine);
         };
+
         // The lease may have expired. `next_requests` notices that.
         if held.until() <= now {
             return;
         }
+
         let token = own.create_revision;
         if self.stage == Stage::Leased {
             self.watches.guard(now, own, token, machine);
         }
+
         if let Some(before) = before {
             self.stage = Stage::Waiting { token };
             let seen = seen.unwrap_or(token);
@@ -283,6 +296,7 @@ impl Locker {
                 key: queue::key(&self.lock, held.lease),
                 token,
             });
+
             self.let_go_at = now + until_next(&mut self.rng, Duration::from_millis(1500));
             self.beliefs.push(Belief {
                 client: self.number,
@@ -311,6 +325,7 @@ impl Locker {
         {
             return self.kept(*lease, asked, end, now, machine);
         }
+
         if let Ask::Read {
             read: Read::Query(query),
             ..
@@ -319,10 +334,12 @@ impl Locker {
         {
             return self.has_read(key, end, now, machine);
         }
+
         // After it lost a lease, it starts again. Answers to older requests do not matter then.
         if self.awaits.take_if(|awaited| *awaited == asked).is_none() {
             return;
         }
+
         match ask {
             Ask::Write(Operation::Grant(Grant { ttl_ms, .. })) => {
                 if let Some(CommandReply::Granted(GrantReply { lease })) = command(end) {
@@ -380,6 +397,7 @@ impl Locker {
         let Some(held) = self.held.as_mut().filter(|held| held.lease == lease) else {
             return;
         };
+
         self.keeping = false;
         let ended = matches!(end, End::NotApplied(failure)
             if failure.cause == Cause::Refused(RequestError::App(KvError::NoSuchLease)));

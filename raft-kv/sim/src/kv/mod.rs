@@ -337,6 +337,7 @@ impl App for Kv {
             header: header(context),
             body,
         };
+
         self.note_shown(context, &user, &response);
         Self::reply(sim, waiter, &response);
     }

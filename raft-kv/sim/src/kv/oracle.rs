@@ -72,6 +72,7 @@ impl Oracle {
             changes: Vec::new(),
             access: (0, Access::default()),
         };
+
         let mut retries = Retries::default();
         for entry in applied.entries() {
             let index = oracle.states.len() as u64;
@@ -81,6 +82,7 @@ impl Oracle {
                     entry.at
                 )));
             }
+
             let mut state = oracle.state(index - 1).clone();
             let mut oldest = oracle.oldest(index - 1);
             if let Some(payload) = &entry.command {
@@ -130,15 +132,18 @@ impl Oracle {
                     _ => {}
                 }
             }
+
             if state.revision() > oracle.newest() {
                 oracle.made.push(index);
                 let changes = oracle.state(index - 1).changes_to(&state);
                 oracle.changes.push(changes);
             }
+
             oracle.oldest.push(oldest);
             oracle.states.push(state);
             oracle.whens.push(entry.when);
         }
+
         Ok(oracle)
     }
 
@@ -148,6 +153,7 @@ impl Oracle {
         if set.expected_version != version {
             return Ok(CommandReply::Refused(Refusal::AccessChanged { version }));
         }
+
         let access = set.access().map_err(|error| wrong(error.to_string()))?;
         if access != self.access.1 {
             self.access = (version + 1, access);
@@ -238,6 +244,7 @@ impl Oracle {
         let RevisionError::Compacted { oldest } = why else {
             return Err(format!("revision {revision}: {why}"));
         };
+
         let then = self.whens.partition_point(|when| *when <= by);
         let known = &self.oldest[..then];
         let newest = self.state(then as u64 - 1).revision();
@@ -245,6 +252,7 @@ impl Oracle {
         if revision < oldest && (known.contains(&oldest) || is_lacking) {
             return Ok(());
         }
+
         Err(format!(
             "revision {revision}: {why}, but the oldest one was {}",
             known.last().copied().unwrap_or_default()
@@ -295,6 +303,7 @@ fn compact(revision: Revision, newest: Revision, oldest: &mut Revision) -> Comma
     if revision > newest {
         return CommandReply::Refused(Refusal::FutureRevision);
     }
+
     let compacted = revision > *oldest;
     *oldest = revision.max(*oldest);
     CommandReply::Compacted(CompactReply {
@@ -374,6 +383,7 @@ impl Retries {
         let Some(session) = self.0.get_mut(&command.session) else {
             return false;
         };
+
         // The rules for sessions, written a second time to check those of the store.
         let sequence = command.sequence;
         let acknowledged = command.first_outstanding.min(sequence);
@@ -382,6 +392,7 @@ impl Retries {
         if sequence < first || session.done.contains(&sequence) {
             return false;
         }
+
         let refused = session
             .refused
             .is_some_and(|(low, high)| (low..=high).contains(&sequence));
@@ -390,6 +401,7 @@ impl Retries {
             session.refused = Some((low.min(sequence), high.max(sequence)));
             return false;
         }
+
         session.done.insert(sequence)
     }
 }

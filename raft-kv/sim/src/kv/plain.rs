@@ -72,11 +72,13 @@ impl Plain {
     /// Generates a request.
     fn draw(&mut self, rng: &mut Rng) -> Ask {
         self.asked += 1;
+
         // Half of the requests are for one key, so that they conflict.
         let which = if rng.bool() { 0 } else { rng.u64(0..KEYS) };
         let key = Bytes::from(format!("key{which}"));
         let value = format!("{}.{}", self.number, self.asked);
         let value = padded(value, self.has_large_values && self.asked.is_multiple_of(2));
+
         let seen = self.seen.get(&key).cloned();
         let conditions = match (rng.u8(0..6), seen) {
             (0, _) => vec![Condition::absent(key.clone())],
@@ -84,6 +86,7 @@ impl Plain {
             (2, Some((_, value))) => vec![Condition::value(key.clone(), value)],
             _ => Vec::new(),
         };
+
         let operation = match rng.u8(0..10) {
             0..=4 => api::Operation::Put(
                 Put {
@@ -109,6 +112,7 @@ impl Plain {
                 };
             }
         };
+
         Ask::Write(operation)
     }
 }

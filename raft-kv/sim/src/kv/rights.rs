@@ -60,6 +60,7 @@ impl Governor {
         if !has_users(setup) || client != first_locker(setup) {
             return None;
         }
+
         Some(Self {
             rng: stream(setup.seed, Purpose::Coordination, (1 << 17) + 1),
             users: (0..setup.clients())
@@ -79,6 +80,7 @@ impl Governor {
         if now < self.next_at {
             return None;
         }
+
         self.next_at = now + until_next(&mut self.rng, Duration::from_secs(4));
         let access = self.draw();
         let set = SetAccess::new(self.version, &access);
@@ -106,6 +108,7 @@ impl Governor {
             }],
             ..Role::default()
         };
+
         let mut user = |_: &String| User {
             grants: (0..self.rng.usize(0..=3))
                 .map(|_| grant(&mut self.rng))
@@ -121,6 +124,7 @@ impl Governor {
             .iter()
             .map(|name| (name.clone(), user(name)))
             .collect();
+
         Access {
             // Usually closed, because open access refuses hardly anything.
             closed: self.rng.u8(0..4) > 0,
@@ -148,10 +152,12 @@ fn may(access: &Access, user: &[u8], key: &[u8], right: fn(Rights) -> bool) -> b
     if !access.closed || user == ADMIN.as_bytes() {
         return true;
     }
+
     let name = String::from_utf8_lossy(user);
     let Some(user) = access.users.get(&*name) else {
         return false;
     };
+
     let of_roles = user
         .roles
         .iter()
@@ -222,6 +228,7 @@ pub(super) fn check_shown(access: &Access, user: &[u8], reply: &Reply) -> Result
         Reply::App(KvReply::Watch(WatchReply::Changes { changes, .. })) => shown(changes),
         _ => return Ok(()),
     };
+
     match keys
         .iter()
         .find(|kv| !may(access, user, &kv.key, Rights::read))

@@ -62,6 +62,7 @@ impl Watching {
                 ..Bounds::default()
             }
         };
+
         Self {
             bounds,
             nodes: (0..hosts).map(|_| Watchers::new(bounds)).collect(),
@@ -105,6 +106,7 @@ impl Watching {
 
     pub(super) fn client_closed(&mut self, host: usize, link: LinkId) {
         self.nodes[host].end_connection(link);
+
         let lost = self
             .in_flight
             .extract_if((link, 0)..=(link, u64::MAX), |_, _| true);
@@ -142,10 +144,12 @@ impl Kv {
         if frame.kind != kind::REQUEST {
             return ClientRequest::HangUp;
         }
+
         let waiter = Waiter {
             link,
             request_id: frame.request_id,
         };
+
         let host = host(context);
         let caller = self.caller(link);
         let admission = Admission::<KvService> {
@@ -160,6 +164,7 @@ impl Kv {
                 has_caught_up: caller.user.is_empty() || context.view.hears_leader,
             },
         };
+
         let body = frame.body;
         let request = decode(&body);
         match request.and_then(|request| admission.admit(wire::command_in(&body), request)) {
@@ -235,11 +240,13 @@ impl Kv {
         let watchers = &mut self.watching.nodes[host];
         let (notifications, mut more) =
             watchers.poll(context.machine, context.storage.archive(), now_ms);
+
         // The result counts in the next round. Until then, the watch may end or lose its rights.
         if let Some(read) = watchers.take_read() {
             watchers.finish_read(read.run());
             more = true;
         }
+
         let header = header(context);
         for (id, Notification { body, bytes }) in notifications {
             self.watching.sent(host, id, bytes);
@@ -248,11 +255,13 @@ impl Kv {
                 link: id.0,
                 request_id: id.1,
             };
+
             let response = Response { header, body };
             let user = self.caller(waiter.link).user;
             self.note_shown(context, &user, &response);
             Self::reply(sim, waiter, &response);
         }
+
         more
     }
 

@@ -24,6 +24,7 @@ pub(super) fn check(
     if revisions.is_empty() {
         return Ok(());
     }
+
     marks.hit(Mark::HistoryInFiles);
     let step = (revisions.end - revisions.start).div_ceil(READS) as usize;
     let mut reads = revisions.clone().step_by(step);
@@ -46,6 +47,7 @@ fn check_keys(
         revision,
         ..Query::new(KeyRange::Prefix(Bytes::new()))
     };
+
     let found = read_with_evicted(|fetch| archive.query(store, &query, usize::MAX, fetch));
     let then = oracle.at_revision(revision);
     match (&found, then) {
@@ -75,18 +77,21 @@ fn check_changes(
         last,
         bytes_max: u64::MAX,
     };
+
     // The oracle finds changes by comparing two states, so it does not know their order within a
     // revision.
     let sorted = |mut events: Vec<Event>| {
         events.sort_by(|a, b| key(a).cmp(key(b)));
         events
     };
+
     while read.from.revision <= last {
         let chunk = read.run().map_err(|error| error.to_string())?;
         // Without progress, this loop would never end.
         if chunk.next <= read.from {
             return Err(format!("no file has revision {}", read.from.revision));
         }
+
         let mut changes = chunk.changes.into_iter().peekable();
         for revision in read.from.revision..chunk.next.revision {
             let found = changes.next_if(|change| change.revision == revision);
@@ -96,7 +101,9 @@ fn check_changes(
                 return Err(format!("revision {revision} did not change {found:?}"));
             }
         }
+
         read.from = chunk.next;
     }
+
     Ok(())
 }

@@ -24,6 +24,7 @@ pub(super) fn asked(client: usize, operation: usize, ask: &Ask) -> TraceEvent {
         Ask::Backup { address, .. } => format!("backup of {address}"),
         _ => unreachable!("no client makes another request"),
     };
+
     TraceEvent::Asked {
         client,
         operation,
@@ -38,6 +39,7 @@ pub(super) fn ended(client: usize, operation: usize, ask: &Ask, end: &End) -> Tr
         End::NotApplied(_) => Outcome::NotApplied,
         End::Unknown(_) => Outcome::Unknown,
     };
+
     TraceEvent::Answered {
         client,
         operation,
@@ -60,6 +62,7 @@ fn write_in_words(write: &Operation) -> String {
         Operation::Put(_, conditions) | Operation::Delete(_, conditions) => conditions.len(),
         other => return format!("{other:?}"),
     };
+
     let condition = if conditions > 0 { " if" } else { "" };
     let keys = write.keys().map(|keys| keys.to_string());
     format!("{} {}{condition}", write.name(), keys.unwrap_or_default())

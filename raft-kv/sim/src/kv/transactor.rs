@@ -71,6 +71,7 @@ impl Transactor {
         let End::Replied { header, reply } = end else {
             return;
         };
+
         self.newest = self.newest.max(header.revision);
         if let Reply::App(KvReply::Query(reply)) = reply {
             for kv in &reply.kvs {
@@ -142,6 +143,7 @@ impl Transactor {
             0 => KeyRange::Prefix(Bytes::new()),
             _ => self.range(),
         };
+
         let sort_by = match self.rng.u8(0..8) {
             0 => SortBy::CreateRevision,
             1 => SortBy::ModRevision,
@@ -149,12 +151,14 @@ impl Transactor {
             3 => SortBy::Value,
             _ => SortBy::Key,
         };
+
         let newest = self.newest;
         // Usually without a bound, because several bounds rarely leave any key.
         let mut bound = || match self.rng.u8(0..8) {
             0 => newest.saturating_sub(self.rng.u64(0..60)),
             _ => 0,
         };
+
         Query {
             min_create_revision: bound(),
             max_create_revision: bound(),
@@ -187,6 +191,7 @@ impl Transactor {
         let Some(kv) = self.seen.get(&key).cloned() else {
             return Condition::absent(key);
         };
+
         match self.rng.u8(0..8) {
             0 => Condition::absent(key),
             1 => Condition::mod_revision(key, kv.mod_revision),
@@ -218,9 +223,11 @@ impl Transactor {
         let about = conditions
             .first()
             .map(|condition| condition.keys.start().clone());
+
         let then = (0..self.rng.usize(1..=4)).map(|part| self.step(part, about.as_ref()));
         let then = then.collect();
         let otherwise = (4..4 + self.rng.usize(0..=2)).map(|part| self.step(part, None));
+
         Transaction {
             otherwise: otherwise.collect(),
             conditions,

@@ -44,6 +44,7 @@ impl User {
         if number < setup.clients {
             return Self::Plain(Plain::new(number, setup.tuning.has_large_values, rng));
         }
+
         let own = stream(setup.seed, Purpose::Coordination, 100 + number as u64);
         let Coordination {
             transactors,
@@ -75,6 +76,7 @@ impl User {
             Self::Locker(user) => return user.next_requests(now, machine),
             Self::Watcher(_) => return Vec::new(),
         };
+
         asks.into_iter().map(NewRequest::of).collect()
     }
 
@@ -96,6 +98,7 @@ impl User {
         if let Self::Watcher(user) = self {
             config.stream_bytes_max = user.bytes_max();
         }
+
         config.stream_check = Duration::from_millis(200);
         config.stream_silence = Duration::from_secs(8);
         config

@@ -24,6 +24,7 @@ pub(super) fn judge(stream: &Stream, oracle: &Oracle, marks: &mut Marks) -> Resu
         part: Vec::new(),
         ended: false,
     };
+
     for (number, (at, message)) in stream.messages.iter().enumerate() {
         follower.hear(*at, message, marks).map_err(|what| Violation {
             invariant: NAME,
@@ -35,6 +36,7 @@ pub(super) fn judge(stream: &Stream, oracle: &Oracle, marks: &mut Marks) -> Resu
             ),
         })?;
     }
+
     let moved = stream.at.windows(2).any(|pair| pair[0].1 != pair[1].1);
     if moved && !stream.messages.is_empty() {
         marks.hit(Mark::WatchMoved);
@@ -42,9 +44,11 @@ pub(super) fn judge(stream: &Stream, oracle: &Oracle, marks: &mut Marks) -> Resu
     for _ in 0..stream.rested {
         marks.hit(Mark::WatchRested);
     }
+
     if stream.stopped || follower.ended {
         return Ok(());
     }
+
     // The cluster has recovered and was idle for some time, so the watch must be up to date.
     match follower.untold(oracle.newest()) {
         None => Ok(()),
@@ -89,6 +93,7 @@ impl WatchChecker<'_> {
             }
             WatchMessage::Progress { revision } => {
                 marks.hit(Mark::WatchProgress);
+
                 self.is_made(*revision, at)?;
                 if revision + 1 < self.next {
                     return Err(format!("progress went back to revision {revision}"));
@@ -96,16 +101,19 @@ impl WatchChecker<'_> {
                 if let Some(untold) = self.untold(*revision) {
                     return Err(format!("revision {untold} was skipped"));
                 }
+
                 self.next = revision + 1;
                 Ok(())
             }
             WatchMessage::Ended(failure) => {
                 self.ended = true;
+
                 // The user has lost the right to read these keys.
                 if let Cause::Refused(RequestError::App(KvError::Forbidden(_))) = failure.cause {
                     marks.hit(Mark::WatchForbidden);
                     return Ok(());
                 }
+
                 match compacted(failure) {
                     Some(why) => {
                         marks.hit(Mark::WatchCompacted);
@@ -121,6 +129,7 @@ impl WatchChecker<'_> {
     fn change(&mut self, at: Time, change: &Change, unfinished: bool) -> Result<(), String> {
         let revision = change.revision;
         self.is_made(revision, at)?;
+
         if revision < self.next {
             return Err(format!(
                 "revision {revision} was received after {}",
@@ -130,16 +139,19 @@ impl WatchChecker<'_> {
         if let Some(untold) = self.untold(revision - 1) {
             return Err(format!("revision {untold} was skipped before {revision}"));
         }
+
         self.next = revision;
         self.part.extend(change.events.iter().cloned());
         if unfinished {
             return Ok(());
         }
+
         let mut received = std::mem::take(&mut self.part);
         // The order within a revision does not matter.
         received.sort_by(|a, b| key(a).cmp(key(b)));
         let expected = self.expected(revision);
         self.next = revision + 1;
+
         if self.oracle.are_events(revision, &received, &expected) {
             Ok(())
         } else {
@@ -169,6 +181,7 @@ impl WatchChecker<'_> {
             .filter(|event| watch.keys.contains(key(event)))
             .cloned()
             .collect();
+
         if !watch.want_previous {
             for event in &mut events {
                 match event {
@@ -177,6 +190,7 @@ impl WatchChecker<'_> {
                 }
             }
         }
+
         events.sort_by(|a, b| key(a).cmp(key(b)));
         events
     }

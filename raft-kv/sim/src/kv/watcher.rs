@@ -92,10 +92,12 @@ impl Watcher {
                 machine.taken(now, key, bytes);
             }
         }
+
         if resting || now < self.next_at {
             return;
         }
         self.next_at = now + until_next(&mut self.rng, self.pause);
+
         // Ends a watch now and then, even if there is room for more.
         if self.open.len() >= self.open_max || self.rng.u8(0..8) == 0 {
             let which = self.rng.usize(0..self.open.len().max(1));
@@ -105,6 +107,7 @@ impl Watcher {
                 machine.close_stream(now, key);
             }
         }
+
         for &key in self.open.keys() {
             let revision = self.newest;
             machine.send_on_stream(now, key, |request| KvRequest::WatchProgress {
@@ -112,6 +115,7 @@ impl Watcher {
                 revision,
             });
         }
+
         while self.open.len() < self.open_max {
             let watch = self.draw();
             let key = machine.open_stream(now, watch.clone());
@@ -132,6 +136,7 @@ impl Watcher {
         let Some(&number) = self.open.get(&key) else {
             return;
         };
+
         let revision = match &message {
             WatchMessage::Changes { changes, .. } => {
                 changes.last().map_or(0, |change| change.revision)
@@ -140,6 +145,7 @@ impl Watcher {
             WatchMessage::Ended(_) => 0,
         };
         self.newest = self.newest.max(revision);
+
         let stream = &mut self.streams[number];
         let bytes = message.bytes();
         if bytes > 0 {
@@ -147,6 +153,7 @@ impl Watcher {
             stream.ahead += bytes;
             stream.rested += u64::from(stream.ahead > self.bytes_max);
         }
+
         if let WatchMessage::Ended(_) = message {
             self.open.remove(&key);
         }
@@ -165,6 +172,7 @@ impl Watcher {
                 };
             }
         }
+
         let key = |name: &'static str| Bytes::from_static(name.as_bytes());
         let keys = match self.rng.u8(0..8) {
             0 => KeyRange::Key(key("key0")),
@@ -175,6 +183,7 @@ impl Watcher {
             5 => KeyRange::Prefix(key("member")),
             which => queue::keys(LOCKS[usize::from(which) % LOCKS.len()].as_bytes()),
         };
+
         let from = match self.rng.u8(0..4) {
             0 => 1,
             1 => self.newest.saturating_sub(self.rng.u64(0..60)) + 1,
@@ -182,6 +191,7 @@ impl Watcher {
             2 => self.newest + self.rng.u64(1..20),
             _ => self.newest + 1,
         };
+
         Watch {
             keys,
             from,

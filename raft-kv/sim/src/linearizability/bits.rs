@@ -17,12 +17,14 @@ impl Bits {
         let Some(at) = (number / WORD).checked_sub(self.full) else {
             return;
         };
+
         if self.words.len() <= at {
             self.words.resize(at + 1, 0);
         }
         if let Some(word) = self.words.get_mut(at) {
             *word |= 1 << (number % WORD);
         }
+
         while self.words.first() == Some(&u64::MAX) {
             self.words.remove(0);
             self.full += 1;
@@ -36,9 +38,11 @@ impl Bits {
             self.words.splice(0..0, ones);
             self.full = at;
         }
+
         if let Some(word) = self.words.get_mut(at - self.full) {
             *word &= !(1 << (number % WORD));
         }
+
         while self.words.last() == Some(&0) {
             self.words.pop();
         }
@@ -96,6 +100,7 @@ mod tests {
         fn it_is_a_set(steps in prop::collection::vec((0..300_usize, 0..4_u8), 0..900), dense in 0..300_usize) {
             let mut set: BTreeSet<usize> = (0..dense).collect();
             let mut ours = bits(&set);
+
             for (number, what) in steps {
                 if what == 0 {
                     set.remove(&number);
@@ -104,6 +109,7 @@ mod tests {
                     set.insert(number);
                     ours.insert(number);
                 }
+
                 prop_assert_eq!(&ours, &bits(&set));
                 prop_assert_eq!(ours.contains(number), what != 0);
                 prop_assert_eq!(ours.next_absent(number), (number..).find(|n| !set.contains(n)).unwrap());

@@ -86,6 +86,7 @@ impl<I, O> History<I, O> {
     pub fn invoke(&mut self, client: u64, input: I, at: u64) -> OperationId {
         let id = OperationId(self.next);
         self.next += 1;
+
         self.operations.insert(
             id,
             Operation {
@@ -108,12 +109,14 @@ impl<I, O> History<I, O> {
     pub fn complete(&mut self, id: OperationId, output: O, at: u64) {
         let operation = self.operations.get_mut(&id);
         let operation = operation.unwrap_or_else(|| panic!("{id:?} is not in this history"));
+
         assert!(
             operation.output().is_none() && operation.invoked <= at,
             "{id:?}, invoked at {}, cannot be answered at {at}: {:?}",
             operation.invoked,
             operation.returned()
         );
+
         operation.outcome = Outcome::Returned { output, at };
     }
 

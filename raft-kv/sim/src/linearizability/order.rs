@@ -31,6 +31,7 @@ pub fn check_order<M: Model>(
                 .collect(),
         })
     };
+
     let mut states = vec![model.initial()];
     let mut asked_last = 0;
     for (at, operation) in order.iter().enumerate() {
@@ -43,6 +44,7 @@ pub fn check_order<M: Model>(
             return Err(violation(at, reason));
         }
         asked_last = asked_last.max(operation.invoked);
+
         // After an operation without an answer, several states can be possible.
         let next: Vec<M::State> = states
             .iter()
@@ -52,7 +54,9 @@ pub fn check_order<M: Model>(
             let reason = format!("it does not fit {:?}", states.first());
             return Err(violation(at, reason));
         }
+
         states = next;
     }
+
     Ok(())
 }

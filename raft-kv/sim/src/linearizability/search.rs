@@ -116,6 +116,7 @@ impl<'a, M: Model> Search<'a, M> {
             let Some(top) = path.last_mut() else {
                 return Some(false);
             };
+
             if let Some((choice, state)) = self.next(top)? {
                 self.place(choice);
                 if self.is_new(&state) {
@@ -130,6 +131,7 @@ impl<'a, M: Model> Search<'a, M> {
                 }
             }
         }
+
         Some(true)
     }
 
@@ -163,6 +165,7 @@ impl<'a, M: Model> Search<'a, M> {
             candidates.push(at);
             at = self.placed.next_absent(at + 1);
         }
+
         (candidates, deadline)
     }
 
@@ -173,14 +176,17 @@ impl<'a, M: Model> Search<'a, M> {
             if let Some(next) = frame.next.pop() {
                 return Some(Some(next));
             }
+
             let Some(choice) = self.choose(frame) else {
                 return Some(None);
             };
+
             self.steps += 1;
             if self.steps > self.budget {
                 self.steps = self.budget;
                 return None;
             }
+
             let operation = self.operation(choice)?;
             let states = self
                 .model
@@ -198,6 +204,7 @@ impl<'a, M: Model> Search<'a, M> {
         if let Some(at) = frame.answered.pop() {
             return Some(Choice::Answered(at));
         }
+
         loop {
             let at = frame.open;
             let open = self.open.get(at)?;
@@ -205,6 +212,7 @@ impl<'a, M: Model> Search<'a, M> {
             if open.operation.invoked > frame.deadline {
                 return None;
             }
+
             frame.open += 1;
             let in_turn = open.before.is_none_or(|before| self.used.contains(before));
             if in_turn && !self.used.contains(at) {
@@ -267,6 +275,7 @@ impl<'a, M: Model> Search<'a, M> {
         if !self.stuck.as_ref().is_none_or(further) {
             return;
         }
+
         if let Some(top) = path.last() {
             self.stuck = Some(Stuck {
                 placed: path.iter().filter_map(|frame| frame.placed).collect(),
@@ -282,6 +291,7 @@ impl<'a, M: Model> Search<'a, M> {
             let operation = self.operation(choice)?;
             Some(Line::of(self.model, operation))
         };
+
         let mut refused: Vec<Line> = self
             .stuck
             .iter()
@@ -290,6 +300,7 @@ impl<'a, M: Model> Search<'a, M> {
             .collect();
         // Show the earliest answer first, because it blocks all operations that started after it.
         refused.sort_by_key(|line| line.returned);
+
         let all = self.answered.len();
         let reason = self.stuck.as_ref().map_or_else(String::new, |stuck| {
             format!(
@@ -297,6 +308,7 @@ impl<'a, M: Model> Search<'a, M> {
                 stuck.answered, stuck.state
             )
         });
+
         Violation {
             reason,
             placed: self

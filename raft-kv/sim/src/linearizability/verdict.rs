@@ -85,6 +85,7 @@ const PLACED_SHOWN: usize = 12;
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "not linearizable: {}", self.reason)?;
+
         let hidden = self.placed.len().saturating_sub(PLACED_SHOWN);
         if !self.placed.is_empty() {
             f.write_str("\nin this order:")?;
@@ -95,6 +96,7 @@ impl fmt::Display for Violation {
         for line in self.placed.iter().skip(hidden) {
             write!(f, "\n  {line}")?;
         }
+
         f.write_str("\nnone of these fits:")?;
         for line in &self.refused {
             write!(f, "\n  {line}")?;
@@ -111,6 +113,7 @@ impl fmt::Display for Line {
             invoked,
             ..
         } = self;
+
         match self.returned {
             Some(returned) => write!(f, "{client:>3}  {text:<48} [{invoked}..{returned}]"),
             None => write!(f, "{client:>3}  {text:<48} [{invoked}..?]"),

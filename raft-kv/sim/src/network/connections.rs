@@ -47,16 +47,19 @@ impl<A: App> World<A> {
         let Some(link) = self.net.links.get_mut(&id) else {
             return;
         };
+
         let endpoint = link.end(side).endpoint;
         let local = self.local(endpoint);
         let Some(connection) = self.connection(id, side) else {
             return;
         };
+
         let bytes = connection.take_transmit(local);
         let over = connection.close_reason().is_some();
         if !bytes.is_empty() {
             self.send_packet(id, side, Packet::Bytes(bytes));
         }
+
         // The other side learns of the end after the last bytes.
         if over {
             self.send_packet(id, side, Packet::End);
@@ -74,18 +77,21 @@ impl<A: App> World<A> {
         let Some(link) = self.net.links.get_mut(&id) else {
             return;
         };
+
         let (from, to) = link.route(from_side);
         let pipe = link.pipe(from_side);
         // The sender notices nothing.
         if pipe.black_hole {
             return;
         }
+
         let packet = match packet {
             Packet::Bytes(chunks) if std::mem::take(&mut pipe.garbles) => {
                 Packet::Bytes(garble(&chunks, &mut self.rngs.net))
             }
             packet => packet,
         };
+
         // A packet must not overtake those that wait for the end of a partition.
         if !pipe.held_back.is_empty() || self.net.cut.contains(&(from, to)) {
             if let Some(link) = self.net.links.get_mut(&id) {
@@ -93,15 +99,18 @@ impl<A: App> World<A> {
             }
             return;
         }
+
         let delay = self.delay();
         let now = self.now();
         let Some(link) = self.net.links.get_mut(&id) else {
             return;
         };
         let pipe = link.pipe(from_side);
+
         // TCP delivers in order.
         let at = (now + delay).max(pipe.last_arrival);
         pipe.last_arrival = at;
+
         let to = from_side.other();
         self.events.schedule(
             at,
@@ -121,10 +130,12 @@ impl<A: App> World<A> {
                 let Some(link) = self.net.links.get_mut(&id) else {
                     continue;
                 };
+
                 let (from, to) = link.route(side);
                 if self.net.cut.contains(&(from, to)) {
                     continue;
                 }
+
                 let Some(link) = self.net.links.get_mut(&id) else {
                     continue;
                 };
@@ -141,12 +152,14 @@ impl<A: App> World<A> {
         let Some(link) = self.net.links.get_mut(&id) else {
             return Ok(());
         };
+
         let endpoint = link.end(side).endpoint;
         if let Endpoint::Host(host) = endpoint
             && !self.hosts[host].on
         {
             return Ok(());
         }
+
         let local = self.local(endpoint);
         let Some(connection) = self.connection(id, side) else {
             // No process has this connection any more, so the operating system resets it.
@@ -155,6 +168,7 @@ impl<A: App> World<A> {
             }
             return Ok(());
         };
+
         match packet {
             Packet::Bytes(chunks) => {
                 for chunk in chunks {
@@ -175,11 +189,13 @@ impl<A: App> World<A> {
         let Some(deadline) = end.machine.as_ref().and_then(Connection::deadline) else {
             return;
         };
+
         let at = self.virtual_time(end.endpoint, deadline).max(self.now());
         // The earlier timer schedules the next one.
         if end.timer.is_some_and(|planned| planned <= at) {
             return;
         }
+
         if let Some(link) = self.net.links.get_mut(&id) {
             link.end(side).timer = Some(at);
         }
@@ -191,10 +207,12 @@ impl<A: App> World<A> {
         let Some(link) = self.net.links.get_mut(&id) else {
             return Ok(());
         };
+
         let end = link.end(side);
         if end.timer.is_some_and(|planned| planned <= now) {
             end.timer = None;
         }
+
         let endpoint = end.endpoint;
         let local = self.local(endpoint);
         // The deadline may have moved since the timer was set.
@@ -206,6 +224,7 @@ impl<A: App> World<A> {
             connection.handle_timeout(local);
             return self.handle_events(id, side);
         }
+
         self.schedule_timer(id, side);
         Ok(())
     }
@@ -219,6 +238,7 @@ impl<A: App> World<A> {
                 NetEvent::Closed(reason) => self.on_closed(id, side, &reason)?,
             }
         }
+
         self.transmit(id, side);
         Ok(())
     }
@@ -232,6 +252,7 @@ impl<A: App> World<A> {
         else {
             return Ok(());
         };
+
         let now = self.local(endpoint);
         let handshake = match endpoint {
             Endpoint::Host(host) => match &self.hosts[host].process {
@@ -240,6 +261,7 @@ impl<A: App> World<A> {
             },
             Endpoint::Client(_) | Endpoint::Stranger => None,
         };
+
         let Some(connection) = self.connection(id, side) else {
             return Ok(());
         };
@@ -254,13 +276,16 @@ impl<A: App> World<A> {
             }
             _ => {}
         }
+
         if connection.close_reason().is_some() {
             self.hit(Mark::HandshakeRefused);
             return Ok(());
         }
+
         if let Some(link) = self.net.links.get_mut(&id) {
             link.end(side).remote = Some(hello.identity);
         }
+
         match (side, endpoint) {
             (Side::Dialer, Endpoint::Host(host)) => self.peer_open(host, id),
             (Side::Dialer, Endpoint::Client(client)) => {
@@ -295,6 +320,7 @@ impl<A: App> World<A> {
             }
             (Side::Acceptor, _) => {}
         }
+
         Ok(())
     }
 
@@ -302,9 +328,11 @@ impl<A: App> World<A> {
         let Some(link) = self.net.links.get(&id) else {
             return Ok(());
         };
+
         let end = link.end_ref(side);
         let endpoint = end.endpoint;
         let remote = end.remote.unwrap_or_default();
+
         match (endpoint, self.role_of(id)) {
             (Endpoint::Stranger, _) => Ok(()),
             (Endpoint::Client(client), _) => {
@@ -334,6 +362,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
+
         let context = Context::of(&mut process.replica);
         match self.app.on_request(&context, id, frame) {
             ClientRequest::Write(command, waiter) => process.inbox.writes.push((command, waiter)),
@@ -347,6 +376,7 @@ impl<A: App> World<A> {
                 return Ok(());
             }
         }
+
         self.schedule_round(host);
         Ok(())
     }
@@ -371,6 +401,7 @@ impl<A: App> World<A> {
             }
             _ => {}
         }
+
         self.report_farewell(id, side, reason);
         let why = reason.to_string();
         self.notify_closed(id, side, &why)
@@ -384,6 +415,7 @@ impl<A: App> World<A> {
         else {
             return;
         };
+
         if side == Side::Acceptor
             && let Some(heard) = disconnected_event(role, &remote, reason)
             && let Some(process) = &mut self.hosts[host].process
@@ -403,6 +435,7 @@ impl<A: App> World<A> {
         else {
             return Ok(());
         };
+
         match (side, endpoint) {
             (Side::Dialer, Endpoint::Host(host)) => {
                 self.peer_lost(host, id);
@@ -422,9 +455,11 @@ impl<A: App> World<A> {
     /// Closes a connection that could not be opened.
     pub(crate) fn fail_dial(&mut self, id: LinkId, side: Side, why: &str) -> Checked {
         self.notify_closed(id, side, why)?;
+
         if let Some(link) = self.net.links.get_mut(&id) {
             link.dialing = false;
         }
+
         if let Some(connection) = self.connection(id, side) {
             connection.close();
             // The owner of this end knows already.
@@ -434,6 +469,7 @@ impl<A: App> World<A> {
             // The other end times out.
             self.remove_if_gone(id);
         }
+
         Ok(())
     }
 
@@ -469,11 +505,13 @@ impl<A: App> World<A> {
             let Some(link) = self.net.links.get_mut(&id) else {
                 continue;
             };
+
             link.dialing &= side != Side::Dialer;
             let had = link.end(side).machine.take().is_some();
             if had && told {
                 self.send_packet(id, side, Packet::Reset);
             }
+
             self.remove_if_gone(id);
         }
     }
@@ -486,6 +524,7 @@ impl<A: App> World<A> {
             let Some(link) = self.net.links.get(&id) else {
                 return Ok(());
             };
+
             let paused = matches!(link.end_ref(side).endpoint, Endpoint::Host(host) if self.hosts[host].paused);
             // A suspended process notices this only when it continues.
             if paused {
@@ -503,6 +542,7 @@ impl<A: App> World<A> {
                 self.handle_events(id, side)?;
             }
         }
+
         Ok(())
     }
 
@@ -514,6 +554,7 @@ impl<A: App> World<A> {
             }
             self.schedule_timer(id, side);
         }
+
         self.reschedule_wake(host);
     }
 }

@@ -39,12 +39,14 @@ impl<A: App> World<A> {
                 role,
             },
         );
+
         // Across a partition, the request is lost, and only the deadline below ends the attempt.
         if !self.net.is_cut(from, to) {
             let delay = self.delay();
             self.events
                 .schedule_in(delay, Event::DialArrived { link: id });
         }
+
         let patience = self.net_config().connect_timeout;
         let at = self.virtual_time(from, self.local(from) + patience);
         self.events.schedule(at, Event::DialDeadline { link: id });
@@ -60,6 +62,7 @@ impl<A: App> World<A> {
         let Some(host) = host_at(address).filter(|host| *host < self.hosts.len()) else {
             return;
         };
+
         self.dial(link, Endpoint::Client(client), host, None, Role::Client);
         if let Some(made) = self.net.links.get_mut(&link) {
             // The hello of the client needs this when the connection is open.
@@ -76,12 +79,14 @@ impl<A: App> World<A> {
         let Some(link) = self.net.links.get(&id) else {
             return;
         };
+
         let (from, to) = link.route(Side::Dialer);
         let Endpoint::Host(host) = to else { return };
         // Nobody answers, so the dialer waits until its time limit.
         if !self.hosts[host].on || self.net.is_cut(to, from) {
             return;
         }
+
         let up = self.hosts[host].process.is_some();
         if up {
             let local = self.local(to);
@@ -90,6 +95,7 @@ impl<A: App> World<A> {
             }
             self.schedule_timer(id, Side::Acceptor);
         }
+
         let delay = self.delay();
         self.events
             .schedule_in(delay, Event::DialAnswered { link: id, up });
@@ -101,9 +107,11 @@ impl<A: App> World<A> {
         let Some(link) = self.net.links.get(&id) else {
             return Ok(());
         };
+
         let endpoint = link.dialer.endpoint;
         let expected = link.expected;
         let role = link.role;
+
         // The time limit came first.
         if !link.dialing {
             return Ok(());
@@ -111,6 +119,7 @@ impl<A: App> World<A> {
         if !up {
             return self.fail_dial(id, Side::Dialer, "connection refused");
         }
+
         let local = match endpoint {
             Endpoint::Host(host) => {
                 let Some(process) = &self.hosts[host].process else {
@@ -130,6 +139,7 @@ impl<A: App> World<A> {
                 }
             },
         };
+
         let now = self.local(endpoint);
         let connection = Connection::dial(config, role, &local, expected.map(|node| node.0), now);
         if let Some(link) = self.net.links.get_mut(&id) {
@@ -137,6 +147,7 @@ impl<A: App> World<A> {
             link.dialer.remote = None;
             link.dialer.machine = Some(connection);
         }
+
         self.transmit(id, Side::Dialer);
         Ok(())
     }
@@ -145,6 +156,7 @@ impl<A: App> World<A> {
     fn send_noise(&mut self, id: LinkId) {
         let mut noise = vec![0; self.rngs.net.usize(1..300)];
         self.rngs.net.fill(&mut noise);
+
         if let Some(link) = self.net.links.get_mut(&id) {
             link.dialing = false;
         }

@@ -21,6 +21,7 @@ const RECORDED_MAX: usize = 64;
 impl<A: App> World<A> {
     pub(crate) fn send(&mut self, host: usize, envelope: Envelope) -> Checked {
         let checked = self.checks.on_send(host, &envelope);
+
         if let Message::AppendResponse {
             result: AppendResult::Conflict { .. },
             ..
@@ -28,11 +29,14 @@ impl<A: App> World<A> {
         {
             self.hit(Mark::Conflict);
         }
+
         let to = envelope.to.node;
         let body = encode_envelope(&envelope);
         self.record(Some(host), TraceEvent::Sent(envelope));
+
         // The trace also shows the message that has violated an invariant.
         checked?;
+
         self.send_body(host, Channel::messages(to), (kind::ENVELOPE, body));
         Ok(())
     }
@@ -68,15 +72,18 @@ impl<A: App> World<A> {
         let twice = happens(net, self.duplicate);
         let late = happens(net, self.reorder);
         let delay = between(net, Duration::ZERO, self.setup.tuning.election_timeout / 4);
+
         if self.setup.faults.has(Fault::Replay)
             && happens(net, 20_000)
             && self.recorded.len() < RECORDED_MAX
         {
             self.recorded.push((host, channel, frame.clone()));
         }
+
         if lost {
             return;
         }
+
         let epoch = self.hosts[host].epoch;
         let send = |frame| Event::Late {
             host,

@@ -48,9 +48,11 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
+
         let identity = process.replica.identity();
         process.handshake.0.update(identity, Some(nodes.clone()));
         let me = identity.member.node;
+
         // A member that has moved is disconnected, too.
         let gone: Vec<Channel> = process
             .peers
@@ -62,6 +64,7 @@ impl<A: App> World<A> {
         for channel in gone {
             closed.extend(process.peers.remove(&channel).and_then(|peer| peer.link));
         }
+
         let mut fresh = Vec::new();
         for (to, address) in nodes {
             let channel = Channel::messages(to);
@@ -71,6 +74,7 @@ impl<A: App> World<A> {
             process.peers.insert(channel, PeerLink::new(address, least));
             fresh.push(channel);
         }
+
         for link in closed {
             self.close_end(link, Side::Dialer);
         }
@@ -85,10 +89,12 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
+
         let address = process.peers.get(&Channel::messages(to));
         let Some(address) = address.map(|peer| peer.address.clone()) else {
             return;
         };
+
         let channel = Channel::snapshots(to);
         if let Entry::Vacant(place) = process.peers.entry(channel) {
             place.insert(PeerLink::new(address, least));
@@ -116,8 +122,10 @@ impl<A: App> World<A> {
         let Some(to) = host_at(&peer.address) else {
             return;
         };
+
         peer.link = Some(link);
         peer.open = false;
+
         debug_assert_eq!(address(to), peer.address);
         self.dial(
             link,
@@ -154,9 +162,11 @@ impl<A: App> World<A> {
         else {
             return;
         };
+
         peer.link = None;
         peer.open = false;
         peer.queued.clear();
+
         let full = peer.pause;
         peer.pause = (full * 2).min(most);
         // Random, so that the nodes do not retry in step.
@@ -180,6 +190,7 @@ impl<A: App> World<A> {
         let Some((&channel, peer)) = peers.find(|(_, peer)| peer.link == Some(link)) else {
             return;
         };
+
         peer.open = true;
         peer.pause = least;
 

@@ -56,6 +56,7 @@ impl<A: App> World<A> {
         if process.writing > 0 || process.jobs.is_empty() || process.full {
             return;
         }
+
         process.writing = process.jobs.len().min(GROUP_MAX);
         process.write_began = self.events.now();
         let delay = self.disk_time(host);
@@ -73,18 +74,22 @@ impl<A: App> World<A> {
                 .schedule(stalled, Event::WriteDone { host, epoch });
             return Ok(());
         }
+
         let Some(process) = self.process(host, epoch) else {
             return Ok(());
         };
+
         let member = process.replica.identity().member;
         let units: Vec<OwnedBatch> = process.jobs.drain(..process.writing).collect();
         process.writing = 0;
         let Some(last) = units.last().map(|unit| unit.job) else {
             return Ok(());
         };
+
         if units.len() > 1 {
             self.hit(Mark::GroupCommit);
         }
+
         match self.write(host, &units) {
             Some(Ok(())) => self.writes_durable(host, member, last),
             Some(Err(WriteError::Full { .. })) => {
@@ -108,25 +113,30 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
+
         process.commits += 1;
         let commits = process.commits;
         let full = process.log.space() == Space::Full;
         process.full = false;
         let rotations = process.reader.counters().rotations;
         let turned = std::mem::replace(&mut process.rotations, rotations) != rotations;
+
         process.inbox.disk.push(DiskEvent::Durable {
             job: JobId(job),
             took: self.events.now() - process.write_began,
         });
         process.report_full(full);
+
         if turned {
             self.hit(Mark::SegmentChanged);
         }
+
         self.checks.on_durable(host, member, job)?;
         if self.hosts[host].data == Data::Claimed {
             self.note_claim(host);
         }
         self.record(Some(host), TraceEvent::Durable { job });
+
         // If nothing is written until then, the disk counts as idle.
         let rest = Event::DiskIdle {
             host,
@@ -134,6 +144,7 @@ impl<A: App> World<A> {
             commits,
         };
         self.events.schedule_in(REST, rest);
+
         self.schedule_round(host);
         self.start_write(host);
         Ok(())
@@ -145,12 +156,14 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
+
         // In their old order, before everything that has been queued since.
         for unit in units.into_iter().rev() {
             process.jobs.push_front(unit);
         }
         process.full = true;
         process.report_full(true);
+
         let commits = process.commits;
         let retry = Event::DiskIdle {
             host,
@@ -176,10 +189,12 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
+
         let before = process.log.first_index();
         if let Err(error) = process.log.compact(up_to.0) {
             return self.write_failed(host, &error.to_string());
         }
+
         if process.log.first_index() > before {
             self.hit(Mark::LogPurged);
         }
@@ -190,6 +205,7 @@ impl<A: App> World<A> {
         let Some(process) = self.process(host, epoch) else {
             return Ok(());
         };
+
         match raft_node_disk::fetch(&process.reader, job) {
             Ok(event) => {
                 process.inbox.disk.push(event);
@@ -205,20 +221,24 @@ impl<A: App> World<A> {
         let Some(process) = self.process(host, epoch) else {
             return Ok(());
         };
+
         // The disk was not idle after all: a write has started since this event was scheduled.
         if process.commits != commits || process.writing > 0 {
             return Ok(());
         }
+
         // This also reports errors that occurred since the last write.
         if let Err(error) = process.log.update_watermark() {
             let why = error.to_string();
             return self.write_failed(host, &why);
         }
+
         if process.log.space() == Space::Full || process.full {
             process.log.retry_space();
             if process.log.space() == Space::Ready {
                 process.report_full(false);
             }
+
             // A vote is tried in any case: the reserve has space for it.
             process.full = false;
             self.events.schedule_in(
@@ -229,9 +249,11 @@ impl<A: App> World<A> {
                     commits,
                 },
             );
+
             self.schedule_round(host);
             self.start_write(host);
         }
+
         Ok(())
     }
 }

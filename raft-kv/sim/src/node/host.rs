@@ -141,12 +141,15 @@ impl<A: App> World<A> {
         if machine.process.is_some() || machine.abandoned {
             return Ok(());
         }
+
         machine.on = true;
         // Events for earlier processes are ignored from now on.
         machine.epoch += 1;
+
         if !self.repair(host)? {
             return Ok(());
         }
+
         let files = self.hosts[host].disk.clone();
         let options = self.log_options();
         let id = host as u64 + 1;
@@ -177,8 +180,10 @@ impl<A: App> World<A> {
                 ..
             }
         );
+
         let why = error.to_string();
         self.record(Some(host), TraceEvent::Refused { why: why.clone() });
+
         if io || lost_power(&why) {
             // The disk failed, was full or lost power while it was opened.
             if lost_power(&why) {
@@ -189,6 +194,7 @@ impl<A: App> World<A> {
             self.start_in(host, Duration::from_millis(500));
             return Ok(());
         }
+
         Err(crate::invariants::Violation {
             invariant: "a node starts after a crash",
             what: format!("node {} does not start: {why}", host + 1),
@@ -211,16 +217,19 @@ impl<A: App> World<A> {
             Ok(held) => held,
             Err(why) => return self.disk_failed(host, &why),
         };
+
         if let Data::Damaged { .. } = self.hosts[host].data {
             self.checks.on_repair(host, member, &held)?;
         }
         self.checks.on_start(host, member, boot, &held)?;
+
         let before = self.hosts[host].data;
         self.note_claim(host);
         self.hosts[host].member = Some(member);
         if disk.is_some() {
             self.rejoined(host);
         }
+
         let snapshot = disk.as_ref().and_then(|disk| disk.snapshot.clone());
         let held_log = disk.as_ref().map_or_else(Vec::new, starts_of_terms);
         let start = Start {
@@ -233,6 +242,7 @@ impl<A: App> World<A> {
             },
             disk,
         };
+
         let config = self.replica_config();
         let file = snapshot.map(|(file, _)| file);
         let Some(machine) = self.restore_machine(host, &log, &data, file)? else {
@@ -242,6 +252,7 @@ impl<A: App> World<A> {
             }
             return Ok(());
         };
+
         self.follow_damaged_values(host, before, &data);
         let mut storage = A::Storage::with_tuning(&self.setup.tuning);
         storage.attach::<SimDisk>(&data);
@@ -258,17 +269,20 @@ impl<A: App> World<A> {
         if let Some(status) = replica.status() {
             self.checks.on_started(host, &status)?;
         }
+
         let handshake = SharedHandshakePolicy(Arc::new(HandshakePolicy::new(
             replica.identity(),
             replica.release().clone(),
         )));
         handshake.0.announce(address(host));
+
         let now = self.now();
         let started = self.hosts[host].clock.local(now);
         let disk = self.hosts[host].disk.clone();
         self.hosts[host].process = Some(Process::new(
             replica, log, data, disk, reader, handshake, started,
         ));
+
         self.record(
             Some(host),
             TraceEvent::Started {
@@ -282,9 +296,11 @@ impl<A: App> World<A> {
     /// Only a log that was not closed may end with an incomplete write.
     fn check_end_of_log(&mut self, host: usize, trimmed: bool) -> Checked {
         let closed = std::mem::take(&mut self.hosts[host].closed);
+
         if trimmed {
             self.hit(Mark::TornTail);
         }
+
         if trimmed && closed {
             return Err(crate::invariants::Violation {
                 invariant: "a closed log is complete",
@@ -324,9 +340,11 @@ impl<A: App> World<A> {
             self.app.machine(self.hosts[host].version_max),
             A::state_hash,
         );
+
         let Some(file) = snapshot else {
             return Ok(Some(machine));
         };
+
         let restored =
             snapshot::restore::<A::Storage, _>(&log.snapshots(), data, file, &mut machine, &|| {
                 false
@@ -340,6 +358,7 @@ impl<A: App> World<A> {
                     what: format!("node {} does not start: {why}", host + 1),
                 });
             }
+
             // After a downgrade, the snapshot may have a newer version.
             if needs_newer_release(&error) {
                 self.record(Some(host), TraceEvent::Refused { why: why.clone() });
@@ -350,6 +369,7 @@ impl<A: App> World<A> {
             }
             return Ok(None);
         }
+
         let hash = machine.state_hash();
         self.checks.on_restored(host, file.last, hash)?;
         self.hit(Mark::SnapshotRestored);
@@ -367,12 +387,14 @@ impl<A: App> World<A> {
     fn on_unreadable_disk(&mut self, host: usize, why: String) {
         let power = lost_power(&why);
         self.record(Some(host), TraceEvent::Refused { why });
+
         if power {
             self.power_cycle(host);
         } else {
             self.hit(Mark::DiskFailed);
             self.hosts[host].disk.kill();
         }
+
         self.start_in(host, Duration::from_millis(500));
     }
 
@@ -386,6 +408,7 @@ impl<A: App> World<A> {
         let Some(disk) = disk else {
             return Ok(StoredLog::default());
         };
+
         let mut entries = Vec::new();
         while disk.base.index.0 + (entries.len() as u64) < disk.last.0 {
             let from = disk.base.index.0 + entries.len() as u64 + 1;
@@ -394,6 +417,7 @@ impl<A: App> World<A> {
                 .map_err(|error| format!("node {}: {error}", host + 1))?;
             entries.extend(convert::entries(records).map_err(|error| error.to_string())?);
         }
+
         Ok(StoredLog {
             hard_state: Some(disk.hard_state),
             base: disk.base,
@@ -405,6 +429,7 @@ impl<A: App> World<A> {
     fn core_config(&self, seed: u64) -> Config {
         let tuning = &self.setup.tuning;
         let ticks = |time: Duration| ticks_in(time) as u32;
+
         Config {
             election_timeout_ticks: ticks(tuning.election_timeout),
             heartbeat_ticks: ticks(tuning.heartbeat),
@@ -430,6 +455,7 @@ impl<A: App> World<A> {
         let Some(process) = self.take_process(host) else {
             return;
         };
+
         // First, because a killed process removes no temporary files.
         self.hosts[host].disk.kill();
         drop(process);
@@ -441,6 +467,7 @@ impl<A: App> World<A> {
         // Clients may already have answers to these entries.
         self.report_applied(host);
         self.app.node_stopped(host);
+
         let machine = &mut self.hosts[host];
         let process = machine.process.take()?;
         machine.paused = false;
@@ -461,6 +488,7 @@ impl<A: App> World<A> {
             1 => Keep::All,
             _ => Keep::Random(self.rngs.disk.u64(..)),
         };
+
         self.hosts[host].disk.restart(keep);
     }
 
@@ -469,6 +497,7 @@ impl<A: App> World<A> {
         self.hosts[host].on = false;
         self.kill_process(host, "power loss");
         self.power_cycle(host);
+
         let most = Duration::from_secs(4);
         let delay = between(&mut self.rngs.disk, Duration::from_millis(50), most);
         self.start_in(host, delay);
@@ -500,6 +529,7 @@ fn starts_of_terms(disk: &FormedDisk) -> Vec<LogId> {
         index: disk.last,
         term,
     });
+
     let mut log: Vec<LogId> = starts.chain(last).collect();
     log.dedup();
     log

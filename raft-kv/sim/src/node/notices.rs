@@ -15,7 +15,9 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
+
         process.handshake.0.update(process.replica.identity(), None);
+
         match notice {
             Notice::Core(CoreEvent::RoleChanged { term, role, .. }) => {
                 let leads = *role == RoleName::Leader;
@@ -24,6 +26,7 @@ impl<A: App> World<A> {
                 let member = process.replica.identity().member;
                 let role = *role;
                 let term = *term;
+
                 if leads && !led {
                     self.checks.on_leader(host, member, term)?;
                     self.marks.hit(Mark::Election);
@@ -31,6 +34,7 @@ impl<A: App> World<A> {
                 if deposed {
                     self.hit(Mark::LeaderDeposed);
                 }
+
                 self.record(Some(host), TraceEvent::Role { role, term });
             }
             Notice::Core(CoreEvent::DiskStalled { .. }) => self.hit(Mark::StalledLeader),
@@ -61,6 +65,7 @@ impl<A: App> World<A> {
             Notice::Wiped { .. } => self.hit(Mark::WipedKeptOut),
             _ => {}
         }
+
         Ok(())
     }
 
@@ -68,14 +73,17 @@ impl<A: App> World<A> {
     pub(crate) fn fatal(&mut self, host: usize, why: Fatal) -> Checked {
         let why_text = why.to_string();
         self.kill_process(host, &why_text);
+
         if self.hosts[host].wiped && matches!(why, Fatal::CannotBootstrap(_)) {
             self.hit(Mark::WipedKeptOut);
             self.hosts[host].abandoned = true;
             return Ok(());
         }
+
         if matches!(why, Fatal::Apply { .. }) {
             return self.too_old(host, &why_text);
         }
+
         Err(Violation {
             invariant: "a node does not stop by itself",
             what: format!("node {} stops: {why_text}", host + 1),

@@ -169,6 +169,7 @@ impl<A: App> World<A> {
         if process.is_closing || std::mem::replace(&mut process.round_scheduled, true) {
             return;
         }
+
         // As in a real node, other events can arrive before the round begins.
         let most = Duration::from_micros(100);
         let late = machine.wakes_late;
@@ -205,13 +206,16 @@ impl<A: App> World<A> {
         if process.is_closing {
             return Ok(());
         }
+
         process.round_scheduled = false;
+
         // Decided first, because the events below may change both.
         let takes_requests = process.replica.takes_requests();
         let leads = process.leads();
         let disk = std::mem::take(&mut process.inbox.disk);
         let stop = std::mem::take(&mut process.inbox.stop);
         let heard = std::mem::take(&mut process.inbox.heard);
+
         // In the same order as in the loop of a real node.
         for event in disk {
             self.on_disk_event(host, event)?;
@@ -222,17 +226,20 @@ impl<A: App> World<A> {
         for message in heard {
             self.on_peer_message(host, message);
         }
+
         let statuses = if takes_requests {
             self.on_requests(host, leads)?
         } else {
             Vec::new()
         };
+
         if let Some(process) = self.process(host, epoch) {
             process.replica.advance(since_start);
         }
         for waiter in statuses {
             self.send_status(host, waiter)?;
         }
+
         self.carry_out_actions(host)?;
         self.end_shutdown(host)
     }
@@ -242,10 +249,12 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
+
         if let Err(exit) = event.pass_to(&mut process.replica) {
             self.check_data_files(host, &exit)?;
             return self.disk_failed(host, &exit.to_string());
         }
+
         match restored {
             Some((last, hash)) => self.installed(host, last, hash),
             None => Ok(()),
@@ -258,6 +267,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
+
         let received = match &message {
             PeerEvent::Message {
                 message: PeerMessage::Raft(envelope),
@@ -279,6 +289,7 @@ impl<A: App> World<A> {
             }
             _ => None,
         };
+
         message.pass_to(&mut process.replica);
         if let Some(received) = received {
             self.record(Some(host), received);
@@ -291,6 +302,7 @@ impl<A: App> World<A> {
         let Some(process) = self.hosts[host].process.take() else {
             return Ok(());
         };
+
         let inspection = Inspection {
             replica: &process.replica,
             counters: process.reader.counters(),
@@ -300,6 +312,7 @@ impl<A: App> World<A> {
             takes_plain: true,
             share_percent: 0,
         };
+
         let result = self.with_app(|app, sim| app.report_status(&inspection, waiter, sim));
         self.hosts[host].process = Some(process);
         result
@@ -311,15 +324,18 @@ impl<A: App> World<A> {
         // While its disk is slow, a node also takes long to apply entries.
         let pace = Duration::from_millis((self.hosts[host].slow - 1).into());
         let clock = Cell::new(begun);
+
         while let Some(process) = &mut self.hosts[host].process {
             let action = next_action(&mut process.replica, &clock, pace);
             let Some(action) = action else { break };
             self.carry_out_action(host, action)?;
         }
+
         self.check_state(host)?;
         self.check_applied(host)?;
         self.check_history_kept(host)?;
         self.check_leader_applies(host)?;
+
         self.report_changes(host)?;
         self.schedule_next_round(host);
         Ok(())
@@ -330,10 +346,12 @@ impl<A: App> World<A> {
         if !self.app.has_watchers(host) {
             return Ok(());
         }
+
         let mut more = false;
         self.answer(host, |app, context, sim| {
             more = app.after_round(context, sim);
         })?;
+
         if more {
             self.schedule_round(host);
         }
@@ -346,6 +364,7 @@ impl<A: App> World<A> {
         let Some(last) = fresh.last() else {
             return Ok(());
         };
+
         let index = last.at.index;
         self.checks.on_applied(host, &fresh)?;
         self.record(Some(host), TraceEvent::Applied { index });
@@ -357,6 +376,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Vec::new();
         };
+
         let fresh = std::mem::take(&mut process.replica.machine_mut().fresh);
         let now = self.events.now();
         for entry in &fresh {
@@ -372,10 +392,12 @@ impl<A: App> World<A> {
         let Some(process) = &self.hosts[host].process else {
             return Ok(());
         };
+
         process.taken.check(host, process.replica.open_requests())?;
         let Some(raft) = process.replica.raft() else {
             return Ok(());
         };
+
         // It may take part if it was added as a new member.
         if self.hosts[host].wiped && !self.hosts[host].joins {
             return Err(Violation {
@@ -387,10 +409,12 @@ impl<A: App> World<A> {
                 ),
             });
         }
+
         let before = self.checks.commit(host);
         let commit = raft.commit();
         let applied = process.replica.view().applied;
         let checked = self.checks.on_step(host, raft, applied);
+
         // The trace also shows the step that has violated an invariant.
         if commit > before {
             self.record(Some(host), TraceEvent::Committed { index: commit });
@@ -414,12 +438,14 @@ impl<A: App> World<A> {
         let has_work_left = process.replica.has_work_left();
         let takes_requests = process.replica.takes_requests();
         let has_requests = process.inbox.has_requests();
+
         if has_work_left {
             self.marks.hit(Mark::WorkLeft);
         }
         if has_requests && !takes_requests {
             self.marks.hit(Mark::RequestsHeldBack);
         }
+
         if has_work_left || (has_requests && takes_requests) {
             self.schedule_round(host);
         }
@@ -434,6 +460,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut machine.process else {
             return;
         };
+
         let wakes = process.started + process.replica.wakes_at(since_start);
         let at = machine.clock.virtual_time(wakes).max(now);
         if process.wakes_at.is_none_or(|planned| at < planned) {
@@ -500,6 +527,7 @@ impl<A: App> World<A> {
             Action::Notice(notice) => return self.notice(host, &notice),
             Action::Fatal(why) => return self.fatal(host, why),
         }
+
         Ok(())
     }
 
@@ -512,12 +540,14 @@ impl<A: App> World<A> {
         {
             self.checks.on_job(host, &job, raft)?;
         }
+
         if job.snapshot.is_some() {
             self.hit(Mark::SnapshotMarked);
         }
         if job.truncate_from.is_some() {
             self.hit(Mark::LogCut);
         }
+
         let what = TraceEvent::Ordered {
             job: job.id.0,
             hard_state: job.hard_state,
@@ -525,9 +555,11 @@ impl<A: App> World<A> {
             cut: job.truncate_from,
             entries: job.entries.clone(),
         };
+
         if let Some(process) = &mut self.hosts[host].process {
             process.jobs.push_back(process.replica.log_batch(job));
         }
+
         self.record(Some(host), what);
         self.start_write(host);
         Ok(())
@@ -542,6 +574,7 @@ impl<A: App> World<A> {
         let Some(mut process) = self.hosts[host].process.take() else {
             return Ok(());
         };
+
         let mut context = Context::of(&mut process.replica);
         let mut effects = Vec::new();
         let mut sim = crate::app::Sim {
@@ -550,6 +583,7 @@ impl<A: App> World<A> {
             last_link: self.net.last_id(),
             effects: &mut effects,
         };
+
         act(&mut self.app, &mut context, &mut sim);
         self.hosts[host].process = Some(process);
         self.apply_effects(&mut effects)

@@ -22,6 +22,7 @@ impl Taken {
         if expected == open as u64 {
             return Ok(());
         }
+
         Err(Violation {
             invariant: "I19 every operation ends",
             what: format!(
@@ -41,6 +42,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(Vec::new());
         };
+
         let writes = std::mem::take(&mut process.inbox.writes);
         let reads = std::mem::take(&mut process.inbox.reads);
         let waiting = process.jobs.iter().flat_map(|job| &job.records);

@@ -27,6 +27,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
+
         process.told_to_stop.get_or_insert(since_start);
         process.led_when_told = process.leads();
         process.replica.begin_shutdown(since_start);
@@ -41,22 +42,26 @@ impl<A: App> World<A> {
         let Some(told_at) = process.told_to_stop else {
             return Ok(());
         };
+
         if !process.replica.can_stop(now) {
             let timeout = tick_times(process.replica.election_timeout_ticks().into());
             let taken = now.saturating_sub(told_at);
             if taken <= timeout.max(GRACE) {
                 return Ok(());
             }
+
             return Err(Violation {
                 invariant: "a node that is told to stop ends in time",
                 what: format!("node {} still runs after {taken:?}", host + 1),
             });
         }
+
         process.is_closing = true;
         if process.led_when_told && !process.leads() {
             self.marks.hit(Mark::StoppedAfterTransfer);
         }
         let open = process.replica.open_requests() > 0;
+
         // Stopping the replica answers all requests that are still open.
         process.replica.stop();
         while let Some(process) = &mut self.hosts[host].process
@@ -64,12 +69,14 @@ impl<A: App> World<A> {
         {
             self.carry_out_action(host, action)?;
         }
+
         if let Some(process) = &self.hosts[host].process {
             process.taken.check(host, 0)?;
         }
         if open {
             self.hit(Mark::StoppedWithOpen);
         }
+
         let epoch = self.hosts[host].epoch;
         let delay = self.disk_time(host);
         self.events.schedule_in(delay, Event::Close { host, epoch });
@@ -81,22 +88,27 @@ impl<A: App> World<A> {
         let Some(process) = self.process(host, epoch) else {
             return Ok(());
         };
+
         let is_busy = !process.jobs.is_empty() && !process.full;
         if process.is_writing() || is_busy {
             let delay = self.disk_time(host);
             self.events.schedule_in(delay, Event::Close { host, epoch });
             return Ok(());
         }
+
         let Some(process) = self.take_process(host) else {
             return Ok(());
         };
+
         let closed = process.log.close();
         self.process_ended(host, "stopped");
         if let Err(error) = closed {
             return self.write_failed(host, &error.to_string());
         }
+
         self.hosts[host].closed = true;
         self.hit(Mark::Stopped);
+
         // When the faults have ended, all nodes have to continue.
         let delay = if self.faults_active {
             between(&mut self.rngs.nodes, Duration::ZERO, Duration::from_secs(2))

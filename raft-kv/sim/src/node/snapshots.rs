@@ -57,6 +57,7 @@ impl<A: App> World<A> {
             },
             _ => {}
         }
+
         self.add_task(host, Task::Job(job));
     }
 
@@ -93,6 +94,7 @@ impl<A: App> World<A> {
         let Some(store) = A::store(store).filter(|_| keeper.bytes_max() == u64::MAX) else {
             return Ok(());
         };
+
         let oldest = keeper.archive().oldest(store.history());
         match process.oldest_revision.replace(oldest) {
             Some(before) if oldest > before.max(store.history().compacted()) => Err(Violation {
@@ -115,6 +117,7 @@ impl<A: App> World<A> {
         // After a downgrade, a received snapshot may be too new. The next start checks that.
         let is_too_new = why.contains("the cluster is at version");
         let has_cause = machine.damaged || lost_power(&why) || is_too_new;
+
         if lacks_items && !has_cause && self.setup.tuning.has_large_values {
             Err(Violation {
                 invariant: "I25 the data files have all items of the snapshot",
@@ -131,6 +134,7 @@ impl<A: App> World<A> {
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
+
         let queue = &mut process.snapshots.lanes[lane as usize];
         queue.push_back(task);
         if queue.len() == 1 {
@@ -145,6 +149,7 @@ impl<A: App> World<A> {
             Lane::Take | Lane::StorageWrite => 4,
             Lane::Send | Lane::Receive | Lane::StorageRead => 1,
         };
+
         let delay = self.disk_time_of(host, operations);
         self.events
             .schedule_in(delay, Event::SnapshotTask { host, epoch, lane });
@@ -159,21 +164,25 @@ impl<A: App> World<A> {
         let Some(task) = snapshots.lanes[lane as usize].pop_front() else {
             return Ok(());
         };
+
         let more = !snapshots.lanes[lane as usize].is_empty();
         let answer = snapshots.worker.run(task, &|| false);
         let power_lost = answer.as_ref().and_then(failure);
         let power_lost = power_lost.is_some_and(|why| lost_power(&why));
+
         let answer = answer.map(DiskEvent::Worker);
         process.inbox.disk.extend(answer);
         self.schedule_round(host);
         if more {
             self.schedule_task(host, lane);
         }
+
         // The machine lost power during the task.
         if power_lost {
             self.hit(Mark::CrashInSnapshot);
             self.power_off(host);
         }
+
         Ok(())
     }
 
@@ -216,9 +225,11 @@ impl<A: App> World<A> {
     /// A received snapshot has replaced the state of a node.
     pub(crate) fn installed(&mut self, host: usize, last: LogId, hash: u64) -> Checked {
         self.hit(Mark::SnapshotInstalled);
+
         if let Some(process) = &mut self.hosts[host].process {
             process.oldest_revision = None;
         }
+
         self.record(Some(host), TraceEvent::Installed { last });
         self.checks.on_restored(host, last, hash)
     }

@@ -69,6 +69,7 @@ impl Follow {
                 *last = start.term;
             }
         }
+
         let jobs = VecDeque::new();
         self.logs.insert(
             node,
@@ -95,6 +96,7 @@ impl Follow {
         entries: &[Entry],
     ) {
         let log = self.logs.entry(node).or_default();
+
         if let Some(last) = snapshot {
             let end = length(last.index);
             if end.checked_sub(1).and_then(|at| log.terms.get(at)) != Some(&last.term) {
@@ -104,9 +106,11 @@ impl Follow {
                 log.terms.push(last.term);
             }
         }
+
         if let Some(cut) = cut {
             log.terms.truncate(length(cut).saturating_sub(1));
         }
+
         for entry in entries {
             // If the beginning of the trace is missing, earlier terms are unknown.
             log.terms
@@ -116,6 +120,7 @@ impl Follow {
                 self.writes.insert(entry.id, write);
             }
         }
+
         let ids = entries.iter().map(|entry| entry.id).collect();
         log.jobs.push_back((job, ids));
     }
@@ -127,6 +132,7 @@ impl Follow {
         while log.jobs.front().is_some_and(|(first, _)| *first <= job) {
             ids.extend(log.jobs.pop_front().map(|(_, ids)| ids).unwrap_or_default());
         }
+
         let writes = ids.iter().filter_map(|id| self.writes.get(id)).copied();
         let writes = writes.collect();
         (ids, writes)
@@ -150,6 +156,7 @@ impl Follow {
         let Some(log) = self.logs.get(&node) else {
             return Vec::new();
         };
+
         (first.0..=last.0)
             .map(Index)
             .filter_map(|index| {

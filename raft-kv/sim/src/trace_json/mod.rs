@@ -142,10 +142,12 @@ impl Lines {
             ("event", name(&record.what).into()),
             ("node", record.node.into()),
         ];
+
         fields.extend(self.content(record));
         if record.node.is_some() {
             fields.push(("state", record.state.as_ref().map(Field::from).into()));
         }
+
         Field::Object(fields)
     }
 

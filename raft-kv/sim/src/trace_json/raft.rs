@@ -75,6 +75,7 @@ impl From<&Membership> for Field {
                 incarnation: incarnation.unwrap_or_default(),
             }
         };
+
         // In a joint membership, the id may already belong to a new member.
         let before = |node: &NodeId| {
             let mut replaced = membership.replaced().iter();
@@ -83,6 +84,7 @@ impl From<&Membership> for Field {
                 .copied()
                 .unwrap_or_else(|| now(node))
         };
+
         [
             ("voters", Self::list(membership.voters().iter().map(now))),
             (
@@ -137,6 +139,7 @@ impl From<&Entry> for Field {
             ("index", entry.id.index.into()),
             ("term", entry.id.term.into()),
         ];
+
         match &entry.payload {
             Payload::Noop => fields.push(("kind", "noop".into())),
             Payload::Membership(membership) => {
@@ -155,6 +158,7 @@ impl From<&Entry> for Field {
                 }
             }
         }
+
         Self::Object(fields)
     }
 }
@@ -181,6 +185,7 @@ impl From<&Envelope> for Field {
             ("term", envelope.term.into()),
             ("request", id.into()),
         ];
+
         fields.extend(content);
         Self::Object(fields)
     }

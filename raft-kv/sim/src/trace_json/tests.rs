@@ -80,6 +80,7 @@ fn every_line_has_every_field_of_its_event() {
     for line in &*LINES {
         let event = event(line);
         seen.insert(event);
+
         let mut expected = vec!["event", "node", "step", "time_ns"];
         if !line["node"].is_null() {
             expected.push("state");
@@ -88,6 +89,7 @@ fn every_line_has_every_field_of_its_event() {
         expected.sort_unstable();
         assert_eq!(names(line), expected, "{line}");
     }
+
     for event in [
         "started",
         "ended",
@@ -114,6 +116,7 @@ fn every_message_has_every_field_of_its_kind() {
         let message = &line["message"];
         let kind = message["kind"].as_str().unwrap();
         seen.insert(kind);
+
         let mut expected = vec!["cluster", "from", "kind", "request", "term", "to"];
         if kind == "append_response" {
             expected.extend(match message["result"].as_str().unwrap() {
@@ -125,9 +128,11 @@ fn every_message_has_every_field_of_its_kind() {
         }
         expected.sort_unstable();
         assert_eq!(names(message), expected, "{line}");
+
         assert_eq!(names(&message["from"]), ["boot", "incarnation", "node"]);
         assert_eq!(names(&message["to"]), ["incarnation", "node"]);
         assert_eq!(names(&message["request"]), ["boot", "number"]);
+
         for entry in message["entries"].as_array().into_iter().flatten() {
             let own: &[&str] = match entry["kind"].as_str().unwrap() {
                 "noop" => &["index", "kind", "term"],
@@ -145,6 +150,7 @@ fn every_message_has_every_field_of_its_kind() {
             assert_eq!(names(entry), own, "{entry}");
         }
     }
+
     for kind in [
         "vote_request",
         "vote_response",
@@ -167,11 +173,13 @@ fn every_state_is_whole_and_steps_rise_by_one() {
         "term",
         "vote",
     ];
+
     let mut time = 0;
     for (number, line) in LINES.iter().enumerate() {
         assert_eq!(line["step"].as_u64(), Some(number as u64 + 1));
         assert!(line["time_ns"].as_u64().unwrap() >= time);
         time = line["time_ns"].as_u64().unwrap();
+
         if let Some(state) = line.get("state").filter(|state| !state.is_null()) {
             assert_eq!(names(state), expected);
             let membership = &state["membership"];
@@ -191,6 +199,7 @@ fn what_is_received_names_the_step_in_which_it_was_sent() {
         assert_eq!(sent["node"], line["message"]["from"]["node"]);
         arrived += 1;
     }
+
     assert!(arrived > 100);
 }
 
@@ -211,6 +220,7 @@ fn a_write_can_be_followed_from_the_client_to_every_node_that_applies_it() {
             _ => {}
         }
     }
+
     ids.retain(|operation, _| answered.contains(operation));
     assert!(ids.len() > 20, "{} writes", ids.len());
     for id in ids.values().step_by(ids.len() / 5) {
@@ -225,6 +235,7 @@ fn follow(id: &Value) {
         let entries = list.as_array().into_iter().flatten();
         entries.into_iter().any(|entry| entry["write"] == *id)
     };
+
     let first = |what: &str, node: &Value| {
         let found = LINES.iter().position(|line| {
             event(line) == what
@@ -236,6 +247,7 @@ fn follow(id: &Value) {
         });
         found.unwrap_or_else(|| panic!("{id} is not in any {what} of {node}"))
     };
+
     let anywhere = &Value::Null;
     let tried = first("tried", anywhere);
     let ordered = first("ordered", anywhere);
@@ -244,6 +256,7 @@ fn follow(id: &Value) {
     let committed = first("committed", anywhere);
     // A leader sends entries to the followers before they are on its own disk.
     assert!(tried < ordered && tried < sent && sent < received && received < committed);
+
     // At the node that committed the write first, and in order there.
     let node = &LINES[committed]["node"];
     let durable = first("durable", node);

@@ -90,6 +90,7 @@ fn only(text: &str) -> Result<Only, UnknownFault> {
     if text == "none" {
         return Ok(Only(Vec::new()));
     }
+
     text.split(',')
         .map(str::parse)
         .collect::<Result<_, _>>()
@@ -106,10 +107,12 @@ fn coordination(text: &str) -> Result<Coordination, String> {
     let &[transactors, lockers, watchers, history_revisions_max] = numbers.as_slice() else {
         return Err(wrong());
     };
+
     let count = |number: u64| {
         let count = usize::try_from(number).ok().filter(|count| *count <= 32);
         count.ok_or_else(|| "at most 32 clients of a kind".to_owned())
     };
+
     Ok(Coordination {
         transactors: count(transactors)?,
         lockers: count(lockers)?,
@@ -145,6 +148,7 @@ impl Arguments {
             // Only excludes classes. The seed has decided which ones there are.
             None => setup.faults.and(self.faults),
         };
+
         if let Some(nodes) = self.nodes {
             setup.nodes = nodes.into();
         }
@@ -158,6 +162,7 @@ impl Arguments {
         if let Some(seconds) = self.horizon {
             setup.horizon = seconds;
         }
+
         setup
     }
 }

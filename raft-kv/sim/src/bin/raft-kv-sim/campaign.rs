@@ -36,6 +36,7 @@ impl Totals {
     pub(crate) fn add(&mut self, report: &Report) {
         let seed = report.setup.seed;
         self.seeds += 1;
+
         if report.violation.is_some() {
             self.failed.push(seed);
         }
@@ -46,6 +47,7 @@ impl Totals {
         if report.violation.is_none() && report.is_vacuous() {
             self.vacuous.push(seed);
         }
+
         self.acknowledged += report.acknowledged;
         self.concurrent += report.concurrent;
         self.virtual_time += report.ended;
@@ -66,6 +68,7 @@ pub(crate) fn all<T: Send>(
     let next = AtomicU64::new(first);
     let stop = AtomicBool::new(false);
     let end = first.saturating_add(count);
+
     std::thread::scope(|scope| {
         let (reports, inbox) = mpsc::channel();
         for _ in 0..jobs {
@@ -84,6 +87,7 @@ pub(crate) fn all<T: Send>(
                 }
             });
         }
+
         // The loop below ends when the last thread has dropped its sender.
         drop(reports);
         for report in inbox {
@@ -106,6 +110,7 @@ fn hashes(arguments: &Arguments) -> bool {
     let mut good = true;
     let count = arguments.seeds.unwrap_or(4);
     let run = |seed| run_kv(&arguments.setup(seed), false);
+
     all(
         arguments.first,
         count,
@@ -118,6 +123,7 @@ fn hashes(arguments: &Arguments) -> bool {
             true
         },
     );
+
     // The runs end in any order.
     lines.sort_unstable();
     for (seed, hash) in lines {
@@ -131,24 +137,28 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
     if arguments.hashes {
         return Ok(hashes(arguments));
     }
+
     let begun = Instant::now();
     let until = arguments.minutes.map(|minutes| {
         begun + Duration::try_from_secs_f64(minutes * 60.0).unwrap_or(Duration::ZERO)
     });
     let default = if until.is_some() { u64::MAX / 2 } else { 100 };
     let count = arguments.seeds.unwrap_or(default);
+
     let mut totals = Totals::default();
     let mut first = arguments.first;
     let end = first.saturating_add(count);
     if let Some(file) = &arguments.resume {
         (first, totals.failed) = resumed(file, first)?;
     }
+
     let failed_before = totals.failed.len();
     let bar = bar(
         end.saturating_sub(first),
         until.is_some() && arguments.seeds.is_none(),
     );
     let jobs = jobs(arguments);
+
     while first < end && until.is_none_or(|until| Instant::now() < until) {
         // Each chunk is complete, so the saved progress has no gaps.
         let count = (end - first).min(CHUNK);
@@ -173,31 +183,38 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
                 true
             },
         );
+
         // The time is over. An incomplete chunk must not count as done.
         if chunk.seeds < count {
             break;
         }
+
         if let Some(file) = &arguments.resume {
             write_down(file, first, &chunk)?;
         }
         first += count;
     }
+
     bar.finish_and_clear();
     summary(&totals, begun);
+
     let missing: Vec<Mark> = totals.marks.missing().collect();
     let unreached = arguments.marks && !missing.is_empty();
     if !missing.is_empty() {
         println!("marks that were never hit: {missing:?}");
     }
+
     let inconclusive = totals.inconclusive.len() as u64 * 1000 > totals.seeds.max(1000);
     if inconclusive {
         println!("more than one seed in a thousand could not be judged");
     }
+
     // If less than a fifth of the operations overlap, the histories are too easy to explain.
     let sparse = totals.concurrent * 5 < totals.acknowledged;
     if sparse {
         println!("too few operations were concurrent");
     }
+
     Ok(!sparse
         && totals.failed.is_empty()
         && totals.vacuous.is_empty()
@@ -211,6 +228,7 @@ fn bar(count: u64, endless: bool) -> ProgressBar {
     } else {
         ProgressBar::new(count)
     };
+
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {msg}");
     if let Ok(style) = style {
         bar.set_style(style);
@@ -241,9 +259,11 @@ fn summary(totals: &Totals, begun: Instant) {
         totals.acknowledged,
         totals.concurrent * 100 / totals.acknowledged.max(1)
     );
+
     for mark in Mark::ALL {
         println!("  {:18} {}", format!("{mark:?}"), totals.marks.count(mark));
     }
+
     for (what, seeds) in [
         ("failed", &totals.failed),
         ("inconclusive", &totals.inconclusive),
@@ -265,6 +285,7 @@ fn resumed(file: &Path, first: u64) -> Result<(u64, Vec<u64>), String> {
         }
         Err(error) => return Err(failed(error)),
     };
+
     let mut next = first;
     let mut failed_before = Vec::new();
     for line in lines {
@@ -275,6 +296,7 @@ fn resumed(file: &Path, first: u64) -> Result<(u64, Vec<u64>), String> {
             // The file can contain several runs, in any order.
             next = next.max(end);
         }
+
         let failed = chunk.get("failed").and_then(serde_json::Value::as_array);
         failed_before.extend(
             failed
@@ -283,6 +305,7 @@ fn resumed(file: &Path, first: u64) -> Result<(u64, Vec<u64>), String> {
                 .filter_map(serde_json::Value::as_u64),
         );
     }
+
     if next > first {
         println!(
             "going on from seed {next}; {} failed before",
@@ -299,6 +322,7 @@ fn write_down(file: &Path, first: u64, chunk: &Totals) -> Result<(), String> {
         .append(true)
         .open(file)
         .map_err(failed)?;
+
     let line = json!({
         "first": first,
         "end": first + chunk.seeds,

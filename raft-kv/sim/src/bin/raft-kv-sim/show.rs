@@ -16,6 +16,7 @@ pub(crate) fn one(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     let setup = arguments.setup(seed);
     let whole = arguments.trace.is_some() || arguments.html.is_some() || arguments.tla.is_some();
     let mut report = run_kv(&setup, whole);
+
     println!(
         "seed {seed}: {} nodes, {} clients, {} of them for more than single keys, faults: {}",
         setup.nodes,
@@ -31,6 +32,7 @@ pub(crate) fn one(arguments: &Arguments, seed: u64) -> Result<bool, String> {
         report.elections
     );
     println!("{} records, hash {:016x}", report.steps, report.hash);
+
     let marks: Vec<String> = Mark::ALL
         .into_iter()
         .filter(|mark| report.marks.count(*mark) > 0)
@@ -40,6 +42,7 @@ pub(crate) fn one(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     if let Some(what) = &report.inconclusive {
         println!("inconclusive: {what}");
     }
+
     let good = report.violation.is_none();
     if !good && arguments.shrink {
         println!("\nlooking for a smaller run…");
@@ -48,6 +51,7 @@ pub(crate) fn one(arguments: &Arguments, seed: u64) -> Result<bool, String> {
         if whole {
             report = run_kv(&report.setup, true);
         }
+
         let setup = &report.setup;
         println!(
             "{} nodes, {} clients, {:.3} s, faults: {}, {} of them at moments",
@@ -58,7 +62,9 @@ pub(crate) fn one(arguments: &Arguments, seed: u64) -> Result<bool, String> {
             report.occurrences.len()
         );
     }
+
     failure(&report, arguments.last);
+
     if let Some(file) = &arguments.trace {
         write_to(file, |out| trace_json::write(&report.records, out))?;
     }
@@ -68,6 +74,7 @@ pub(crate) fn one(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     if let Some(file) = &arguments.tla {
         write_to(file, |out| trace_tla::write(&report.records, out))?;
     }
+
     Ok(good)
 }
 
@@ -76,6 +83,7 @@ pub(crate) fn failure(report: &Report, last: usize) {
     let Some(violation) = &report.violation else {
         return;
     };
+
     let seed = report.setup.seed;
     if last > 0 {
         println!("\nthe last events:");
@@ -84,6 +92,7 @@ pub(crate) fn failure(report: &Report, last: usize) {
             println!("{}", line(record));
         }
     }
+
     println!("\nseed {seed} violates {violation}");
     println!("replay: {}", report.setup.command());
 }

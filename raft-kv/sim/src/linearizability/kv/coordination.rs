@@ -42,6 +42,7 @@ impl StoreState {
         } else {
             &transaction.otherwise
         };
+
         let replies: Result<_, _> = steps.iter().map(|step| self.step(step, before)).collect();
         Ok((succeeded, replies?))
     }
@@ -116,11 +117,13 @@ impl StoreState {
             if Arc::make_mut(&mut self.leases).remove(lease).is_none() {
                 continue;
             }
+
             let keys = Arc::make_mut(&mut self.keys);
             let before = keys.len();
             keys.retain(|_, record| record.lease != *lease);
             count += before - keys.len();
         }
+
         self.revision += u64::from(count > 0);
         CommandReply::Revoked(RevokeReply {
             count: count as u64,

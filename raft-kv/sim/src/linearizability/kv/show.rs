@@ -14,6 +14,7 @@ pub(super) fn describe(input: &Input, output: Option<&Output>) -> String {
         Input::Write(operation) => write(operation),
         Input::Ask(question) => format!("{question:?}"),
     };
+
     match output {
         None => format!("{input} -> ?"),
         Some(output) => format!("{input} -> {}", answer(output)),
@@ -22,6 +23,7 @@ pub(super) fn describe(input: &Input, output: Option<&Output>) -> String {
 
 fn read(query: &Query) -> String {
     let mut text = format!("get {}", keys(&query.keys));
+
     for (set, word) in [
         (query.keys_only, " keys-only"),
         (query.count_only, " count-only"),
@@ -31,9 +33,11 @@ fn read(query: &Query) -> String {
             text += word;
         }
     }
+
     if query.sort_by != SortBy::Key {
         text += &format!(" by {:?}", query.sort_by);
     }
+
     for (number, word) in [
         (query.limit, "limit"),
         (query.min_create_revision, "created from"),
@@ -45,6 +49,7 @@ fn read(query: &Query) -> String {
             text += &format!(" {word} {number}");
         }
     }
+
     text
 }
 
@@ -130,6 +135,7 @@ fn found(reply: &QueryReply) -> String {
     } else {
         String::new()
     };
+
     match (reply.kvs.is_empty(), left_out) {
         (true, false) => "absent".to_owned(),
         (true, true) => format!("{count}{more}"),

@@ -154,6 +154,7 @@ impl StoreState {
     pub(super) fn answer(&self, query: &Query) -> QueryReply {
         let mut kvs = self.found(&query.keys);
         let count = kvs.len() as u64;
+
         if query.count_only {
             return QueryReply {
                 kvs: Vec::new(),
@@ -161,6 +162,7 @@ impl StoreState {
                 more: false,
             };
         }
+
         kvs.retain(|kv| {
             let created = kv.create_revision;
             let modified = kv.mod_revision;
@@ -169,6 +171,7 @@ impl StoreState {
                 && (query.max_create_revision == 0 || created <= query.max_create_revision)
                 && (query.max_mod_revision == 0 || modified <= query.max_mod_revision)
         });
+
         // Both sorts are stable, so equal fields keep the order of the keys.
         let field = |kv: &KeyValue| match query.sort_by {
             SortBy::Key => (0, kv.key.clone()),
@@ -182,15 +185,18 @@ impl StoreState {
         } else {
             kvs.sort_by_key(field);
         }
+
         let limit = match query.limit {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
         let more = limit < kvs.len();
         kvs.truncate(limit);
+
         if query.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
+
         QueryReply { kvs, count, more }
     }
 
@@ -206,12 +212,14 @@ impl StoreState {
                 });
             }
         }
+
         for (key, record) in self.keys.iter() {
             if !later.keys.contains_key(key) {
                 let previous = record.key_value(key);
                 events.push(Event::Deleted { previous });
             }
         }
+
         events
     }
 
@@ -237,6 +245,7 @@ impl StoreState {
     pub(super) fn put(&mut self, put: &Put) -> Result<Option<KeyValue>, Refusal> {
         let revision = self.revision + 1;
         let previous = self.key_value(&put.key);
+
         let mut value = put.value.clone();
         let mut lease = put.lease;
         if put.keep_value || put.keep_lease {
@@ -247,6 +256,7 @@ impl StoreState {
         if !self.has_lease(lease) {
             return Err(Refusal::NoSuchLease);
         }
+
         let (create_revision, version) = match &previous {
             None => (revision, 1),
             // Several writes at one revision count as one.
@@ -263,6 +273,7 @@ impl StoreState {
             lease,
         };
         Arc::make_mut(&mut self.keys).insert(put.key.clone(), record);
+
         Ok(previous.filter(|_| put.want_previous))
     }
 
