@@ -49,6 +49,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Benchmark::Log => "raft-log",
         Benchmark::Core => "raft-core",
     };
+
     command.args(["--manifest-path", &format!("{package}/bench/Cargo.toml")]);
     command.args(["--target-dir", "target/bench/build", "--"]);
     let status = command.args(&arguments.options).status();

@@ -39,6 +39,7 @@ fn main() -> ExitCode {
         Verb::Package(arguments) => package::run(&arguments),
         Verb::Ci(arguments) => ci::run(&arguments),
     };
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

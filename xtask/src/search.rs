@@ -38,6 +38,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Bound::Full => "full",
         Bound::Ci => "ci",
     };
+
     let mut command = Command::new(Programs::build()?.search);
     searched(command.args(["--bound", bound]))
 }

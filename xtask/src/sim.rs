@@ -55,12 +55,14 @@ impl Programs {
     pub(crate) fn built_by(command: &mut Command, suffix: &str) -> Result<Programs> {
         let packages = ["raft-kv-sim", "raft-core-search"];
         let names = packages.map(|package| format!("{package}{suffix}"));
+
         // If cargo also selects the programs of a cluster, the dependencies have the same features.
         command.args(cargo::PROGRAMS);
         for (package, name) in packages.iter().zip(&names) {
             command.args(["--package", package, "--bin", name]);
         }
         command.args(OPTIMIZED.iter().flat_map(|setting| ["--config", setting]));
+
         let [simulator, search] =
             cargo::executables(command, names.each_ref().map(String::as_str))?;
         Ok(Programs { simulator, search })
@@ -97,6 +99,7 @@ pub(crate) fn replay() -> Result<()> {
     // uses them.
     let mut build = cargo::command(&["test", "--no-run", "--tests"]);
     let [plain_program] = cargo::executables(build.args(ci::TESTED), ["raft-kv-sim"])?;
+
     let hashes = |program: &Path| printed(Command::new(program).args(["--hashes", "--seeds", "2"]));
     let optimized = hashes(&program)?;
     let again = hashes(&program)?;
@@ -105,6 +108,7 @@ pub(crate) fn replay() -> Result<()> {
         optimized == again && optimized == plain,
         "a seed is another run in another build: optimized\n{optimized}again\n{again}not optimized\n{plain}"
     );
+
     println!("   the same runs twice, and without optimization");
     Ok(())
 }

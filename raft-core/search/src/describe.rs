@@ -57,6 +57,7 @@ pub fn state(world: &World, state: &State) -> String {
         };
         let durable = (facts.log.iter().zip(&facts.disk)).take_while(|(a, b)| a == b);
         let (disk, rest) = facts.log.split_at(durable.count());
+
         let _ = write!(
             line,
             " n{} {} t{} [{}|{}] commit {};",
@@ -68,6 +69,7 @@ pub fn state(world: &World, state: &State) -> String {
             facts.status.commit
         );
     }
+
     line
 }
 
@@ -77,6 +79,7 @@ pub fn bounds(bounds: &Bounds) -> String {
         "at most {} terms, {} messages under way, {} crashes, {} messages repeated; any message lost",
         bounds.terms, bounds.messages, bounds.crashes, bounds.repeats
     );
+
     if bounds.entries < usize::MAX {
         let _ = write!(text, "; nobody appends to {} entries", bounds.entries);
     }
@@ -86,6 +89,7 @@ pub fn bounds(bounds: &Bounds) -> String {
     if bounds.changes_max > 0 {
         let _ = write!(text, "; {} change of the membership", bounds.changes_max);
     }
+
     text
 }
 
@@ -114,6 +118,7 @@ fn envelope(envelope: &Envelope) -> String {
         }
         other => format!("{other:?}"),
     };
+
     let from = envelope.from.member.node;
     format!(
         "n{from}@{} -> n{}: {message}",

@@ -58,11 +58,13 @@ impl Seen {
         if self.len() * 5 > self.table.len() * 4 {
             self.grow();
         }
+
         let print = state.fingerprint();
         let place = self.place(print);
         self.table[place] = print;
         self.prints.push(print);
         self.from.push(from);
+
         u32::try_from(self.len() - 1).expect("fewer than 2^32 states")
     }
 
@@ -98,6 +100,7 @@ pub fn explore(
     let mut seen = Seen::new();
     seen.insert(&start, 0);
     visit(start);
+
     // States that were found and not visited yet, by the number of crashes and repeated messages.
     // The lowest number comes first.
     let mut waiting = vec![VecDeque::from([(start, 0, 0_u32)])];
@@ -106,12 +109,14 @@ pub fn explore(
     let mut looked_at = 0_usize;
     let mut told = Instant::now();
     let mut broken = world.check(&start).err().map(|why| (why, 0, None));
+
     while broken.is_none()
         && seen.len() < states_max
         && let Some((state, at, steps)) = waiting.iter_mut().find_map(VecDeque::pop_front)
     {
         depth = depth.max(steps);
         looked_at += 1;
+
         if looked_at.is_multiple_of(1024) && told.elapsed() > Duration::from_secs(20) {
             told = Instant::now();
             let left: Vec<usize> = waiting.iter().map(VecDeque::len).collect();
@@ -121,10 +126,12 @@ pub fn explore(
                 begun.elapsed().as_secs()
             );
         }
+
         for action in world.actions(&state) {
             let Some(outcome) = world.act(&state, action) else {
                 continue;
             };
+
             let checked = outcome.and_then(|after| {
                 for state in after {
                     transitions += 1;
@@ -137,6 +144,7 @@ pub fn explore(
                     {
                         continue;
                     }
+
                     let number = seen.insert(&state, at);
                     visit(state);
                     let uses = world.uses(&state);
@@ -148,12 +156,14 @@ pub fn explore(
                 }
                 Ok(())
             });
+
             if let Err(why) = checked {
                 broken = Some((why, at, Some(action)));
                 break;
             }
         }
     }
+
     Explored {
         states: seen.len(),
         transitions,
@@ -179,6 +189,7 @@ fn path(
     while let Some(&at) = way.last().filter(|&&at| at != 0) {
         way.push(seen.from[at as usize]);
     }
+
     let mut before = start;
     let mut lines = Vec::new();
     for &at in way.iter().rev().skip(1) {
@@ -188,6 +199,7 @@ fn path(
         lines.push(describe::state(world, &after));
         before = after;
     }
+
     lines.extend(last.map(|action| describe::action(world, &before, action)));
     lines
 }

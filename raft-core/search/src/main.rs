@@ -120,6 +120,7 @@ fn main() -> ExitCode {
             false
         }
     };
+
     if good {
         ExitCode::SUCCESS
     } else {
@@ -153,6 +154,7 @@ fn tell(explored: &Explored) {
         explored.took.as_secs_f64(),
         memory_mib()
     );
+
     match &explored.broken {
         Some(broken) => {
             println!("   BROKEN: {}", broken.why);

@@ -63,6 +63,7 @@ impl Disk {
     fn damage(&mut self, kept: usize, knows_end: bool) {
         let last = self.log.last().map_or(LogId::ZERO, |entry| entry.id);
         self.log.truncate(kept);
+
         let state = self.hard_state;
         let fallback = self.hard_state.fallback();
         // The real fallback skips many terms. Skipping none is enough, and needs fewer states.
@@ -149,6 +150,7 @@ impl Node {
         let mut node = Self { raft, disk, jobs };
         let mut effects = Effects::default();
         node.drain(&mut effects);
+
         node.canonicalize();
         node
     }
@@ -177,6 +179,7 @@ impl Node {
     pub fn exchanged(&self, permutation: &Permutation) -> Self {
         let mut node = self.clone();
         node.raft.permute(permutation);
+
         let on_disk = core::iter::once(&mut node.disk.hard_state);
         let states = on_disk.chain(
             node.jobs
@@ -186,6 +189,7 @@ impl Node {
         for state in states {
             state.voted_for = state.voted_for.map(|vote| permutation.member(vote));
         }
+
         node
     }
 
@@ -207,6 +211,7 @@ impl Node {
                 effects.check_disk(self, &node, input);
             })
         }));
+
         let numbers = match ran {
             Ok(numbers) => numbers?,
             // Reported like any other violation, with the path that leads to it.
@@ -218,6 +223,7 @@ impl Node {
                 RequestNumbers::default()
             }
         };
+
         Some(Output {
             node,
             numbers,
@@ -237,6 +243,7 @@ impl Node {
                 if self.jobs.is_empty() {
                     return false;
                 }
+
                 let job = self.jobs.remove(0);
                 self.disk.write(&job);
                 self.raft.persisted(job.id).unwrap();
@@ -245,6 +252,7 @@ impl Node {
                 if *kept > self.jobs.len() {
                     return false;
                 }
+
                 for job in self.jobs.drain(..).take(*kept) {
                     self.disk.write(&job);
                 }
@@ -265,6 +273,7 @@ impl Node {
                     status.role == RoleName::PreCandidate || status.term > before
                 };
                 self.tick(4 * TIMEOUT, effects, campaigns);
+
                 if !campaigns(&self.raft) {
                     return false;
                 }
@@ -303,6 +312,7 @@ impl Node {
                 self.jobs.clear();
             }
         }
+
         self.drain(effects);
         true
     }
@@ -325,6 +335,7 @@ impl Node {
                 return;
             }
         }
+
         self.drain(effects);
         effects.sent.clear();
     }
@@ -378,6 +389,7 @@ fn recover(id: MemberId, boot: u64, base: Option<&Membership>, disk: &Disk) -> R
             runs.push((entry.id.index, entry.id.term));
         }
     }
+
     let memberships = disk.log.iter().filter_map(|entry| match &entry.payload {
         Payload::Membership(membership) => Some((entry.id, membership.clone())),
         _ => None,
@@ -387,6 +399,7 @@ fn recover(id: MemberId, boot: u64, base: Option<&Membership>, disk: &Disk) -> R
         membership: base.clone(),
         membership_at: LogId::ZERO,
     });
+
     let recovered = Recovered {
         identity: identity(id, boot),
         hard_state: disk.hard_state,
@@ -422,6 +435,7 @@ impl Effects {
         self.expect(state.term >= envelope.term, || {
             format!("n{id} speaks in a term that is not on its disk")
         });
+
         let vote = match &envelope.message {
             Message::VoteResponse { granted: true, .. } => Some(envelope.to),
             Message::VoteRequest { .. } => Some(node.member()),
@@ -431,6 +445,7 @@ impl Effects {
         self.expect(vote.is_none_or(durable), || {
             format!("n{id} says a vote that is not on its disk")
         });
+
         let match_index = match envelope.message {
             Message::AppendResponse {
                 result: AppendResult::Matched(index) | AppendResult::Full(index),
@@ -450,6 +465,7 @@ impl Effects {
     fn check_applied(&mut self, node: &Node, entries: &[Entry]) {
         let mut disk = node.disk.clone();
         node.jobs.iter().for_each(|job| disk.write(job));
+
         for entry in entries {
             let in_log = disk.log.get(entry.id.index.0 as usize - 1) == Some(entry);
             self.expect(in_log && entry.id.index <= node.raft.commit(), || {
@@ -492,6 +508,7 @@ impl Effects {
         if !matches!(envelope.message, Message::PreVoteRequest { .. }) {
             return;
         }
+
         let before = before.raft.status();
         let after = after.raft.status();
         self.expect(

@@ -16,6 +16,7 @@ pub fn agree(scenario: &Scenario) -> bool {
     let (mut world, start) = scenario.world();
     let start = world.reduce(Reduced::No, &start);
     let every = reach(&mut world, start);
+
     world.reduced = Reduced::Exchanged;
     let exchanged = reach(&mut world, start);
     let quotient: HashSet<State> = (every.iter())
@@ -23,10 +24,12 @@ pub fn agree(scenario: &Scenario) -> bool {
         .collect();
     let same_states = quotient == exchanged;
     let seen = sights(&world, &every, true);
+
     let (mut world, start) = scenario.world();
     let reduced = reach(&mut world, start);
     let missed = seen.difference(&sights(&world, &reduced, true)).count();
     let additional = sights(&world, &reduced, false).difference(&seen).count();
+
     println!("{}: {}", scenario.name, scenario.about);
     println!("   {}", crate::describe::bounds(&scenario.bounds));
     println!(
@@ -44,6 +47,7 @@ pub fn agree(scenario: &Scenario) -> bool {
         reduced.len(),
         seen.len(),
     );
+
     same_states && missed == 0
 }
 
@@ -53,6 +57,7 @@ fn reach(world: &mut World, start: State) -> HashSet<State> {
     let explored = explore(world, start, usize::MAX, &mut |state| {
         states.insert(state);
     });
+
     assert!(
         explored.complete,
         "{:?}",

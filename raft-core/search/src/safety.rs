@@ -131,6 +131,7 @@ impl History {
         let node = nodes[at];
         let me = node.status.identity.member;
         let term = node.status.term.0;
+
         if node.leads() {
             match self.leaders.iter().find(|(led, _)| *led == term) {
                 Some(&(_, leader)) => check(leader == me, || {
@@ -142,15 +143,18 @@ impl History {
                 }
             }
         }
+
         // Terms on disk never decrease. So nobody can lead a term again that all disks have passed.
         let oldest = nodes.iter().map(|node| node.disk_term).min().unwrap_or(0);
         self.leaders.retain(|&(term, _)| term >= oldest);
+
         let committed = node.committed();
         let common = committed.len().min(self.committed.len());
         let same = |(mine, (mark, _)): (&Mark, &(Mark, u64))| mine == mark;
         check(committed.iter().zip(&self.committed).all(same), || {
             format!("{me} takes something else for committed than what was committed")
         })?;
+
         for (index, &mark) in committed.iter().enumerate().skip(common) {
             // Acknowledged entries that were lost with a disk are not a fault of the protocol.
             if !self.wiped {
@@ -158,6 +162,7 @@ impl History {
             }
             self.committed.push((mark, term));
         }
+
         Ok(())
     }
 
@@ -176,17 +181,20 @@ impl History {
                 ));
             }
         }
+
         for (position, a) in nodes.iter().enumerate() {
             for b in &nodes[..position] {
                 check_log_matching(a, b)?;
             }
         }
+
         let still = nodes.iter().all(|node| node.memberships.is_empty());
         if still && !self.wiped {
             for (index, &(mark, _)) in self.committed.iter().enumerate() {
                 check_on_quorum(index, mark, nodes[0], nodes, base)?;
             }
         }
+
         Ok(())
     }
 }
@@ -197,6 +205,7 @@ fn check_log_matching(a: &Facts, b: &Facts) -> Checked {
     let agree = both().filter(|(a, b)| a.0 == b.0).count();
     let last = (0..a.log.len().min(b.log.len())).rfind(|&at| a.log[at].0 == b.log[at].0);
     let Some(last) = last else { return Ok(()) };
+
     check(agree > last && a.log[..=last] == b.log[..=last], || {
         format!(
             "{} and {} agree at {} and differ before",
@@ -223,6 +232,7 @@ fn check_on_quorum(
         let id = LogId::new(index as u64 + 1, mark.0);
         holder.is_some_and(|it| it.disk.get(index) == Some(&mark) || it.disk_claim >= Some(id))
     };
+
     let newest = node.memberships.iter().rev().chain([base]).take(2);
     let mut deciding = newest.filter(|membership| is_quorum(membership, has));
     check(deciding.next().is_some(), || {

@@ -37,6 +37,7 @@ impl Scenario {
         let start = &self.start;
         let base = membership(start.voters, start.learners);
         let mut world = World::new(self.bounds.clone(), base.clone());
+
         let nodes = (1..).zip(&start.logs).map(|(id, log)| {
             let disk = Disk {
                 hard_state: HardState {
@@ -48,6 +49,7 @@ impl Scenario {
             };
             Node::start(member(id), 1, Some(&base), disk)
         });
+
         let state = world.begin(nodes.collect(), start.committed);
         let state = match self.elected {
             Some((leader, by)) => elect(&mut world, state, leader, by),
@@ -66,8 +68,10 @@ fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State 
         let outcome = outcome.unwrap_or_else(|| panic!("{action:?} cannot happen"));
         outcome.unwrap()[0]
     };
+
     let mut state = act(world, &state, Action::Campaign(leader, mask));
     state = act(world, &state, Action::Persist(leader));
+
     loop {
         let asked = |envelope: &Envelope| by.contains(&(envelope.to.node.0 as usize - 1));
         let other = world
@@ -76,6 +80,7 @@ fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State 
         let Some((message, _)) = other else { break };
         state = act(world, &state, Action::Lose { message });
     }
+
     for &voter in by {
         // First the request for the vote, then the answer.
         for to in [voter, leader] {
@@ -87,6 +92,7 @@ fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State 
                 votes && envelope.to.node.0 as usize == to + 1
             });
             let (message, _) = wanted.expect("a vote is on its way");
+
             state = act(
                 world,
                 &state,
@@ -100,6 +106,7 @@ fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State 
             }
         }
     }
+
     assert!(world.facts(&state, leader).leads(), "it was not elected");
     state
 }

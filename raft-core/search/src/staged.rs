@@ -160,6 +160,7 @@ pub fn changes() -> Scenario {
     let without = |id| MembershipChange::of(ChangeStep::Remove(member(id)));
     let mut first = log(&[1, 1]);
     first[1].payload = Payload::Membership(membership(&[1, 2, 3], &[]));
+
     Scenario {
         name: "changes",
         about: "two leaders each leave out one of four voters, one at a time",
@@ -193,6 +194,7 @@ fn wiped() -> Scenario {
         log[0] = first.clone();
         log
     };
+
     Scenario {
         name: "wiped disk",
         about: "a node that holds what is committed comes back without it",

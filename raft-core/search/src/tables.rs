@@ -71,6 +71,7 @@ impl<T: Hash + Eq, Facts> Table<T, Facts> {
         if let Some(&known) = known {
             return known;
         }
+
         let number = u32::try_from(self.values.len()).expect("fewer than 2^32 of them");
         same_hash.push(number);
         let facts = facts(&value);

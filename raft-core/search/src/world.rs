@@ -46,6 +46,7 @@ impl State {
             print = (print ^ (print >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
             print ^= print >> 31;
         }
+
         // 0 marks a free place in the hash table.
         print.max(1)
     }
@@ -219,10 +220,12 @@ impl World {
     pub fn begin(&mut self, nodes: Vec<Node>, committed: usize) -> State {
         self.members = nodes.iter().map(Node::member).collect();
         self.alike = alike::all(&self.members, &self.base, &self.bounds);
+
         let mut history = History::default();
         let log = Facts::of(&nodes[0]).log;
         let first = log[..committed].iter().map(|&mark| (mark, mark.0));
         history.committed.extend(first);
+
         let draft = Draft {
             nodes: nodes.into_iter().map(|node| self.node(node)).collect(),
             messages: Vec::new(),
@@ -251,6 +254,7 @@ impl World {
             };
             let fewer = [less(1, 0), less(0, 1), less(1, 1)];
             let fewer = fewer.map(|history| self.histories.number(history, |_| ()));
+
             if self.fewer.len() <= at {
                 self.fewer.resize(at + 1, None);
             }
@@ -263,6 +267,7 @@ impl World {
                 }
             }));
         }
+
         let fewer = self.fewer[at].unwrap_or([NONE; 3]);
         let reduced = self.reduced == Reduced::Yes;
         let fewer = fewer
@@ -321,6 +326,7 @@ impl World {
         if count <= most {
             return vec![self.state(draft)];
         }
+
         let kept = (0..1_u32 << count).filter(|kept| kept.count_ones() as usize == most);
         let mut states: Vec<State> = kept
             .map(|kept| {
@@ -334,6 +340,7 @@ impl World {
                 self.state(draft)
             })
             .collect();
+
         states.sort_unstable();
         states.dedup();
         states
@@ -342,6 +349,7 @@ impl World {
     /// Drops messages without any effect, and renames everything.
     fn settle(&mut self, draft: &mut Draft) {
         self.rename(draft, None);
+
         let count = draft.messages.len();
         let mut messages = std::mem::take(&mut draft.messages);
         messages.retain(|&message| !self.is_dead(&draft.nodes, message));
@@ -350,6 +358,7 @@ impl World {
             // The messages in flight decide which boots have to be distinguished.
             self.rename(draft, None);
         }
+
         draft.messages.sort_unstable();
         draft.messages.dedup();
     }
@@ -362,6 +371,7 @@ impl World {
         };
         state.nodes[..draft.nodes.len()].copy_from_slice(&draft.nodes);
         state.messages[..draft.messages.len()].copy_from_slice(&draft.messages);
+
         self.representative(state)
     }
 
@@ -369,12 +379,14 @@ impl World {
     pub fn reduce(&mut self, reduced: Reduced, state: &State) -> State {
         self.reduced = reduced;
         self.steps.clear();
+
         let mut draft = self.draft(state);
         for at in &mut draft.nodes {
             let mut node = self.nodes.get(*at).clone();
             node.forget(self.forgets());
             *at = self.node(node);
         }
+
         self.settle(&mut draft);
         self.state(draft)
     }
@@ -391,6 +403,7 @@ impl World {
         if self.hearsay() {
             envelope.forget_append_number();
         }
+
         self.messages.number(envelope, |envelope| {
             let mut envelope = envelope.clone();
             let from = envelope.from;

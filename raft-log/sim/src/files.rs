@@ -49,6 +49,7 @@ impl SimDisk {
     ) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.state();
         let boot = boot.unwrap_or(state.boot);
+
         // Several holds may stop the same operation, one after another.
         loop {
             state.check_boot(boot)?;
@@ -57,9 +58,11 @@ impl SimDisk {
                 .iter_mut()
                 .find(|hold| hold.stops(operation, path));
             let Some(hold) = hold else { break };
+
             let id = hold.id;
             hold.waiting += 1;
             self.shared.changed.notify_all();
+
             let held = |state: &mut State| {
                 state.boot == boot && state.holds.iter().any(|hold| hold.id == id)
             };
@@ -72,11 +75,13 @@ impl SimDisk {
                 hold.waiting -= 1;
             }
         }
+
         state.take_time(operation);
         state.meet_fault(operation, path);
         if operation != Operation::Read {
             state.last_operation = Some((operation, path.into()));
         }
+
         Ok(state)
     }
 
@@ -109,6 +114,7 @@ impl Files for SimDisk {
         if !state.dirs.contains_key(dir) {
             return Err(io::ErrorKind::NotFound.into());
         }
+
         let boot = state.boot;
         let free = state.locks.insert(dir.to_path_buf());
         Ok(free.then(|| SimLock {
@@ -157,6 +163,7 @@ impl Files for SimDisk {
             if from.parent() != to.parent() {
                 return Err(io::ErrorKind::CrossesDevices.into());
             }
+
             let from = name_of(from)?;
             let rename = |to| NameChange::Rename { from, to, inode };
             Ok(((), state.name_change(to, rename)?))
@@ -205,14 +212,17 @@ impl FileHandle for SimFile {
                 elsewhere.offset,
             )
         });
+
         let bytes = state.live(inode).get(offset as usize..).unwrap_or_default();
         let len = bytes.len().min(buf.len());
+
         let pages =
             (inode, offset / 4096 * 4096)..(inode, (offset + len as u64).next_multiple_of(4096));
         if len > 0 && state.bad_bytes.range(pages).next().is_some() {
             // EIO
             return Err(io::Error::from_raw_os_error(5));
         }
+
         if let (Some(to), Some(from)) = (buf.get_mut(..len), bytes.get(..len)) {
             to.copy_from_slice(from);
         }

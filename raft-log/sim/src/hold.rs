@@ -40,6 +40,7 @@ impl Hold {
             waiting: 0,
         });
         drop(state);
+
         Hold { disk, id }
     }
 

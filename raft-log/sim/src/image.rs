@@ -60,6 +60,7 @@ pub(super) fn sectors(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &
         if rest.is_empty() {
             return None;
         }
+
         let len = (SECTOR_BYTES - at as usize % SECTOR_BYTES).min(rest.len());
         let (sector, behind) = rest.split_at(len);
         let place = at;

@@ -105,6 +105,7 @@ impl Keep {
         } else {
             0
         });
+
         move |nth, change| match self {
             Keep::All => Fate::Kept,
             Keep::First(count) if nth < count => Fate::Kept,
@@ -128,6 +129,7 @@ impl Keep {
 pub(super) fn power_losses(changes: &[Change], seeds: u64, salt: u64) -> Vec<Keep> {
     let mut rng = Rng::with_seed(salt);
     let mut losses = vec![Keep::Nothing, Keep::All];
+
     for (nth, change) in changes.iter().enumerate() {
         losses.push(Keep::First(nth));
         // Without a sync, later writes can arrive although an earlier one is lost.
@@ -135,6 +137,7 @@ pub(super) fn power_losses(changes: &[Change], seeds: u64, salt: u64) -> Vec<Kee
         let &Change::Write { offset, bytes, .. } = change else {
             continue;
         };
+
         // A file system can extend a file before it writes the data.
         losses.push(Keep::Zeroed(nth));
         let mut tears = vec![
@@ -146,9 +149,11 @@ pub(super) fn power_losses(changes: &[Change], seeds: u64, salt: u64) -> Vec<Kee
             let boundary = Tear::Sectors(1 + rng.usize(..sector_count(offset, bytes) - 1));
             tears.extend([Tear::Front, Tear::Back, Tear::Alternate, boundary]);
         }
+
         losses.extend(tears.iter().map(|&tear| Keep::Torn(nth, tear)));
         losses.extend(tears.iter().map(|&tear| Keep::TornZeroed(nth, tear)));
     }
+
     losses.extend((0..seeds).map(|seed| Keep::Random(salt.wrapping_mul(1000).wrapping_add(seed))));
     losses
 }
@@ -163,6 +168,7 @@ pub(super) fn settle_write(file: &mut Inode, bytes: &[u8], offset: u64, fate: Fa
         Fate::Torn(tear) => (tear, false),
         Fate::TornZeroed(tear) => (tear, true),
     };
+
     if zeros {
         zero_changed(image, bytes, offset);
     }
@@ -191,6 +197,7 @@ impl Tear {
         if let Tear::Bytes(first) = self {
             return overwrite(image, bytes.get(..first).unwrap_or(bytes), offset);
         }
+
         for (nth, (at, sector)) in sectors(offset, bytes).enumerate() {
             let arrives = match self {
                 Tear::Front => nth < count / 2,
@@ -212,6 +219,7 @@ fn random_fate(rng: &mut Rng, change: &Change) -> Fate {
     let &Change::Write { bytes, .. } = change else {
         return if rng.bool() { Fate::Kept } else { Fate::Lost };
     };
+
     let first_bytes = Tear::Bytes(rng.usize(..bytes.max(1)));
     let some_sectors = Tear::Random(rng.u64(..));
     match rng.u8(..8) {

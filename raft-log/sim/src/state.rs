@@ -185,6 +185,7 @@ impl State {
     fn begin(&mut self) -> Option<Planned> {
         self.operations += 1;
         let planned = self.faults.remove(&self.operations);
+
         match planned {
             Some(Planned::Fault(Fault::PowerLoss)) => self.down = true,
             Some(Planned::Fault(Fault::Slow(latency))) => {
@@ -226,11 +227,13 @@ impl State {
             Some(Fault::NoSpace) => return Err(no_space()),
             _ => {}
         }
+
         let (done, pending) = change(self)?;
         if fault != Some(Fault::Lie) {
             self.pending.push(pending);
         }
         self.record();
+
         if fault == Some(Fault::PowerLoss) {
             Err(power_loss())
         } else {
@@ -244,6 +247,7 @@ impl State {
             state.dirs.entry(dir.to_path_buf()).or_default();
             Ok(((), Pending::Directory { dir: dir.into() }))
         })?;
+
         let is_it =
             |pending: &Pending| matches!(pending, Pending::Directory { dir: at } if **at == *dir);
         self.pending.retain(|pending| !is_it(pending));
@@ -279,6 +283,7 @@ impl State {
     ) -> io::Result<Pending> {
         let (dir, name) = split(path)?;
         let change = change(name);
+
         let names = self.dirs.get_mut(dir).ok_or(io::ErrorKind::NotFound)?;
         Dir::apply(&mut names.live, &change);
         let dir = dir.into();
@@ -289,6 +294,7 @@ impl State {
         let planned = self.begin();
         let half = bytes.get(..bytes.len() / 2).unwrap_or_default();
         let room = self.room_for(inode, offset + bytes.len() as u64);
+
         let (written, result) = match &planned {
             Some(Planned::Fault(Fault::PowerLoss)) => (bytes, Err(power_loss())),
             // A write that fails may have changed a part.
@@ -297,6 +303,7 @@ impl State {
             _ if !room => (half, Err(no_space())),
             _ => (bytes, Ok(())),
         };
+
         let Some(node) = self.inodes.get_mut(&inode) else {
             return Err(io::ErrorKind::NotFound.into());
         };
@@ -304,6 +311,7 @@ impl State {
         overwrite(&mut node.live, written, offset);
         let len = node.live.len();
         let bytes = written;
+
         match &planned {
             // The disk reports success, but forgets the write.
             Some(Planned::Fault(Fault::Lie)) => {}
@@ -317,11 +325,13 @@ impl State {
                 });
             }
         }
+
         // The length is metadata, which can become durable before the data.
         if len > before {
             let len = len as u64;
             self.pending.push(Pending::Length { inode, len });
         }
+
         self.record();
         result
     }
@@ -332,6 +342,7 @@ impl State {
         let Some(node) = inode.and_then(|inode| self.inodes.get_mut(&inode)) else {
             return;
         };
+
         let room = (node.live.len() as u64).saturating_sub(place.offset);
         let bytes = bytes.get(..room as usize).unwrap_or(bytes);
         overwrite(&mut node.durable, bytes, place.offset);
@@ -343,6 +354,7 @@ impl State {
         let Some(capacity) = self.capacity else {
             return true;
         };
+
         let growth = end.saturating_sub(self.live(inode).len() as u64);
         let len = |inode: &u64| self.live(*inode).len() as u64;
         let used: u64 = self
@@ -358,6 +370,7 @@ impl State {
     pub(super) fn sync(&mut self, chosen: impl Fn(&Pending) -> bool) -> io::Result<()> {
         let fault = self.begin_fault();
         self.record();
+
         let lying = self.lying_from.is_some_and(|from| self.operations >= from);
         match fault {
             Some(Fault::PowerLoss) => return Err(power_loss()),
@@ -365,6 +378,7 @@ impl State {
             None if lying => return Ok(()),
             _ => {}
         }
+
         let (chosen, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.pending)
             .into_iter()
             .partition(chosen);
@@ -380,6 +394,7 @@ impl State {
                 (Pending::Write { .. } | Pending::Length { .. }, Some(_)) => {}
             }
         }
+
         match fault {
             None => Ok(()),
             Some(Fault::NoSpace) => Err(no_space()),
@@ -449,9 +464,11 @@ impl State {
         for (nth, (pending, change)) in pending.iter().zip(&changes).enumerate() {
             self.settle(pending, fate(nth, change));
         }
+
         for node in self.inodes.values_mut() {
             node.drop_pending();
         }
+
         let mut named = BTreeSet::new();
         for dir in self.dirs.values_mut() {
             dir.live.clone_from(&dir.durable);
@@ -459,6 +476,7 @@ impl State {
         }
         // A file without a name does not survive a restart.
         self.inodes.retain(|inode, _| named.contains(inode));
+
         self.kill();
     }
 
@@ -475,6 +493,7 @@ impl State {
         for node in self.inodes.values_mut() {
             node.drop_clean();
         }
+
         for pending in &self.pending {
             match pending {
                 Pending::Write {
@@ -502,10 +521,12 @@ impl State {
         let Some(inode) = self.inode_of(file) else {
             return;
         };
+
         if let Some(node) = self.inodes.get_mut(&inode) {
             change(Arc::make_mut(&mut node.live));
             node.make_durable();
         }
+
         self.pending.retain(|pending| match pending {
             Pending::Write { inode: of, .. } | Pending::Length { inode: of, .. } => *of != inode,
             Pending::Name { .. } | Pending::Directory { .. } => true,

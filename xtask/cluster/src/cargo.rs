@@ -35,6 +35,7 @@ pub fn command(arguments: &[&str]) -> Command {
             command.env_remove(&name);
         }
     }
+
     command.args(arguments).current_dir(workspace_root());
     command
 }
@@ -56,6 +57,7 @@ pub fn output(arguments: &[&str]) -> Result<String> {
             String::from_utf8_lossy(&output.stderr).trim_end()
         );
     }
+
     String::from_utf8(output.stdout)
         .with_context(|| format!("`{shown}` printed something that is not UTF-8"))
 }
@@ -111,6 +113,7 @@ impl Binaries {
     pub fn build_package(epoch: &str) -> Result<Binaries> {
         let profile = ["--release", "--locked"];
         let arguments = [&["build", "--bins"], &PROGRAMS[..], &SHIPPED, &profile].concat();
+
         let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
         let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
         let home = home.context("neither CARGO_HOME nor HOME is set")?;
@@ -119,6 +122,7 @@ impl Binaries {
             let flag = |(path, name): &(PathBuf, _)| format!("{option}={}={name}", path.display());
             renamed.each_ref().map(flag).join(separator)
         };
+
         Binaries::built_by(
             command(&arguments)
                 .env(
@@ -152,6 +156,7 @@ impl Binaries {
     /// The folder cannot be written, or is on another disk.
     pub fn kept_in(&self, folder: &Path) -> Result<Binaries> {
         fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+
         let server = folder.join("raft-kv");
         let client = folder.join("raft-cli");
         keep(&self.server, &server)?;
@@ -168,6 +173,7 @@ impl Binaries {
             server: folder.join("raft-kv"),
             client: folder.join("raft-cli"),
         };
+
         for program in [&binaries.server, &binaries.client] {
             ensure!(
                 program.is_file(),
@@ -175,6 +181,7 @@ impl Binaries {
                 program.display()
             );
         }
+
         Ok(binaries)
     }
 }
@@ -209,6 +216,7 @@ pub fn artifacts(command: &mut Command) -> Result<Vec<Value>> {
         .output()
         .context("cannot run cargo")?;
     ensure!(output.status.success(), "the build failed; see above");
+
     let messages = String::from_utf8_lossy(&output.stdout);
     let messages = messages.lines().map(serde_json::from_str);
     Ok(messages.filter_map(Result::ok).collect())
@@ -227,11 +235,13 @@ pub fn executables<const N: usize>(
         if artifact.pointer("/profile/test")?.as_bool()? {
             return None;
         }
+
         let name = artifact.pointer("/target/name")?.as_str()?;
         let path = artifact.get("executable")?.as_str()?;
         Some((name.to_owned(), PathBuf::from(path)))
     });
     let mut built: BTreeMap<String, PathBuf> = executables.collect();
+
     let mut paths = names.map(|_| PathBuf::new());
     for (name, path) in names.iter().zip(&mut paths) {
         let found = built.remove(*name);

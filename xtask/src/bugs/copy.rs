@@ -54,6 +54,7 @@ pub(super) fn build(root: &Path, bugs: &[Bug]) -> Result<Programs> {
     let target = root.join("target");
     let copy = target.join("bugs");
     update(root, &copy, bugs)?;
+
     let mut command = cargo::command(&["build", "--target-dir"]);
     // Both trees share the compiled dependencies. Cargo stores what a wrapper has compiled
     // separately, so they do not replace each other's crates. `env` only calls the compiler.
@@ -68,6 +69,7 @@ fn update(root: &Path, copy: &Path, bugs: &[Bug]) -> Result<()> {
     if !faults.is_empty() {
         bail!("{}", faults.join("\n"));
     }
+
     let packages: BTreeSet<String> = changed
         .keys()
         .filter_map(|file| file.split_once("/src/"))
@@ -77,16 +79,19 @@ fn update(root: &Path, copy: &Path, bugs: &[Bug]) -> Result<()> {
         let front = text_of(root, &mut changed, &format!("{package}/src/lib.rs"))?;
         *front = with_switches(&package, front, bugs);
     }
+
     // These assertions would catch some bugs first, and hide whether the tests can find them.
     for file in WITHOUT_ASSERTIONS {
         let text = text_of(root, &mut changed, file)?;
         text.push_str("use crate::bugs::assert_without_bugs as assert;\n");
     }
+
     // Both trees share a target directory, so the programs with bugs need other names.
     for package in ["raft-kv/sim", "raft-core/search"] {
         let manifest = text_of(root, &mut changed, &format!("{package}/Cargo.toml"))?;
         *manifest = with_suffix(manifest)?;
     }
+
     let files = source_files(root)?;
     for file in &files {
         let from = root.join(file);
@@ -95,14 +100,17 @@ fn update(root: &Path, copy: &Path, bugs: &[Bug]) -> Result<()> {
             Some(text) => text.into_bytes(),
             None => fs::read(&from).with_context(|| format!("cannot read {file}"))?,
         };
+
         if fs::read(&to).is_ok_and(|old| old == content) {
             continue;
         }
+
         let folder = to.parent().unwrap_or(copy);
         fs::create_dir_all(folder)
             .and_then(|()| fs::write(&to, content))
             .with_context(|| format!("cannot write {}", to.display()))?;
     }
+
     remove_others(copy, copy, &files)
 }
 
@@ -150,6 +158,7 @@ fn source_files(root: &Path) -> Result<BTreeSet<String>> {
         "--others",
         "--exclude-standard",
     ];
+
     let output = Command::new("git")
         .args(listed)
         .current_dir(root)
@@ -160,6 +169,7 @@ fn source_files(root: &Path) -> Result<BTreeSet<String>> {
         "`git ls-files` failed; the copy of the source needs a git checkout: {}",
         String::from_utf8_lossy(&output.stderr).trim_end()
     );
+
     let names = String::from_utf8(output.stdout).context("a file name is not UTF-8")?;
     // A file that was deleted but not committed is still in git's list.
     let files = names.split_terminator('\0').map(str::to_owned);
@@ -175,6 +185,7 @@ fn remove_others(copy: &Path, folder: &Path, files: &BTreeSet<String>) -> Result
             remove_others(copy, &path, files)?;
             continue;
         }
+
         let name = path.strip_prefix(copy).unwrap_or(&path).to_string_lossy();
         // Cargo writes the lock file again if it has to.
         if !files.contains(name.as_ref()) {

@@ -70,6 +70,7 @@ impl Bug {
             right: entry.right,
             wrong: entry.wrong,
         });
+
         Self {
             name,
             listed_in: listed_in.to_owned(),
@@ -102,12 +103,14 @@ struct Patch<'a> {
 pub(super) fn read(root: &Path) -> Result<Vec<Bug>> {
     let folder = root.join(FOLDER);
     let unreadable = || format!("cannot list {}", folder.display());
+
     let mut files = Vec::new();
     for entry in fs::read_dir(&folder).with_context(unreadable)? {
         files.push(entry.with_context(unreadable)?.file_name());
     }
     // The order of a directory differs between machines.
     files.sort();
+
     let mut bugs: Vec<Bug> = Vec::new();
     for file in files {
         let listed_in = format!("{FOLDER}/{}", file.to_string_lossy());
@@ -115,6 +118,7 @@ pub(super) fn read(root: &Path) -> Result<Vec<Bug>> {
             .with_context(|| format!("cannot read {listed_in}"))?;
         let listed: BTreeMap<String, Entry> =
             toml::from_str(&text).with_context(|| format!("cannot read {listed_in}"))?;
+
         for (name, entry) in listed {
             if let Some(other) = bugs.iter().find(|bug| bug.name == name) {
                 bail!(
@@ -125,9 +129,11 @@ pub(super) fn read(root: &Path) -> Result<Vec<Bug>> {
             if entry.seed.is_none() && entry.search.is_none() {
                 bail!("{listed_in}: {name} needs a `seed` or a `search` that finds it");
             }
+
             bugs.push(Bug::new(name, &listed_in, entry));
         }
     }
+
     Ok(bugs)
 }
 
@@ -148,12 +154,14 @@ pub(super) fn planted(
             edits.entry(file).or_default().push((bug, right, wrong));
         }
     }
+
     let mut files = BTreeMap::new();
     let mut faults = Vec::new();
     for (file, edits) in edits {
         // A missing file contains no `right` code, which is reported below.
         let text = fs::read_to_string(root.join(file)).unwrap_or_default();
         let code = Code::of(&text);
+
         let mut places = Vec::new();
         for (bug, right, wrong) in edits {
             match code.find(right) {
@@ -170,17 +178,20 @@ pub(super) fn planted(
                 )),
             }
         }
+
         match with_switches(&text, places) {
             Ok(text) => drop(files.insert(file.to_owned(), text)),
             Err(fault) => faults.push(format!("{FOLDER}: {file}: {fault}")),
         }
     }
+
     Ok((files, faults))
 }
 
 /// Replaces the code at each place by a choice between the wrong code and the right one.
 fn with_switches(text: &str, mut places: Vec<Patch<'_>>) -> Result<String, String> {
     places.sort_by_key(|place| (place.at.start, place.at.end));
+
     let mut changed = String::new();
     let mut done = 0;
     for same in places.chunk_by(|a, b| a.at == b.at) {
@@ -192,11 +203,13 @@ fn with_switches(text: &str, mut places: Vec<Patch<'_>>) -> Result<String, Strin
                 "the `right` code of {bug} overlaps with that of another bug; make both the same"
             ));
         };
+
         // Statements must not be in parentheses. An expression needs them: `a && if b {c} else {d}
         // == e`.
         let is_expression = !right.ends_with([';', '}']);
         changed.push_str(before);
         changed.push_str(if is_expression { "(" } else { "" });
+
         for place in same {
             let wrong = place.wrong.trim();
             changed.push_str(&format!(
@@ -204,10 +217,12 @@ fn with_switches(text: &str, mut places: Vec<Patch<'_>>) -> Result<String, Strin
                 place.bug
             ));
         }
+
         changed.push_str(&format!("{{ {right} }}"));
         changed.push_str(if is_expression { ")" } else { "" });
         done = at.end;
     }
+
     changed.push_str(text.get(done..).unwrap_or_default());
     Ok(changed)
 }
@@ -226,6 +241,7 @@ impl Code {
             text: String::new(),
             positions: Vec::new(),
         };
+
         let mut start = 0;
         for line in source.split_inclusive('\n') {
             let before_comment = line.split("//").next().unwrap_or_default();
@@ -233,16 +249,19 @@ impl Code {
                 if shown.is_whitespace() {
                     continue;
                 }
+
                 // rustfmt adds this comma when it breaks a list into lines.
                 if matches!(shown, ')' | ']' | '}') && code.text.ends_with(',') {
                     code.text.pop();
                     code.positions.pop();
                 }
+
                 code.text.push(shown);
                 code.positions.extend((start + at..).take(shown.len_utf8()));
             }
             start += line.len();
         }
+
         code
     }
 
@@ -255,6 +274,7 @@ impl Code {
             let positions = self.positions.get(at..at + wanted.len())?;
             Some(*positions.first()?..positions.last()? + 1)
         });
+
         match (place, found.count()) {
             (Some(place), 0) => Ok(place),
             (Some(_), others) => Err(1 + others),
@@ -273,6 +293,7 @@ pub(super) fn write_seeds(root: &Path, seeds: &BTreeMap<&str, u64>) -> Result<()
         .collect();
     // From the end of each file on, so that a new seed does not move the places of the others.
     changed.sort_by_key(|(_, old, _)| Reverse(old.span().start));
+
     for (bug, old, new) in changed {
         let path = root.join(&bug.listed_in);
         let failed = || format!("cannot change {}", bug.listed_in);
@@ -280,6 +301,7 @@ pub(super) fn write_seeds(root: &Path, seeds: &BTreeMap<&str, u64>) -> Result<()
         text.replace_range(old.span(), &new.to_string());
         fs::write(&path, text).with_context(failed)?;
     }
+
     Ok(())
 }
 
@@ -344,12 +366,15 @@ mod tests {
             let place = "mistake = \"m\"\nfile = \"f\"\nright = \"r\"\nwrong = \"w\"";
             format!("[{name}]\n{place}\nseed = {seed}\n")
         };
+
         fs::write(&file, entry("B", 2) + &entry("A", 3) + &entry("C", 456)).unwrap();
+
         write_seeds(
             root.path(),
             &BTreeMap::from([("A", 10), ("B", 200), ("C", 7)]),
         )
         .unwrap();
+
         let expected = entry("B", 200) + &entry("A", 10) + &entry("C", 7);
         assert_eq!(fs::read_to_string(&file).unwrap(), expected);
     }

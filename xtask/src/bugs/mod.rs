@@ -58,10 +58,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         let listed = bugs.iter().any(|bug| bug.name == *name);
         ensure!(listed, "{} lists no bug named {name}", list::FOLDER);
     }
+
     let programs = copy::build(&root, &bugs)?;
     if !arguments.simulator.is_empty() {
         return show(&programs, names, &arguments.simulator);
     }
+
     bugs.retain(|bug| names.is_empty() || names.contains(&bug.name));
     check(&root, &programs, &bugs, arguments.write)
 }
@@ -84,6 +86,7 @@ fn show(programs: &Programs, names: &[String], options: &[String]) -> Result<()>
     let [name] = names else {
         bail!("name one bug before `--`");
     };
+
     let status = Command::new(&programs.simulator)
         .args(options)
         .env(SWITCH, name)
@@ -96,6 +99,7 @@ fn show(programs: &Programs, names: &[String], options: &[String]) -> Result<()>
 /// Checks the bugs on all cores.
 fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<()> {
     let begun = Instant::now();
+
     // Some bugs take much longer than others, so each worker takes the next one when it is free.
     let next = AtomicUsize::new(0);
     let work = || {
@@ -105,6 +109,7 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
         }
         checked
     };
+
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let checked = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
@@ -114,6 +119,7 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
         }
         checked
     });
+
     let mut missed = Vec::new();
     let mut seeds = BTreeMap::new();
     for (bug, outcome) in checked {
@@ -122,6 +128,7 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
             Err(error) => missed.push(format!("{}: {}: {error:#}", bug.listed_in, bug.name)),
         }
     }
+
     if write {
         list::write_seeds(root, &seeds)?;
     } else if !seeds.is_empty() {
@@ -130,6 +137,7 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
     for (name, seed) in &seeds {
         println!("   {name}: seed = {seed}");
     }
+
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     let count = bugs.len();
     let seconds = begun.elapsed().as_secs();
@@ -144,10 +152,12 @@ fn find(programs: &Programs, bug: &Bug) -> Result<Option<u64>> {
         let why = search_with(programs, bug, search)?;
         println!("{:<26} search `{search}`: {why}", bug.name);
     }
+
     let Some(known) = &bug.seed else {
         return Ok(None);
     };
     let known = *known.get_ref();
+
     // Any change of the code can make a seed miss its bug, while another one finds it. For a rare
     // bug, a variant of the old seed is about ten times as likely to do so as any other seed.
     let others = (1..=SEEDS).flat_map(|nth| [nth, known % VARIANT + nth * VARIANT]);
@@ -173,6 +183,7 @@ fn search_with(programs: &Programs, bug: &Bug, search: &str) -> Result<String> {
         command.args(["--staged", search]).env(SWITCH, active);
         found_by(&mut command, "BROKEN: ")
     };
+
     let mut active = bug.name.clone();
     // Only both bugs together may break a property.
     if let Some(other) = &bug.besides {
@@ -180,6 +191,7 @@ fn search_with(programs: &Programs, bug: &Bug, search: &str) -> Result<String> {
         ensure!(found.is_none(), "the search `{search}` finds {other} alone");
         active = format!("{active},{other}");
     }
+
     let found = run(&active)?;
     found.with_context(|| {
         format!(

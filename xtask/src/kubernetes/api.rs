@@ -80,12 +80,14 @@ impl Api {
             0 => format!("POST {}", kind.path),
             _ => format!("PUT {path}"),
         };
+
         let (mut response, is_repeated) = self.send(&request, &object.encode(kind))?;
         // Each object has one writer, so only an earlier attempt may cause a conflict. Any other
         // conflict means that the store has lost a write, or has applied this one twice.
         if response.status == 409 && is_repeated {
             response = self.send(&format!("GET {path}"), &[])?.0;
         }
+
         let stored = Object::decode(content(&response.success().context(request)?)?)?;
         ensure!(
             stored.updates == object.updates && stored.revision > object.revision,
@@ -114,6 +116,7 @@ impl Api {
             }
             Ok(response)
         })?;
+
         self.repeated
             .fetch_add(usize::from(attempts > 1), Ordering::Relaxed);
         Ok((response, attempts > 1))
@@ -129,12 +132,14 @@ impl Api {
             let path = format!("{}?limit={PAGE_OBJECTS}&continue={token}", kind.path);
             let page = self.get(&path, PROTOBUF)?;
             pages.push(begun.elapsed());
+
             let page = content(&page)?;
             for object in fields(page, 2) {
                 let object = Object::decode(object)?;
                 let doubled = objects.insert(object.name.clone(), object);
                 ensure!(doubled.is_none(), "a list has {doubled:?} twice");
             }
+
             let metadata = first(page, 1);
             text(metadata, 3)?.clone_into(&mut token);
             if token.is_empty() {
@@ -153,6 +158,7 @@ impl Api {
         let query = format!("watch=true&timeoutSeconds=1&resourceVersion={revision}");
         let (response, _) = self.send(&format!("GET {}?{query}", kind.path), &[])?;
         let body = response.success()?;
+
         let mut frames = body.as_slice();
         let mut changes = Vec::new();
         while let Some((length, rest)) = frames.split_first_chunk() {
@@ -167,6 +173,7 @@ impl Api {
             });
             frames = rest;
         }
+
         Ok(changes)
     }
 }

@@ -31,10 +31,12 @@ pub(super) fn build_api_server() -> Result<PathBuf> {
 pub(super) fn module_for_storage_tests() -> Result<PathBuf> {
     let folder = folder()?;
     let source = download(&folder, &format!("k8s.io/apiserver@v0.{RELEASE}"), "Dir")?;
+
     let copy = folder.join("apiserver");
     copy_folder(&source, &copy)?;
     let replaced = copy.join("pkg/storage/etcd3/testserver/test_server.go");
     fs::write(replaced, include_str!("test_server.go"))?;
+
     write_module(&folder, Some("k8s.io/apiserver"))?;
     Ok(folder)
 }
@@ -45,6 +47,7 @@ pub(super) fn run_storage_tests(module: &Path, server: &Path) -> Result<()> {
         "running the storage tests of Kubernetes 1.{RELEASE}; see {}",
         log.display()
     );
+
     let status = go(
         module,
         &[
@@ -60,6 +63,7 @@ pub(super) fn run_storage_tests(module: &Path, server: &Path) -> Result<()> {
     .env("RAFT_KV", fs::canonicalize(server)?)
     .stdout(File::create(&log)?)
     .status()?;
+
     let log = fs::read(&log)?;
     let log = String::from_utf8_lossy(&log);
     let count = |start: &str| log.lines().filter(|line| line.starts_with(start)).count();
@@ -70,6 +74,7 @@ pub(super) fn run_storage_tests(module: &Path, server: &Path) -> Result<()> {
         "{passed} passed, {} failed, {skipped} skipped",
         count("--- FAIL: ")
     );
+
     let failed: Vec<&str> = log
         .lines()
         .filter_map(|line| {
@@ -82,6 +87,7 @@ pub(super) fn run_storage_tests(module: &Path, server: &Path) -> Result<()> {
     for test in &failed {
         println!("  {test}");
     }
+
     // A package prints one of these lines only if it has run all of its tests.
     let packages = log.lines().filter(|line| ["PASS", "FAIL"].contains(line));
     let all_ran = packages.count() == 2 + usize::from(!status.success());
@@ -118,6 +124,7 @@ fn download(folder: &Path, module: &str, path: &str) -> Result<PathBuf> {
 fn write_module(folder: &Path, copied: Option<&str>) -> Result<()> {
     let theirs = download(folder, &format!("k8s.io/kubernetes@v1.{RELEASE}"), "GoMod")?;
     let mut module = format!("module test\ngo 1.26.0\nrequire k8s.io/kubernetes v1.{RELEASE}\n");
+
     for line in fs::read_to_string(theirs)?.lines() {
         if let Some((library, _)) = line.trim().split_once(" => ./staging/") {
             let source = if copied == Some(library) {
@@ -128,6 +135,7 @@ fn write_module(folder: &Path, copied: Option<&str>) -> Result<()> {
             module.push_str(&format!("replace {library} => {source}\n"));
         }
     }
+
     Ok(fs::write(folder.join("go.mod"), module)?)
 }
 

@@ -41,12 +41,14 @@ impl Https {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(file("ca.crt"))?)?;
         let chain = vec![CertificateDer::from_pem_file(file("tls.crt"))?];
+
         #[expect(deprecated, reason = "this client needs no post-quantum key exchange")]
         let provider = rustls::crypto::ring::default_provider();
         let tls = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(file("tls.key"))?)?;
+
         Ok(Https {
             port,
             tls: Arc::new(tls),
@@ -61,6 +63,7 @@ impl Https {
             Some((connection, used)) if used.elapsed() < IDLE_MAX => connection,
             _ => self.connect()?,
         };
+
         let head = format!(
             "{request} HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: {media}\r\nContent-Type: {media}\r\n\
              Content-Length: {}\r\n\r\n",
@@ -69,6 +72,7 @@ impl Https {
         let stream = connection.get_mut();
         stream.write_all(&[head.as_bytes(), body].concat())?;
         let response = read_response(&mut connection)?;
+
         self.idle().push((connection, Instant::now()));
         Ok(response)
     }
@@ -102,6 +106,7 @@ impl Response {
 fn read_response(stream: &mut impl BufRead) -> Result<Response> {
     let first = read_line(stream)?;
     let status = first.split(' ').nth(1).context("no status")?.parse()?;
+
     let mut length = None;
     loop {
         match read_line(stream)?.to_lowercase().split_once(": ") {
@@ -110,11 +115,13 @@ fn read_response(stream: &mut impl BufRead) -> Result<Response> {
             None => break,
         }
     }
+
     let mut body = Vec::new();
     if let Some(length) = length {
         read_onto(stream, length, &mut body)?;
         return Ok(Response { status, body });
     }
+
     // Without a length, the body comes in chunks. The last one is empty.
     loop {
         let length = usize::from_str_radix(&read_line(stream)?, 16)?;

@@ -66,6 +66,7 @@ impl Informer {
             "a watch has lost or repeated a change: at revision {}, {before:?} became {object:?}",
             self.revision
         );
+
         self.revision = object.revision;
         if exists {
             self.objects.insert(object.name.clone(), object);
@@ -91,6 +92,7 @@ mod tests {
             revision: 0,
             expired_watches: 0,
         };
+
         informer.apply(object("a", 5, 0), false, true).unwrap();
         let update = object(name, revision, updates);
         informer.apply(update, true, true).is_ok()

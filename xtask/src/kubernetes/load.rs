@@ -63,6 +63,7 @@ impl<'a> Load<'a> {
                 share.map(|_| api.write(kind, &new_object())).collect()
             })
         };
+
         Ok(Load {
             api,
             nodes: create(&NODE, machines)?,
@@ -92,11 +93,13 @@ impl<'a> Load<'a> {
         let api = self.api;
         let start = |(kind, _)| Informer::start(api, kind);
         let mut informers = abort::in_parallel(self.ledger(), start)?;
+
         let run = &Run {
             api,
             has_ended: AtomicBool::new(false),
             samples: Mutex::default(),
         };
+
         let pods = self.pods.iter().map(Vec::len).sum();
         // Each share of the Pods has its own thread. Together, they make `churn` changes per
         // second.
@@ -115,12 +118,14 @@ impl<'a> Load<'a> {
             let follow = move || run.every(Duration::ZERO, |_| informer.follow(api));
             tasks.push(Box::new(follow));
         }
+
         abort::in_parallel(tasks, |task| task())?;
 
         // The informers may still lag. Compare them with the ledger only now that nothing changes
         // any more.
         let pairs = informers.iter_mut().zip(self.ledger());
         abort::in_parallel(pairs, |(informer, (_, all))| informer.catch_up(api, &all))?;
+
         let mut samples = std::mem::take(&mut *run.samples());
         samples.expired_watches = informers.iter().map(|one| one.expired_watches).sum();
         Ok(samples)
@@ -150,6 +155,7 @@ impl Run<'_> {
             if step % 5 > 0 {
                 return self.update("update of a Pod", &POD, pod);
             }
+
             self.timed("deletion of a Pod", || self.api.delete(&POD, pod))?;
             *pod = self.timed("creation of a Pod", || self.api.write(&POD, &new_object()))?;
             // Events are the only objects that end with a lease of the store.
@@ -179,9 +185,11 @@ impl Run<'_> {
                 None
             }
         };
+
         self.every(LIST_INTERVAL, |_| {
             list("page of up to 500 Nodes", &NODE);
             let listed = list("page of up to 500 Pods", &POD).unwrap_or(pods);
+
             // Each writer may be between a deletion and a creation.
             let possible = pods.saturating_sub(WRITERS)..=pods;
             ensure!(
@@ -200,6 +208,7 @@ impl Run<'_> {
             + interval
                 .min(Duration::from_secs(1))
                 .mul_f64(fastrand::f64());
+
         let mut number = 0;
         while number == 0 || !self.has_ended.load(Ordering::Relaxed) {
             let left = (start + interval * number).saturating_duration_since(Instant::now());
@@ -245,6 +254,7 @@ pub(super) fn time_until_a_write_succeeds(api: &Api) -> Result<Duration> {
                 let created = api.try_create(&EVENT, &new_object());
                 created.map(|()| pause.get_or_init(|| begun.elapsed()))
             });
+
             // After a long time, precision matters less than the number of threads.
             abort::sleep(Duration::from_millis(25).max(begun.elapsed() / 40))?;
             if let Some(pause) = pause.get() {

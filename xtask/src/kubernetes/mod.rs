@@ -86,6 +86,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         let module = go::module_for_storage_tests()?;
         return go::run_storage_tests(&module, &binaries()?.server);
     }
+
     let api_server = match arguments.api_server.clone().or_else(installed_api_server) {
         Some(program) => program,
         None => go::build_api_server()?,
@@ -100,15 +101,18 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             let server = ApiServer::new(&api_server, &store, arguments.compaction_seconds())?;
             measure(arguments, store, server)
         };
+
         let mut tables = vec![measure(Store::raft_kv(&binaries, &certs)?)?];
         if let Some(etcd) = &arguments.etcd {
             let table = Store::etcd(etcd, &certs).and_then(measure);
             tables.push(table.inspect_err(|_| table::print(&tables))?);
         }
+
         table::print(&tables);
         // Only the results of raft-kv are checked. Those of etcd are shown for comparison.
         tables.first().map_or(Ok(()), Table::check)
     };
+
     let outcome = compare();
     if outcome.is_err() && !abort::was_interrupted() {
         eprintln!("the logs are in {}", folder.keep().display());
@@ -138,6 +142,7 @@ fn measure(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Re
         "  processor time of the nodes",
         store.processor_time().saturating_sub(spent),
     );
+
     let filled = api.metrics()?;
     table.store_latency("create", &empty, &filled);
 
@@ -151,12 +156,14 @@ fn measure(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Re
         "  processor time of the nodes",
         store.processor_time().saturating_sub(spent),
     );
+
     let loaded = api.metrics()?;
     table.store_latency("create", &filled, &loaded);
     table.store_latency("update", &filled, &loaded);
     table.latencies(&mut samples);
     table.text("  requests that were repeated", api.repeated_requests());
     table.incidents(&samples, &filled, &loaded)?;
+
     // The first interval only notes a revision, and a kill can make a compaction fail.
     if arguments.seconds >= 4 * arguments.compaction_seconds() {
         ensure!(
@@ -164,6 +171,7 @@ fn measure(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Re
             "the API server could not compact the history"
         );
     }
+
     let ledger = load.ledger();
     check(&api, &ledger).context("cannot confirm the objects in the API server's cache")?;
 
@@ -173,12 +181,15 @@ fn measure(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Re
     let begun = Instant::now();
     let api = server.start()?;
     table.time("start of an API server with all objects", begun.elapsed());
+
     let lists = ["operation=\"list", "resource=\"pods\""];
     let (reading, _) = api.metrics()?.store_requests(&lists);
     table.time("  reading the Pods from the store", reading);
+
     check(&api, &ledger).context("cannot confirm the objects in the store")?;
     let objects: usize = ledger.iter().map(|(_, objects)| objects.len()).sum();
     table.text("objects that are as they were written", objects);
+
     let memory = format!("{} MiB", store.peak_memory_mib());
     table.text("peak memory of a node", memory);
     store.all_well()?;
@@ -210,18 +221,21 @@ fn kill_nodes(
         }
         anyhow::Ok(())
     };
+
     let interval = Duration::from_secs(arguments.kill_every.into());
     // `--kill-every 0` means never: the division fails, and there are no rounds.
     let rounds = arguments.seconds.checked_div(arguments.kill_every);
     let mut pauses = Vec::new();
     for round in 0..rounds.unwrap_or(0) {
         sleep_until(interval * round + interval / 3, store)?;
+
         let leader = store.leader()?;
         let victim = match round % 2 {
             0 => leader,
             _ => (leader + fastrand::usize(1..3)) % 3,
         };
         store.kill(victim)?;
+
         let pause = load::time_until_a_write_succeeds(api)?;
         let role = if victim == leader {
             "the leader"
@@ -230,10 +244,12 @@ fn kill_nodes(
         };
         println!("  killed {role}; a write succeeded after {pause:.2?}");
         pauses.extend((victim == leader).then_some(pause));
+
         sleep_until(interval * round + interval * 2 / 3, store)?;
         store.start(victim)?;
         store.wait_until_healthy()?;
     }
+
     sleep_until(Duration::from_secs(arguments.seconds.into()), store)?;
     Ok(pauses)
 }

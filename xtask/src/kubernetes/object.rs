@@ -100,9 +100,11 @@ impl Object {
         if self.revision > 0 {
             metadata.extend(field(6, self.revision.to_string().as_bytes()));
         }
+
         let padding = "x".repeat(kind.padding_bytes);
         metadata.extend(field(12, &pair("padding", &padding)));
         metadata.extend(field(12, &pair("updates", &self.updates.to_string())));
+
         let object = [field(1, &metadata), field(2, &(kind.spec)())].concat();
         let kind = pair(kind.api_version, kind.name);
         [MAGIC, &field(1, &kind), &field(2, &object)].concat()
@@ -148,6 +150,7 @@ fn field(number: u8, value: &[u8]) -> Vec<u8> {
         bytes.push(length as u8 | 0x80);
         length >>= 7;
     }
+
     bytes.push(length as u8);
     bytes.extend_from_slice(value);
     bytes
@@ -204,6 +207,7 @@ mod tests {
             };
             Objects::from([("a".to_owned(), object)])
         };
+
         assert!(compare(&POD, &at(2), &at(2)).is_ok());
         assert!(compare(&POD, &at(2), &Objects::new()).is_err());
         assert!(compare(&POD, &Objects::new(), &at(2)).is_err());

@@ -45,6 +45,7 @@ impl Server {
         let program = found.with_context(|| format!("cannot find {}", program.display()))?;
         let mut command = Command::new(program);
         command.args(flags.split_whitespace()).current_dir(certs);
+
         let log = certs.with_file_name(format!("{name}.log"));
         Ok(Server {
             command,
@@ -63,6 +64,7 @@ impl Server {
         let Some(status) = self.node.reap()? else {
             return Ok(());
         };
+
         let program = self.command.get_program().display();
         let log = self.log.display();
         let last = self.node.journal.last_line().unwrap_or_default();
@@ -103,6 +105,7 @@ impl Store {
                  --tls-dir=node-{id} --exit-with-stdin"
             )
         })?;
+
         let endpoints = ports.iter().map(|port| format!("127.0.0.1:{port}"));
         let client = Client::new(&binaries.client, endpoints.collect());
         let client = client.with_timeout(Duration::from_secs(60));
@@ -116,6 +119,7 @@ impl Store {
             let arguments: Vec<&str> = command.split(' ').chain([admin.as_str()]).collect();
             client.run(&arguments)?.success()?;
         }
+
         Ok(store)
     }
 
@@ -134,6 +138,7 @@ impl Store {
                      {flag}cert-file=node-{id}/tls.crt {flag}key-file=node-{id}/tls.key"
                 )
             });
+
             format!(
                 "--name={id} --data-dir=../etcd-{id} --initial-cluster={cluster} {} \
                  --listen-client-urls={url} --advertise-client-urls={url} \
@@ -160,6 +165,7 @@ impl Store {
                 &flags(id, port),
             )
         };
+
         let mut store = Store {
             name,
             nodes: (1..).zip(ports).map(node).collect::<Result<_>>()?,
@@ -167,6 +173,7 @@ impl Store {
             time_of_killed: Duration::ZERO,
             kib_of_killed: 0,
         };
+
         store.nodes.iter_mut().try_for_each(Server::start)?;
         store.wait_until_healthy()?;
         Ok(store)
@@ -181,6 +188,7 @@ impl Store {
         self.time_of_killed += process.processor_time().unwrap_or_default();
         let kib = process.peak_memory_kib().unwrap_or_default();
         self.kib_of_killed = self.kib_of_killed.max(kib);
+
         process.node.kill()
     }
 
@@ -206,6 +214,7 @@ impl Store {
             let status: Value = serde_json::from_slice(&status.success()?)?;
             anyhow::Ok(status.get("leader") == status.pointer("/header/member_id"))
         };
+
         abort::retry("a leader", || {
             let roles = self.nodes.iter().map(leads).collect::<Result<Vec<_>>>()?;
             roles.iter().position(|leads| *leads).context("no leader")
@@ -254,6 +263,7 @@ impl ApiServer {
         let port = free_ports(1)?.pop().context("no free port")?;
         let url = |node: &Server| format!("https://127.0.0.1:{}", node.port);
         let servers: Vec<String> = store.nodes.iter().map(url).collect();
+
         // The first three lines concern the store. The rest lets it run without a cluster around
         // it, with a certificate and a key that it borrows from a node.
         let flags = format!(
@@ -270,12 +280,14 @@ impl ApiServer {
              --enable-priority-and-fairness=false",
             servers.join(",")
         );
+
         let name = format!("kube-apiserver-on-{}", store.name);
         let mut process = Server::new(program, &name, port, &store.certs, &flags)?;
         // With this, it ends if a cache differs from the store.
         let checker = "KUBE_WATCHCACHE_CONSISTENCY_CHECKER";
         process.command.env(checker, "true");
         let certs = store.certs.clone();
+
         Ok(ApiServer { process, certs })
     }
 
@@ -283,6 +295,7 @@ impl ApiServer {
     pub(super) fn start(&mut self) -> Result<Api> {
         self.process.start()?;
         let api = Api::new(Https::new(self.process.port, &self.certs)?);
+
         let cached = |path| format!("{path}?resourceVersion=0&labelSelector=none");
         let lists = [NODE.path, LEASE.path, POD.path].map(cached);
         for path in lists.iter().map(String::as_str).chain(["/readyz"]) {
@@ -291,6 +304,7 @@ impl ApiServer {
                 api.get(path, "*/*")
             })?;
         }
+
         Ok(api)
     }
 

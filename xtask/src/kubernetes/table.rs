@@ -49,6 +49,7 @@ impl Table {
             let values = [50, 99, 100].map(at);
             self.text(&what, format!("{} ms", values.join(" / ")));
         }
+
         self.text("  requests", samples.latencies.values().flatten().count());
     }
 
@@ -66,14 +67,17 @@ impl Table {
             fills_before > 0,
             "the API server has no metrics of its caches"
         );
+
         let reads = "apiserver_watch_cache_consistent_read_total";
         let fallbacks = after.sum(reads, &["fallback=\"true\""]);
         // A busy machine can cause this, so it is no failure.
         self.text("  lists that waited 3 s for the cache in vain", fallbacks);
         self.text("  lists whose node was killed", samples.interrupted_lists);
+
         self.must_be_zero("failed lists", samples.failed_lists);
         self.must_be_zero("expired watches (410)", samples.expired_watches);
         self.must_be_zero("caches that were filled again", fills_after - fills_before);
+
         // The first of these checks runs after five minutes.
         let checks = |status| after.sum("apiserver_storage_consistency_checks_total", &[status]);
         self.text("  passed consistency checks", checks("\"success\""));

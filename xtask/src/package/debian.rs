@@ -27,10 +27,12 @@ pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
     let architecture = architecture()?;
     let version = format!("{}-{revision}", release.version);
     let root = Root::new(release.folder.join(format!("debian-{revision}")));
+
     add_programs(release, &root)?;
     add_services(&root)?;
     add_documents(release, &root, &version)?;
     add_control(release, &root, &version, architecture)?;
+
     let package = release
         .folder
         .join(format!("raft-kv_{version}_{architecture}.deb"));
@@ -40,6 +42,7 @@ pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
     } else {
         &["-Zxz"]
     };
+
     let mut build = Command::new("dpkg-deb");
     build
         .args(compression)
@@ -48,6 +51,7 @@ pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
     // The compressed bytes depend on whether there are several threads.
     build.env("DPKG_DEB_THREADS_MAX", "1");
     output(build.env("SOURCE_DATE_EPOCH", &release.epoch))?;
+
     fs::remove_dir_all(root.path())?;
     Ok(package)
 }
@@ -64,6 +68,7 @@ fn add_programs(release: &Release, root: &Root) -> Result<()> {
             root.write(&format!("{folder}/{file}"), script)?;
         }
     }
+
     for page in fs::read_dir(manual::folder(release))? {
         let page = page?;
         let name = page.file_name().to_string_lossy().into_owned();
@@ -82,6 +87,7 @@ fn add_services(root: &Root) -> Result<()> {
     ] {
         root.write(&format!("usr/lib/systemd/system/{unit}"), source(unit)?)?;
     }
+
     root.write_program("usr/lib/raft-kv/backup", source("backup")?)?;
     for settings in ["config.toml", "backup.env"] {
         root.write(&format!("etc/raft-kv/{settings}"), source(settings)?)?;
@@ -102,6 +108,7 @@ fn add_documents(release: &Release, root: &Root, version: &str) -> Result<()> {
             read(source.join("docs").join(document))?,
         )?;
     }
+
     root.write(
         &format!("{folder}/copyright"),
         read(source.join("packaging/debian/copyright"))?,
@@ -111,6 +118,7 @@ fn add_documents(release: &Release, root: &Root, version: &str) -> Result<()> {
         &format!("{folder}/changelog"),
         read(source.join("CHANGELOG.md"))?,
     )?;
+
     let changes = format!(
         "raft-kv ({version}) unstable; urgency=medium\n\n  * changelog.gz lists the changes of version {}.\n\n -- {}  {}\n",
         release.version,
@@ -129,6 +137,7 @@ fn add_control(release: &Release, root: &Root, version: &str, architecture: &str
     )?;
     let mut files: Vec<&str> = files.lines().collect();
     files.sort_unstable();
+
     let sums = output(Command::new("md5sum").args(&files).current_dir(root.path()))?;
     let mut bytes = 0;
     for file in &files {
@@ -137,6 +146,7 @@ fn add_control(release: &Release, root: &Root, version: &str, architecture: &str
             .len()
             .next_multiple_of(1024);
     }
+
     let source = workspace_root().join("packaging/debian");
     let control = template()?
         .replace("@VERSION@", version)
@@ -145,10 +155,12 @@ fn add_control(release: &Release, root: &Root, version: &str, architecture: &str
         .replace("@DEPENDS@", &libraries(release)?);
     root.write("DEBIAN/control", control)?;
     root.write("DEBIAN/md5sums", sums)?;
+
     // dpkg keeps the user's changes to these files.
     let settings = files.iter().filter(|file| file.starts_with("etc/"));
     let settings: String = settings.map(|file| format!("/{file}\n")).collect();
     root.write("DEBIAN/conffiles", settings)?;
+
     for script in ["postinst", "prerm", "postrm"] {
         root.write_program(&format!("DEBIAN/{script}"), read(source.join(script))?)?;
     }
@@ -179,11 +191,13 @@ fn libraries(release: &Release) -> Result<String> {
         "debian/control",
         "Source: raft-kv\n\nPackage: raft-kv\nArchitecture: any\n",
     )?;
+
     let mut command = Command::new("dpkg-shlibdeps");
     let programs: [&Path; 2] = [&release.programs.server, &release.programs.client];
     command
         .arg("-O")
         .args(programs.map(|program| format!("-e{}", program.display())));
+
     let depends = output(command.current_dir(folder.path()))?;
     let depends = depends.trim_end().strip_prefix("shlibs:Depends=");
     Ok(depends

@@ -19,6 +19,7 @@ const USER: &str = "65532";
 /// Creates the image: a directory, and an archive of it.
 pub(super) fn create(release: &Release) -> Result<PathBuf> {
     let image = Root::new(release.folder.join("image"));
+
     let files = layer(release)?;
     // An image also names the hash that its layer has without compression.
     let plain_digest = digest(&files)?;
@@ -49,6 +50,7 @@ pub(super) fn create(release: &Release) -> Result<PathBuf> {
         "history": [{ "created": created, "created_by": "cargo xtask package image" }],
     });
     let config = add_blob(&image, config.to_string().as_bytes())?;
+
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -56,6 +58,7 @@ pub(super) fn create(release: &Release) -> Result<PathBuf> {
         "layers": [layer.descriptor("application/vnd.oci.image.layer.v1.tar+gzip")],
     });
     let manifest = add_blob(&image, manifest.to_string().as_bytes())?;
+
     let name = format!("raft-kv:{}", release.version);
     let mut manifest = manifest.descriptor("application/vnd.oci.image.manifest.v1+json");
     let annotations = json!({
@@ -68,6 +71,7 @@ pub(super) fn create(release: &Release) -> Result<PathBuf> {
         "index.json",
         json!({ "schemaVersion": 2, "manifests": [manifest] }).to_string(),
     )?;
+
     image.write(
         "oci-layout",
         json!({ "imageLayoutVersion": "1.0.0" }).to_string(),
@@ -75,6 +79,7 @@ pub(super) fn create(release: &Release) -> Result<PathBuf> {
     // `docker load` reads this file instead of the index.
     let legacy = json!([{ "Config": config.path(), "RepoTags": [name], "Layers": [layer.path()] }]);
     image.write("manifest.json", legacy.to_string())?;
+
     let archive = release.folder.join(format!(
         "raft-kv-image_{}_{architecture}.tar",
         release.version
@@ -85,22 +90,26 @@ pub(super) fn create(release: &Release) -> Result<PathBuf> {
     }
     let files = ["blobs", "index.json", "manifest.json", "oci-layout"];
     tar(release, image.path(), &archive, "0", &files)?;
+
     Ok(archive)
 }
 
 /// Creates the archive with all files of the image.
 fn layer(release: &Release) -> Result<PathBuf> {
     let root = Root::new(release.folder.join("image-root"));
+
     let programs = &release.programs;
     for program in [&programs.server, &programs.client] {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
         root.write_program(&format!("usr/bin/{name}"), read(program)?)?;
     }
+
     let mut files = libraries(&programs.server)?;
     files.extend(libraries(&programs.client)?);
     for library in files {
         root.write_program(library.trim_start_matches('/'), read(&library)?)?;
     }
+
     root.write(
         "etc/passwd",
         format!("raft-kv:x:{USER}:{USER}::/data:/sbin/nologin\n"),
@@ -108,13 +117,16 @@ fn layer(release: &Release) -> Result<PathBuf> {
     root.write("etc/group", format!("raft-kv:x:{USER}:\n"))?;
     // Without this file, glibc may ask DNS before it reads /etc/hosts.
     root.write("etc/nsswitch.conf", "hosts: files dns\n")?;
+
     let doc = "usr/share/doc";
     root.write(&format!("{doc}/raft-kv/licenses"), &release.licences)?;
     for package in ["libc6", "libgcc-s1"] {
         let copyright = format!("{doc}/{package}/copyright");
         root.write(&copyright, read(Path::new("/").join(&copyright))?)?;
     }
+
     fs::create_dir_all(root.path().join("data"))?;
+
     let layer = release.folder.join("layer.tar");
     tar(
         release,
@@ -124,6 +136,7 @@ fn layer(release: &Release) -> Result<PathBuf> {
         &["etc", "lib", "lib64", "usr"],
     )?;
     tar(release, root.path(), &layer, USER, &["data"])?;
+
     fs::remove_dir_all(root.path())?;
     Ok(layer)
 }
@@ -153,6 +166,7 @@ fn tar(
         .arg(folder);
     // On some architectures, there is no `lib64`.
     tar.args(names.iter().filter(|name| folder.join(name).exists()));
+
     output(&mut tar).map(drop)
 }
 

@@ -25,6 +25,7 @@ pub(super) fn text() -> Result<String> {
             Some((words.next()?, words.next()?.strip_prefix('v')?))
         })
         .collect();
+
     // Without the platform, cargo would download the libraries for Windows too.
     let about = cargo::output(&["-vV"])?;
     let platform = about.lines().find_map(|line| line.strip_prefix("host: "));
@@ -35,6 +36,7 @@ pub(super) fn text() -> Result<String> {
     let metadata = ["metadata", "--format-version", "1", "--locked"];
     let metadata = cargo::output(&[&metadata[..], &platform].concat())?;
     let metadata: Value = serde_json::from_str(&metadata)?;
+
     let mut list = String::new();
     let mut texts: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let packages = metadata.get("packages").and_then(Value::as_array);
@@ -45,16 +47,19 @@ pub(super) fn text() -> Result<String> {
         };
         let name = field("name");
         let version = field("version");
+
         // Our own crates have no source.
         if package.get("source").is_none_or(Value::is_null) || !used.contains(&(name, version)) {
             continue;
         }
+
         list += &format!("  {name} {version}: {}\n", field("license"));
         let folder = Path::new(field("manifest_path")).parent();
         for text in licences(folder.context("a manifest has no directory")?)? {
             texts.entry(text).or_default().push(name.to_owned());
         }
     }
+
     let mut all = format!("raft-kv and raft-cli contain these libraries:\n\n{list}");
     for (text, names) in texts {
         let line = "-".repeat(72);
@@ -64,6 +69,7 @@ pub(super) fn text() -> Result<String> {
             text.trim_matches('\n')
         );
     }
+
     Ok(all)
 }
 
@@ -80,6 +86,7 @@ fn licences(folder: &Path) -> Result<Vec<String>> {
             found.push(String::from_utf8_lossy(&text).replace("\r\n", "\n"));
         }
     }
+
     // The order of a directory differs between machines.
     found.sort();
     Ok(found)

@@ -25,12 +25,14 @@ pub(super) fn folder(release: &Release) -> PathBuf {
 pub(super) fn create(release: &Release) -> Result<()> {
     let pages = folder(release);
     fs::create_dir_all(&pages).with_context(|| format!("cannot make {}", pages.display()))?;
+
     for program in [&release.programs.server, &release.programs.client] {
         let name = program.file_name().unwrap_or_default().to_string_lossy();
         let mut manual = Command::new(program);
         // Otherwise, the pages would show the user's variables.
         output(manual.env_clear().arg("manual").arg(&pages))
             .context("the programs need the feature `man`")?;
+
         for (shell, before, after, _) in COMPLETIONS {
             let script = output(
                 Command::new(program)

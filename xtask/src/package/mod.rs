@@ -74,10 +74,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.test.is_some() && !test::is_separate() {
         return test::run_separately();
     }
+
     // The modes of the files must not depend on the user.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let release = Release::prepare(arguments.programs.as_deref())?;
     manual::create(&release)?;
+
     let creates = |what| [what, What::All].contains(&arguments.what);
     let debian = creates(What::Deb)
         .then(|| debian::create(&release, 1))
@@ -85,8 +87,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let image = creates(What::Image)
         .then(|| image::create(&release))
         .transpose()?;
+
     write_checksums(&release.folder, &[&debian, &image])?;
     println!("{}", release.folder.display());
+
     match arguments.test {
         Some(extent) => test::run(&release, extent, debian.as_deref(), image.as_deref()),
         None => Ok(()),
@@ -100,11 +104,13 @@ impl Release {
             Some(folder) => (Binaries::in_folder(folder)?, "target/package-test"),
             None => (Binaries::build_package(&epoch)?, "target/package"),
         };
+
         let folder = cargo::workspace_root().join(name);
         if folder.exists() {
             fs::remove_dir_all(&folder)
                 .with_context(|| format!("cannot empty {}", folder.display()))?;
         }
+
         let is_test = programs.is_some();
         Ok(Release {
             programs: programs::strip(&built, &folder.join("programs"), is_test)?,
@@ -153,6 +159,7 @@ fn epoch() -> Result<String> {
         );
         return Ok(epoch);
     }
+
     let mut log = Command::new("git");
     log.args(["log", "-1", "--format=%ct"])
         .current_dir(cargo::workspace_root());
@@ -167,6 +174,7 @@ fn write_checksums(folder: &Path, packages: &[&Option<PathBuf>]) -> Result<()> {
     if names.is_empty() {
         return Ok(());
     }
+
     let sums = output(Command::new("sha256sum").args(names).current_dir(folder))?;
     fs::write(folder.join("SHA256SUMS"), sums).context("cannot write SHA256SUMS")
 }
@@ -183,5 +191,6 @@ fn output(command: &mut Command) -> Result<String> {
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr)
     );
+
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -20,6 +20,7 @@ pub(super) fn strip(built: &Binaries, folder: &Path, is_test: bool) -> Result<Bi
         let mut strip = Command::new("strip");
         strip.args(["--remove-section=.comment", "--remove-section=.note", "-o"]);
         output(strip.arg(&into).arg(program))?;
+
         let bytes = fs::metadata(&into)?.len();
         ensure!(
             is_test || bytes <= BYTES_MAX,
@@ -28,6 +29,7 @@ pub(super) fn strip(built: &Binaries, folder: &Path, is_test: bool) -> Result<Bi
         );
         Ok(into)
     };
+
     Ok(Binaries {
         server: strip(&built.server)?,
         client: strip(&built.client)?,

@@ -42,18 +42,21 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if let Some(seeds) = arguments.seeds {
         return traces::check(&tlc, arguments.first, seeds);
     }
+
     let mut models = models::read()?;
     let names = &arguments.models;
     for name in names {
         let is_listed = models.contains_key(name);
         ensure!(is_listed, "{} has no model {name}", models::LIST);
     }
+
     if names.is_empty() {
         traces::check_both_ways(&tlc, &traces::BUGS)?;
         traces::check(&tlc, 1, SEEDS)?;
     } else {
         models.retain(|name, _| names.contains(name));
     }
+
     let mut models = models.iter();
     models.try_for_each(|(name, model)| model.check(&tlc, name, !names.is_empty()))
 }
@@ -63,8 +66,10 @@ pub(crate) fn ci() -> Result<()> {
     if !crate::ci::needs::are_met("the TLA+ specification", "java")? {
         return Ok(());
     }
+
     let tlc = Tlc::find()?.for_short_runs();
     traces::check_both_ways(&tlc, &traces::FREQUENT_BUGS)?;
+
     let models = models::read()?;
     let mut short = models.iter().filter(|(_, model)| model.ci);
     short.try_for_each(|(name, model)| model.check(&tlc, name, false))

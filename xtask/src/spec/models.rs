@@ -37,12 +37,14 @@ pub(super) fn read() -> Result<BTreeMap<String, Model>> {
     let text = std::fs::read_to_string(cargo::workspace_root().join(LIST));
     let text = text.with_context(|| format!("cannot read {LIST}"))?;
     let mut models: BTreeMap<String, Model> = toml::from_str(&text).context(LIST)?;
+
     let defaults = models.remove("default");
     let defaults = defaults.with_context(|| format!("{LIST} has no [default]"))?;
     for model in models.values_mut() {
         let own = std::mem::replace(&mut model.constants, defaults.constants.clone());
         model.constants.extend(own);
     }
+
     Ok(models)
 }
 
@@ -55,6 +57,7 @@ impl Model {
             .map(|walks| format!("-depth {WALK_STEPS} -simulate num={walks}"));
         let options = walks.unwrap_or_default();
         let printed = tlc.run(&Tlc::folder(name)?, "Shortcuts", &self.config(), &options)?;
+
         let result = match &self.violates {
             // Random walks do not visit all states, so TLC reports their success differently.
             None if self.walks.is_some() && tlc::has_walked(&printed) => {
@@ -71,14 +74,17 @@ impl Model {
                 let Some((_, steps)) = found else {
                     bail!("{printed}\nthe model {name} should violate {property}; see above");
                 };
+
                 if shows_counterexample {
                     println!("{steps}");
                 }
+
                 // The first state of a counterexample is the initial one, which is not a step.
                 let steps = steps.matches("\nState ").count().saturating_sub(1);
                 format!("violates {property} at step {steps}, as it should")
             }
         };
+
         println!("   {name:<28} {result} ({} s)", begun.elapsed().as_secs());
         Ok(())
     }
@@ -89,6 +95,7 @@ impl Model {
              CONSTANTS\nNone = None\nFirstMembership <- ModelMembership\n",
             self.violates.as_deref().unwrap_or(PROPERTIES)
         );
+
         for (name, value) in &self.constants {
             // Only nodes without quotes are interchangeable for TLC.
             let quote = if name == "Features" { "\"" } else { "" };
@@ -100,11 +107,13 @@ impl Model {
         if let Some(condition) = &self.only {
             config += &format!("CONSTRAINT {condition}\n");
         }
+
         // Two nodes have different parts in a model, and TLC fails if no nodes are interchangeable.
         let nodes = self.constants.get("Nodes").and_then(Value::as_array);
         if self.walks.is_none() && nodes.is_some_and(|nodes| nodes.len() > 2) {
             config += "SYMMETRY Symmetry\n";
         }
+
         config
     }
 }

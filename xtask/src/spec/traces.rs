@@ -57,6 +57,7 @@ const SEARCHED: Range<u64> = 1..2000;
 pub(super) fn check(tlc: &Tlc, first: u64, count: u64) -> Result<()> {
     let simulator = bugs::programs()?.simulator;
     let seeds: Vec<u64> = (first..first.saturating_add(count)).collect();
+
     for (seeds, nodes) in seeds
         .chunks(BATCH)
         .zip([3, 5, 3, 5, 3, 1].into_iter().cycle())
@@ -77,6 +78,7 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
     let mut open_bugs: Vec<_> = bugs.iter().map(|bug| (*bug, SEARCHED)).collect();
     let mut wanted: BTreeSet<String> = bugs.iter().map(|bug| format!("bug {bug}")).collect();
     let mut shown = BTreeSet::new();
+
     for _ in 0..BATCHES_MAX {
         let batch = Batch::new(&simulator, "altered", 3)?;
         let mut runs = Vec::new();
@@ -86,6 +88,7 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
         for (bug, seeds) in open_bugs.iter_mut().take(BUGS_PER_BATCH) {
             runs.push(batch.find(seeds, Some(bug), |run| run.has_failed)?);
         }
+
         let printed = batch.replay(tlc, "Altered", &runs)?;
         // The specification itself lists its actions and alterations, so this code needs no copy of
         // that list.
@@ -93,6 +96,7 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
         shown.extend(reported(&printed, "used").chain(reported(&printed, "rejected")));
         // The specification may accept a failed run. Such a bug is tried again with later seeds.
         open_bugs.retain(|(bug, _)| !shown.contains(&format!("bug {bug}")));
+
         if wanted.is_subset(&shown) {
             let actions = wanted.iter().filter(|name| name.starts_with("action "));
             let actions = actions.count();
@@ -103,6 +107,7 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
             return Ok(());
         }
     }
+
     let missing: Vec<_> = wanted.difference(&shown).cloned().collect();
     bail!("never used, or never rejected: {}", missing.join(", "))
 }
@@ -175,6 +180,7 @@ impl<'a> Batch<'a> {
             output.status,
             String::from_utf8_lossy(&output.stderr).trim_end()
         );
+
         Ok(Run {
             name: bug.map_or_else(|| format!("seed {seed}"), |bug| format!("bug {bug}")),
             seed,
@@ -198,6 +204,7 @@ impl<'a> Batch<'a> {
                 return Ok(run);
             }
         }
+
         let what = bug.unwrap_or("an installed snapshot and a joint membership");
         bail!("too few seeds in {SEARCHED:?} show {what}")
     }
@@ -213,12 +220,14 @@ impl<'a> Batch<'a> {
             all.join(",\n")
         );
         fs::write(self.folder.join("Batch.tla"), text).context("cannot write the traces")?;
+
         let nodes = self.nodes;
         let config = format!(
             "INIT {module}Init\nNEXT {module}Next\nVIEW Position\nINVARIANT SafeAtTheEnd\n\
              CONSTANTS\nNone = None\nCommands = {{}}\nFirstNodes = {nodes}\nRuns <- Cached\n\
              Nodes <- RunNodes\nFirstMembership <- RunMembership\n"
         );
+
         let printed = tlc.run(&self.folder, "Batch", &config, "")?;
         // A counterexample has thousands of states.
         let start: String = printed.chars().take(20_000).collect();
@@ -226,6 +235,7 @@ impl<'a> Batch<'a> {
             tlc::has_completed(&printed),
             "{start}\nTLC has failed; see above"
         );
+
         for Run {
             name, seed, trace, ..
         } in runs.iter().filter(|run| !run.has_bug)
@@ -238,9 +248,11 @@ impl<'a> Batch<'a> {
                 why.join("\n").replace("\\\"", "\""),
                 self.options(*seed)
             );
+
             let lines = trace.lines().filter(|line| line.contains('(')).count();
             println!("   {name}, {nodes} nodes: {lines} lines accepted");
         }
+
         Ok(printed)
     }
 }

@@ -38,6 +38,7 @@ impl Outcome {
         if let Some(revision) = answer.get("revision").and_then(Value::as_u64) {
             return Ok(Outcome::Acknowledged(revision));
         }
+
         match answer
             .pointer("/error/maybe_applied")
             .and_then(Value::as_bool)
@@ -106,11 +107,13 @@ impl Ledger {
                     newest = revision;
                 }
             }
+
             for (key, writes) in by_key {
                 verdict.add(check_key(key, &writes, store.get(key))?);
                 written.insert(key);
             }
         }
+
         if let Some(key) = store.keys().find(|key| !written.contains(key.as_str())) {
             bail!("the store has {key}, which no client wrote");
         }
@@ -138,6 +141,7 @@ fn check_key(key: &str, writes: &[&Write], found: Option<&Found>) -> Result<Verd
     let applied = found.map_or(0, |found| {
         usize::try_from(found.version).unwrap_or(usize::MAX)
     });
+
     ensure!(
         applied >= acknowledged,
         "{key}: {acknowledged} writes were acknowledged, {applied} are there"
@@ -146,6 +150,7 @@ fn check_key(key: &str, writes: &[&Write], found: Option<&Found>) -> Result<Verd
         applied <= acknowledged + unknown,
         "{key}: {applied} writes were applied, but only {acknowledged} acknowledged and {unknown} of unknown outcome"
     );
+
     if let Some(found) = found {
         // The writer waited for each answer. So after the last acknowledged write, only writes with
         // an unknown outcome can have changed the value.
@@ -165,6 +170,7 @@ fn check_key(key: &str, writes: &[&Write], found: Option<&Found>) -> Result<Verd
             found.value
         );
     }
+
     Ok(Verdict {
         acknowledged,
         unknown,
@@ -179,12 +185,14 @@ fn read_all(shell: &mut Shell, prefix: &str) -> Result<BTreeMap<String, Found>> 
     // No character in the keys of a writer is greater than `~`.
     let end = format!("{prefix}~");
     let mut from = prefix.to_owned();
+
     loop {
         let answer = shell.ask(&format!("range {from} {end} --limit {PAGE}"))?;
         let items = answer
             .get("kvs")
             .and_then(Value::as_array)
             .with_context(|| format!("no keys in {answer}"))?;
+
         for item in items {
             let text = |field: &str| item.get(field).and_then(Value::as_str).map(str::to_owned);
             let (Some(key), Some(value), Some(version)) = (
@@ -197,6 +205,7 @@ fn read_all(shell: &mut Shell, prefix: &str) -> Result<BTreeMap<String, Found>> 
             from.clone_from(&key);
             found.insert(key, Found { value, version });
         }
+
         // Each page starts with the last key of the page before. So a short page is the last one.
         if items.len() < PAGE {
             return Ok(found);
@@ -293,6 +302,7 @@ mod tests {
             let error = ledger().compare(&store(&keys)).unwrap_err().to_string();
             assert!(error.contains(message), "{error}");
         }
+
         let back = Ledger::new(vec![vec![
             write("a", "1", Outcome::Acknowledged(5)),
             write("b", "1", Outcome::Acknowledged(5)),

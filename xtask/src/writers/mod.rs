@@ -47,6 +47,7 @@ impl Writers {
             acknowledged: Arc::default(),
             threads: Vec::new(),
         };
+
         for number in 1..=writers {
             // A shell keeps its connection. A new process for each write would take longer than the
             // write.
@@ -54,12 +55,14 @@ impl Writers {
             let stop = Arc::clone(&started.stop);
             let acknowledged = Arc::clone(&started.acknowledged);
             let prefix = format!("{prefix}{number:02}-");
+
             started.threads.push(thread::spawn(move || {
                 let mut writes = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     let (key, value) = next_write(&prefix, writes.len());
                     let begun = Instant::now();
                     let outcome = Outcome::of_put(&shell.ask(&format!("put {key} {value}"))?)?;
+
                     if matches!(outcome, Outcome::Acknowledged(_)) {
                         let at = Instant::now();
                         lock(&acknowledged).push(Acknowledged { begun, at });
@@ -73,6 +76,7 @@ impl Writers {
                 Ok(writes)
             }));
         }
+
         Ok(started)
     }
 
@@ -102,10 +106,12 @@ impl Writers {
     /// Also if a writer has failed: its shell has ended, or sent an invalid answer.
     pub fn check(self, client: &Client) -> Result<Verdict> {
         self.stop.store(true, Ordering::Relaxed);
+
         let mut ledgers = Vec::new();
         for writer in self.threads {
             ledgers.push(writer.join().map_err(|_| anyhow!("a writer panicked"))??);
         }
+
         Ledger::new(ledgers).check(&client.with_timeout(READ_TIMEOUT), &self.prefix)
     }
 }

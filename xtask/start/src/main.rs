@@ -20,6 +20,7 @@ fn main() -> io::Result<()> {
     let folder = env::current_exe()?.with_file_name("");
     let mut arguments: Vec<_> = env::args_os().skip(1).collect();
     let mut program = "xtask";
+
     let mut build = Command::new(env!("CARGO"));
     build.arg("build").args(PROGRAMS);
     // `cargo run` has set these for this package. With them, the build script of `ring` would run
@@ -30,6 +31,7 @@ fn main() -> io::Result<()> {
             build.env_remove(&name);
         }
     }
+
     if arguments.first().is_some_and(|verb| verb == "cluster") {
         arguments.remove(0);
         program = "xtask-cluster";
@@ -39,11 +41,13 @@ fn main() -> io::Result<()> {
         }
     }
     build.args(["-p", program, "--bin", program]);
+
     let mut command = Command::new(folder.join(program));
     if env::var_os(INCREMENTAL).is_none() && !is_developed_in(&folder) {
         build.env(INCREMENTAL, "0");
         command.env(INCREMENTAL, "0");
     }
+
     if !build.status()?.success() {
         exit(1);
     }

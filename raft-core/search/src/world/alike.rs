@@ -47,6 +47,7 @@ pub(super) fn all(
     if !all_vote || !all_campaign || !bounds.changes.is_empty() || bounds.wipes.is_some() {
         return Vec::new();
     }
+
     let mut ways = permutations(members.len());
     ways.retain(|places| !places.iter().copied().eq(0..members.len()));
     let way = |places: Vec<usize>| Alike {
@@ -66,6 +67,7 @@ fn permutations(count: usize) -> Vec<Vec<usize>> {
     if count == 0 {
         return vec![Vec::new()];
     }
+
     let mut all = Vec::new();
     for shorter in permutations(count - 1) {
         for place in 0..count {
@@ -88,10 +90,12 @@ impl World {
         if stepped_down {
             masks = (0..=leading).filter(|mask| mask & !leading == 0).collect();
         }
+
         let same = Alike {
             places: (0..self.members.len()).collect(),
             permutation: Permutation(Vec::new()),
         };
+
         let sight = |leading: u32| {
             let ways = self.alike.iter().chain([&same]);
             let sights = ways.map(|way| {
@@ -115,6 +119,7 @@ impl World {
             // The lowest hash is the same, whatever ids the nodes have.
             sights.min().unwrap_or(0)
         };
+
         masks.into_iter().map(sight).collect()
     }
 
@@ -142,6 +147,7 @@ impl World {
         if image.nodes > least.nodes {
             return least;
         }
+
         for message in image
             .messages
             .iter_mut()
@@ -151,6 +157,7 @@ impl World {
         }
         image.messages.sort_unstable();
         image.history = self.image_of_history(state.history, way);
+
         let order = |state: &State| (state.nodes, state.messages, state.history);
         if order(&image) < order(&least) {
             image
@@ -164,6 +171,7 @@ impl World {
         if known_as != NONE {
             return known_as;
         }
+
         let image = self
             .nodes
             .get(number)
@@ -178,6 +186,7 @@ impl World {
         if known_as != NONE {
             return known_as;
         }
+
         let mut image = self.messages.get(number).clone();
         image.permute(&self.alike[way].permutation);
         let image = self.number(image);
@@ -190,6 +199,7 @@ impl World {
         if known_as != NONE {
             return known_as;
         }
+
         let Alike {
             places,
             permutation,

@@ -31,6 +31,7 @@ impl World {
         if !self.hearsay() {
             return self.is_dead_answer(nodes, number);
         }
+
         let message = self.messages.facts(number);
         let to = &self.nodes.facts(nodes[message.to]).facts;
         match message.kind {
@@ -81,17 +82,20 @@ impl World {
         let refusal = message.refusal;
         let envelope = self.messages.get(number);
         let later = term > self.nodes.facts(to).facts.status.term.0;
+
         let key = (to, number | DELIVER);
         if !self.steps.contains_key(&key) {
             let input = Input::Deliver(Box::new(envelope.clone()));
             self.work_out(key, &input);
         }
+
         let Some(step) = &self.steps[&key] else {
             return true;
         };
         if step.wrong.is_some() {
             return false;
         }
+
         let after = step.node;
         let sent = step.sent.clone();
         let facts = &self.nodes.facts(after).facts;
@@ -106,6 +110,7 @@ impl World {
         } else {
             after == to
         };
+
         let mut changed = nodes.to_vec();
         changed[at] = after;
         same && (sent.iter()).all(|&answer| self.is_dead_answer(&changed, answer))

@@ -21,11 +21,13 @@ impl World {
                     .into_iter()
                     .map(|stays| Action::Deliver { message, stays }),
             );
+
             // Otherwise, messages stay in flight until there are too many.
             if self.reduced != Reduced::Yes {
                 actions.push(Action::Lose { message });
             }
         }
+
         let count = state.nodes.iter().take_while(|&&at| at != NONE).count();
         for at in 0..count {
             self.actions_of(state, at, count, &mut actions);
@@ -37,12 +39,14 @@ impl World {
         let bounds = &self.bounds;
         let node = self.facts(state, at);
         let history = self.history(state);
+
         if node.jobs > 0 {
             actions.push(Action::Persist(at));
         }
         if history.crashes < bounds.crashes {
             actions.extend((0..=node.jobs).map(|kept| Action::Restart(at, kept)));
         }
+
         // Otherwise, followers have never heard a leader. A leader counts as silent exactly when
         // this matters: before an action that only a follower can take, and before it counts its
         // own entries.
@@ -50,6 +54,7 @@ impl World {
         if steps_down || self.reduced != Reduced::Yes && (node.leads() || node.sticks) {
             actions.push(Action::Silence(at));
         }
+
         if self.hearsay() {
             let others = (0..count).filter(|&other| other != at);
             let terms = others.map(|other| self.facts(state, other).disk_term);
@@ -57,6 +62,7 @@ impl World {
             let later = node.status.term.0 + 1..=latest;
             actions.extend(later.map(|term| Action::Hear(at, term)));
         }
+
         let may = bounds.campaigners.contains(&at) && node.log.len() < bounds.entries;
         if may && node.status.term.0 < bounds.terms {
             if bounds.prevotes {
@@ -68,6 +74,7 @@ impl World {
                 actions.extend(masks.map(|mask| Action::Campaign(at, mask)));
             }
         }
+
         if node.leads() {
             if bounds.proposals && node.log.len() < bounds.entries {
                 actions.push(Action::Propose(at));
@@ -82,6 +89,7 @@ impl World {
                 actions.push(Action::Change(at));
             }
         }
+
         if bounds.wipes == Some(at) && !history.wiped {
             actions.push(Action::Wipe(at));
         }
@@ -163,6 +171,7 @@ impl World {
                 (at, Input::Damage { kept, knows_end })
             }
         };
+
         self.step(draft, at, input)
     }
 
@@ -176,10 +185,12 @@ impl World {
         let later = facts.asks_for_vote.then_some(facts.term);
         let receiver = &self.nodes.facts(draft.nodes[to]).facts;
         let deposed = receiver.leads() && later > Some(receiver.status.term.0);
+
         if self.reduced == Reduced::Yes && deposed {
             // A node only accepts this message after an election timeout without a leader.
             self.step(draft, to, Input::Silence)?;
         }
+
         let envelope = Box::new(self.messages.get(message).clone());
         self.step_by(draft, to, message | DELIVER, || Input::Deliver(envelope))
     }
@@ -200,23 +211,28 @@ impl World {
         if !self.steps.contains_key(&key) {
             self.work_out(key, &input());
         }
+
         let Some(step) = &self.steps[&key] else {
             return Ok(false);
         };
         if let Some(wrong) = &step.wrong {
             return Err(wrong.clone());
         }
+
         draft.nodes[at] = step.node;
         for &message in &step.sent {
             draft.messages.push(message);
         }
+
         let numbers = step.numbers.clone();
         let reads = step.reads;
         self.rename(draft, Some((at, &numbers)));
+
         let facts: Vec<&Facts> = (draft.nodes.iter())
             .map(|&node| &self.nodes.facts(node).facts)
             .collect();
         draft.history.note_node(at, &facts, &self.base)?;
+
         if reads > 0
             && let Some((_, committed)) = draft.history.read.take()
             && facts[at].status.applied.0 < committed as u64
@@ -227,10 +243,12 @@ impl World {
                 facts[at].status.applied
             ));
         }
+
         // A former leader answers no reads.
         if !facts[at].leads() {
             draft.history.read.take_if(|read| read.0 == at);
         }
+
         Ok(true)
     }
 
@@ -251,6 +269,7 @@ impl World {
                 wrong: output.wrong,
             })
         });
+
         self.steps.insert(key, step);
     }
 
@@ -261,12 +280,14 @@ impl World {
         let asked: Vec<usize> = (0..draft.nodes.len())
             .filter(|n| mask & (1 << n) != 0)
             .collect();
+
         for &node in &asked {
             self.step(draft, node, Input::Silence)?;
         }
         if !self.step(draft, at, Input::Timeout)? {
             return Ok(false);
         }
+
         for &node in &asked {
             // The request, then the response.
             for (from, to) in [(at, node), (node, at)] {
@@ -282,8 +303,10 @@ impl World {
                 }
             }
         }
+
         let others = |&message: &u32| self.messages.facts(message).kind != Kind::PreVote;
         draft.messages.retain(others);
+
         let after = &self.nodes.facts(draft.nodes[at]).facts.status;
         // A refused node has at least learned a later term. But this can happen in other ways too.
         Ok(after.role == RoleName::Candidate

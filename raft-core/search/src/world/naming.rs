@@ -43,6 +43,7 @@ impl World {
         } else {
             0
         };
+
         let messages = draft
             .messages
             .iter()
@@ -51,6 +52,7 @@ impl World {
             .filter(|message| message.from == member)
             .map(|message| (message.to, message.boot))
             .collect();
+
         Naming {
             at,
             member,
@@ -77,17 +79,21 @@ impl World {
             let peer = if facts.asker == facts.from { to } else { from };
             request = naming.request(request, Some(peer));
         }
+
         if (boot, request) == (facts.boot, facts.request) {
             return message;
         }
+
         let key = (message, boot, request);
         if let Some(&known) = self.renamed_messages.get(&key) {
             return known;
         }
+
         let mut envelope = self.messages.get(message).clone();
         envelope.from.boot.0 = boot;
         let (_, name) = envelope.request();
         (name.boot.0, name.number) = request;
+
         let number = self.number(envelope);
         self.renamed_messages.insert(key, number);
         number
@@ -99,11 +105,13 @@ impl World {
         let peer = (holder != naming.at).then_some(self.members[holder].node);
         let boot = |&boot: &u64| naming.heard(holder, boot);
         let request = |&id: &(u64, u64)| naming.request(id, peer);
+
         let same = names.boots.iter().all(|old| boot(old) == *old)
             && names.requests.iter().all(|old| request(old) == *old);
         if same {
             return node;
         }
+
         let new = Names {
             boots: names.boots.iter().map(boot).collect(),
             requests: names.requests.iter().map(request).collect(),
@@ -112,12 +120,14 @@ impl World {
         if let Some(&known) = self.renamed_nodes.get(&key) {
             return known;
         }
+
         let mut renamed = self.nodes.get(node).clone();
         renamed
             .raft
             .rename(naming.member, &mut |old| old.0 = boot(&old.0), &mut |id| {
                 (id.boot.0, id.number) = request(&(id.boot.0, id.number));
             });
+
         let number = self.node(renamed);
         self.renamed_nodes.insert(key, number);
         number
@@ -165,6 +175,7 @@ impl Naming<'_> {
         if boot != self.current || boot == 0 {
             return (0, 0);
         }
+
         let renamed = (self.numbers.zip(peer)).map(|(numbers, peer)| numbers.rename(peer, number));
         (self.boot(boot), renamed.unwrap_or(number))
     }

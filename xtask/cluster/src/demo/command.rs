@@ -64,9 +64,11 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>> {
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
     }
+
     let words =
         shell_words::split(line).map_err(|_| anyhow!("unclosed quotation mark in `{line}`"))?;
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
+
     let command = match words.as_slice() {
         ["status"] => Command::Status,
         ["kill", which] => Command::Kill(parse_which(which)?),
@@ -112,6 +114,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>> {
         }
         _ => bail!("unknown command `{line}`; `help` lists them"),
     };
+
     Ok(Some(command))
 }
 

@@ -35,6 +35,7 @@ pub(super) fn prepare(folder: &Path, nodes: u8, base_port: u16, fresh: bool) -> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => refuse_foreign(folder)?,
         Err(error) => return Err(error).with_context(|| format!("cannot read {shown}/{MARKER}")),
     }
+
     fs::create_dir_all(folder).with_context(|| format!("cannot make {shown}"))?;
     fs::write(folder.join(MARKER), shape).with_context(|| format!("cannot write into {shown}"))?;
     Ok(false)
@@ -53,6 +54,7 @@ fn refuse_foreign(folder: &Path) -> Result<()> {
             return Err(error).with_context(|| format!("cannot use {}", folder.display()));
         }
     }
+
     Ok(())
 }
 
@@ -66,14 +68,17 @@ mod tests {
         let folder = root.path().join("a/b");
         assert!(!prepare(&folder, 3, 7101, false).unwrap());
         assert!(!prepare(&folder, 3, 7101, false).unwrap(), "no node ran");
+
         fs::create_dir(folder.join("n1")).unwrap();
         assert!(prepare(&folder, 3, 7101, false).unwrap());
         assert!(folder.join("n1").exists());
+
         let error = prepare(&folder, 5, 7101, false).unwrap_err().to_string();
         assert!(
             error.contains("holds a cluster with nodes = 3, base-port = 7101;"),
             "{error}"
         );
+
         assert!(!prepare(&folder, 5, 7101, true).unwrap());
         assert!(!folder.join("n1").exists());
         prepare(&folder, 5, 7101, false).unwrap();
@@ -83,6 +88,7 @@ mod tests {
     fn a_foreign_directory_is_never_changed() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("precious"), "x").unwrap();
+
         for fresh in [false, true] {
             let error = prepare(root.path(), 3, 7101, fresh)
                 .unwrap_err()
@@ -93,6 +99,7 @@ mod tests {
             );
             assert!(root.path().join("precious").exists());
         }
+
         let file = root.path().join("precious");
         assert!(prepare(&file, 3, 7101, true).is_err());
     }

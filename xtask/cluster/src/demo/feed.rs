@@ -108,6 +108,7 @@ impl Feed {
             event.insert("n".into(), number.into());
             event.insert("at".into(), now_ms().into());
         }
+
         state.events.push_back((number, event));
         if state.events.len() > EVENTS_MAX {
             // When there are too many events, remove heartbeats and appends first. So the page can
@@ -119,6 +120,7 @@ impl Feed {
             let oldest = state.events.iter().position(|(_, event)| is_traffic(event));
             state.events.remove(oldest.unwrap_or(0));
         }
+
         drop(state);
         self.changed.notify_all();
     }
@@ -134,6 +136,7 @@ impl Feed {
                     last_term = message.term;
                     feed.add(json!({"leads": passed.from, "term": last_term}));
                 }
+
                 feed.add(json!({
                     "message": message.number, "from": passed.from, "to": passed.to, "term": message.term,
                     "granted": message.granted, "count": passed.count, "lost": passed.lost,
@@ -149,11 +152,13 @@ impl Feed {
         let (sender, writes) = mpsc::channel::<(String, String)>();
         let feed = Arc::clone(self);
         let client = client.with_timeout(WRITE_TIMEOUT);
+
         thread::spawn(move || {
             let mut shell = None;
             // The first write also adds an entry for the session, so write before the page does. If
             // this fails, the page's first write adds it.
             let _ = ask(&client, &mut shell, &format!("delete {ABSENT_KEY}"));
+
             for (key, value) in writes {
                 let report = |write: &str, error: Option<&str>| {
                     feed.add(json!({"write": write, "key": key, "value": value, "error": error}));
@@ -183,6 +188,7 @@ impl Feed {
                 }
                 continue;
             }
+
             let feed = Arc::clone(self);
             // A paused node does not answer, so each node has its own thread.
             thread::spawn(move || feed.follow_status(id));
@@ -194,12 +200,14 @@ impl Feed {
     fn follow_status(&self, id: u8) {
         loop {
             thread::sleep(ASK_EVERY);
+
             let state = self.lock();
             let is_open = state.read_at.is_some_and(|at| at.elapsed() < OPEN_FOR);
             let Some(node) = state.nodes.get(&id).cloned() else {
                 return;
             };
             drop(state);
+
             if is_open
                 && node.state == NodeState::Running
                 && let Ok(answer) = get(&node.address, "/status.json")
@@ -224,10 +232,12 @@ impl Feed {
     pub(super) fn after(&self, after: u64) -> Value {
         let mut state = self.lock();
         state.read_at = Some(Instant::now());
+
         let (state, _) = self
             .changed
             .wait_timeout_while(state, EVENT_TIMEOUT, |state| state.last <= after)
             .unwrap_or_else(PoisonError::into_inner);
+
         let nodes = state.nodes.iter().map(|(id, node)| {
             let process = match node.state {
                 NodeState::Running => "running",
@@ -240,6 +250,7 @@ impl Feed {
                 "status": status.map(|(_, status)| status), "status_at": status.map(|(at, _)| at),
             })
         });
+
         let events = state.events.iter().filter(|(number, _)| *number > after);
         json!({
             "last": state.last,
@@ -264,9 +275,11 @@ fn ask(client: &Client, shell: &mut Option<Shell>, command: &str) -> Result<()> 
             Some(open) => open,
             None => client.shell()?,
         };
+
         // If the shell fails, the next attempt starts a new one.
         let answer = open.ask(command)?;
         *shell = Some(open);
+
         let Some(error) = answer.get("error") else {
             return Ok(());
         };
@@ -297,9 +310,11 @@ fn changes(before: &Process, now: &Process) -> Vec<&'static str> {
 fn get(address: &str, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+
     // With HTTP/1.0, the connection ends after the answer.
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes())?;
+
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     let (head, body) = answer.split_once("\r\n\r\n").context("no answer in HTTP")?;
@@ -322,6 +337,7 @@ mod tests {
             let _ = stream.read(&mut [0; 1024]).unwrap();
             stream.write_all(answer.as_bytes()).unwrap();
         });
+
         Process {
             state: NodeState::Running,
             isolated: false,
@@ -333,9 +349,11 @@ mod tests {
     fn a_page_comes_from_the_first_node_that_answers() {
         let feed = Feed::new(None);
         assert_eq!(feed.fetch("/"), "");
+
         let old = node_that_answers("HTTP/1.1 404 Not Found\r\n\r\nthere is no such page");
         let new = node_that_answers("HTTP/1.1 200 OK\r\nVary: x\r\n\r\n<main>\r\n\r\n");
         feed.set_nodes(BTreeMap::from([(1, old), (2, new)]));
+
         assert_eq!(feed.fetch("/"), "<main>\r\n\r\n");
     }
 
@@ -343,9 +361,11 @@ mod tests {
     fn old_heartbeats_are_removed_before_elections() {
         let feed = Feed::new(None);
         let message = |number| json!({"message": number, "from": 1, "to": 2});
+
         feed.add(message(3));
         feed.add(json!({"leads": 1, "term": 1}));
         (0..EVENTS_MAX).for_each(|_| feed.add(message(7)));
+
         let answer = feed.after(0);
         let events = answer["events"].as_array().unwrap();
         assert_eq!(events.len(), EVENTS_MAX);
@@ -362,6 +382,7 @@ mod tests {
         };
         let running = process(NodeState::Running, false);
         let stopped = process(NodeState::Down, true);
+
         assert!(changes(&running, &running).is_empty());
         assert_eq!(changes(&running, &stopped), ["stopped", "isolated"]);
         assert_eq!(changes(&stopped, &running), ["started", "reconnected"]);

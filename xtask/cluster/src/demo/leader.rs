@@ -49,6 +49,7 @@ impl LeaderWatch {
                 }
             }
         });
+
         Ok(LeaderWatch {
             _process: process,
             changes,
@@ -81,6 +82,7 @@ impl Debounce {
         } else {
             0
         };
+
         let is_settled = leader.is_some() || self.leaderless_polls >= LEADERLESS_POLLS_MIN;
         let is_news = is_settled && leader != self.reported;
         if is_news {
@@ -108,6 +110,7 @@ mod tests {
             None,
             Some(2),
         ];
+
         let news = seen.map(|leader| debounce.is_news(leader));
         let expected = [false, false, true, false, false, false, true, false, true];
         assert_eq!(news, expected);

@@ -95,11 +95,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             .error(ErrorKind::ValueValidation, message)
             .exit();
     }
+
     let script = arguments.script.as_ref().map(|path| {
         fs::read_to_string(path)
             .with_context(|| format!("cannot read the script {}", path.display()))
     });
     let script = script.transpose()?;
+
     let ports: Vec<u16> = (0..IDS)
         .map_while(|offset| arguments.base_port.checked_add(offset))
         .collect();
@@ -107,34 +109,41 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Some(folder) => std::path::absolute(folder)?,
         None => cargo::workspace_root().join("target/cluster"),
     };
+
     ports_are_free(ports.iter().take(arguments.nodes.into()))?;
     // Check --page-port before the build, which takes long.
     drop(page_listener(arguments)?);
+
     let has_old_data = data_dir::prepare(
         &data_dir,
         arguments.nodes,
         arguments.base_port,
         arguments.fresh,
     )?;
+
     let mut cluster = build_cluster(arguments, data_dir.clone(), ports)?;
     let interrupted = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         flag::register(signal, Arc::clone(&interrupted)).context("cannot watch for signals")?;
     }
+
     let folder = short_path(&data_dir);
     if has_old_data {
         print_event(&format!(
             "the nodes continue with the data of an earlier run in {folder}; --fresh starts with an empty cluster"
         ));
     }
+
     let feed = Feed::new(arguments.slow.then_some(SLOW_MESSAGE));
     if script.is_none() && arguments.page_port != Some(0) {
         feed.follow_messages(cluster.network().watch());
     }
+
     cluster.start_all()?;
     for id in cluster.ids() {
         print_event(&format!("n{id} started at {}", cluster.endpoint(id)));
     }
+
     let mut session = Session::new(cluster, interrupted, feed);
     let outcome = match session.wait_ready(READY_WITHIN) {
         Ok(Some(leader)) => serve(&mut session, leader, arguments, script.as_deref(), &folder),
@@ -146,10 +155,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             "the cluster does not start: see the logs in {folder}"
         ))),
     };
+
     if arguments.slow {
         session.stop(SLOW_STOP_WITHIN)?;
         return outcome;
     }
+
     for id in session.stop(STOP_WITHIN)? {
         let seconds = STOP_WITHIN.as_secs();
         print_event(&format!(
@@ -171,6 +182,7 @@ fn build_cluster(
     } else {
         &[]
     };
+
     let cluster = LocalCluster::new(Settings {
         binaries: Binaries::build(arguments.release)?,
         data_dir,
@@ -180,6 +192,7 @@ fn build_cluster(
         forwarded: true,
         echo: Echo::Files,
     })?;
+
     if arguments.slow {
         cluster.network().delay(SLOW_MESSAGE);
     }
@@ -211,6 +224,7 @@ fn serve(
                 let address = Page::serve(listener, Arc::clone(&session.feed), sender.clone())?;
                 print_line(&format!("page: {address}"));
             }
+
             print_line(&next_steps(&session.cluster, folder));
             // Keep a sender, so that the channel stays open when standard input ends.
             read_standard_input(sender.clone());
@@ -239,6 +253,7 @@ fn next_steps(cluster: &LocalCluster, folder: &str) -> String {
     let client = cluster.client().command();
     let program = short_path(Path::new(client.get_program()));
     let default_endpoints = [7101, 7102, 7103].map(|port| format!("127.0.0.1:{port}"));
+
     // The client finds all members from one endpoint. So name them only if no default endpoint is
     // used.
     let endpoints = cluster.endpoints();
@@ -250,6 +265,7 @@ fn next_steps(cluster: &LocalCluster, folder: &str) -> String {
     } else {
         format!("--endpoints {} ", endpoints.join(","))
     };
+
     format!(
         "In another terminal:\n  {program} {named}put hello world\n  {program} {named}get hello\n\
          Here: `status` shows the nodes, `kill 1` ends one, `help` lists all commands. Ctrl-C stops the cluster.\n\
@@ -278,6 +294,7 @@ fn read_standard_input(inputs: Sender<Input>) {
                 return;
             }
         }
+
         // On a terminal, this is Ctrl-D. Otherwise, there are just no more commands.
         if io::stdin().is_terminal() {
             let _ = inputs.send(Input::Line("quit".to_owned()));

@@ -70,6 +70,7 @@ impl Page {
             inputs,
         });
         let address = format!("http://127.0.0.1:{}/#{}", page.port, page.token);
+
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let page = Arc::clone(&page);
@@ -84,6 +85,7 @@ impl Page {
             Ok(request) => self.answer(&request),
             Err(error) => ("400 Bad Request", "text/plain", format!("{error:#}")),
         };
+
         let head = format!(
             "HTTP/1.1 {status}\r\nContent-Type: {kind}; charset=utf-8\r\nContent-Length: {}\r\n{HEADERS}\r\n",
             body.len()
@@ -98,6 +100,7 @@ impl Page {
         if !words.iter().all(|word| is_literal(word)) {
             return false;
         }
+
         let input = match words[..] {
             ["put", key, value] => Input::Write {
                 key: key.to_owned(),
@@ -110,6 +113,7 @@ impl Page {
             ] => Input::Line(line.to_owned()),
             _ => return false,
         };
+
         // This fails while the cluster stops.
         let _ = self.inputs.send(input);
         true
@@ -118,6 +122,7 @@ impl Page {
     fn answer(&self, request: &Request) -> Response {
         let refuse = |why: &str| ("403 Forbidden", "text/plain", why.to_owned());
         let header = |name| request.headers.get(name).map_or("", String::as_str);
+
         let host = header("host");
         // Another site can use its own name for 127.0.0.1 (DNS rebinding).
         if ![
@@ -129,6 +134,7 @@ impl Page {
         {
             return refuse("open the address that the terminal shows");
         }
+
         let file = |kind, text: &str| ("200 OK", kind, text.to_owned());
         let (path, query) = request
             .target
@@ -183,6 +189,7 @@ fn read_request(stream: &TcpStream) -> Result<Request> {
     stream.set_read_timeout(Some(REQUEST_WITHIN))?;
     // Limit the size, so that an endless request cannot fill the memory.
     let mut reader = BufReader::new(stream.take(REQUEST_BYTES_MAX));
+
     let mut line = || {
         let mut line = String::new();
         reader.read_line(&mut line)?;
@@ -192,10 +199,12 @@ fn read_request(stream: &TcpStream) -> Result<Request> {
         );
         Ok(line.trim_end().to_owned())
     };
+
     let first = line()?;
     let [method, target, _version] = first.split(' ').collect::<Vec<_>>()[..] else {
         bail!("this is not HTTP");
     };
+
     let mut headers = BTreeMap::new();
     loop {
         let line = line()?;
@@ -206,12 +215,14 @@ fn read_request(stream: &TcpStream) -> Result<Request> {
         // Header names are case-insensitive, and `answer` looks them up in lowercase.
         headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
     }
+
     let length = headers
         .get("content-length")
         .map_or(Ok(0), |length| length.parse())?;
     let mut body = String::new();
     let received = reader.take(length).read_to_string(&mut body)?;
     anyhow::ensure!(received as u64 == length, "the body ends too early");
+
     Ok(Request {
         method: method.to_owned(),
         target: target.to_owned(),
@@ -242,9 +253,11 @@ mod tests {
             feed: Feed::new(None),
             inputs,
         };
+
         let allowed = ["heal", "heal 2", "kill leader", "start 1", "transfer 3"];
         assert!(allowed.iter().all(|line| page.carry_out(line)));
         assert!(page.carry_out("put demo 1"));
+
         for line in [
             "",
             "quit",
@@ -263,6 +276,7 @@ mod tests {
         ] {
             assert!(!page.carry_out(line), "{line}");
         }
+
         let lines = allowed.map(|line| Input::Line(line.to_owned()));
         let write = Input::Write {
             key: "demo".to_owned(),

@@ -89,6 +89,7 @@ impl Session {
         self.cluster.wait_ready(Duration::ZERO)?;
         let client = self.cluster.client().with_timeout(CLIENT_TIMEOUT);
         let members = client.members()?;
+
         for id in self.cluster.ids() {
             let row = members.iter().find(|row| row["id"] == id);
             match row.and_then(|row| row["member"].as_bool()) {
@@ -97,6 +98,7 @@ impl Session {
                 None => bail!("n{id} does not answer"),
             }
         }
+
         client.leader()
     }
 
@@ -129,10 +131,12 @@ impl Session {
         let leaders = LeaderWatch::start(&self.cluster.client(), leader.into())?;
         let writes = self.feed.start_writer(&self.cluster.client());
         self.takes_commands_meanwhile = io::stdin().is_terminal();
+
         while !self.told_to_stop() {
             self.report_ended()?;
             self.report_leader();
             self.update_feed()?;
+
             if let Some(leader) = leaders.next() {
                 print_event(&match leader {
                     Some(id) => format!("n{id} leads"),
@@ -140,6 +144,7 @@ impl Session {
                     None => "no node leads: a majority must run and reach each other".to_owned(),
                 });
             }
+
             let line = match inputs.recv_timeout(LOOK_EVERY) {
                 Ok(Input::Line(line)) => line,
                 Ok(Input::Write { key, value }) => {
@@ -152,6 +157,7 @@ impl Session {
                 }
                 Err(_) => continue,
             };
+
             match self.carry_out(&line) {
                 Ok(Next::Go) => {}
                 Ok(Next::Stop) => break,
@@ -162,6 +168,7 @@ impl Session {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -169,11 +176,13 @@ impl Session {
     fn has_majority(&mut self) -> Result<bool> {
         let ids = self.cluster.ids();
         let isolated = self.cluster.network().isolated();
+
         let mut connected = 0;
         for id in &ids {
             let is_running = self.cluster.node(*id)?.state() == NodeState::Running;
             connected += usize::from(is_running && !isolated.contains(id));
         }
+
         let majority = ids.len() / 2 + 1;
         Ok(connected >= majority)
     }
@@ -190,6 +199,7 @@ impl Session {
             };
             nodes.insert(id, process);
         }
+
         self.feed.set_nodes(nodes);
         Ok(())
     }
@@ -200,6 +210,7 @@ impl Session {
             if self.told_to_stop() {
                 bail!("{name}:{}: interrupted before this line", number + 1);
             }
+
             self.report_ended()?;
             let outcome = self.carry_out(line);
             if outcome.with_context(|| format!("{name}:{}: `{}`", number + 1, line.trim()))?
@@ -236,6 +247,7 @@ impl Session {
         let Some(command) = command::parse(line)? else {
             return Ok(Next::Go);
         };
+
         let outcome = match command {
             Command::Status => self.status(),
             Command::Kill(which) => self.each(which, "killed", |all, id| all.node(id)?.kill()),
@@ -279,11 +291,13 @@ impl Session {
         let id = self.cluster.add()?;
         let address = self.cluster.endpoint(id);
         print_event(&format!("n{id} starts at {address} and joins the cluster"));
+
         // The leader asks the new node for its identity. So wait until the node listens.
         wait_for("the new node to listen", CLIENT_TIMEOUT, || {
             let port = address.parse::<std::net::SocketAddr>()?;
             Ok(std::net::TcpStream::connect_timeout(&port, CLIENT_TIMEOUT).map(drop)?)
         })?;
+
         self.client(
             0,
             &words(&["member", "add", &id.to_string(), &address, "--voter"]),
@@ -294,6 +308,7 @@ impl Session {
     fn remove(&mut self, which: Which) -> Result<()> {
         let id = self.one(which)?;
         self.cluster.node(id)?;
+
         self.client(0, &words(&["member", "remove", &id.to_string()]))?;
         self.cluster.remove(id)?;
         print_line(&format!("removed n{id}"));
@@ -326,6 +341,7 @@ impl Session {
             ],
             Which::All => self.cluster.ids(),
         };
+
         let mut refused = None;
         let mut names = Vec::new();
         for id in ids {
@@ -334,6 +350,7 @@ impl Session {
                 Err(error) => refused = Some(error.context(format!("n{id}"))),
             }
         }
+
         match refused {
             // Fail only if no node was affected. For example, `start all` skips the nodes that
             // already run.
@@ -349,6 +366,7 @@ impl Session {
     /// one of them to elect a leader. A script or a pipe waits.
     fn wait_leader(&mut self) -> Result<()> {
         ensure!(self.waiting.is_none(), "it is being waited for already");
+
         let within = LEADER_WITHIN.as_secs();
         let outcome = seek_leader(self.cluster.client());
         if self.takes_commands_meanwhile {
@@ -358,6 +376,7 @@ impl Session {
             self.waiting = Some(outcome);
             return Ok(());
         }
+
         print_event(&format!("waiting for a leader, up to {within} s"));
         loop {
             match outcome.recv_timeout(LOOK_EVERY) {
@@ -367,6 +386,7 @@ impl Session {
                     bail!("internal error: the search for a leader stopped")
                 }
             }
+
             if self.told_to_stop() {
                 bail!("interrupted");
             }
@@ -379,6 +399,7 @@ impl Session {
         let Some(waiting) = &self.waiting else {
             return;
         };
+
         let outcome = match waiting.try_recv() {
             Ok(outcome) => outcome,
             Err(TryRecvError::Empty) => return,
@@ -386,6 +407,7 @@ impl Session {
                 Err(anyhow!("internal error: the search for a leader stopped"))
             }
         };
+
         self.waiting = None;
         if let Err(error) = print_leader(outcome) {
             print_event(&format!("error: {error:#}"));
@@ -398,12 +420,14 @@ impl Session {
             .client()
             .with_timeout(CLIENT_TIMEOUT)
             .run(arguments)?;
+
         for line in answer.stdout.lines() {
             print_line(line);
         }
         for line in answer.stderr.lines() {
             print_event(line);
         }
+
         let status = answer
             .status
             .ok_or_else(|| anyhow!("a signal ended raft-cli"))?;
@@ -432,6 +456,7 @@ impl Session {
             };
             print_line(&format!("n{id}  {endpoint}  {doing}{cut}"));
         }
+
         let answer = self
             .cluster
             .client()
@@ -453,6 +478,7 @@ fn words(words: &[&str]) -> Vec<String> {
 fn seek_leader(client: Client) -> Receiver<Result<u8>> {
     let (sender, found) = mpsc::channel();
     let client = client.with_timeout(Duration::from_secs(2));
+
     thread::spawn(move || {
         let what = "a leader that acknowledges a write";
         let outcome = wait_for(what, LEADER_WITHIN, || {

@@ -219,6 +219,7 @@ impl Shell {
                 }
             }
         });
+
         Ok(Shell {
             process,
             answers,
@@ -239,6 +240,7 @@ impl Shell {
         writeln!(input, "{line}")
             .and_then(|()| input.flush())
             .context("the shell has ended")?;
+
         match self.answers.recv_timeout(self.patience) {
             Ok(answer) => serde_json::from_str(&answer)
                 .with_context(|| format!("`{line}` was answered with {answer:?}")),
@@ -286,6 +288,7 @@ mod tests {
             stderr: "error: no\n".to_owned(),
         };
         let error = |status| answer(status).success().unwrap_err().to_string();
+
         assert_eq!(answer(Some(0)).success().unwrap(), "out");
         assert_eq!(error(Some(6)), "raft-cli ended with status 6: error: no");
         assert_eq!(error(None), "a signal ended raft-cli: error: no");

@@ -61,6 +61,7 @@ impl LocalCluster {
             settings.ports.len() >= usize::from(settings.nodes),
             "there are fewer ports than nodes"
         );
+
         let mut cluster = LocalCluster {
             nodes: BTreeMap::new(),
             founders: BTreeMap::new(),
@@ -68,10 +69,12 @@ impl LocalCluster {
             forwarder: Forwarder::new(),
             settings,
         };
+
         for id in 1..=cluster.settings.nodes {
             let address = cluster.endpoint(id);
             cluster.founders.insert(id, address);
         }
+
         // Include nodes that an earlier run has added, and leave out those that it has removed.
         for id in IDS.take(cluster.settings.ports.len()) {
             let founds = cluster.founders.contains_key(&id);
@@ -81,6 +84,7 @@ impl LocalCluster {
                 cluster.insert(id)?;
             }
         }
+
         Ok(cluster)
     }
 
@@ -95,6 +99,7 @@ impl LocalCluster {
                 .context("the forwarder cannot listen")?;
             self.links.insert((id, to), address);
         }
+
         let journal = match self.settings.echo {
             Echo::Files => {
                 let path = self.log_file(id);
@@ -103,6 +108,7 @@ impl LocalCluster {
             }
             echo => Journal::new(id, echo),
         };
+
         self.nodes.insert(id, Node::new(journal));
         Ok(())
     }
@@ -117,6 +123,7 @@ impl LocalCluster {
             .take(self.settings.ports.len())
             .find(|id| !self.nodes.contains_key(id))
             .context("there are as many nodes as there can be")?;
+
         self.insert(id)?;
         self.start(id)?;
         Ok(id)
@@ -134,11 +141,13 @@ impl LocalCluster {
                 node.kill()?;
             }
         }
+
         let there = self.data_dir(id);
         let aside = self.removed_dir(id);
         let _ = fs::remove_dir_all(&aside);
         fs::rename(&there, &aside)
             .with_context(|| format!("cannot move {} aside", there.display()))?;
+
         self.nodes.remove(&id);
         self.links.retain(|(from, _), _| *from != id);
         Ok(())
@@ -230,6 +239,7 @@ impl LocalCluster {
             .collect();
         // A node that was removed joins as a new member.
         let founds = self.founders.contains_key(&id) && !self.removed_dir(id).exists();
+
         let mut arguments: Vec<String> = ["serve", "--exit-with-stdin", "--id"]
             .map(str::to_owned)
             .to_vec();
@@ -239,11 +249,13 @@ impl LocalCluster {
             "--data-dir".to_owned(),
             self.data_dir(id).display().to_string(),
         ]);
+
         if founds {
             arguments.extend(["--cluster".to_owned(), founders.join(",")]);
         } else {
             arguments.push("--join".to_owned());
         }
+
         let links = self.links.iter().filter(|((from, _), _)| *from == id);
         let links: Vec<_> = links
             .map(|((_, to), address)| format!("{to}={address}"))
@@ -251,6 +263,7 @@ impl LocalCluster {
         if !links.is_empty() {
             arguments.extend(["--dial-override".to_owned(), links.join(",")]);
         }
+
         arguments.extend(self.settings.serve_arguments.iter().cloned());
         arguments
     }
@@ -279,6 +292,7 @@ impl LocalCluster {
         {
             arguments.splice(at..at + 2, ["--join".to_owned()]);
         }
+
         let binary = self.settings.binaries.server.clone();
         self.node(id)?.start(&binary, &arguments)
     }
@@ -347,6 +361,7 @@ impl LocalCluster {
                 .with_timeout(Duration::from_secs(2))
                 .acknowledged_write();
             self.all_well()?;
+
             match attempt {
                 Ok(()) => return Ok(()),
                 Err(error) if begun.elapsed() >= within => {
@@ -373,6 +388,7 @@ impl LocalCluster {
         {
             node.ask_to_stop()?;
         }
+
         // If this fails, some processes are still running, and are killed below.
         let _ = wait_for("the nodes to end", grace, || {
             self.ended()?;
@@ -387,6 +403,7 @@ impl LocalCluster {
                 Err(anyhow!("{left} still run"))
             }
         });
+
         let mut stubborn = Vec::new();
         for (id, node) in &mut self.nodes {
             if node.state() != NodeState::Down {

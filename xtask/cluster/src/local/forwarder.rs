@@ -67,6 +67,7 @@ impl Forwarder {
         thread::Builder::new()
             .name(format!("link {from}-{to}"))
             .spawn(move || link.accept(&listener))?;
+
         self.listening
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -124,6 +125,7 @@ impl Forwarder {
         let (broken, kept): (Vec<_>, Vec<_>) = connections
             .into_iter()
             .partition(|(from, to, _)| *from == node || *to == node);
+
         for stream in broken.iter().filter_map(|(_, _, stream)| stream.upgrade()) {
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -203,12 +205,14 @@ impl Gate {
         let cut = |state: &mut GateState| {
             !state.closed && (state.isolated.contains(&a) || state.isolated.contains(&b))
         };
+
         let mut state = self.lock();
         if cut(&mut state) {
             drop(state);
             on_cut();
             state = self.lock();
         }
+
         let state = self
             .changed
             .wait_while(state, cut)
@@ -232,11 +236,13 @@ impl Gate {
         let Some(rate) = state.rates.get(&to).copied() else {
             return;
         };
+
         let now = Instant::now();
         let begins = state.free_at.get(&to).copied().unwrap_or(now).max(now);
         let ends = begins + Duration::from_secs_f64(bytes as f64 / f64::from(rate));
         state.free_at.insert(to, ends);
         drop(state);
+
         thread::sleep(ends - now);
     }
 
@@ -278,10 +284,12 @@ impl Link {
         let far = TcpStream::connect_timeout(&self.target, CONNECT_WITHIN)?;
         near.set_nodelay(true)?;
         far.set_nodelay(true)?;
+
         let near = Arc::new(near.try_clone()?);
         let far = Arc::new(far);
         self.gate.remember(self.from, self.to, &near);
         self.gate.remember(self.from, self.to, &far);
+
         let from = self.from;
         let to = self.to;
         for (source, sink, sender, receiver) in [
@@ -293,6 +301,7 @@ impl Link {
                 .name(format!("copy {sender}-{receiver}"))
                 .spawn(move || copy(&source, sink, &gate, sender, receiver))?;
         }
+
         Ok(())
     }
 }
@@ -313,15 +322,18 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
         .delay
         .get()
         .map(|delay| (*delay, delay_line(Arc::clone(&sink))));
+
     loop {
         let chunk = gate.chunk(to);
         let read = source.read(buffer.get_mut(..chunk).unwrap_or_default());
         let bytes = buffer
             .get(..*read.as_ref().unwrap_or(&0))
             .unwrap_or_default();
+
         if let Some(reporter) = &mut reporter {
             reporter.read(bytes);
         }
+
         let mut report = |lost| reporter.as_mut().into_iter().for_each(|to| to.report(lost));
         // While the nodes are disconnected, hold back the close of a connection too, not only its
         // data.
@@ -329,6 +341,7 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
             break;
         }
         report(false);
+
         match read {
             Ok(0) => {
                 // A delayed connection ends after its last chunk.
@@ -352,6 +365,7 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
             Err(_) => break,
         }
     }
+
     let _ = source.shutdown(Shutdown::Both);
     let _ = sink.shutdown(Shutdown::Both);
 }
@@ -366,6 +380,7 @@ fn delay_line(sink: Arc<TcpStream>) -> SyncSender<(Instant, Vec<u8>)> {
                 break;
             }
         }
+
         let _ = sink.shutdown(Shutdown::Write);
     });
     sender
@@ -386,6 +401,7 @@ mod tests {
                 thread::spawn(move || io::copy(&mut stream, &mut back));
             }
         });
+
         let stream = TcpStream::connect(address).unwrap();
         stream
             .set_read_timeout(Some(Duration::from_secs(10)))
@@ -405,9 +421,11 @@ mod tests {
         let forwarder = Forwarder::new();
         let mut stream = echo_through(&forwarder);
         round_trip(&mut stream, b"before");
+
         for cut in [1, 2] {
             forwarder.isolate(cut);
             assert_eq!(forwarder.isolated(), BTreeSet::from([cut]));
+
             stream.write_all(b"lost?").unwrap();
             stream
                 .set_read_timeout(Some(Duration::from_millis(100)))
@@ -418,6 +436,7 @@ mod tests {
                 io::ErrorKind::WouldBlock,
                 "neither bytes, nor an end, nor a reset"
             );
+
             forwarder.heal();
             stream
                 .set_read_timeout(Some(Duration::from_secs(10)))
@@ -426,6 +445,7 @@ mod tests {
             stream.read_exact(&mut late).unwrap();
             assert_eq!(&late, b"lost?");
         }
+
         forwarder.isolate(3);
         round_trip(&mut stream, b"others go on");
     }
@@ -436,10 +456,13 @@ mod tests {
         let mut stream = echo_through(&forwarder);
         round_trip(&mut stream, b"before");
         assert_eq!((forwarder.passed_to(2), forwarder.passed_to(1)), (6, 6));
+
         forwarder.break_connections(3);
         round_trip(&mut stream, b"not that one");
+
         forwarder.break_connections(2);
         assert!(matches!(stream.read(&mut [0; 8]), Ok(0) | Err(_)));
+
         let mut another = TcpStream::connect(stream.peer_addr().unwrap()).unwrap();
         round_trip(&mut another, b"after");
     }
@@ -449,10 +472,12 @@ mod tests {
     fn throttled_data_arrives_completely() {
         let forwarder = Forwarder::new();
         let mut stream = echo_through(&forwarder);
+
         forwarder.throttle(2, Some(1 << 20));
         let begun = Instant::now();
         round_trip(&mut stream, &vec![7; 128 << 10]);
         assert!(begun.elapsed() >= Duration::from_millis(120));
+
         forwarder.throttle(2, None);
         round_trip(&mut stream, b"fast again");
     }
@@ -483,9 +508,11 @@ mod tests {
         let mut stream = echo_through(&forwarder);
         round_trip(&mut stream, b"x");
         let address = stream.peer_addr().unwrap();
+
         drop(forwarder);
         stream.write_all(b"y").unwrap();
         assert!(matches!(stream.read(&mut [0; 8]), Ok(0) | Err(_)));
+
         super::super::wait_for("the listener to close", Duration::from_secs(10), || {
             match TcpStream::connect(address) {
                 Err(_) => Ok(()),

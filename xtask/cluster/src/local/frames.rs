@@ -86,6 +86,7 @@ impl Reporter {
                 is_new: true,
                 reported_at: None,
             });
+
             seen.message = message;
             seen.is_new = true;
             seen.count += 1;
@@ -97,10 +98,12 @@ impl Reporter {
         let now = Instant::now();
         for seen in self.seen.values_mut().filter(|seen| seen.is_new) {
             seen.is_new = false;
+
             let recent = seen.reported_at.is_some_and(|at| now - at < REPORT_EVERY);
             if recent && !lost && !ELECTION_MESSAGES.contains(&seen.message.number) {
                 continue;
             }
+
             // This fails when the page has ended.
             let _ = self.reports.send(Passed {
                 from: self.from,
@@ -109,6 +112,7 @@ impl Reporter {
                 count: seen.count,
                 lost,
             });
+
             seen.count = 0;
             seen.reported_at = Some(now);
         }
@@ -151,6 +155,7 @@ impl FrameReader {
             if !matches!(self.part, Part::Skipped) {
                 self.kept.extend_from_slice(these);
             }
+
             while self.missing == 0 {
                 if matches!(self.part, Part::Envelope { .. }) {
                     message(&self.kept).into_iter().for_each(&mut found);
@@ -185,6 +190,7 @@ fn message(envelope: &[u8]) -> Option<Message> {
     let number = *envelope.get(1)?;
     let term = envelope.get(60..68)?.try_into().ok()?;
     let granted = envelope.get(84).map(|granted| *granted == 1);
+
     Some(Message {
         number,
         term: u64::from_le_bytes(term),
@@ -202,6 +208,7 @@ mod tests {
             include_str!("../../../../raft-kv/node/replica/tests/wire/samples/envelopes.rs");
         let texts = source.split('"').skip(1).step_by(2);
         let envelopes = texts.filter(|text| text.starts_with("01 "));
+
         let decode = |text: &str| {
             let digits: Vec<u32> = text.chars().filter_map(|c| c.to_digit(16)).collect();
             let byte = |pair: &[u32]| u8::try_from(16 * pair[0] + pair[1]).unwrap();
@@ -225,6 +232,7 @@ mod tests {
             bytes.extend(frame(ENVELOPE, &envelope));
             bytes.extend(frame(0xf2, &[]));
         }
+
         let numbers = [1, 2, 3, 10, 13, 4, 6, 6, 5, 6, 9, 7, 8, 8, 6, 11, 12, 12];
         let expected = numbers.map(|number| Message {
             number,
@@ -233,12 +241,14 @@ mod tests {
                 .into_iter()
                 .find_map(|(answer, granted)| (answer == number).then_some(granted)),
         });
+
         let read = |chunks: &mut dyn Iterator<Item = &[u8]>| {
             let mut reader = FrameReader::new();
             let mut found = Vec::new();
             chunks.for_each(|chunk| reader.read(chunk, |message| found.push(message)));
             found
         };
+
         for cut in 0..=bytes.len() {
             let (start, end) = bytes.split_at(cut);
             assert_eq!(

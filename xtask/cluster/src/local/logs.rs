@@ -79,10 +79,12 @@ impl Journal {
             let shown = format!("n{id} | {line}\n");
             let _ = io::stderr().lock().write_all(shown.as_bytes());
         }
+
         if let Some(mut file) = self.file.as_deref() {
             // If the disk is full, the node must continue. The last lines are still kept below.
             let _ = file.write_all(format!("{line}\n").as_bytes());
         }
+
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         if lines.len() == LINES_KEPT {
             lines.pop_front();
@@ -122,6 +124,7 @@ mod tests {
             .flat_map(|n| format!("line {n}\n").into_bytes())
             .collect();
         text.extend(b"not \xff UTF-8\n\n");
+
         journal.follow(io::Cursor::new(text)).join().unwrap();
         let lines = journal.lines();
         assert_eq!(lines.len(), LINES_KEPT);
@@ -133,10 +136,12 @@ mod tests {
     fn a_file_has_the_lines_of_all_runs() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("n1.log");
+
         for line in ["one\n", "two\n"] {
             let journal = Journal::with_file(1, &path).unwrap();
             journal.follow(io::Cursor::new(line)).join().unwrap();
         }
+
         assert_eq!(std::fs::read_to_string(path).unwrap(), "one\ntwo\n");
     }
 }

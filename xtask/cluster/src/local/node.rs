@@ -105,6 +105,7 @@ impl Node {
         let Some(process) = &mut self.process else {
             return Ok(None);
         };
+
         let status = process.reap()?;
         if status.is_some() {
             self.forget();
@@ -212,6 +213,7 @@ mod tests {
         let mut node = shell("echo out; echo the end >&2; exit 3");
         assert_eq!(node.wait(SOON).unwrap().code(), Some(3));
         assert_eq!(node.state(), NodeState::Down);
+
         let mut lines = node.journal.lines();
         lines.sort();
         assert_eq!(lines, ["out", "the end"]);
@@ -223,6 +225,7 @@ mod tests {
         let mut node = shell("trap 'exit 7' TERM; echo ready; while :; do sleep 0.01; done");
         let ready = |node: &Node| node.journal.last_line().context("no line yet");
         wait_for("the trap", SOON, || ready(&node)).unwrap();
+
         assert_eq!(
             node.start(Path::new("/bin/true"), &[])
                 .unwrap_err()
@@ -230,10 +233,12 @@ mod tests {
             "it runs already"
         );
         assert_eq!(node.resume().unwrap_err().to_string(), "it is not paused");
+
         node.pause().unwrap();
         assert_eq!(node.state(), NodeState::Paused);
         node.resume().unwrap();
         node.pause().unwrap();
+
         node.ask_to_stop().unwrap();
         assert_eq!(node.wait(SOON).unwrap().code(), Some(7));
     }
@@ -243,6 +248,7 @@ mod tests {
         let mut node = shell("exec sleep 1000");
         let pid = node.pid().unwrap();
         node.pause().unwrap();
+
         drop(node);
         assert!(!Path::new(&format!("/proc/{pid}")).exists());
     }

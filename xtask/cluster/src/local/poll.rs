@@ -42,10 +42,12 @@ mod tests {
                 Err(anyhow!("only {asked}"))
             }
         };
+
         assert_eq!(
             wait_for("three", Duration::from_secs(10), &mut ask).unwrap(),
             3
         );
+
         let error = wait_for("three", Duration::ZERO, &mut ask)
             .unwrap_err()
             .to_string();

@@ -22,17 +22,20 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     // Start at different ports in different processes, because they may run at the same time.
     let start = std::process::id().wrapping_mul(977) % u32::from(COUNT);
     let start = u16::try_from(start).unwrap_or(0);
+
     let mut found = Vec::new();
     for _ in 0..COUNT {
         if found.len() == count {
             return Ok(found);
         }
+
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let port = FIRST + start.wrapping_add(step) % COUNT;
         if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
             found.push(port);
         }
     }
+
     bail!(
         "found only {} of {count} free ports on 127.0.0.1 in {FIRST}..{}",
         found.len(),

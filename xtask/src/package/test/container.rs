@@ -29,6 +29,7 @@ pub(super) fn is_accepted(release: &Release, archive: &Path) -> Result<()> {
             "{image}: {about}"
         );
     }
+
     let bytes = fs::metadata(archive)?.len();
     ensure!(
         release.is_test || bytes <= BYTES_MAX,
@@ -51,6 +52,7 @@ pub(super) fn works(release: &Release) -> Result<()> {
             .args(["unpack", "--image", &image])
             .arg(&bundle),
     )?;
+
     let config: Value = serde_json::from_slice(&fs::read(bundle.join("config.json"))?)?;
     let process = config
         .get("process")
@@ -66,11 +68,13 @@ pub(super) fn works(release: &Release) -> Result<()> {
             .flatten();
         words.filter_map(Value::as_str).collect()
     };
+
     let variables = words("env");
     let variables: Vec<_> = variables
         .iter()
         .filter_map(|word| word.split_once('='))
         .collect();
+
     let root = bundle.join("rootfs");
     // An image does not contain this file. The engine adds it.
     fs::write(root.join("etc/hosts"), "127.0.0.1 localhost\n")?;
@@ -94,6 +98,7 @@ pub(super) fn works(release: &Release) -> Result<()> {
             .env("RAFT_KV_CLUSTER", &list);
         Ok(command)
     };
+
     nodes.start(command)?;
     nodes.restart_under_load(command, |_| Ok(()))?;
     nodes.stop().context("cannot stop the nodes")

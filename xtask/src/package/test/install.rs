@@ -29,15 +29,18 @@ pub(super) fn satisfies_lintian(package: &Path) -> Result<()> {
 pub(super) fn installs(machine: &Machine, package: &Path) -> Result<()> {
     let shown = machine.install(package)?;
     ensure!(shown.contains("Edit /etc/raft-kv/config.toml"), "{shown}");
+
     for program in ["raft-kv", "raft-cli"] {
         output(machine.command_of("raft-kv", program).arg("--version"))?;
     }
+
     let data = fs::metadata(machine.path("/var/lib/raft-kv"))?;
     let mode = data.permissions().mode() & 0o777;
     ensure!(
         mode == 0o700 && data.uid() != 0,
         "the data directory has mode {mode:o}"
     );
+
     // Without changes to the settings, the error says what is missing.
     let mut unconfigured = serve(machine, "/etc/raft-kv/config.toml")?;
     let refused = unconfigured.stdin(Stdio::null()).output()?;
@@ -63,6 +66,7 @@ pub(super) fn has_safe_services(machine: &Machine) -> Result<()> {
         verified.status.success() && !remarks.contains("raft-kv"),
         "{remarks}"
     );
+
     let mut rate = machine.command("systemd-analyze");
     rate.args([
         "security",
@@ -97,6 +101,7 @@ pub(super) fn leaves_only_data(machine: &Machine, before: &BTreeSet<String>) -> 
             .command("apt-get")
             .args(["purge", "--yes", "raft-kv"]),
     )?;
+
     let after = machine.traces()?;
     let left: Vec<&String> = after.difference(before).collect();
     let data = |path: &&String| path.starts_with("/var/lib/raft-kv");

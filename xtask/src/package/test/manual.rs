@@ -35,6 +35,7 @@ pub(super) fn has_no_errors(release: &Release) -> Result<()> {
         pages.push(page?.path());
     }
     ensure!(pages.len() > 20, "there are only {} pages", pages.len());
+
     let mut man = Command::new("man");
     man.args([
         "--warnings",
@@ -48,6 +49,7 @@ pub(super) fn has_no_errors(release: &Release) -> Result<()> {
         .env("LC_ALL", "C.UTF-8")
         .output()
         .context("cannot run man")?;
+
     let warnings = String::from_utf8_lossy(&shown.stderr);
     ensure!(shown.status.success() && warnings.is_empty(), "{warnings}");
     Ok(())
@@ -80,6 +82,7 @@ pub(super) fn completes(machine: &Machine, shell: &str) -> Result<()> {
         "zsh" => ZSH,
         other => bail!("there is no test for {other}"),
     };
+
     for (typed, expected) in [
         ("raft-kv che", "check-config"),
         ("raft-kv log ver", "verify"),
@@ -92,6 +95,7 @@ pub(super) fn completes(machine: &Machine, shell: &str) -> Result<()> {
             .args(["20", shell, "-c", script])
             .args(name)
             .args([typed, expected]);
+
         let shown = command.stdin(Stdio::null()).output()?;
         let words = String::from_utf8_lossy(&shown.stdout);
         ensure!(words.contains(expected), "{typed}: {shown:?}");

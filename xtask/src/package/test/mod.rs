@@ -60,6 +60,7 @@ pub(super) fn run_separately() -> Result<()> {
         rustix::process::geteuid().is_root(),
         "only root can install packages; run the tests as root"
     );
+
     let mut unshare = Command::new("unshare");
     unshare.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     unshare
@@ -76,6 +77,7 @@ pub(super) fn run(
     image: Option<&Path>,
 ) -> Result<()> {
     let full = extent == Extent::Full;
+
     if full {
         let is_missing = |tool: &str| Command::new(tool).arg("--version").output().is_err();
         let missing = TOOLS.into_iter().filter(|(tool, _)| is_missing(tool));
@@ -86,12 +88,15 @@ pub(super) fn run(
             missing.join(" ")
         );
     }
+
     step("the manual has no errors", || {
         manual::has_no_errors(release)
     })?;
+
     if let Some(package) = debian {
         test_debian(release, package, full)?;
     }
+
     if let Some(archive) = image {
         step("the image is the same each time", || {
             is_reproducible(archive, || image::create(release))
@@ -105,6 +110,7 @@ pub(super) fn run(
             })?;
         }
     }
+
     Ok(())
 }
 
@@ -112,6 +118,7 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
     // Not a `TempDir`: deleting one would also delete the devices that are mounted in it. This
     // process has its own mounts, so nobody else sees this one.
     let machine = Machine::new(Path::new("/mnt"))?;
+
     step("the package is the same each time", || {
         is_reproducible(package, || debian::create(release, 1))
     })?;
@@ -120,10 +127,12 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
             install::satisfies_lintian(package)
         })?;
     }
+
     let before = machine.traces()?;
     step("the package installs", || {
         install::installs(&machine, package)
     })?;
+
     step("the services are valid and restricted", || {
         install::has_safe_services(&machine)
     })?;
@@ -141,6 +150,7 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
             manual::completes(&machine, shell)
         })?;
     }
+
     step("the service reports to systemd", || {
         service::reports(&machine)
     })?;
@@ -149,10 +159,12 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
             systemd::runs_services(&machine)
         })?;
     }
+
     let next = debian::create(release, 2)?;
     step("a cluster survives an upgrade under load", || {
         service::survives_upgrade(&machine, &next)
     })?;
+
     step("only the data is left", || {
         install::leaves_only_data(&machine, &before)
     })

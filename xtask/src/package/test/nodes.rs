@@ -26,6 +26,7 @@ impl Nodes {
             .iter()
             .map(|port| format!("localhost:{port}"))
             .collect();
+
         Ok(Nodes {
             nodes: (1..=3)
                 .map(|id| Node::new(Journal::new(id, Echo::Off)))
@@ -62,17 +63,20 @@ impl Nodes {
         let writers = Writers::start(&self.client, "restart-", 4)?;
         writers.wait_acknowledged(WRITES, PATIENCE)?;
         between(self)?;
+
         for id in 1..=self.nodes.len() {
             let node = self.nodes.get_mut(id - 1).context("no such node")?;
             node.ask_to_stop()?;
             let status = node.wait(PATIENCE)?;
             ensure!(status.success(), "node {id} ended with {status}");
+
             node.start_command(&mut command(id)?)?;
             let wait = ["health", "--all", "--wait", "50s"];
             let health = self.client.run(&wait).and_then(CliOutput::success);
             health.with_context(|| self.logs())?;
             writers.wait_acknowledged(WRITES, PATIENCE)?;
         }
+
         let verdict = writers.check(&self.client)?;
         println!("          {verdict:?}");
         Ok(())

@@ -26,6 +26,7 @@ fn command_of(machine: &Machine, service: &str) -> Result<Command> {
             .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         value.with_context(|| format!("{service} has no {name}"))
     };
+
     let mut words = setting("ExecStart")?.split(' ');
     let program = words.next().unwrap_or_default();
     let mut command = machine.command_of(setting("User")?, program);
@@ -36,6 +37,7 @@ fn command_of(machine: &Machine, service: &str) -> Result<Command> {
 /// The command of the node, with another file for its settings.
 pub(super) fn serve(machine: &Machine, settings: &str) -> Result<Command> {
     let original = command_of(machine, "raft-kv.service")?;
+
     let mut command = Command::new(original.get_program());
     ensure!(
         original.get_args().any(|word| word == SETTINGS),
@@ -63,11 +65,13 @@ pub(super) fn configure(machine: &Machine, id: usize, cluster: &str) -> Result<S
             .to_owned();
         settings = settings.replace(&line, &format!("{name} = {value}"));
     }
+
     // A machine has one node. In this test, it has three.
     let settings = settings.replace(
         "/var/lib/raft-kv/node",
         &format!("/var/lib/raft-kv/node-{id}"),
     );
+
     let path = format!("/etc/raft-kv/node-{id}.toml");
     fs::write(machine.path(&path), settings)?;
     Ok(path)
@@ -80,6 +84,7 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
     // The node runs as another user.
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     socket.set_read_timeout(Some(PATIENCE))?;
+
     let ports = free_ports(1)?;
     let port = ports.first().context("no port")?;
     let settings = configure(machine, 9, &format!("9=localhost:{port}"))?;
@@ -91,6 +96,7 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
     reports_in_order(&socket, &node)?;
     let status = node.wait(PATIENCE)?;
     ensure!(status.success(), "the node ended with {status}");
+
     fs::remove_dir_all(machine.path("/var/lib/raft-kv/node-9"))?;
     fs::remove_file(machine.path(&settings))?;
     Ok(())
@@ -108,13 +114,16 @@ fn reports_in_order(socket: &UnixDatagram, node: &Process) -> Result<()> {
         }
         Ok(())
     };
+
     until("READY=1")?;
     until("STATUS=leader")?;
     until("WATCHDOG=1")?;
+
     // `systemctl reload` sends this. It must not end the node, even without certificates.
     node.signal(Signal::HUP)?;
     until("WATCHDOG=1")?;
     until("WATCHDOG=1")?;
+
     node.signal(Signal::TERM)?;
     until("STOPPING=1")
 }
@@ -127,7 +136,9 @@ pub(super) fn survives_upgrade(machine: &Machine, next: &Path) -> Result<()> {
         .collect();
     let settings = settings?;
     let command = |id: usize| serve(machine, settings.get(id - 1).context("no such node")?);
+
     nodes.start(command)?;
+
     let old = nodes.processes();
     nodes.restart_under_load(command, |nodes| {
         let shown = machine.install(next)?;
@@ -138,8 +149,10 @@ pub(super) fn survives_upgrade(machine: &Machine, next: &Path) -> Result<()> {
         ensure!(nodes.processes() == old, "the upgrade restarted a node");
         all_run(&old, false)
     })?;
+
     all_run(&nodes.processes(), true)?;
     saves_backups(machine, &nodes)?;
+
     nodes.stop()?;
     for settings in settings {
         fs::remove_file(machine.path(&settings))?;
@@ -177,8 +190,10 @@ fn saves_backups(machine: &Machine, nodes: &Nodes) -> Result<()> {
             .command("chown")
             .args(["--recursive", "raft-kv:", BACKUPS]),
     )?;
+
     let mut backup = command_of(machine, "raft-kv-backup.service")?;
     output(backup.env("RAFT_ENDPOINTS", nodes.endpoints.join(",")))?;
+
     let mut files = Vec::new();
     for file in fs::read_dir(&folder)? {
         files.push(file?.file_name().to_string_lossy().into_owned());
@@ -191,6 +206,7 @@ fn saves_backups(machine: &Machine, nodes: &Nodes) -> Result<()> {
         "{files:?}"
     );
     ensure!(!newest.contains("-2020"), "nothing was saved: {files:?}");
+
     let newest = folder.join(newest).display().to_string();
     nodes
         .client

@@ -28,6 +28,7 @@ impl Systemd {
             let wants = machine.path(&format!("/etc/systemd/system/{folder}.target.wants"));
             let _ = fs::remove_dir_all(wants);
         }
+
         // The container has its own /dev, and refuses to start on one that is there already.
         let root = machine.path("/").with_file_name("container");
         fs::create_dir(&root)?;
@@ -37,6 +38,7 @@ impl Systemd {
                 .arg(machine.path("/"))
                 .arg(&root),
         )?;
+
         let mut nspawn = Command::new("systemd-nspawn");
         nspawn.args([
             "--quiet",
@@ -53,11 +55,13 @@ impl Systemd {
             container: Process::start(&mut nspawn)?,
             init: String::new(),
         };
+
         let outer = systemd.container.id();
         wait_for("systemd to start", PATIENCE, || {
             let children = fs::read_to_string(format!("/proc/{outer}/task/{outer}/children"))?;
             let init = children.split_whitespace().next();
             systemd.init = init.context("there is no container")?.to_owned();
+
             let state = systemd
                 .command("systemctl")
                 .arg("is-system-running")
@@ -70,6 +74,7 @@ impl Systemd {
             );
             Ok(())
         })?;
+
         Ok(systemd)
     }
 
@@ -102,6 +107,7 @@ pub(super) fn runs_services(machine: &Machine) -> Result<()> {
     let example = machine.read(SETTINGS)?;
     let settings = configure(machine, 1, "1=localhost:7101")?;
     fs::rename(machine.path(&settings), machine.path(SETTINGS))?;
+
     let systemd = Systemd::boot(machine)?;
     for certificate in ["ca", "node 1", "client admin"] {
         systemd.run(&format!("raft-cli certs {certificate} --dir /root/certs"))?;
@@ -109,6 +115,7 @@ pub(super) fn runs_services(machine: &Machine) -> Result<()> {
     systemd.run("cp /root/certs/node-1/* /etc/raft-kv/tls/")?;
     systemd.run("cp /root/certs/admin/* /etc/raft-kv/admin/")?;
     systemd.run("chown -R raft-kv: /etc/raft-kv/tls /etc/raft-kv/admin")?;
+
     let tls = machine.read(SETTINGS)?.replace("#tls_dir", "tls_dir");
     fs::write(machine.path(SETTINGS), tls)?;
     let variables = machine.read("/etc/raft-kv/backup.env")?;
@@ -117,6 +124,7 @@ pub(super) fn runs_services(machine: &Machine) -> Result<()> {
 
     systemd.run("systemctl enable --now raft-kv raft-kv-backup.timer")?;
     systemd.run(&format!("{CLIENT} --timeout 30s put colour red"))?;
+
     systemd.run("systemctl reload raft-kv")?;
     systemd.run("systemctl kill --signal=KILL raft-kv")?;
     // systemd starts it again.
@@ -129,10 +137,13 @@ pub(super) fn runs_services(machine: &Machine) -> Result<()> {
         );
         Ok(())
     })?;
+
     systemd.run("systemctl start raft-kv-backup")?;
     only_backup(&systemd)?;
+
     ends_soon(&systemd)?;
     restores(&systemd)?;
+
     systemd.run("systemctl stop raft-kv")?;
     let result = systemd.run("systemctl show --property=Result --value raft-kv")?;
     ensure!(result == "success\n", "the node ended with {result}");
@@ -164,9 +175,11 @@ fn ends_soon(systemd: &Systemd) -> Result<()> {
     systemd.run(&format!("rm {}", only_backup(systemd)?))?;
     systemd.run("raft-cli certs client admin --days 20 --dir /root/certs")?;
     systemd.run("cp /root/certs/admin/tls.crt /root/certs/admin/tls.key /etc/raft-kv/admin/")?;
+
     let mut backup = systemd.command("systemctl");
     let status = backup.args(["start", "raft-kv-backup"]).output()?.status;
     ensure!(!status.success(), "nothing tells that the certificate ends");
+
     only_backup(systemd)?;
     let log = systemd.run("journalctl --no-pager --unit=raft-kv-backup")?;
     ensure!(log.contains("tls.crt ends in 20 days"), "{log}");
@@ -177,12 +190,14 @@ fn ends_soon(systemd: &Systemd) -> Result<()> {
 fn restores(systemd: &Systemd) -> Result<()> {
     systemd.run(&format!("{CLIENT} put colour blue"))?;
     let backup = only_backup(systemd)?;
+
     systemd.run("systemctl stop raft-kv")?;
     systemd.run("mv /var/lib/raft-kv/node-1 /var/lib/raft-kv/old")?;
     systemd.run(&format!(
         "raft-kv restore {backup} --data-dir /var/lib/raft-kv/node-1 --id 1 --cluster 1=localhost:7101"
     ))?;
     systemd.run("chown -R raft-kv: /var/lib/raft-kv/node-1")?;
+
     systemd.run("systemctl start raft-kv")?;
     let colour = systemd.run(&format!("{CLIENT} --timeout 30s get colour"))?;
     ensure!(colour == "red\n", "restored: {colour}");
