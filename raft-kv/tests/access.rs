@@ -448,6 +448,33 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     );
 }
 
+/// Only the state that answers can tell, because a follower may not know a new user yet.
+#[tokio::test]
+async fn a_follower_confirms_nothing_for_a_stranger() {
+    let nodes = Nodes::start(|config| config).await;
+    let admin = nodes.client(Some(nodes.ca.user("admin")));
+    change(&admin, |access| access.closed = true).await;
+    let leader = soon(admin.leader()).await.unwrap();
+    let follower = &nodes.cluster[&(1 + leader.node % 3)];
+    let request = Request::Confirm {
+        stale: true,
+        min_applied: admin.status(&leader.address).await.unwrap().applied,
+    };
+    let answer_for = async |user: &str| {
+        let certificates = nodes.ca.user(user);
+        let connection = Raw::connect(follower, &certificates, encode_hello(user, None));
+        let mut connection = connection.await.unwrap();
+        connection.send(1, &request).await;
+        connection.answer().await.unwrap().1
+    };
+
+    // After this, the follower knows that access is closed.
+    until(async || answer_for("admin").await == Ok(Reply::Confirmed)).await;
+
+    let refused = answer_for("stranger").await.unwrap_err();
+    assert_eq!(refused.to_string(), "unknown user stranger");
+}
+
 /// Otherwise, clients that may do nothing could keep the leader busy with requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_gets_one_answer() {

@@ -27,10 +27,11 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+use std::any::TypeId;
 use std::path::{Path, PathBuf};
 
 use raft_kv_store::backup::{BackupState, BackupWriteError, BackupWriter, Summary, directory_of};
-use raft_kv_store::{Settings, with_sessions};
+use raft_kv_store::{Settings, Store, with_sessions};
 use raft_log::{Files, OsFiles};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{Image, SessionSettings, Sessions, StateMachine, StateSnapshot};
@@ -73,6 +74,11 @@ pub fn recover_state<M: StateMachine<Output = Encoded>>(
     out: &Path,
     force: bool,
 ) -> Result<Recovered, RecoverError> {
+    // Behind the trait, the store would apply commands without their users.
+    if TypeId::of::<M>() == TypeId::of::<Store>() {
+        return recover(dirs, out, force);
+    }
+
     let empty = Sessions::of_any(machine, SessionSettings::default());
     recover_to_file(&empty, dirs, out, force)
 }

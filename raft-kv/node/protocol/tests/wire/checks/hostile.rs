@@ -62,22 +62,22 @@ fn malicious_bytes_cause_no_panic_and_little_memory() {
     let samples = samples();
     let any_bytes = prop::collection::vec(any::<u8>(), 0..300);
     let damages = prop::collection::vec(damage(number()), 1..4);
-    let cases = (any::<Index>(), any_bytes, damages, any::<bool>());
+    let cases = (any::<Index>(), any_bytes, damages, 0..=3usize);
     let config = ProptestConfig {
         cases: 5000,
         failure_persistence: None,
         ..Default::default()
     };
-    proptest!(config, |((sample, mut noise, damages, versioned) in cases)| {
+    proptest!(config, |((sample, mut noise, damages, valid_bytes) in cases)| {
         let value = &sample.get(&samples).1;
         let mut bytes = join(&value.encode()).to_vec();
         for damage in &damages {
             apply(damage, &mut bytes);
         }
         decode(value, &bytes);
-        // Random bytes with a wrong version would be refused at once.
-        if versioned && let Some(first) = noise.first_mut() {
-            *first = 1;
+        // Random bytes with a wrong version, kind or protocol would be refused at once.
+        for (byte, valid) in noise.iter_mut().zip(join(&value.encode())).take(valid_bytes) {
+            *byte = valid;
         }
         decode(value, &noise);
     });
