@@ -222,7 +222,7 @@ impl Values {
                 "{lost}. Then run `raft-cli status` again: as long as it shows a damaged value, backups fail, the log grows, and a node that is new or far behind cannot catch up"
             ),
             None => format!(
-                "the history has a damaged value of \"{}\", {NO_COPY}; run `raft-cli compact` with the current revision, which `raft-cli --json get KEY` shows. The damage is gone a minute later. Until then, a node that is new or far behind may not catch up",
+                "the history has a damaged value of \"{}\", {NO_COPY}; run `raft-cli compact` with the current revision, which `raft-cli --output json get KEY` shows. The damage is gone a minute later. Until then, a node that is new or far behind may not catch up",
                 old.key.escape_ascii()
             ),
         })
