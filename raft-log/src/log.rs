@@ -498,7 +498,7 @@ impl<F: Files> Log<F> {
                 return Err(WriteError::Full {
                     dir: self.dir.clone(),
                     // A new segment has at least the configured size, however small the batch is.
-                    bytes: needed.max(self.options.segment_bytes),
+                    bytes: needed.max(self.preparer.size_of(number).into()),
                 });
             }
             Err(failure) => return self.poison_on_error(Err(failure)),

@@ -15,7 +15,7 @@ use crate::log::{Log, write_checkpoint};
 use crate::open_files::{OpenFiles, SegmentInfo};
 use crate::options::Options;
 use crate::position::Position;
-use crate::prepare::Preparer;
+use crate::prepare::{Preparer, SegmentSizes};
 use crate::read_ahead::ReadAhead;
 use crate::recovery::{Recovered, TrimmedTail, read_checkpoint, recover};
 use crate::recycle;
@@ -145,8 +145,8 @@ impl<F: Files> Log<F> {
 
         let boot = next_boot(facts, recovered.as_ref());
         segment_dir.epoch = boot;
-        let size = options.segment_bytes as u32;
-        let (spares, mut removed) = recycle::choose_spares(&segment_dir, &numbers, facts, size);
+        let sizes = SegmentSizes::new(&options);
+        let (spares, mut removed) = recycle::choose_spares(&segment_dir, &numbers, facts, sizes);
 
         if let Some(recovered) = &recovered {
             repair_tail(recovered, superblock.facts.watermark)?;
@@ -169,7 +169,7 @@ impl<F: Files> Log<F> {
         };
         segment_dir.remove(removed)?;
 
-        let mut preparer = Preparer::new(segment_dir, size, spares);
+        let mut preparer = Preparer::new(segment_dir, sizes, spares);
         let recovered = match recovered {
             Some(recovered) => recovered,
             None => first_segment(&mut preparer, &mut superblock)?,
@@ -242,7 +242,7 @@ impl<F: Files> Log<F> {
         self.commit(&batch)?;
 
         if self.options.background {
-            self.preparer.start_thread();
+            self.preparer.use_threads();
         }
         Ok(())
     }

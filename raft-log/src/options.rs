@@ -24,6 +24,10 @@ pub struct Options {
     /// segments, compaction frees space later. With smaller ones, the log rotates more often, which
     /// costs three syncs instead of one.
     pub segment_bytes: u64,
+    /// Lets the segments grow, so that a small log takes little space. The first segment has this
+    /// size in bytes. Each further one is twice as large, up to `segment_bytes`. It has the same
+    /// limits as `segment_bytes`. Default: none, so all segments have the full size.
+    pub first_segment_bytes: Option<u64>,
     /// The maximum payload of a record in bytes. Also the memory that reading one record needs at
     /// most. Default: 2 MiB + 64 KiB, so that a value of 2 MiB fits with its envelope.
     pub record_bytes_max: u32,
@@ -48,6 +52,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             segment_bytes: 64 * 1024 * 1024,
+            first_segment_bytes: None,
             record_bytes_max: 2 * 1024 * 1024 + 64 * 1024,
             identity: Vec::new(),
             background: true,
@@ -71,10 +76,13 @@ impl Options {
     /// # Errors
     /// The first option that is out of its range.
     pub fn validate(&self) -> Result<(), OptionsError> {
-        if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&self.segment_bytes)
-            || !self.segment_bytes.is_multiple_of(512)
-        {
+        if !is_segment_size(self.segment_bytes) {
             return Err(OptionsError::SegmentBytes(self.segment_bytes));
+        }
+        if let Some(bytes) = self.first_segment_bytes
+            && !is_segment_size(bytes)
+        {
+            return Err(OptionsError::FirstSegmentBytes(bytes));
         }
         // A record must fit into a batch, and a batch into half of the largest segment.
         if self.record_bytes_max == 0 || u64::from(self.record_bytes_max) > SEGMENT_BYTES_MAX / 2 {
@@ -87,6 +95,10 @@ impl Options {
     }
 }
 
+fn is_segment_size(bytes: u64) -> bool {
+    (SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes) && bytes.is_multiple_of(512)
+}
+
 /// An option is out of its range.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
@@ -96,6 +108,11 @@ pub enum OptionsError {
         "segment_bytes is {0}; choose a multiple of 512 between {SEGMENT_BYTES_MIN} and {SEGMENT_BYTES_MAX}"
     )]
     SegmentBytes(u64),
+    /// `first_segment_bytes` is too small, too large, or not a multiple of 512.
+    #[error(
+        "first_segment_bytes is {0}; choose a multiple of 512 between {SEGMENT_BYTES_MIN} and {SEGMENT_BYTES_MAX}"
+    )]
+    FirstSegmentBytes(u64),
     /// `record_bytes_max` is 0 or larger than half of the largest segment.
     #[error("record_bytes_max is {0}; choose a value between 1 and {half}", half = SEGMENT_BYTES_MAX / 2)]
     RecordBytesMax(u32),

@@ -1,15 +1,15 @@
-//! Prepares the next segment before it is needed, from a spare file if there is one. A thread does
-//! this, or the caller itself if [`Options::background`](crate::Options::background) is off.
+//! Prepares the next segment before it is needed, from a spare file if there is one. A new thread
+//! does this for each segment, or the caller itself if [`Options::background`] is off.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
 use crate::error::Failure;
 use crate::files::Files;
-use crate::recycle::SpareSegments;
+use crate::options::Options;
+use crate::recycle::{Spare, SpareSegments};
 use crate::segment::{Segment, SegmentDir};
 
 /// Whether there is space on the disk for the next segment.
@@ -24,13 +24,38 @@ pub enum Space {
 
 type Prepared<F> = Result<Segment<F>, Failure>;
 
+/// The sizes of new segments. Each is twice as large as the one before, up to a limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SegmentSizes {
+    first: u32,
+    pub(crate) max: u32,
+}
+
+impl SegmentSizes {
+    /// The options must be valid.
+    pub(crate) fn new(options: &Options) -> Self {
+        let max = options.segment_bytes as u32;
+        let first = options.first_segment_bytes;
+        SegmentSizes {
+            first: first.map_or(max, |bytes| bytes as u32),
+            max,
+        }
+    }
+
+    /// The size of a new file for the segment with this number.
+    pub(crate) fn of(self, number: u64) -> u32 {
+        // After 32 doublings, every size is beyond the limit.
+        let doublings = number.saturating_sub(1).min(32);
+        (u64::from(self.first) << doublings).min(self.max.into()) as u32
+    }
+}
+
 pub(crate) struct Preparer<F: Files> {
     segment_dir: SegmentDir<F>,
-    /// The size of new segments.
-    size: u32,
+    sizes: SegmentSizes,
     spares: SpareSegments,
     stop: Arc<AtomicBool>,
-    worker: Option<Worker<F>>,
+    uses_threads: bool,
     next: Next<F>,
     /// Whether the last finished attempt found no space. Does not change while another one runs.
     full: bool,
@@ -39,68 +64,45 @@ pub(crate) struct Preparer<F: Files> {
 /// The next segment.
 enum Next<F: Files> {
     None,
-    /// The worker is preparing it.
-    Ordered,
+    /// This thread is preparing the segment with this number.
+    Ordered(JoinHandle<Prepared<F>>, u64),
     Done(Prepared<F>),
 }
 
 #[derive(Clone, Copy)]
 struct Order {
     number: u64,
-    /// The number in the name of the spare file to use.
-    spare: Option<u64>,
-}
-
-struct Worker<F: Files> {
-    orders: Option<Sender<Order>>,
-    results: Receiver<Prepared<F>>,
-    thread: Option<JoinHandle<()>>,
+    /// The size of a new file.
+    size: u32,
+    /// The file to use instead of a new one.
+    spare: Option<Spare>,
 }
 
 impl<F: Files> Preparer<F> {
-    pub(crate) fn new(segment_dir: SegmentDir<F>, size: u32, spares: SpareSegments) -> Self {
+    pub(crate) fn new(
+        segment_dir: SegmentDir<F>,
+        sizes: SegmentSizes,
+        spares: SpareSegments,
+    ) -> Self {
         Preparer {
             segment_dir,
-            size,
+            sizes,
             spares,
             stop: Arc::new(AtomicBool::new(false)),
-            worker: None,
+            uses_threads: false,
             next: Next::None,
             full: false,
         }
     }
 
-    /// Starts the thread. If that fails, the callers continue to do its work.
-    pub(crate) fn start_thread(&mut self) {
-        let (orders, inbox) = channel::<Order>();
-        let (outbox, results) = channel();
-        let segment_dir = self.segment_dir.clone();
-        let size = self.size;
-        let stop = Arc::clone(&self.stop);
+    /// Lets threads prepare all further segments.
+    pub(crate) fn use_threads(&mut self) {
+        self.uses_threads = true;
+    }
 
-        let work = move || {
-            // Ends when the `Preparer` is dropped, because that closes the channel.
-            for order in inbox {
-                let prepared = prepare(&segment_dir, order, size, &stop);
-                if outbox.send(prepared).is_err() {
-                    return;
-                }
-            }
-        };
-
-        let builder = std::thread::Builder::new().name("raft-log-prepare".into());
-        match builder.spawn(work) {
-            Ok(thread) => {
-                self.worker = Some(Worker {
-                    orders: Some(orders),
-                    results,
-                    thread: Some(thread),
-                });
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot start the thread that prepares segments; writes will pause at each new segment");
-            }
-        }
+    /// The size of a new file for the segment with this number.
+    pub(crate) fn size_of(&self, number: u64) -> u32 {
+        self.sizes.of(number)
     }
 
     pub(crate) fn segment_dir(&self) -> &SegmentDir<F> {
@@ -113,25 +115,36 @@ impl<F: Files> Preparer<F> {
     /// failed write or sync leaves the state of the disk unknown.
     pub(crate) fn order(&mut self, number: u64) {
         match &self.next {
-            Next::Ordered | Next::Done(Ok(_)) => return,
+            Next::Ordered(..) | Next::Done(Ok(_)) => return,
             Next::Done(Err(failure)) if failure.is_permanent() => return,
             Next::None | Next::Done(Err(_)) => {}
         }
 
         let order = Order {
             number,
+            size: self.sizes.of(number),
             spare: self.spares.take(number),
         };
-        let orders = self
-            .worker
-            .as_ref()
-            .and_then(|worker| worker.orders.as_ref());
-        self.next = if orders.is_some_and(|orders| orders.send(order).is_ok()) {
-            Next::Ordered
-        } else {
-            // There is no thread, or it has ended.
-            Next::Done(prepare(&self.segment_dir, order, self.size, &self.stop))
+        self.next = match self.start_thread(order) {
+            Some(thread) => Next::Ordered(thread, number),
+            None => Next::Done(prepare(&self.segment_dir, order, &self.stop)),
         };
+    }
+
+    /// Starts a thread that carries out an order. None if the caller has to do that itself.
+    fn start_thread(&self, order: Order) -> Option<JoinHandle<Prepared<F>>> {
+        if !self.uses_threads {
+            return None;
+        }
+
+        let segment_dir = self.segment_dir.clone();
+        let stop = Arc::clone(&self.stop);
+        let builder = std::thread::Builder::new().name("raft-log-prepare".into());
+        let thread = builder.spawn(move || prepare(&segment_dir, order, &stop));
+        if let Err(error) = &thread {
+            tracing::warn!(%error, "cannot start a thread to prepare the next segment; writes pause until it is ready");
+        }
+        thread.ok()
     }
 
     /// Takes over the files of compacted segments, each with its size if no reader uses it. Keeps
@@ -140,16 +153,16 @@ impl<F: Files> Preparer<F> {
         &mut self,
         compacted: impl IntoIterator<Item = (u64, Option<u32>)>,
     ) -> Result<(), Failure> {
-        // A file of another size cannot be reused, nor one that a reader still needs.
-        let with_use = |(number, size)| (number, size == Some(self.size));
+        // Only files of the full size are reused, and none that a reader still needs.
+        let with_use = |(number, size)| (number, size == Some(self.sizes.max));
         let released = compacted.into_iter().map(with_use).collect();
-        let removed = self.spares.keep(released, self.full);
+        let removed = self.spares.keep(released, self.sizes.max, self.full);
         self.segment_dir.remove(removed)
     }
 
     /// See [`Log::return_space`](crate::Log::return_space).
     pub(crate) fn return_space(&mut self, free_bytes: u64) -> Result<(), Failure> {
-        let surplus = self.spares.take_surplus(self.size, free_bytes);
+        let surplus = self.spares.take_surplus(self.sizes.max, free_bytes);
         self.segment_dir.remove(surplus)
     }
 
@@ -171,10 +184,10 @@ impl<F: Files> Preparer<F> {
         }
     }
 
-    /// Takes the worker's result, if there is one.
+    /// Takes the thread's result, if there is one.
     fn poll(&mut self) {
-        if let (Next::Ordered, Some(worker)) = (&self.next, &self.worker)
-            && let Ok(prepared) = worker.results.try_recv()
+        if matches!(&self.next, Next::Ordered(thread, _) if thread.is_finished())
+            && let Some(prepared) = self.take_result()
         {
             self.next = Next::Done(prepared);
         }
@@ -183,13 +196,13 @@ impl<F: Files> Preparer<F> {
             Next::Done(Ok(_)) => self.full = false,
             Next::Done(Err(failure)) if failure.is_full() => self.full = true,
             // Nothing new is known about the space.
-            Next::None | Next::Ordered | Next::Done(Err(_)) => {}
+            Next::None | Next::Ordered(..) | Next::Done(Err(_)) => {}
         }
     }
 
-    /// Whether the worker is preparing a segment.
+    /// Whether a thread is preparing a segment.
     pub(crate) fn is_ordered(&self) -> bool {
-        matches!(self.next, Next::Ordered)
+        matches!(self.next, Next::Ordered(..))
     }
 
     /// Returns segment `number` with space for `bytes`. Waits until it is ready.
@@ -228,17 +241,19 @@ impl<F: Files> Preparer<F> {
     /// The next result, ordered now if necessary.
     fn wait(&mut self, number: u64) -> Prepared<F> {
         self.order(number);
-        match (std::mem::replace(&mut self.next, Next::None), &self.worker) {
-            (Next::Done(prepared), _) => prepared,
-            (Next::Ordered, Some(worker)) => match worker.results.recv() {
-                Ok(prepared) => prepared,
+        self.take_result().expect("a segment is ordered")
+    }
+
+    /// Waits for the result of the last order, and takes it. None if nothing is ordered.
+    fn take_result(&mut self) -> Option<Prepared<F>> {
+        match std::mem::replace(&mut self.next, Next::None) {
+            Next::None => None,
+            Next::Done(prepared) => Some(prepared),
+            Next::Ordered(thread, number) => Some(thread.join().unwrap_or_else(|_| {
                 // The thread panicked in the code of the file system. Do its work here.
-                Err(_) => self.segment_dir.create(number, self.size, &self.stop),
-            },
-            // `order` never returns in these states. Doing the work here is right all the same.
-            (Next::None | Next::Ordered, _) => {
-                self.segment_dir.create(number, self.size, &self.stop)
-            }
+                let size = self.sizes.of(number);
+                self.segment_dir.create(number, size, &self.stop)
+            })),
         }
     }
 
@@ -271,27 +286,25 @@ impl<F: Files> Preparer<F> {
                 .map_err(Failure::into_permanent)?;
             self.next = Next::Done(Ok(prepared));
         } else if larger.is_ok() {
-            self.spares.keep_next(aside);
+            self.spares.keep_next(Spare {
+                number: aside,
+                size: prepared.header.size,
+            });
         }
 
         larger
     }
 }
 
-fn prepare<F: Files>(
-    segment_dir: &SegmentDir<F>,
-    order: Order,
-    size: u32,
-    stop: &AtomicBool,
-) -> Prepared<F> {
+fn prepare<F: Files>(segment_dir: &SegmentDir<F>, order: Order, stop: &AtomicBool) -> Prepared<F> {
     if let Some(spare) = order.spare {
-        match segment_dir.recycle(order.number, size, spare) {
+        match segment_dir.recycle(order.number, spare.size, spare.number) {
             // Another program has deleted the spare file, which had nothing that the log needs.
             Err(failure) if failure.source.kind() == ErrorKind::NotFound => {}
             recycled => return recycled,
         }
     }
-    segment_dir.create(order.number, size, stop)
+    segment_dir.create(order.number, order.size, stop)
 }
 
 fn is_full<F: Files>(prepared: &Prepared<F>) -> bool {
@@ -302,12 +315,8 @@ impl<F: Files> Drop for Preparer<F> {
     /// Waits for the thread, so that it touches no file after the directory is unlocked.
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        // Closing the channel ends the thread, if it waits for the next order.
-        if let Some(worker) = &mut self.worker {
-            worker.orders = None;
-            if let Some(thread) = worker.thread.take() {
-                let _ = thread.join();
-            }
+        if let Next::Ordered(thread, _) = std::mem::replace(&mut self.next, Next::None) {
+            let _ = thread.join();
         }
     }
 }
@@ -317,6 +326,11 @@ mod tests {
     use super::*;
     use crate::files::OsFiles;
     use crate::segment::segment_name;
+
+    const SIZES: SegmentSizes = SegmentSizes {
+        first: 4096,
+        max: 4096,
+    };
 
     fn segment_dir(dir: &std::path::Path) -> SegmentDir<OsFiles> {
         SegmentDir {
@@ -333,8 +347,11 @@ mod tests {
     fn a_spare_file_that_was_deleted_is_not_needed() {
         let home = tempfile::tempdir().unwrap();
         let mut spares = SpareSegments::default();
-        spares.keep_next(1);
-        let mut preparer = Preparer::new(segment_dir(home.path()), 4096, spares);
+        spares.keep_next(Spare {
+            number: 1,
+            size: 4096,
+        });
+        let mut preparer = Preparer::new(segment_dir(home.path()), SIZES, spares);
         assert!(preparer.take(2, 0).is_ok());
     }
 
@@ -346,7 +363,7 @@ mod tests {
         // A directory in the place of the file lets its creation fail.
         let obstacle = home.path().join(segment_name(1));
         std::fs::create_dir(&obstacle).unwrap();
-        let mut preparer = Preparer::new(segment_dir, 4096, SpareSegments::default());
+        let mut preparer = Preparer::new(segment_dir, SIZES, SpareSegments::default());
         preparer.order(1);
         std::fs::remove_dir(&obstacle).unwrap();
         preparer.order(1);

@@ -1,12 +1,13 @@
 //! Keeps files of compacted segments, so that they can become new segments.
 //!
 //! Overwriting an existing file is cheaper than filling a new one with zeros, and needs no free
-//! space. A spare file has the size of new segments, is not open anywhere, and the number in its
-//! name is not in use. So overwriting it is safe.
+//! space. A spare file is not open anywhere, and the number in its name is not in use. So
+//! overwriting it is safe. It has the full size, unless it was prepared while the segments grow.
 
 use std::collections::VecDeque;
 
 use crate::files::Files;
+use crate::prepare::SegmentSizes;
 use crate::segment::SegmentDir;
 use crate::superblock::SuperblockFacts;
 
@@ -15,22 +16,34 @@ const SPARES_MIN: usize = 2;
 /// Limits the space that other files on the disk cannot use.
 const SPARES_MAX: usize = 16;
 
+/// A spare file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Spare {
+    /// The number in its name.
+    pub(crate) number: u64,
+    pub(crate) size: u32,
+}
+
 /// The spare files.
 #[derive(Debug, Default)]
 pub(crate) struct SpareSegments {
-    /// The numbers in their names.
-    numbers: VecDeque<u64>,
+    files: VecDeque<Spare>,
     /// How many segments the last compaction released.
     last_released: usize,
 }
 
 impl SpareSegments {
-    /// Takes the files of compacted segments, each with whether it can be reused. Returns the files
-    /// to remove.
+    /// Takes the files of compacted segments, each with whether it can be reused. Those that can
+    /// have `size` bytes. Returns the files to remove.
     ///
     /// The log will probably fill as many segments before the next compaction as before the last
     /// one. Without a spare file for each, it would write them twice: zeros, then records.
-    pub(crate) fn keep(&mut self, released: Vec<(u64, bool)>, is_disk_full: bool) -> Vec<u64> {
+    pub(crate) fn keep(
+        &mut self,
+        released: Vec<(u64, bool)>,
+        size: u32,
+        is_disk_full: bool,
+    ) -> Vec<u64> {
         // The previous compaction sets the limit, so a log that has grown once returns its space.
         // The factor allows for compactions at uneven intervals.
         let limit = if is_disk_full {
@@ -45,52 +58,56 @@ impl SpareSegments {
         let mut removed = Vec::new();
         for (number, is_reusable) in released {
             if is_reusable {
-                self.numbers.push_back(number);
+                self.files.push_back(Spare { number, size });
             } else {
                 removed.push(number);
             }
         }
 
         // From the end, because the first file may be the one for the next segment.
-        let surplus = self.numbers.split_off(limit.min(self.numbers.len()));
-        removed.extend(surplus);
+        let surplus = self.files.split_off(limit.min(self.files.len()));
+        removed.extend(numbers(surplus));
         removed
     }
 
     /// Keeps a file that has the name of the next segment.
-    pub(crate) fn keep_next(&mut self, number: u64) {
-        self.numbers.push_front(number);
+    pub(crate) fn keep_next(&mut self, spare: Spare) {
+        self.files.push_front(spare);
     }
 
     /// Takes the file that becomes segment `number`. A file that already has this name comes first,
     /// because another one could not be renamed to it.
-    pub(crate) fn take(&mut self, number: u64) -> Option<u64> {
-        let nth = self.numbers.iter().position(|&spare| spare == number);
+    pub(crate) fn take(&mut self, number: u64) -> Option<Spare> {
+        let nth = self.files.iter().position(|spare| spare.number == number);
         // Any other file can be renamed. The oldest is as good as the newest.
-        let taken = self.numbers.remove(nth.unwrap_or(0));
+        let taken = self.files.remove(nth.unwrap_or(0));
         assert!(
-            self.numbers.iter().all(|&spare| spare < number),
+            self.files.iter().all(|spare| spare.number < number),
             "a spare file has the name of a compacted segment"
         );
         taken
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.numbers.is_empty()
+        self.files.is_empty()
     }
 
     /// Takes all files of `size` bytes but a few, if they have more space than is free on the disk.
-    pub(crate) fn take_surplus(&mut self, size: u32, free_bytes: u64) -> VecDeque<u64> {
-        let surplus = self.numbers.len().saturating_sub(SPARES_MIN);
+    pub(crate) fn take_surplus(&mut self, size: u32, free_bytes: u64) -> Vec<u64> {
+        let surplus = self.files.len().saturating_sub(SPARES_MIN);
         if free_bytes >= surplus as u64 * u64::from(size) {
-            return VecDeque::new();
+            return Vec::new();
         }
-        self.numbers.split_off(SPARES_MIN)
+        numbers(self.files.split_off(SPARES_MIN))
     }
 
-    pub(crate) fn take_all(&mut self) -> impl Iterator<Item = u64> {
-        std::mem::take(&mut self.numbers).into_iter()
+    pub(crate) fn take_all(&mut self) -> Vec<u64> {
+        numbers(std::mem::take(&mut self.files))
     }
+}
+
+fn numbers(files: VecDeque<Spare>) -> Vec<u64> {
+    files.iter().map(|spare| spare.number).collect()
 }
 
 /// Divides the segment files that are not in use into spare files and those to remove. `numbers`
@@ -99,7 +116,7 @@ pub(crate) fn choose_spares<F: Files>(
     segment_dir: &SegmentDir<F>,
     numbers: &[u64],
     facts: &SuperblockFacts,
-    size: u32,
+    sizes: SegmentSizes,
 ) -> (SpareSegments, Vec<u64>) {
     let in_use = facts.segment_first..=facts.segment_last;
     let next = facts.segment_last.saturating_add(1);
@@ -115,33 +132,37 @@ pub(crate) fn choose_spares<F: Files>(
         }
 
         // A higher number is needed for a later segment, so no spare file may have it.
-        let usable = number <= next && is_reusable(segment_dir, number, size);
-        if usable && number == next {
-            spares.keep_next(number);
-        } else if !usable
-            || spares.numbers.iter().filter(|&&spare| spare < next).count() >= SPARES_MAX
-        {
-            removed.push(number);
+        let size = if number <= next {
+            reusable_size(segment_dir, number)
         } else {
-            spares.numbers.push_back(number);
+            None
+        };
+        let compacted = spares.files.iter().filter(|spare| spare.number < next);
+        let has_capacity = compacted.count() < SPARES_MAX;
+        match size {
+            Some(size) if number == next && (size == sizes.max || size == sizes.of(next)) => {
+                spares.keep_next(Spare { number, size });
+            }
+            Some(size) if size == sizes.max && has_capacity => {
+                spares.files.push_back(Spare { number, size });
+            }
+            _ => removed.push(number),
         }
     }
 
     // They stay until the next compaction. If the caller finds damage in its own files before,
     // they may have the only copy of what it lacks.
-    spares.last_released = spares.numbers.len();
+    spares.last_released = spares.files.len();
     removed.reverse();
     (spares, removed)
 }
 
-/// Whether a file is a complete segment of this log from an earlier boot, with the size of new
-/// segments.
+/// The size of a file, if it is a complete segment of this log from an earlier boot.
 ///
 /// The header is written last, so its file is complete. It may contain another number than the
 /// name, if a crash came after the file was renamed. A file that cannot be read is not reusable,
 /// whatever the reason.
-fn is_reusable<F: Files>(segment_dir: &SegmentDir<F>, number: u64, size: u32) -> bool {
-    segment_dir.open_file(number).is_ok_and(|segment| {
-        segment.header.size == size && segment.header.epoch < segment_dir.epoch
-    })
+fn reusable_size<F: Files>(segment_dir: &SegmentDir<F>, number: u64) -> Option<u32> {
+    let header = segment_dir.open_file(number).ok()?.header;
+    (header.epoch < segment_dir.epoch).then_some(header.size)
 }

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use crate::common::{after_power_losses, recover, segment};
 use crate::harness::sweep::{REPLAY, Sweep, Tally};
 use crate::harness::{
-    Active, History, Op, Step, append, append_in_new_term, build, dir, options, random_steps,
-    read_model, run_from, two_pages,
+    Active, History, Op, Step, append, append_in_new_term, build, dir, growing, options,
+    random_steps, read_model, run_from, two_pages,
 };
 use raft_log_sim::{Fault, SimDisk};
 
@@ -154,6 +154,7 @@ fn workload(name: &str) -> Sweep<'_, SimDisk> {
         ("resets", _) => (options(), resets()),
         ("vote-recycled", _) => (two_pages(), vote_recycled()),
         ("reopened-recycled", _) => (two_pages(), reopened_recycled()),
+        ("growing", _) => (growing(), reopened_recycled()),
         ("resets-recycled", _) => (two_pages(), resets_recycled()),
         (_, Some(("recycling", seed))) => (two_pages(), recycling(seed.parse().unwrap())),
         (_, Some(("random", seed))) => (options(), random_steps(seed.parse().unwrap(), STEPS)),
@@ -227,6 +228,12 @@ fn files_of_a_replaced_log_are_recycled() {
 fn files_of_an_earlier_opening_are_recycled() {
     let tally = swept("reopened-recycled");
     assert!(tally.cases > 1000 && tally.recyclings > 1 && tally.stale > 50);
+}
+
+/// Batches are larger than the first segments, and openings find a small next segment.
+#[test]
+fn segments_grow() {
+    assert!(swept("growing").cases > 500);
 }
 
 /// A recycled file never brings back old records.

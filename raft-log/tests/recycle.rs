@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::common::{
     append, assert_matches, content, foreign_segment, open, open_with, recover, rotate, segment,
 };
-use crate::harness::segments_of;
+use crate::harness::{growing, segments_of};
 use raft_log::{Files, Space, WriteError};
 use raft_log_sim::{Operation, SimDisk};
 
@@ -50,6 +50,32 @@ fn a_compacted_file_becomes_the_next_segment() {
     let (log, recovery) = recover(&disk);
     assert_eq!((recovery.first_index, recovery.last_index), (first, last));
     drop(log);
+}
+
+#[test]
+fn segments_double_up_to_the_full_size_and_only_those_are_kept() {
+    let disk = SimDisk::new();
+    let size = |number| content(&disk, &segment(number)).len();
+    let mut log = open_with(&disk, growing());
+    rotate(&mut log, 3);
+    assert_eq!([1, 2, 3, 4].map(size), [4096, 8192, 12_288, 12_288]);
+
+    log.compact(log.last_index()).unwrap();
+    assert_eq!(numbers(&disk), [3, 4, 5]);
+}
+
+/// The file that was prepared for a large batch becomes the next segment, with the size it has.
+#[test]
+fn a_small_prepared_file_is_used_after_a_large_batch() {
+    let disk = SimDisk::new();
+    let mut log = open_with(&disk, growing());
+    append(&mut log, 20_000).unwrap();
+    rotate(&mut log, 2);
+    let last = log.last_index();
+    drop(log);
+
+    assert_eq!(content(&disk, &segment(3)).len(), 8192);
+    assert_eq!(open_with(&disk, growing()).last_index(), last);
 }
 
 /// New files are filled with zeros, which would double the written data.

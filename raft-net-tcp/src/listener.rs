@@ -271,6 +271,12 @@ impl Listener {
         }
     }
 
+    /// Like dropping the listener, and waits until its address is free.
+    pub async fn close(mut self) {
+        self.task.abort();
+        let _ = (&mut self.task).await;
+    }
+
     /// The address of the socket. Use it to learn the port after binding port 0.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr

@@ -131,8 +131,7 @@ impl Server {
             site.with_handler(Arc::new(etcd)),
             connections,
             &Handle::current(),
-        )
-        .unwrap();
+        );
         Self {
             address,
             questions,

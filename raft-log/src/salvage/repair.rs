@@ -12,7 +12,7 @@ use crate::files::Files;
 use crate::log::Log;
 use crate::open::{Names, assemble, first_segment, lock, sync_dir};
 use crate::options::Options;
-use crate::prepare::Preparer;
+use crate::prepare::{Preparer, SegmentSizes};
 use crate::recycle::SpareSegments;
 use crate::segment::{SegmentDir, segment_number};
 use crate::snapshot;
@@ -138,8 +138,8 @@ impl<F: Files> Salvage<F> {
         // Without this name, the new segments would look like the end of the old log.
         sync_dir(&self.files, &self.dir)?;
 
-        let size = options.segment_bytes as u32;
-        let mut preparer = Preparer::new(segment_dir, size, SpareSegments::default());
+        let sizes = SegmentSizes::new(&options);
+        let mut preparer = Preparer::new(segment_dir, sizes, SpareSegments::default());
         let recovered = first_segment(&mut preparer, &mut superblock)?;
         let lock = Arc::clone(&self.lock);
         let files = self.files.clone();

@@ -239,6 +239,14 @@ pub(crate) fn two_pages() -> Options {
     segments_of(8192)
 }
 
+/// Segments of one page, then two, then three.
+pub(crate) fn growing() -> Options {
+    Options {
+        first_segment_bytes: Some(4096),
+        ..segments_of(12_288)
+    }
+}
+
 pub(crate) fn segments_of(segment_bytes: u64) -> Options {
     Options {
         segment_bytes,

@@ -292,6 +292,8 @@ fn storage_failure(dir: &Path, failure: Failure) -> DirectoryError {
 pub fn log_options(segment_bytes: u64) -> Options {
     Options {
         segment_bytes,
+        // A process may have many nodes that write little. Each then takes 1.5 MiB.
+        first_segment_bytes: Some(512 << 10),
         ..Options::default()
     }
 }

@@ -34,7 +34,7 @@ use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
 pub use cluster::Members;
 pub use handler::{BoxBody, BoxFuture, Handler, Respond};
@@ -102,40 +102,63 @@ impl Replaceable {
 }
 
 /// Starts to serve the port of a node, without a [`Handler`]. See [`spawn`].
-///
-/// # Errors
-/// The thread cannot be started.
-pub fn serve<S: Service>(port: HttpPort<S>) -> io::Result<oneshot::Receiver<Infallible>> {
+pub fn serve<S: Service>(port: HttpPort<S>) -> oneshot::Receiver<Infallible> {
     spawn(Site::of(&port), port.connections, &port.runtime)
 }
 
 /// Starts to serve `connections`: health checks in the runtime `health`, and everything else on a
-/// new thread. That ends when the sender is dropped and the requests in progress are answered. Then
-/// the returned receiver gets an error.
-///
-/// # Errors
-/// The thread cannot be started.
+/// thread that the first such request starts. Both end when the sender is dropped and the requests
+/// in progress are answered. Then the returned receiver gets an error.
 pub fn spawn(
     site: Site,
     connections: mpsc::Receiver<Secured>,
     health: &runtime::Handle,
-) -> io::Result<oneshot::Receiver<Infallible>> {
-    let runtime = runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-
+) -> oneshot::Receiver<Infallible> {
     let site = Arc::new(site);
     let (pages, other_requests) = mpsc::channel(PAGES_WAITING_MAX);
     health.spawn(sort_all(site.clone(), connections, pages));
 
     let (alive, ended) = oneshot::channel();
-    thread::Builder::new().name("http".into()).spawn(move || {
-        runtime.block_on(serve_all(site, other_requests));
-        // Do not wait for a blocking thread that hangs in a disk.
-        runtime.shutdown_background();
+    health.spawn(async move {
+        serve_on_demand(site, other_requests).await;
         drop(alive);
+    });
+    ended
+}
+
+/// Starts the thread when the first connection arrives, and waits for its end.
+async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
+    while let Some(first) = connections.recv().await {
+        match start_thread().await {
+            Ok((runtime, _keep)) => {
+                let _ = runtime.spawn(serve_all(site, first, connections)).await;
+                return;
+            }
+            // The next connection tries again.
+            Err(error) => warn!(%error, "cannot start the thread for HTTP; a connection is closed"),
+        }
+    }
+}
+
+/// Starts a runtime on a new thread. It ends when the returned sender is dropped.
+async fn start_thread() -> io::Result<(runtime::Handle, oneshot::Sender<Infallible>)> {
+    let (keep, dropped) = oneshot::channel();
+    let (started, handle) = oneshot::channel();
+
+    // The runtime is made on its thread, because a task must not drop one if the thread fails.
+    thread::Builder::new().name("http".into()).spawn(move || {
+        match runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                let _ = started.send(Ok(runtime.handle().clone()));
+                let _ = runtime.block_on(dropped);
+                // Do not wait for a blocking thread that hangs in a disk.
+                runtime.shutdown_background();
+            }
+            Err(error) => drop(started.send(Err(error))),
+        }
     })?;
-    Ok(ended)
+
+    Ok((handle.await.map_err(io::Error::other)??, keep))
 }
 
 /// Answers health checks, and passes all other connections on.
@@ -188,13 +211,19 @@ async fn sort(
     }
 }
 
-async fn serve_all(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
+async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiver<Connection>) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (open, closing) = watch::channel(());
     let mut all = JoinSet::new();
     let mut replaceable = Replaceable::new(REPLACEABLE_MAX);
 
-    while let Some(mut connection) = connections.recv().await {
+    let mut first = Some(first);
+    let mut next = async || match first.take() {
+        Some(first) => Some(first),
+        None => further.recv().await,
+    };
+
+    while let Some(mut connection) = next().await {
         while all.try_join_next().is_some() {}
         if let Err(error) = connection.stream.get_mut().socket().enter_runtime() {
             debug!(%error, "an HTTP connection cannot be served");

@@ -75,7 +75,8 @@ pub struct NodeConfig {
     /// behind. They take at most a quarter of [`snapshot_bytes`](Self::snapshot_bytes). Default
     /// 5,000.
     pub snapshot_tail: u64,
-    /// Size of one log file, in bytes. Default 16 MiB. Two files are allocated at the start.
+    /// Size of one log file, in bytes. Default 16 MiB. The first file has at most 512 KiB, and each
+    /// further one is twice as large, up to this size. The next file is always allocated ahead.
     pub segment_bytes: u64,
     /// How often the node reads all its files, to find and replace damaged ones.
     /// Default one day.

@@ -166,11 +166,11 @@ struct Listening<S: Service> {
     http: Option<(ServeHttp<S>, mpsc::Receiver<Secured>)>,
     dialer: Dialer,
     security: Arc<NodeSecurity>,
-    handshakes: HandshakeThread,
+    handshakes: Arc<HandshakeThread>,
 }
 
 impl<S: Service> Endpoint<S> {
-    /// Starts the thread of the handshakes, and listens on it.
+    /// Listens on the thread of the handshakes.
     fn listen(
         self,
         config: &NodeConfig,
@@ -183,7 +183,7 @@ impl<S: Service> Endpoint<S> {
                 .set_members(replica.identity().member, raft.membership());
         }
 
-        let handshakes = HandshakeThread::start().map_err(StartError::Thread)?;
+        let handshakes = HandshakeThread::shared().map_err(StartError::Thread)?;
         let dialer = Dialer {
             config: self.network,
             transport: self.security.transport.clone(),
@@ -213,12 +213,9 @@ impl<S: Service> Listening<S> {
         inbox: &Inbox<S>,
         liveness: &Arc<Liveness>,
         clients: &LocalClients<S>,
-    ) -> Result<Option<oneshot::Receiver<Infallible>>, StartError> {
-        let Some((serve, connections)) = self.http.take() else {
-            return Ok(None);
-        };
-
-        let ended = serve(HttpPort {
+    ) -> Option<oneshot::Receiver<Infallible>> {
+        let (serve, connections) = self.http.take()?;
+        Some(serve(HttpPort {
             connections,
             config: config.clone(),
             local_addr: self.listener.local_addr(),
@@ -229,8 +226,7 @@ impl<S: Service> Listening<S> {
             runtime: self.dialer.runtime.clone(),
             send: inbox.monitor(),
             clients: clients.clone(),
-        });
-        ended.map(Some).map_err(StartError::Thread)
+        }))
     }
 
     /// Begins to take connections. Returns the port, and what opens connections to other nodes.
@@ -285,7 +281,7 @@ fn run<S: Service>(
     let requests = &inbox.requests;
     let security = &listening.security;
     let local = LocalClients::new(config, local_addr, &clients, requests, security, seen);
-    let http_ended = listening.serve_http(config, &inbox, &liveness, &local)?;
+    let http_ended = listening.serve_http(config, &inbox, &liveness, &local);
     let (port, dialer) = listening.accept(http_ended, &inbox, &clients);
 
     let parts = Parts {

@@ -26,10 +26,7 @@ impl<S: Service> NodeLoop<S> {
             }
             Action::CloseBulk { to } => self.parts.peers.close_bulk(to),
             Action::Persist(job) => self.persist(job)?,
-            Action::Fetch(job) => {
-                let gone = |_| Exit::Log("the thread that reads the log has stopped".into());
-                self.parts.threads.fetches.send(job).map_err(gone)?;
-            }
+            Action::Fetch(job) => self.parts.threads.fetches.submit(job),
             Action::Work(job) => self.parts.threads.workers.submit(Task::Job(job)),
             Action::Restore { file } => {
                 // The current state machine stays in use until the new one is complete.

@@ -129,8 +129,7 @@ impl<S: Service> NodeLoop<S> {
             Some(Cause::Operator) => OPERATOR_MIB_PER_SECOND,
             None => return,
         };
-        // If the thread has ended, the node stops.
-        let _ = self.parts.threads.checks.send(CheckJob {
+        self.parts.threads.checks.submit(CheckJob {
             number: self.checks.number,
             mib_per_second,
             expected: self.expected_files(),

@@ -22,7 +22,11 @@ impl<S: Service> NodeLoop<S> {
     pub(super) async fn close(self) -> Exit {
         let Parts { threads, port, .. } = self.parts;
         let DiskThreads {
-            writer, workers, ..
+            writer,
+            workers,
+            fetches,
+            checks,
+            name_checks,
         } = threads;
 
         let ends_by = self.ends_by.unwrap_or_else(|| Instant::now() + CLOSE_MAX);
@@ -32,6 +36,8 @@ impl<S: Service> NodeLoop<S> {
         // The snapshot threads hold the data directory. What they do is not needed any more.
         let (ended, end) = oneshot::channel();
         std::thread::spawn(move || {
+            // Closing their files may wait for the disk.
+            drop((fetches, checks, name_checks));
             workers.stop();
             let _ = ended.send(());
         });
@@ -42,10 +48,7 @@ impl<S: Service> NodeLoop<S> {
         }
 
         // Let HTTP requests in progress finish. Then the port is free.
-        if let Some(http_ended) = port.http_ended {
-            let _ = timeout_at(ends_by, http_ended).await;
-        }
-        let _ = timeout_at(ends_by, port.handshakes.stop()).await;
+        let _ = timeout_at(ends_by, port.closed()).await;
         exit
     }
 }

@@ -184,12 +184,12 @@ impl<S: Service> NodeLoop<S> {
             .end(&mut Context::of(&mut parts.replica));
 
         // No new connections. Those that are open still send their last responses.
-        self.parts.port.acceptor.abort();
+        self.parts.port.stop_accepting();
         match result {
             Ok(()) => self.close().await,
             Err(failed) => {
                 // Dropping the writer waits for its thread, which may hang in a disk that failed.
-                std::thread::spawn(move || drop(self.parts.threads.writer));
+                std::thread::spawn(move || drop(self.parts.threads));
                 failed
             }
         }

@@ -105,12 +105,8 @@ impl<S: Service> NodeLoop<S> {
 
         if replica.ticks() >= self.watchdog.check_names_at {
             self.watchdog.check_names_at = replica.ticks() + NAME_CHECK_TICKS;
-            // This fails while an earlier check still waits.
-            let _ = self
-                .parts
-                .threads
-                .name_checks
-                .try_send(self.expected_files());
+            let expected = self.expected_files();
+            self.parts.threads.name_checks.start(expected);
         }
     }
 }

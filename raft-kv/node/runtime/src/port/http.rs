@@ -1,7 +1,6 @@
 //! Where an HTTP server is attached to the port of a node.
 
 use std::convert::Infallible;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -18,8 +17,7 @@ use crate::service::Service;
 
 /// Starts an HTTP server. It ends when [`HttpPort::connections`] is closed and its requests are
 /// answered. Then it drops the sender of the returned channel.
-pub type ServeHttp<S> =
-    Box<dyn FnOnce(HttpPort<S>) -> io::Result<oneshot::Receiver<Infallible>> + Send>;
+pub type ServeHttp<S> = Box<dyn FnOnce(HttpPort<S>) -> oneshot::Receiver<Infallible> + Send>;
 
 /// What an HTTP server gets of its node.
 pub struct HttpPort<S: Service> {

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_net_tcp::{Link, Listener, Role, Sender};
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::clients::{Clients, socket};
 use crate::node_loop::inbox::Inbox;
@@ -25,12 +25,15 @@ use security::NodeSecurity;
 
 /// The open port of a node.
 pub(crate) struct Port {
-    /// Accepts connections until the node loop ends.
-    pub acceptor: JoinHandle<()>,
+    /// Accepts connections while `accepts` is there, and then closes the socket.
+    acceptor: JoinHandle<()>,
+    accepts: Option<oneshot::Sender<Infallible>>,
     pub connections: Arc<Connections>,
-    /// Returns an error when the HTTP thread has ended. It ends after the acceptor.
-    pub http_ended: Option<oneshot::Receiver<Infallible>>,
-    pub handshakes: HandshakeThread,
+    /// Returns an error when the HTTP server has ended. It ends after the acceptor.
+    http_ended: Option<oneshot::Receiver<Infallible>>,
+    /// The task that looks for new certificates. Dropping this ends it.
+    _reloads: JoinSet<()>,
+    _handshakes: Arc<HandshakeThread>,
     pub security: Arc<NodeSecurity>,
 }
 
@@ -39,7 +42,7 @@ impl Port {
     pub(crate) fn open<S: Service>(
         listener: Listener,
         http_ended: Option<oneshot::Receiver<Infallible>>,
-        handshakes: HandshakeThread,
+        handshakes: Arc<HandshakeThread>,
         security: Arc<NodeSecurity>,
         inbox: &Inbox<S>,
         clients: &Arc<Clients<S>>,
@@ -47,8 +50,10 @@ impl Port {
         security.log(listener.local_addr());
 
         let connections = Arc::new(Connections::default());
+        let (accepts, stop) = oneshot::channel();
         let accepting = accept(
             listener,
+            stop,
             security.clone(),
             inbox.clone(),
             clients.clone(),
@@ -56,15 +61,32 @@ impl Port {
         );
 
         // Not on the thread of the node loop, which must not wait for files or certificates.
-        handshakes.runtime.spawn(security.clone().watch_files());
+        let mut reloads = JoinSet::new();
+        reloads.spawn_on(security.clone().watch_files(), &handshakes.runtime);
         tokio::spawn(clients.clone().run(inbox.requests.clone()));
 
         Self {
             acceptor: tokio::spawn(accepting),
+            accepts: Some(accepts),
             connections,
             http_ended,
-            handshakes,
+            _reloads: reloads,
+            _handshakes: handshakes,
             security,
+        }
+    }
+
+    /// Takes no new connections, and ends the pending handshakes.
+    pub(crate) fn stop_accepting(&mut self) {
+        self.accepts = None;
+    }
+
+    /// Waits until the address is free, and the HTTP requests in progress are answered. Call it
+    /// after [`stop_accepting`](Self::stop_accepting).
+    pub(crate) async fn closed(self) {
+        let _ = self.acceptor.await;
+        if let Some(http_ended) = self.http_ended {
+            let _ = http_ended.await;
         }
     }
 
@@ -74,16 +96,22 @@ impl Port {
     }
 }
 
-/// Accepts connections until the task is dropped. `security` has the transport of the listener.
+/// Accepts connections until `stop` is closed. `security` has the transport of the listener.
 async fn accept<S: Service>(
     mut listener: Listener,
+    mut stop: oneshot::Receiver<Infallible>,
     security: Arc<NodeSecurity>,
     inbox: Inbox<S>,
     clients: Arc<Clients<S>>,
     connections: Arc<Connections>,
 ) {
     loop {
-        let mut link = listener.accept().await;
+        let mut link = tokio::select! {
+            biased;
+            _ = &mut stop => return listener.close().await,
+            link = listener.accept() => link,
+        };
+
         let open = connections.open(&link);
         let security = security.clone();
         let sender = link.sender.clone();

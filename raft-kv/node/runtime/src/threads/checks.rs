@@ -1,9 +1,9 @@
 //! The threads that check the files of a running node. The node loop decides when.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use raft_node_disk::{
@@ -12,6 +12,7 @@ use raft_node_disk::{
 };
 use raft_node_replica::{DiskEvent, Storage};
 
+use super::on_demand::OnDemandThread;
 use super::spawn_thread;
 use crate::node_loop::inbox::{CheckEvent, LocalEvent, LocalQueue};
 
@@ -23,25 +24,50 @@ pub(crate) struct CheckJob<T: StorageFiles> {
     pub(crate) expected: ExpectedFiles<T>,
 }
 
-/// Starts the thread that checks that the files are still there. It does one check for each message
-/// that it is sent, and ends when the returned sender is dropped.
-pub(crate) fn spawn_for_names<T: StorageFiles>(
+/// Checks that the files are still there. Each check has a thread of its own, because it is short,
+/// and an idle node does one every few seconds.
+pub(crate) struct NameChecks<T: StorageFiles> {
     node: NodeFiles<T>,
     dir: Arc<OpenedDirectory>,
     events: LocalQueue<T>,
-) -> io::Result<SyncSender<ExpectedFiles<T>>> {
-    let (checks, orders) = mpsc::sync_channel(1);
-    spawn_thread("name-check", events.clone(), move || {
-        // This fails only if the node has stopped.
-        let report = |event| drop(events.send(event));
-        for expected in orders {
+    last: Option<JoinHandle<()>>,
+}
+
+impl<T: StorageFiles> NameChecks<T> {
+    pub(crate) fn new(
+        node: NodeFiles<T>,
+        dir: Arc<OpenedDirectory>,
+        events: LocalQueue<T>,
+    ) -> Self {
+        Self {
+            node,
+            dir,
+            events,
+            last: None,
+        }
+    }
+
+    /// Starts a check, unless the last one still waits for the disk.
+    pub(crate) fn start(&mut self, expected: ExpectedFiles<T>) {
+        if self.last.as_ref().is_some_and(|last| !last.is_finished()) {
+            return;
+        }
+
+        let node = self.node.clone();
+        let dir = self.dir.clone();
+        let events = self.events.clone();
+        let check = move || {
+            // This fails only if the node has stopped.
+            let report = |event| drop(events.send(event));
             let checked = node.check_names(&dir, &expected, |finding| report(event_of(finding)));
             if let Err(DirectoryLost(path)) = checked {
-                return report(LocalEvent::Disk(DiskEvent::DirectoryLost(path)));
+                report(LocalEvent::Disk(DiskEvent::DirectoryLost(path)));
             }
-        }
-    })?;
-    Ok(checks)
+        };
+
+        // If no thread can be started, the next check tries again.
+        self.last = spawn_thread("name-check", self.events.clone(), check).ok();
+    }
 }
 
 fn event_of<T: Storage>(finding: Finding) -> LocalEvent<T> {
@@ -51,19 +77,18 @@ fn event_of<T: Storage>(finding: Finding) -> LocalEvent<T> {
     }
 }
 
-/// Starts the thread that reads all files. It ends when the returned sender is dropped.
-pub(crate) fn spawn<T: StorageFiles>(
+/// The thread that reads all files.
+pub(crate) fn file_checks<T: StorageFiles>(
     node: NodeFiles<T>,
     dir: PathBuf,
     events: LocalQueue<T>,
-) -> io::Result<mpsc::Sender<CheckJob<T>>> {
-    let (sender, jobs) = mpsc::channel::<CheckJob<T>>();
-    spawn_thread("file-check", events.clone(), move || {
-        let mut next = None;
-        while let Some(job) = next.or_else(|| jobs.recv().ok()) {
+) -> OnDemandThread<CheckJob<T>, T> {
+    OnDemandThread::new("file-check", events.clone(), move |first, jobs| {
+        let mut next = Some(first);
+        while let Some(job) = next {
             let mut run = Run {
                 job: &job,
-                jobs: &jobs,
+                jobs,
                 events: &events,
                 files: 0,
                 bytes: 0,
@@ -75,8 +100,7 @@ pub(crate) fn spawn<T: StorageFiles>(
             run.report(!run.is_stopped);
             next = run.next;
         }
-    })?;
-    Ok(sender)
+    })
 }
 
 /// A check in progress.

@@ -1,6 +1,6 @@
 //! The threads that write and read the log.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use raft_core::{FetchJob, Index, JobId};
 use raft_log::writer::{Completion, Writer, WriterOptions};
@@ -8,7 +8,7 @@ use raft_log::{Log, Reader, Space};
 use raft_node_disk::{OpenedDirectory, WatchedFiles};
 use raft_node_replica::{DiskEvent, Storage};
 
-use super::spawn_thread;
+use super::on_demand::OnDemandThread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
 
 /// Starts the thread that writes the log. It reports through `answers` what is durable, and whether
@@ -53,21 +53,19 @@ pub(crate) fn spawn_writer<T: Storage>(
     })
 }
 
-/// Starts the thread that reads the log. It ends when the returned sender is dropped.
-pub(crate) fn spawn_reader<T: Storage>(
+/// The thread that reads the log.
+pub(crate) fn reader<T: Storage>(
     reader: Reader<WatchedFiles>,
     dir: Arc<OpenedDirectory>,
     answers: LocalQueue<T>,
-) -> std::io::Result<mpsc::Sender<FetchJob>> {
-    let (jobs, inbox) = mpsc::channel::<FetchJob>();
-    spawn_thread("log-reader", answers.clone(), move || {
-        for job in inbox {
-            let answer = raft_node_disk::fetch(&reader, job).unwrap_or_else(|why| dir.failed(why));
-            // The node loop has ended.
-            if answers.send(LocalEvent::Disk(answer)).is_err() {
-                return;
-            }
+) -> OnDemandThread<FetchJob, T> {
+    OnDemandThread::new("log-reader", answers.clone(), move |job, _| {
+        // The node loop has ended.
+        if answers.is_closed() {
+            return;
         }
-    })?;
-    Ok(jobs)
+
+        let answer = raft_node_disk::fetch(&reader, job).unwrap_or_else(|why| dir.failed(why));
+        let _ = answers.send(LocalEvent::Disk(answer));
+    })
 }

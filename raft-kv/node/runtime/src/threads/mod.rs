@@ -1,38 +1,43 @@
 //! The threads that do what the node loop must not wait for. They report through its inbox.
+//!
+//! An idle node has only the thread that writes its log. The others start when they have work, or
+//! all nodes of the process share them.
 
 pub(crate) mod checks;
 pub(crate) mod disk_use;
 pub(crate) mod handshakes;
 pub(crate) mod log;
 pub(crate) mod marker_file;
+mod on_demand;
 pub(crate) mod processor_wait;
 pub(crate) mod workers;
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use raft_core::FetchJob;
 use raft_log::Log;
 use raft_log::writer::Writer;
-use raft_node_disk::{ExpectedFiles, NodeFiles, OpenedDirectory, StorageFiles, WatchedFiles};
+use raft_node_disk::{NodeFiles, OpenedDirectory, StorageFiles, WatchedFiles};
 use raft_node_replica::{DiskEvent, Storage, panic_message};
 
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
-use checks::CheckJob;
+use checks::{CheckJob, NameChecks};
+use on_demand::OnDemandThread;
 use workers::Workers;
 
 /// The threads that read and write the data directory. Each ends when its field is dropped.
 pub(crate) struct DiskThreads<T: StorageFiles> {
     pub(crate) workers: Workers<T>,
-    pub(crate) writer: Writer<WatchedFiles>,
-    pub(crate) fetches: mpsc::Sender<FetchJob>,
+    pub(crate) fetches: OnDemandThread<FetchJob, T>,
     /// Starts a check that reads all files.
-    pub(crate) checks: mpsc::Sender<CheckJob<T>>,
-    /// Starts a check that the files are still there.
-    pub(crate) name_checks: mpsc::SyncSender<ExpectedFiles<T>>,
+    pub(crate) checks: OnDemandThread<CheckJob<T>, T>,
+    pub(crate) name_checks: NameChecks<T>,
+    /// The last field, because dropping it waits for the disk.
+    pub(crate) writer: Writer<WatchedFiles>,
 }
 
 impl<T: StorageFiles> DiskThreads<T> {
@@ -52,11 +57,11 @@ impl<T: StorageFiles> DiskThreads<T> {
         };
 
         Ok(Self {
-            workers: Workers::spawn(&node, path, events)?,
+            workers: Workers::new(&node, path, events),
             writer: log::spawn_writer(log, dir.clone(), events.clone())?,
-            fetches: log::spawn_reader(node.reader.clone(), dir.clone(), events.clone())?,
-            checks: checks::spawn(node.clone(), path.to_owned(), events.clone())?,
-            name_checks: checks::spawn_for_names(node, dir, events.clone())?,
+            fetches: log::reader(node.reader.clone(), dir.clone(), events.clone()),
+            checks: checks::file_checks(node.clone(), path.to_owned(), events.clone()),
+            name_checks: NameChecks::new(node, dir, events.clone()),
         })
     }
 }
@@ -69,9 +74,14 @@ pub(crate) fn spawn_thread<T: Storage>(
 ) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name(name.into()).spawn(move || {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
-            let why = format!("thread {name}: {}", panic_message(&*panic));
-            // This fails only if the node has stopped.
-            let _ = events.send(LocalEvent::Disk(DiskEvent::Panicked(why)));
+            report_end(&events, name, &panic_message(&*panic));
         }
     })
+}
+
+/// Stops the node, because the thread with this name cannot do its work.
+fn report_end<T: Storage>(events: &LocalQueue<T>, name: &str, why: &str) {
+    let why = format!("thread {name}: {why}");
+    // This fails only if the node has stopped.
+    let _ = events.send(LocalEvent::Disk(DiskEvent::Panicked(why)));
 }

@@ -8,10 +8,12 @@
 //!
 //! The node's own work counts as neither. A user must not be able to move leadership by sending
 //! many requests.
+//!
+//! One thread measures for all nodes of the process. It ends with the last of them.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicI32, AtomicU8, AtomicU16, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -32,7 +34,22 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// another.
 const STOPPED_MAX: f64 = 0.9;
 
-/// The thread that measures. Dropping this ends it.
+/// The nodes of this process. The thread runs while there are any, and only it removes them.
+static NODES: Mutex<Vec<MeasuredNode>> = Mutex::new(Vec::new());
+
+struct MeasuredNode {
+    shared: Weak<Shared>,
+    /// The thread of its loop when the current period began.
+    loop_thread: i32,
+    window: Window,
+}
+
+/// Never poisoned, because no code panics while it holds the lock.
+fn nodes() -> MutexGuard<'static, Vec<MeasuredNode>> {
+    NODES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The measurement for one node. Dropping this ends it.
 #[derive(Debug)]
 pub(crate) struct ProcessorMonitor(Arc<Shared>);
 
@@ -45,21 +62,18 @@ struct Shared {
 
 impl ProcessorMonitor {
     pub(crate) fn start() -> io::Result<Self> {
-        let shared = Arc::new(Shared::default());
-        let weak = Arc::downgrade(&shared);
+        let mut nodes = nodes();
+        if nodes.is_empty() {
+            let thread = thread::Builder::new().name("processor-wait".into());
+            thread.spawn(measure_all)?;
+        }
 
-        let thread = thread::Builder::new().name("processor-wait".into());
-        thread.spawn(move || {
-            let mut window = Window::default();
-            while let Some(shared) = weak.upgrade() {
-                window.add(measure_period(shared.loop_thread.load(Relaxed)));
-                let wait = window.wait(system::cores());
-                shared.time_percent.store(wait.time_percent, Relaxed);
-                shared
-                    .slowdown_percent
-                    .store(wait.slowdown_percent, Relaxed);
-            }
-        })?;
+        let shared = Arc::new(Shared::default());
+        nodes.push(MeasuredNode {
+            shared: Arc::downgrade(&shared),
+            loop_thread: 0,
+            window: Window::default(),
+        });
         Ok(Self(shared))
     }
 
@@ -101,9 +115,63 @@ fn sleep_time(random: u64) -> Duration {
     Duration::from_micros(random % SLEEP_MICROS_MAX)
 }
 
-fn measure_period(loop_thread: i32) -> Period {
+/// Measures one period after the other, until no node is left.
+fn measure_all() {
+    while let Some(loops) = loop_threads() {
+        // Nodes that share a runtime mostly share their threads too, so each is read only once.
+        let before: Vec<_> = loops.iter().map(|&id| (id, ThreadTimes::of(id))).collect();
+        let period = measure_period();
+        let since = |(id, before)| (id, ThreadTimes::between(before, ThreadTimes::of(id)));
+        let loops: BTreeMap<_, _> = before.into_iter().map(since).collect();
+
+        let cores = system::cores();
+        for node in nodes().iter_mut() {
+            node.add(period, &loops, cores);
+        }
+    }
+}
+
+/// Forgets the nodes that have ended, and returns the threads of the other nodes' loops. None if
+/// no node is left.
+fn loop_threads() -> Option<BTreeSet<i32>> {
+    let mut nodes = nodes();
+    nodes.retain_mut(|node| {
+        let Some(shared) = node.shared.upgrade() else {
+            return false;
+        };
+        node.loop_thread = shared.loop_thread.load(Relaxed);
+        true
+    });
+
+    let threads = nodes.iter().map(|node| node.loop_thread);
+    (!nodes.is_empty()).then(|| threads.collect())
+}
+
+impl MeasuredNode {
+    /// Adds a period, in which the threads of the node loops had these times.
+    fn add(&mut self, period: Period, loops: &BTreeMap<i32, ThreadTimes>, cores: u32) {
+        let Some(shared) = self.shared.upgrade() else {
+            return;
+        };
+
+        // A node that has started in this period has no times yet.
+        let node_loop = loops.get(&self.loop_thread).copied().unwrap_or_default();
+        self.window.add(Period {
+            node_loop,
+            ..period
+        });
+
+        let wait = self.window.wait(cores);
+        shared.time_percent.store(wait.time_percent, Relaxed);
+        shared
+            .slowdown_percent
+            .store(wait.slowdown_percent, Relaxed);
+    }
+}
+
+/// Measures what concerns the whole process.
+fn measure_period() -> Period {
     let own_thread = system::thread_id();
-    let loop_before = ThreadTimes::of(loop_thread);
     let process_before = system::process_time();
 
     let mut period = Period::default();
@@ -121,7 +189,6 @@ fn measure_period(loop_thread: i32) -> Period {
         began = ended;
     }
 
-    period.node_loop = ThreadTimes::between(loop_before, ThreadTimes::of(loop_thread));
     period.process_ran = system::process_time().saturating_sub(process_before);
     period
 }

@@ -1,0 +1,163 @@
+//! A thread that exists only while it has work, so that a process can have many idle nodes.
+//!
+//! The first job starts the thread. It does the jobs in their order. When it has had none for a
+//! while, it leaves its state for the next thread, and ends. So at most one thread works at a time.
+
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use raft_node_replica::Storage;
+
+use super::{report_end, spawn_thread};
+use crate::node_loop::inbox::LocalQueue;
+
+/// A thread ends after this time without a job. Starting one takes less than a thousandth of it.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+
+/// Does one job. It may take further ones from the queue.
+type Work<J> = Box<dyn FnMut(J, &Receiver<J>) + Send>;
+
+/// The queue of a thread. After it is dropped, the thread does the remaining jobs, and ends.
+pub(crate) struct OnDemandThread<J, T: Storage> {
+    name: &'static str,
+    idle_max: Duration,
+    events: LocalQueue<T>,
+    jobs: Sender<J>,
+    state: Arc<Mutex<State<J>>>,
+}
+
+struct State<J> {
+    /// None while a thread has it.
+    idle: Option<Runner<J>>,
+    /// The thread that was started last.
+    thread: Option<JoinHandle<()>>,
+}
+
+/// What one thread leaves for the next.
+struct Runner<J> {
+    jobs: Receiver<J>,
+    work: Work<J>,
+}
+
+impl<J: Send + 'static, T: Storage> OnDemandThread<J, T> {
+    /// If `work` panics, or no thread can be started, `events` learns of it, and the node stops.
+    pub(crate) fn new(
+        name: &'static str,
+        events: LocalQueue<T>,
+        work: impl FnMut(J, &Receiver<J>) + Send + 'static,
+    ) -> Self {
+        let (sender, jobs) = mpsc::channel();
+        let work = Box::new(work);
+        let state = State {
+            idle: Some(Runner { jobs, work }),
+            thread: None,
+        };
+
+        Self {
+            name,
+            idle_max: IDLE_MAX,
+            events,
+            jobs: sender,
+            state: Arc::new(Mutex::new(state)),
+        }
+    }
+
+    /// Queues a job, and starts the thread if it does not run.
+    pub(crate) fn submit(&self, job: J) {
+        // Before the lock is taken, so that a thread that is about to end sees the job. This fails
+        // only after a failure that stops the node.
+        let _ = self.jobs.send(job);
+
+        let mut state = lock(&self.state);
+        let Some(runner) = state.idle.take() else {
+            return;
+        };
+
+        let shared = self.state.clone();
+        let idle_max = self.idle_max;
+        let run = move || runner.run(&shared, idle_max);
+        match spawn_thread(self.name, self.events.clone(), run) {
+            Ok(thread) => state.thread = Some(thread),
+            Err(error) => {
+                let why = format!("it cannot be started: {error}; raise the limit on threads");
+                report_end(&self.events, self.name, &why);
+            }
+        }
+    }
+
+    /// Waits until the remaining jobs are done, and everything that `work` owns is dropped.
+    pub(crate) fn join(self) {
+        drop(self.jobs);
+        let thread = lock(&self.state).thread.take();
+        if let Some(thread) = thread {
+            // The panic of a thread is in the log already.
+            let _ = thread.join();
+        }
+        drop(lock(&self.state).idle.take());
+    }
+}
+
+impl<J> Runner<J> {
+    fn run(mut self, state: &Mutex<State<J>>, idle_max: Duration) {
+        loop {
+            let job = match self.jobs.recv_timeout(idle_max) {
+                Ok(job) => job,
+                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) => {
+                    // A job may have come since, whose sender still counts on this thread.
+                    let mut state = lock(state);
+                    let Ok(job) = self.jobs.try_recv() else {
+                        state.idle = Some(self);
+                        return;
+                    };
+                    job
+                }
+            };
+            (self.work)(job, &self.jobs);
+        }
+    }
+}
+
+/// Never poisoned, because no code panics while it holds the lock.
+fn lock<J>(state: &Mutex<State<J>>) -> MutexGuard<'_, State<J>> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+    use std::thread;
+
+    use super::*;
+    use crate::AnyService;
+    use crate::node_loop::inbox::inbox;
+
+    /// Each job arrives while the thread of the last one is ending, or soon after.
+    #[test]
+    fn no_job_is_lost_when_a_thread_ends_and_the_state_lives_on() {
+        let (inbox, _arrivals) = inbox::<AnyService>();
+        let (done, results) = mpsc::channel();
+        let mut sum = 0;
+        let mut lane = OnDemandThread::new("lane", inbox.local, move |job: u64, _| {
+            sum += job;
+            done.send((sum, thread::current())).unwrap();
+        });
+        lane.idle_max = Duration::ZERO;
+
+        let mut threads = HashSet::new();
+        let mut job = 0;
+        while threads.len() < 200 {
+            job += 1;
+            lane.submit(job);
+            let (sum, thread) = results.recv_timeout(Duration::from_secs(60)).unwrap();
+            assert_eq!((sum, thread.name()), (job * (job + 1) / 2, Some("lane")));
+            threads.insert(thread.id());
+        }
+
+        lane.join();
+        let after_the_end = results.try_recv().unwrap_err();
+        assert_eq!(after_the_end, mpsc::TryRecvError::Disconnected);
+    }
+}
