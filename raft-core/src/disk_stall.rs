@@ -27,6 +27,7 @@ const REMEMBERED_LIMITS_MAX: u64 = 5;
 /// The longest times in which the disk of a node has recently made no progress, in ticks. Short
 /// times count as 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Stalls {
     /// For writes to the log.
     pub log_ticks: u32,

@@ -8,6 +8,7 @@ use crate::types::LogId;
 
 /// The content of a log entry.
 #[derive(Clone, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Payload {
     /// No content. A new leader appends it to commit the entries of earlier terms (paper §8, thesis
     /// §6.4).
@@ -43,6 +44,7 @@ impl fmt::Debug for Payload {
 
 /// A log entry. Clones share the payload.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Entry {
     /// Its index and term.
     pub id: LogId,

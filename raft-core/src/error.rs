@@ -6,6 +6,18 @@ use crate::config::ConfigError;
 use crate::membership::MembershipError;
 use crate::types::{ClusterId, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term};
 
+/// A text is not a [`MemberId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ParseMemberIdError;
+
+impl fmt::Display for ParseMemberIdError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("expected a node id with its hexadecimal incarnation, such as n2#9f3a")
+    }
+}
+
+impl core::error::Error for ParseMemberIdError {}
+
 /// Why a new node could not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

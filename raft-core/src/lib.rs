@@ -6,8 +6,8 @@
 //! Understandable Consensus Algorithm*, extended version) and Ongaro's thesis. Comments in the code
 //! cite their sections.
 //!
-//! The [README](https://docs.rs/crate/raft-core) has a complete example. The other examples are in
-//! `examples/`.
+//! `README.md` and `examples/` have drivers that run in memory. The package in `example/` is a
+//! durable service, with files and sockets.
 //!
 //! # Driving a node
 //!
@@ -68,6 +68,36 @@
 //! [`tick`]: Raft::tick
 //! [`transfer_leadership`]: Raft::transfer_leadership
 //!
+//! # Bootstrap
+//!
+//! All nodes of a new cluster must start with the same membership, which names the incarnation of
+//! each. So a new cluster takes two steps:
+//!
+//! 1. Each node creates its data directory, stores a random incarnation in it, and prints its
+//!    [`MemberId`].
+//! 2. The operator passes the list of all these ids to each node, which parses them. A node that
+//!    has never stored a [`PersistJob`] calls [`Raft::bootstrap`], and all others
+//!    [`Raft::recover`].
+//!
+//! The list may stay in the configuration. A node that has lost its directory is not in it, so it
+//! cannot bootstrap again.
+//!
+//! Do not let each node just ask the others for their incarnations. If one loses its directory
+//! meanwhile, they start with different memberships, and can lose committed entries.
+//!
+//! # Encoding
+//!
+//! With the feature `serde`, all that a driver sends or stores implements `Serialize` and
+//! `Deserialize`: [`Envelope`], [`Entry`], [`HardState`], [`Snapshot`], [`Identity`] and their
+//! parts. The crate stays `no_std`. Commands are encoded as byte strings.
+//!
+//! Decoding refuses an invalid [`Membership`]. [`Raft::receive`] and [`Raft::recover`] check the
+//! rest. Limit the size of the input: with postcard, a decoded value can be tens of times larger.
+//!
+//! The encoding has no version, and changes with the types. Store and exchange a version of your
+//! own. A driver can also encode the types by hand, with [`Membership::to_parts`] and
+//! [`Membership::from_parts`].
+//!
 //! # Durable state
 //!
 //! Everything that must survive a crash is in [`PersistJob`]s, which are numbered in order. Each is
@@ -95,10 +125,14 @@
 //! With [`Config::snapshots`], the core decides when to take a snapshot, who needs one, and when
 //! the log can be compacted (paper §7). The driver stores and transfers the files.
 //!
+//! Store the [`Snapshot`] of [`Effect::TakeSnapshot`] at the start of the file, before the state.
+//! It has the membership, which [`Raft::recover`] needs once the log is compacted.
+//!
 //! A snapshot reaches a follower as a file and an envelope. Keep the envelope until the complete
-//! file is durable, and then pass it to [`receive`](Raft::receive). The next [`PersistJob`] records
-//! the snapshot, and [`Effect::InstallSnapshot`] follows. A crash leaves either the old state or
-//! the new one.
+//! file is durable, and then pass it to [`receive`](Raft::receive). A synchronous driver may also
+//! write the file between that call and the next effect. The next [`PersistJob`] records the
+//! snapshot, and [`Effect::InstallSnapshot`] follows. A crash leaves either the old state or the
+//! new one.
 //!
 //! When a job that records a snapshot is durable, all older files can be deleted. After a restart,
 //! only the last recorded one is needed.
@@ -116,9 +150,8 @@
 //!
 //! - **Raise the boot number before [`Raft::recover`], and make it durable.** With the same number,
 //!   responses to the previous process would count for the new one.
-//! - **Draw the incarnation at random when you create a data directory.** The examples derive it
-//!   from the node id, which gives no protection against lost disks. The nodes must exchange their
-//!   incarnations before [`Raft::bootstrap`].
+//! - **Draw the incarnation at random when you create a data directory.** The examples that run
+//!   in memory derive it from the node id, which gives no protection against lost disks.
 //! - **Answer nodes that are not in the membership.** A new node does not know the leader yet, and
 //!   a removed node asks whether it was removed. So respond on the connection of the request, or
 //!   keep all addresses. New addresses are in the entries and snapshots of a [`PersistJob`], and
@@ -179,6 +212,8 @@ mod removed_members;
 mod replication;
 mod rng;
 mod role;
+#[cfg(feature = "serde")]
+mod serde_impls;
 mod slow_members;
 mod small_map;
 mod snapshot;
@@ -202,8 +237,8 @@ pub use effect::{
 pub use entries::{Entries, EntriesIntoIter};
 pub use entry::{Entry, Payload};
 pub use error::{
-    ChangeError, CompletionError, ProposeError, ReadError, RecoverError, Rejected, StartError,
-    TransferError,
+    ChangeError, CompletionError, ParseMemberIdError, ProposeError, ReadError, RecoverError,
+    Rejected, StartError, TransferError,
 };
 pub use membership::{Member, Membership, MembershipError, MembershipParts};
 pub use membership_change::{ChangeStep, MemberRole, MembershipChange};

@@ -13,6 +13,7 @@ use crate::types::{Incarnation, MemberId, NodeId};
 
 /// A member without its node id.
 #[derive(Clone, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Member {
     /// Identifies its data directory.
     pub incarnation: Incarnation,
@@ -74,6 +75,7 @@ struct Lists {
 
 /// The parts of a [`Membership`], for encoding and decoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct MembershipParts {
     /// All members. Each node id may occur once.
     pub members: Vec<(NodeId, Member)>,
@@ -226,6 +228,20 @@ impl Membership {
         membership.check_roles()?;
         membership.check_removed()?;
         Ok(membership)
+    }
+
+    /// The parts from which [`Membership::from_parts`] creates this membership again.
+    #[must_use]
+    pub fn to_parts(&self) -> MembershipParts {
+        let lists = &self.0;
+        MembershipParts {
+            members: lists.members.clone().into_iter().collect(),
+            voters: lists.voters.clone(),
+            outgoing: lists.outgoing.clone(),
+            demoted: lists.demoted.clone(),
+            replaced: lists.replaced.clone(),
+            removed: lists.removed.clone(),
+        }
     }
 
     /// Checks that a sorted list contains only members, each once.

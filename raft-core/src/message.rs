@@ -11,6 +11,7 @@ use crate::types::{Boot, ClusterId, Index, LogId, MemberId, Term};
 
 /// The sender of an envelope.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Sender {
     /// The node and its data directory.
     pub member: MemberId,
@@ -27,6 +28,7 @@ impl fmt::Debug for Sender {
 /// Identifies a request. The response repeats it, so that a response to an earlier boot, campaign
 /// or heartbeat round does not count for the current one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestId {
     /// The boot of the node that sent the request.
     pub boot: Boot,
@@ -42,6 +44,7 @@ impl fmt::Debug for RequestId {
 
 /// A message with its sender, receiver and term.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Envelope {
     /// The cluster of the sender.
     pub cluster: ClusterId,
@@ -56,8 +59,11 @@ pub struct Envelope {
 }
 
 /// The content of an [`Envelope`].
+///
+/// The enum is exhaustive, so the compiler tells a driver with its own encoding about new messages.
+// Add a new variant at the end, because formats such as postcard number the variants.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Message {
     /// Asks whether the receiver would vote for the sender in the next term. This changes nothing
     /// on the receiver (thesis §9.6).
@@ -179,6 +185,7 @@ pub enum Message {
 
 /// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum AppendResult {
     /// The follower's log is on disk and matches the leader's log up to this index.
     Matched(Index),

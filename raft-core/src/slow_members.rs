@@ -28,6 +28,7 @@ pub(crate) const ENTRIES_MIN: u64 = 10;
 
 /// How long a node waits for its machine. See [`Raft::set_delays`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Delays {
     /// The typical time to write and sync the log, in microseconds. None if it was not measured
     /// recently.
@@ -38,6 +39,7 @@ pub struct Delays {
 
 /// How much a process has recently been kept from running, in long or in short slices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ProcessorWait {
     /// The share of the time in which it could not run. It grows with the load, so it cannot be
     /// compared between a leader and a follower.

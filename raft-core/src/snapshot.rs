@@ -29,6 +29,7 @@ const RETAINED_STEPS: usize = 16;
 
 /// Describes a snapshot: the state machine after the entry `last`. It replaces the log up to there.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Snapshot {
     /// The last entry that the snapshot covers (lastIncludedIndex and lastIncludedTerm, paper fig.
     /// 13).

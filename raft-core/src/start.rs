@@ -60,6 +60,8 @@ impl Raft {
     /// All members must be started with the same `membership`. Each writes it as entry 1 of term 1,
     /// so that all logs begin equally. The node neither votes nor campaigns before this is durable.
     ///
+    /// The [crate documentation](crate#bootstrap) says how the nodes agree on `membership`.
+    ///
     /// # Errors
     /// If the settings or the membership are invalid, the membership does not contain this node, or
     /// the identity has no cluster id.

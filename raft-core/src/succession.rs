@@ -20,6 +20,7 @@ const STAY_TIMEOUTS: u64 = 1_800;
 
 /// What a slow leader tells its successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SlowLeader {
     /// How many entries it has committed per election timeout while it was slow.
     pub commit_rate: u32,

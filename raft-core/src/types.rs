@@ -1,11 +1,16 @@
 //! Numbers and identifiers. Each is a separate type, so that a term cannot be used as an index.
 
 use core::fmt;
+use core::str::FromStr;
+
+use crate::error::ParseMemberIdError;
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+        #[cfg_attr(feature = "serde", serde(transparent))]
         pub struct $name(pub u64);
 
         impl $name {
@@ -91,6 +96,7 @@ impl Index {
 /// Identifies a cluster. The driver chooses it, the same for all nodes. A hash of the first
 /// membership is a good choice.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ClusterId(pub [u8; 16]);
 
 impl ClusterId {
@@ -114,7 +120,11 @@ impl fmt::Debug for ClusterId {
 ///
 /// Votes and acknowledgements count for this pair. So a node that lost its disk cannot vote twice
 /// in a term, or vouch for entries that it has lost.
+///
+/// It is printed and parsed as `n2#9f3a`: the node id, and the incarnation in hexadecimal digits.
+/// So an operator can pass the members of a new cluster to each of its nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct MemberId {
     /// The number of the node.
     pub node: NodeId,
@@ -134,8 +144,25 @@ impl fmt::Debug for MemberId {
     }
 }
 
+impl FromStr for MemberId {
+    type Err = ParseMemberIdError;
+
+    fn from_str(text: &str) -> Result<Self, ParseMemberIdError> {
+        let numbers = text.strip_prefix('n').and_then(|rest| rest.split_once('#'));
+        let (node, incarnation) = numbers.ok_or(ParseMemberIdError)?;
+
+        let node = node.parse().map_err(|_| ParseMemberIdError)?;
+        let incarnation = u64::from_str_radix(incarnation, 16).map_err(|_| ParseMemberIdError)?;
+        Ok(Self {
+            node: NodeId(node),
+            incarnation: Incarnation(incarnation),
+        })
+    }
+}
+
 /// The identity of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Identity {
     /// The cluster that it belongs to.
     pub cluster: ClusterId,
@@ -149,6 +176,7 @@ pub struct Identity {
 /// Identifies a log entry, and is printed as `index@term`. A log whose last entry is greater is
 /// more up-to-date (paper §5.4.1).
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogId {
     /// Its position in the log.
     pub index: Index,
@@ -200,6 +228,7 @@ impl fmt::Debug for LogId {
 
 /// The persistent state besides the log (paper fig. 2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HardState {
     /// The latest term that the node has seen.
     pub term: Term,

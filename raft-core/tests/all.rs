@@ -13,6 +13,7 @@ mod harness;
 
 mod bootstrap_from;
 mod contradictions;
+mod encoding;
 mod examples;
 mod failover;
 mod golden;

@@ -4,7 +4,8 @@
 //!
 //! - [`Log`] is an open log. [`Log::commit`] makes a [`Batch`] durable, and [`Log::compact`]
 //!   removes old records.
-//! - [`Recovery`] describes what [`Log::open`] found.
+//! - [`Recovery`] describes what [`Log::open`] found. [`Log::open_with_incarnation`] also returns a
+//!   random number that identifies the directory.
 //! - [`Reader`] reads durable records from any thread.
 //! - [`writer::Writer`] is a thread that commits batches from a bounded queue. All waiting batches
 //!   share one sync (group commit), and a callback receives the highest durable job number.
@@ -22,12 +23,13 @@
 //! handle for any thread. [`Snapshots::create`] writes a snapshot as a stream, and
 //! [`Snapshots::open`] reads one and returns only verified data. [`Snapshots::receive`] takes one
 //! from another node in chunks. An interrupted transfer can continue, even from a different node.
+//! [`Snapshots::save`] and [`Snapshots::load`] write and read a small snapshot in one call.
 //!
 //! `finish` makes the file durable. Then commit a batch that marks it: with [`Batch::snapshot`] for
 //! a snapshot of this log, or [`Batch::install_snapshot`] for one from another node. The latter
 //! **removes all records** if the log does not contain the snapshot's last one. When the mark is
 //! durable, older snapshot files are removed, but open readers keep working. A failed snapshot does
-//! not affect the log.
+//! not affect the log. If the mark comes later, [`Snapshots::find`] returns the finished snapshot.
 //!
 //! To write and read snapshot files outside a log, such as backups, use [`SnapshotEncoder`] and
 //! [`SnapshotReader::open_file`].
@@ -66,6 +68,7 @@ mod check;
 mod counters;
 mod error;
 mod format;
+mod incarnation;
 mod index;
 mod log;
 mod open;

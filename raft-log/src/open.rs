@@ -32,8 +32,6 @@ use crate::tail::repair_tail;
 pub struct Recovery {
     /// The number of this opening. See [`Log::boot`].
     pub boot: u64,
-    /// Whether the log is new: this directory has never acknowledged anything.
-    pub created: bool,
     /// Whether the log was closed, or idle with an up-to-date watermark
     /// ([`Log::update_watermark`]), when the last process ended. True for a new log.
     pub clean: bool,
@@ -61,6 +59,19 @@ pub struct Recovery {
     /// byte of a batch on. In a reused segment, that means no whole record, and zeros in the 512 to
     /// 4607 bytes that each write clears after its end.
     pub trimmed: Option<TrimmedTail>,
+}
+
+impl Recovery {
+    /// Whether the log is as a new one: it has no records and no metadata, and was never compacted
+    /// or replaced by a snapshot. The caller should then write its initial state.
+    ///
+    /// This is also true if an earlier process has created the log, and ended before its first
+    /// commit.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        // Compactions and snapshots keep the last index.
+        self.last_index == 0 && self.metadata.is_none()
+    }
 }
 
 /// Returns the identity of the log in a directory. `None` if the directory is missing or empty.
@@ -136,7 +147,6 @@ impl<F: Files> Log<F> {
         drop(read_ahead);
 
         let facts = &superblock.facts;
-        let created = recovered.is_none();
         let index = recovered.as_ref().map(|recovered| &recovered.index);
         let plan = snapshot::examine(&files, dir, &snapshots, index)?;
 
@@ -174,7 +184,7 @@ impl<F: Files> Log<F> {
             Some(recovered) => recovered,
             None => first_segment(&mut preparer, &mut superblock)?,
         };
-        let mut recovery = describe(&recovered, boot, created, clean);
+        let mut recovery = describe(&recovered, boot, clean);
         // A snapshot is adopted only if it is newer than the marked one.
         recovery.snapshot = plan.adopt.or(recovery.snapshot);
 
@@ -520,16 +530,10 @@ pub(crate) fn first_segment<F: Files>(
     })
 }
 
-pub(crate) fn describe<F: Files>(
-    recovered: &Recovered<F>,
-    boot: u64,
-    created: bool,
-    clean: bool,
-) -> Recovery {
+pub(crate) fn describe<F: Files>(recovered: &Recovered<F>, boot: u64, clean: bool) -> Recovery {
     let index = &recovered.index;
     Recovery {
         boot,
-        created,
         clean,
         metadata: recovered.metadata.clone(),
         first_index: index.first(),

@@ -168,7 +168,7 @@ impl<F: Files> Salvage<F> {
         let kept = recovered.index.last_id();
 
         // Skip one boot number, because a lost copy of the superblock may have recorded it.
-        let recovery = describe(&recovered, recovered.boot + 2, false, false);
+        let recovery = describe(&recovered, recovered.boot + 2, false);
         let bytes = recovered.bytes();
         let view = recovered.into_view();
         let shared = Shared::new(OpenFiles::new(segment_dir), dir.to_path_buf(), view);

@@ -139,7 +139,7 @@ impl<F: Files> std::fmt::Debug for Snapshots<F> {
 }
 
 /// A durable snapshot of this log, which can be marked. [`SnapshotWriter::finish`] and
-/// [`SnapshotReceiver::finish`] return it.
+/// [`SnapshotReceiver::finish`] return it, and [`Snapshots::find`] returns it again.
 #[derive(Clone, Debug)]
 pub struct FinishedSnapshot(Arc<Finished>);
 

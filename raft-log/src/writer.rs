@@ -111,8 +111,9 @@ impl OwnedBatch {
 }
 
 /// What the writer reports to its callback.
+///
+/// The enum is exhaustive, because a caller that ignores a report may wait forever.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum Completion {
     /// These batches and all before them are durable.
     Durable(Commit),

@@ -63,7 +63,7 @@ fn a_log_keeps_everything_after_reopening() {
     assert_eq!(peek_identity(&dir).unwrap(), None);
     let (mut log, recovery) = Log::open(&dir, options()).unwrap();
     assert!(
-        recovery.created
+        recovery.is_empty()
             && recovery.boot == 1
             && recovery.last_index == 0
             && recovery.first_index == 1
@@ -85,7 +85,7 @@ fn a_log_keeps_everything_after_reopening() {
 
     assert_eq!(peek_identity(&dir).unwrap().unwrap(), b"node 1");
     let (log, recovery) = Log::open(&dir, options()).unwrap();
-    assert!(recovery.clean && !recovery.created && recovery.trimmed.is_none());
+    assert!(recovery.clean && !recovery.is_empty() && recovery.trimmed.is_none());
     assert_eq!(
         (
             recovery.boot,
@@ -272,4 +272,39 @@ fn a_second_process_is_refused() {
     append(&mut log, 4..=5, 1, b"still mine");
     log.close().unwrap();
     assert_eq!(second(), (false, false), "it would get the directory now");
+}
+
+#[test]
+fn a_log_is_empty_until_its_first_commit() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(Log::open(&dir, options()).unwrap());
+
+    let (mut log, recovery) = Log::open(&dir, options()).unwrap();
+    assert!(recovery.is_empty());
+    log.commit(Batch::new().metadata(b"a vote")).unwrap();
+    drop(log);
+
+    let (_, recovery) = Log::open(&dir, options()).unwrap();
+    assert!(!recovery.is_empty());
+}
+
+#[test]
+fn an_incarnation_lasts_as_long_as_its_directory() {
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path().join("log");
+    let open = |options| Log::open_with_incarnation(&dir, options).map(|(_, _, number)| number);
+
+    let first = open(options()).unwrap();
+    assert_eq!(open(options()).unwrap(), first);
+    assert_matches!(
+        open(Options::new("node 2")),
+        Err(OpenError::ForeignIdentity { .. })
+    );
+
+    std::fs::remove_dir_all(&dir).unwrap();
+    assert_ne!(open(options()).unwrap(), first);
+
+    std::fs::remove_dir_all(&dir).unwrap();
+    drop(Log::open(&dir, options()).unwrap());
+    assert_matches!(open(options()), Err(OpenError::ForeignIdentity { .. }));
 }

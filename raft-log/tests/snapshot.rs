@@ -421,6 +421,52 @@ fn only_what_is_there_can_be_marked() {
     assert_eq!(log.snapshot(), Some(other.id()));
 }
 
+#[test]
+fn a_snapshot_is_found_while_it_can_be_marked() {
+    let disk = SimDisk::new();
+    let mut log = open(&disk);
+    let snapshots = log.snapshots();
+
+    // The fifth operation is the sync of the directory, so the name may not be durable.
+    disk.fail(disk.operations() + 5, Fault::Io);
+    let failed = snapshots.save(3, 1, b"three").unwrap_err();
+    assert!(
+        failed.to_string().contains("sync the directory"),
+        "{failed}"
+    );
+    assert_eq!(snapshots.find(3, 1), None);
+
+    let three = snapshots.save(3, 1, b"three").unwrap();
+    assert_eq!(snapshots.find(3, 1), Some(three));
+    assert_eq!(snapshots.find(3, 2), None);
+
+    let discarded = snapshots.save(9, 1, b"nine").unwrap();
+    snapshots.discard(discarded).unwrap();
+    assert_eq!(snapshots.find(9, 1), None);
+
+    snapshots.save(5, 1, b"five").unwrap();
+    let five = snapshots.find(5, 1).unwrap();
+    log.commit(Batch::new().install_snapshot(&five)).unwrap();
+    assert_eq!(snapshots.find(3, 1), None);
+
+    drop(log);
+    let found = open(&disk).snapshots().find(5, 1).unwrap();
+    assert_eq!(found.id(), five.id());
+}
+
+#[test]
+fn load_returns_what_save_has_written() {
+    let log = open(&SimDisk::new());
+    let snapshots = log.snapshots();
+
+    // No block, one block, and more than one read.
+    for (index, bytes) in [(1, 0), (2, 4092), (3, 300_000)] {
+        let payload: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
+        let id = snapshots.save(index, 1, &payload).unwrap().id();
+        assert_eq!(snapshots.load(&id).unwrap(), payload);
+    }
+}
+
 /// Opening marks an unmarked snapshot if the whole file is valid and the log has its last record.
 /// Otherwise it removes the file.
 #[test]

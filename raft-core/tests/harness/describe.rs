@@ -126,7 +126,6 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
             let unusable = if *unusable { " unusable" } else { "" };
             format!("HeartbeatResponse match_index={match_index}{full}{unusable}")
         }
-        other => format!("{other:?}"),
     };
     format!(
         "n{}@{} -> n{} {what}",

@@ -71,9 +71,8 @@ impl<F: Files> Inspection<F> {
 
         let boot = next_boot(facts, recovered.as_ref());
         let clean = is_clean(facts, recovered.as_ref());
-        let created = recovered.is_none();
         let recovered = recovered.unwrap_or_else(Recovered::empty);
-        let mut recovery = describe(&recovered, boot, created, clean);
+        let mut recovery = describe(&recovered, boot, clean);
 
         // An adopted snapshot needs no check, because only a completely valid one is adopted.
         if let Some(id) = recovery.snapshot {

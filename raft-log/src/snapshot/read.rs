@@ -224,4 +224,18 @@ impl<F: Files> Snapshots<F> {
     pub fn open(&self, id: &SnapshotId) -> Result<SnapshotReader<F>, SnapshotReadError> {
         SnapshotReader::open(&self.files, self.path_of(id), id)
     }
+
+    /// Reads the whole payload of a snapshot into memory, and verifies it.
+    ///
+    /// # Errors
+    /// See [`SnapshotReadError`].
+    pub fn load(&self, id: &SnapshotId) -> Result<Vec<u8>, SnapshotReadError> {
+        let mut reader = self.open(id)?;
+        let mut payload = Vec::new();
+        while reader.advance()? {
+            let verified = reader.buf.get(reader.payload.clone());
+            payload.extend_from_slice(verified.unwrap_or_default());
+        }
+        Ok(payload)
+    }
 }

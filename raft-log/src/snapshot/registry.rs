@@ -30,6 +30,8 @@ struct PublishedFile {
     id: SnapshotId,
     /// Whether its mark is durable or being written. No other file may then replace it.
     pinned: bool,
+    /// Whether its name is durable. Between the rename and the sync of the directory, it is not.
+    is_durable: bool,
 }
 
 fn key(id: &SnapshotId) -> (u64, u64) {
@@ -38,10 +40,17 @@ fn key(id: &SnapshotId) -> (u64, u64) {
 
 impl Registry {
     pub(crate) fn new(marked: Option<SnapshotId>) -> Registry {
-        let published = marked.map(|id| (key(&id), PublishedFile { id, pinned: true }));
+        let published = marked.map(|id| PublishedFile {
+            id,
+            pinned: true,
+            is_durable: true,
+        });
         let state = State {
             newest: marked,
-            published: published.into_iter().collect(),
+            published: published
+                .into_iter()
+                .map(|file| (key(&file.id), file))
+                .collect(),
             temporaries: 0,
         };
         Registry {
@@ -86,17 +95,49 @@ impl Registry {
             None => false,
         };
 
+        // If a crash undoes the rename, it brings back a file with the same content.
+        let replaced = state.published.get(&key(&id));
+        let is_durable = replaced.is_some_and(|old| old.id == id && old.is_durable);
+
         // Under the lock, so that the registry always agrees with the directory.
         rename()?;
-        state
-            .published
-            .insert(key(&id), PublishedFile { id, pinned });
+        state.published.insert(
+            key(&id),
+            PublishedFile {
+                id,
+                pinned,
+                is_durable,
+            },
+        );
         Ok(())
+    }
+
+    /// Records that the name of a published file is durable.
+    pub(super) fn finish(self: &Arc<Self>, id: SnapshotId) -> FinishedSnapshot {
+        if let Some(published) = self.state().published.get_mut(&key(&id))
+            && published.id == id
+        {
+            published.is_durable = true;
+        }
+        FinishedSnapshot::new(id, self)
+    }
+
+    /// The durable file with this index and term.
+    pub(super) fn find(self: &Arc<Self>, index: u64, term: u64) -> Option<FinishedSnapshot> {
+        let state = self.state();
+        let published = state.published.get(&(index, term))?;
+        published
+            .is_durable
+            .then(|| FinishedSnapshot::new(published.id, self))
     }
 
     /// Adds a finished file that was found when the log was opened, so that it can be marked.
     pub(crate) fn adopt(self: &Arc<Self>, id: SnapshotId) -> FinishedSnapshot {
-        let published = PublishedFile { id, pinned: false };
+        let published = PublishedFile {
+            id,
+            pinned: false,
+            is_durable: true,
+        };
         self.state().published.insert(key(&id), published);
         FinishedSnapshot::new(id, self)
     }

@@ -133,7 +133,7 @@ impl<F: Files> TemporaryFile<F> {
         self.snapshots.files.sync_dir(dir).map_err(|source| {
             SnapshotWriteError::new("sync the directory", dir, self.written, source)
         })?;
-        Ok(FinishedSnapshot::new(id, &self.snapshots.registry))
+        Ok(self.snapshots.registry.finish(id))
     }
 
     fn failed(&self, operation: &'static str, source: std::io::Error) -> SnapshotWriteError {

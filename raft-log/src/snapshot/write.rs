@@ -46,6 +46,22 @@ impl<F: Files> Snapshots<F> {
         })
     }
 
+    /// Writes a snapshot whose payload is in memory, and makes it durable. See
+    /// [`Snapshots::create`] and [`SnapshotWriter::finish`].
+    ///
+    /// # Errors
+    /// See [`SnapshotWriteError`].
+    pub fn save(
+        &self,
+        index: u64,
+        term: u64,
+        payload: &[u8],
+    ) -> Result<FinishedSnapshot, SnapshotWriteError> {
+        let mut writer = self.create(index, term)?;
+        writer.append(payload)?;
+        writer.finish()
+    }
+
     /// Begins to receive the file of a snapshot from another node.
     ///
     /// # Errors
@@ -71,6 +87,16 @@ impl<F: Files> Snapshots<F> {
 }
 
 impl<F: Files> Snapshots<F> {
+    /// Returns the finished snapshot with this index and term, marked or not. So the caller need
+    /// not keep it until the batch with its mark.
+    ///
+    /// `None` if there is none: it is not finished yet, it was discarded, or the mark of a newer
+    /// one has removed it. After an opening, there is only the marked one.
+    #[must_use]
+    pub fn find(&self, index: u64, term: u64) -> Option<FinishedSnapshot> {
+        self.registry.find(index, term)
+    }
+
     /// Removes a finished snapshot that will not be marked. Does nothing if it is marked.
     ///
     /// Without this call, the next mark or the next opening removes the file. But if the log

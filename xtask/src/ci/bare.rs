@@ -1,4 +1,4 @@
-//! Checks that raft-core compiles without the standard library.
+//! Checks that raft-core compiles without the standard library, also with its feature `serde`.
 //!
 //! On every machine, this uses a sysroot with only `core` and `alloc` for the machine's own target.
 //! If a bare target is installed, it is used too.
@@ -35,7 +35,13 @@ pub(super) fn check() -> Result<()> {
     );
     // `CARGO_ENCODED_RUSTFLAGS` separates arguments with 0x1f, so the path may contain spaces.
     let flags = format!("--sysroot\x1f{}", sysroot.display());
-    let core = ["--package", "raft-core", "--lib", "--locked", "--target"];
+    let core = [
+        "--package=raft-core",
+        "--features=serde",
+        "--lib",
+        "--locked",
+        "--target",
+    ];
     let check = [&["check"], &core[..], &[host.as_str()]].concat();
     super::cargo_passes(&check, &[("CARGO_ENCODED_RUSTFLAGS", &flags)])?;
     let installed = |target: &&&str| libraries(target).is_ok_and(|folder| folder.is_dir());

@@ -10,11 +10,16 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 28] = [
+const LAYERS: [(&str, &[&str]); 29] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
     ("raft-net-tcp", &[]),
+    // An example that has only the leaves.
+    (
+        "raft-example-counter",
+        &["raft-core", "raft-log", "raft-net-tcp"],
+    ),
     // The node.
     ("raft-node-protocol", &["raft-net-tcp"]),
     ("raft-node-client", &["raft-node-protocol"]),

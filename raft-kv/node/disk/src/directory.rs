@@ -255,7 +255,7 @@ pub(crate) fn open_as<S: StorageFiles, F: Files>(
     });
 
     info!(
-        dir = %dir.display(), boot = recovery.boot, new = recovery.created, clean = recovery.clean,
+        dir = %dir.display(), boot = recovery.boot, new = recovery.is_empty(), clean = recovery.clean,
         first = recovery.first_index, last = recovery.last_index, "data directory opened"
     );
     if let Some(tail) = &recovery.trimmed {

@@ -252,8 +252,6 @@ fn content(message: &Message) -> (&'static str, RequestId, Vec<(&'static str, Fi
         ),
         Message::TimeoutNow { id, .. } => ("timeout_now", *id, Vec::new()),
         Message::NotAMember { id, at } => ("not_a_member", *id, vec![("at", (*at).into())]),
-        // A message of a later release. The line still shows that it was sent.
-        other => unknown(other),
     }
 }
 
@@ -278,12 +276,4 @@ fn answer(result: AppendResult) -> Vec<(&'static str, Field)> {
             ("hint", hint.into()),
         ],
     }
-}
-
-fn unknown(_: &Message) -> (&'static str, RequestId, Vec<(&'static str, Field)>) {
-    let id = RequestId {
-        boot: raft_core::Boot::ZERO,
-        number: 0,
-    };
-    ("unknown", id, Vec::new())
 }

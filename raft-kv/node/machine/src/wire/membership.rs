@@ -48,26 +48,27 @@ struct PackedMember {
 /// Encodes a membership. Its lists have a fixed order, so equal memberships have equal encodings.
 /// The id of a cluster depends on that.
 fn encode_membership(membership: &Membership) -> Bytes {
-    let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
-    let members = membership.members().filter_map(|(id, context)| {
-        let member = membership.member(id.node)?;
-        Some(PackedMember {
-            node: id.node.0,
-            incarnation: id.incarnation.0,
-            context: context.clone(),
+    let parts = membership.to_parts();
+    let ids = |nodes: Vec<NodeId>| nodes.iter().map(|node| node.0).collect();
+    let members = parts
+        .members
+        .into_iter()
+        .map(|(node, member)| PackedMember {
+            node: node.0,
+            incarnation: member.incarnation.0,
+            context: member.context,
             priority: member.priority,
             promote: member.promote,
-        })
-    });
-    let replaced = membership.replaced().iter();
+        });
+    let replaced = parts.replaced.iter();
 
     let packed = PackedMembership {
         members: members.collect(),
-        voters: ids(membership.voters()),
-        outgoing: ids(membership.outgoing()),
-        demoted: ids(membership.demoted()),
+        voters: ids(parts.voters),
+        outgoing: ids(parts.outgoing),
+        demoted: ids(parts.demoted),
         replaced: replaced.map(|id| (id.node.0, id.incarnation.0)).collect(),
-        removed: ids(membership.removed()),
+        removed: ids(parts.removed),
     };
     append(vec![VERSION], &packed).into()
 }

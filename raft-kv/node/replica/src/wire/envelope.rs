@@ -113,8 +113,6 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             out.put_u32_le(stalls.driver_ticks);
             put_delays(&mut out, *delays);
         }
-        // `Message` is non-exhaustive, so the compiler does not report a new kind here.
-        _ => unreachable!("{UNKNOWN_MESSAGE}"),
     }
     vec![out.into()]
 }
@@ -145,8 +143,6 @@ fn put_append_result(out: &mut Vec<u8>, result: &AppendResult) {
     }
 }
 
-const UNKNOWN_MESSAGE: &str = "raft-core has a message that version 1 of the wire lacks";
-
 fn kind_and_id(message: &Message) -> (u8, RequestId) {
     match message {
         Message::PreVoteRequest { id, .. } => (PRE_VOTE_REQUEST, *id),
@@ -162,7 +158,6 @@ fn kind_and_id(message: &Message) -> (u8, RequestId) {
         Message::HeartbeatResponse { id, .. } => (HEARTBEAT_RESPONSE, *id),
         Message::TimeoutNow { id, .. } => (TIMEOUT_NOW, *id),
         Message::NotAMember { id, .. } => (NOT_A_MEMBER, *id),
-        _ => unreachable!("{UNKNOWN_MESSAGE}"),
     }
 }
 

@@ -40,7 +40,6 @@ pub(crate) fn spawn_writer<T: Storage>(
             Completion::Retired { last } => (Some(DiskEvent::SegmentsRetired(Index(last))), None),
             Completion::Full { .. } => (None, Some(Space::Full)),
             Completion::Space(space) => (None, Some(space)),
-            _ => (None, None),
         };
 
         let full = space.map(|space| space == Space::Full);

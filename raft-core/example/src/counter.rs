@@ -1,0 +1,333 @@
+//! A node of a replicated counter. README.md says how to run it.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use postcard::{from_bytes, to_stdvec};
+use raft_core::*;
+use raft_log::writer::{OwnedBatch, SnapshotMark};
+use raft_log::{Batch, Log, Options, OwnedRecord, Recovery, SnapshotWriteError};
+use raft_net_tcp::{self as net, Frame, Peer};
+use tokio::sync::mpsc;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+const USAGE: &str = "usage: counter DIRECTORY NODE [MEMBER=ADDRESS]...";
+const CLUSTER: ClusterId = ClusterId(*b"example counter.");
+const TICK: Duration = Duration::from_millis(10);
+
+// The kinds of frames. Clients send and receive text.
+const TEXT: u8 = 1;
+const ENVELOPE: u8 = 2;
+
+/// A frame, and the connection for its reply.
+type Request = (Frame, net::Sender);
+/// The content of a snapshot file. The `Snapshot` has the membership, which a restart needs.
+type Saved = (Snapshot, u64);
+
+struct Node {
+    raft: Raft,
+    log: Log,
+    peers: HashMap<NodeId, Peer>,
+    /// The state machine.
+    total: u64,
+    proposed: HashMap<ProposalId, Request>,
+    committed: HashMap<LogId, Request>,
+    reads: HashMap<ReadId, Request>,
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let mut args = std::env::args().skip(1);
+    let dir = args.next().ok_or(USAGE)?;
+    let node = NodeId(args.next().ok_or(USAGE)?.parse()?);
+    let mut members = HashMap::new();
+    for arg in args {
+        let (member, address) = arg.split_once('=').ok_or(USAGE)?;
+        members.insert(member.parse::<MemberId>()?, address.to_owned());
+    }
+
+    let mut options = Options::new(format!("counter {node}"));
+    options.segment_bytes = 1 << 20;
+    let (log, found, incarnation) = Log::open_with_incarnation(dir, options)?;
+    let incarnation = Incarnation(incarnation);
+    let member = MemberId { node, incarnation };
+    println!("{member}");
+    if members.is_empty() {
+        return Ok(());
+    }
+
+    let (peers, mut inbox) = connect(member, &members).await?;
+    let (raft, total) = start(member, &members, &log, found)?;
+    let mut node = Node {
+        raft,
+        log,
+        peers,
+        total,
+        proposed: HashMap::new(),
+        committed: HashMap::new(),
+        reads: HashMap::new(),
+    };
+
+    let mut ticked_at = Instant::now();
+    loop {
+        // All requests that have arrived share one write to the disk.
+        let mut requests = Vec::new();
+        let _ = tokio::time::timeout(TICK, inbox.recv_many(&mut requests, 1024)).await;
+        for (frame, sender) in requests {
+            match frame.kind {
+                ENVELOPE => node.receive(&frame.body)?,
+                _ => node.serve((frame, sender))?,
+            }
+        }
+
+        if ticked_at.elapsed() >= TICK {
+            ticked_at = Instant::now();
+            node.raft.tick(1);
+        }
+        while let Some(effect) = node.raft.next_effect() {
+            node.run(effect)?;
+        }
+    }
+}
+
+/// Connects to the other members, and collects the frames of all incoming connections.
+async fn connect(
+    me: MemberId,
+    members: &HashMap<MemberId, String>,
+) -> Result<(HashMap<NodeId, Peer>, mpsc::Receiver<Request>)> {
+    // The node id is enough here, because the core checks the sender of each envelope.
+    let mut local = net::Local::new(net::Versions::only(1), Default::default());
+    local.identity.node = me.node.0;
+    let local = move || local.clone();
+
+    let mut peers = HashMap::new();
+    for (member, address) in members.iter().filter(|(member, _)| **member != me) {
+        let dial = net::Dial::new(Default::default(), net::Role::Peer, local.clone());
+        let peer = Peer::spawn(address, dial, net::Overflow::DropOldest, me.node.0)?;
+        peers.insert(member.node, peer);
+    }
+
+    let address = members
+        .get(&me)
+        .ok_or("this directory is not in the list of members")?;
+    let mut listener =
+        net::Listener::bind(address, Default::default(), local, net::AdmitAll).await?;
+    let (requests, inbox) = mpsc::channel(64);
+    tokio::spawn(async move {
+        loop {
+            let mut link = listener.accept().await;
+            let requests = requests.clone();
+            tokio::spawn(async move {
+                while let Ok(frame) = link.receiver.recv().await {
+                    let _ = requests.send((frame, link.sender.clone())).await;
+                }
+            });
+        }
+    });
+    Ok((peers, inbox))
+}
+
+/// Bootstraps the cluster, or continues from the log. Returns the core and the state machine.
+fn start(
+    member: MemberId,
+    members: &HashMap<MemberId, String>,
+    log: &Log,
+    found: Recovery,
+) -> Result<(Raft, u64)> {
+    let identity = Identity {
+        cluster: CLUSTER,
+        member,
+        boot: Boot(found.boot),
+    };
+    let mut config = Config::new(0);
+    // Far less than the defaults, so that you see snapshots soon.
+    config.snapshots = Some(SnapshotPolicy {
+        entries_max: 100,
+        retained_entries: 10,
+        ..SnapshotPolicy::new()
+    });
+
+    if found.is_empty() {
+        let voters = Membership::of_voters(members.keys().map(|&id| (id, Default::default())))?;
+        return Ok((Raft::bootstrap(config, identity, voters)?, 0));
+    }
+
+    // `persist` gives only memberships a kind.
+    let mut memberships = Vec::new();
+    for (index, _) in found.kinds {
+        for entry in read_entries(log, Index(index), 0)? {
+            if let Payload::Membership(membership) = entry.payload {
+                memberships.push((entry.id, membership));
+            }
+        }
+    }
+
+    let (snapshot, total) = load_snapshot(log)?.unzip();
+    let runs = found.term_starts.iter();
+    let recovered = Recovered {
+        identity,
+        hard_state: from_bytes(&found.metadata.ok_or("the log has no hard state")?)?,
+        base: LogId::new(found.first_index - 1, found.term_before),
+        applied: Index(found.snapshot.map_or(0, |file| file.index)),
+        snapshot,
+        runs: runs.map(|&(at, term)| (Index(at), Term(term))).collect(),
+        last: Index(found.last_index),
+        memberships,
+    };
+    Ok((Raft::recover(config, recovered)?, total.unwrap_or(0)))
+}
+
+impl Node {
+    /// Handles the text of a client: a number to add, or `get`.
+    fn serve(&mut self, request: Request) -> Result<()> {
+        let text = String::from_utf8_lossy(&request.0.body);
+        if text == "get" {
+            match self.raft.read() {
+                Ok(id) => drop(self.reads.insert(id, request)),
+                Err(error) => reply(Some(request), format!("refused: {error}")),
+            }
+        } else if let Ok(amount) = text.parse::<u64>() {
+            match self.raft.propose(vec![to_stdvec(&amount)?.into()]) {
+                Ok(ids) => drop(self.proposed.insert(ids.first, request)),
+                Err(error) => reply(Some(request), format!("refused: {error}")),
+            }
+        } else {
+            reply(Some(request), "refused: send a number to add, or `get`");
+        }
+        Ok(())
+    }
+
+    /// Handles an envelope of another node. A snapshot comes with its state.
+    fn receive(&mut self, body: &[u8]) -> Result<()> {
+        let Ok((envelope, state)) = from_bytes::<(Envelope, Option<Saved>)>(body) else {
+            return Ok(());
+        };
+
+        match (self.raft.receive(envelope), state) {
+            (Err(error), _) => eprintln!("rejected an envelope: {error}"),
+            // The file must be durable before the next effect, which may record it.
+            (Ok(()), Some((snapshot, total))) => save_snapshot(&self.log, &snapshot, total)?,
+            (Ok(()), None) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns whether the envelope was queued. The core repeats what is lost.
+    fn send(&self, envelope: &Envelope, state: Option<Saved>) -> Result<bool> {
+        let body = to_stdvec(&(envelope, state))?;
+        let peer = self.peers.get(&envelope.to.node);
+        Ok(peer.is_some_and(|peer| peer.try_send(ENVELOPE, 0, body).is_ok()))
+    }
+
+    fn run(&mut self, effect: Effect) -> Result<()> {
+        match effect {
+            Effect::Send(envelope) => drop(self.send(&envelope, None)?),
+            Effect::Persist(job) => {
+                persist(&mut self.log, &job)?;
+                self.raft.persisted(job.id)?;
+            }
+            Effect::FetchLog(job) => {
+                let mut entries = read_entries(&self.log, job.from, job.bytes_max)?;
+                entries.retain(|entry| entry.id.index <= job.to);
+                self.raft.fetched(job.id, entries);
+            }
+            Effect::Apply(job) => {
+                for entry in job.entries {
+                    if let Payload::Command(amount) = entry.payload {
+                        self.total = self.total.saturating_add(from_bytes(&amount)?);
+                    }
+                    reply(self.committed.remove(&entry.id), self.total);
+                    self.raft.applied(entry.id.index)?;
+                }
+            }
+            Effect::TakeSnapshot(snapshot) => {
+                save_snapshot(&self.log, &snapshot, self.total)?;
+                self.raft.snapshot_taken(snapshot.last)?;
+            }
+            Effect::SendSnapshot(envelope) => {
+                if let Message::SnapshotRequest { id, .. } = envelope.message {
+                    let sent = self.send(&envelope, load_snapshot(&self.log)?)?;
+                    self.raft.snapshot_transfer_ended(id, sent);
+                }
+            }
+            Effect::InstallSnapshot(snapshot) => {
+                (_, self.total) = load_snapshot(&self.log)?.ok_or("the log has no snapshot")?;
+                self.raft.snapshot_installed(snapshot.last)?;
+            }
+            Effect::CompactLog { up_to } => self.log.compact(up_to.index.0)?,
+            Effect::Outcome(id, Outcome::Committed(at)) => {
+                // The reply needs the result, so it waits until the entry is applied.
+                if let Some(request) = self.proposed.remove(&id) {
+                    self.committed.insert(at, request);
+                }
+            }
+            Effect::Outcome(id, Outcome::Unknown) => reply(self.proposed.remove(&id), "unknown"),
+            Effect::ReadReady(id) => reply(self.reads.remove(&id), self.total),
+            Effect::ReadFailed(id) => reply(self.reads.remove(&id), "refused: no majority"),
+            Effect::Event(event) => eprintln!("{event:?}"),
+        }
+        Ok(())
+    }
+}
+
+/// Sends a reply, if a client of this node waits for one.
+fn reply(request: Option<Request>, text: impl ToString) {
+    if let Some((frame, sender)) = request {
+        let _ = sender.try_send(TEXT, frame.request_id, text.to_string());
+    }
+}
+
+/// Makes a job durable, with one write and one sync.
+fn persist(log: &mut Log, job: &PersistJob) -> Result<()> {
+    let mut batch = OwnedBatch::default();
+    if let Some(hard_state) = &job.hard_state {
+        batch.metadata = Some(to_stdvec(hard_state)?.into());
+    }
+    if let Some(Snapshot { last, .. }) = job.snapshot {
+        let file = log.snapshots().find(last.index.0, last.term.0);
+        batch.snapshot = Some(SnapshotMark::Installed(
+            file.ok_or("a snapshot is missing")?,
+        ));
+    }
+
+    batch.truncate_from = job.truncate_from.map(|index| index.0);
+    for entry in &job.entries {
+        batch.records.push(OwnedRecord {
+            index: entry.id.index.0,
+            term: entry.id.term.0,
+            kind: matches!(entry.payload, Payload::Membership(_)).into(),
+            payload: to_stdvec(entry)?.into(),
+        });
+    }
+
+    let mut borrowed = Batch::new();
+    batch.add_to(&mut borrowed);
+    Ok(log.commit(&borrowed)?)
+}
+
+fn read_entries(log: &Log, from: Index, bytes_max: usize) -> Result<Vec<Entry>> {
+    let records = log.reader().read(from.0, bytes_max)?;
+    records
+        .iter()
+        .map(|record| Ok(from_bytes(&record.payload)?))
+        .collect()
+}
+
+fn save_snapshot(log: &Log, snapshot: &Snapshot, total: u64) -> Result<()> {
+    let LogId { index, term } = snapshot.last;
+    let payload = to_stdvec(&(snapshot, total))?;
+    match log.snapshots().save(index.0, term.0, &payload) {
+        // A snapshot of the leader may arrive after a newer one.
+        Ok(_) | Err(SnapshotWriteError::Superseded { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Loads the snapshot that the log has recorded last.
+fn load_snapshot(log: &Log) -> Result<Option<Saved>> {
+    match log.snapshot() {
+        Some(id) => Ok(Some(from_bytes(&log.snapshots().load(&id)?)?)),
+        None => Ok(None),
+    }
+}

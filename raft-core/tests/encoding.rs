@@ -1,0 +1,197 @@
+//! The feature `serde`, with postcard, and the text of a member id.
+
+use bytes::Bytes;
+use postcard::{from_bytes, to_stdvec};
+use proptest::prelude::*;
+use raft_core::*;
+
+use crate::attack::{self, Input, member};
+
+/// A joint membership in which no list is empty.
+fn parts() -> MembershipParts {
+    let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+    let member_of = |node| (NodeId(node), Member::new(Incarnation(node), "x".into()));
+    MembershipParts {
+        members: [1, 2, 3].map(member_of).into(),
+        voters: nodes(&[1, 3]),
+        outgoing: nodes(&[1, 2]),
+        demoted: nodes(&[2]),
+        replaced: vec![member(3, 7)],
+        removed: nodes(&[9, 8]),
+    }
+}
+
+fn append() -> Envelope {
+    let payloads = [
+        Payload::Noop,
+        Payload::Command("set".into()),
+        Payload::Membership(Membership::from_parts(parts()).unwrap()),
+    ];
+    let entry = |(index, payload)| Entry {
+        id: LogId::new(index, 1),
+        payload,
+    };
+    Envelope {
+        cluster: attack::CLUSTER,
+        from: Sender {
+            member: member(2, 2),
+            boot: Boot(1),
+        },
+        to: member(1, 1),
+        term: Term(1),
+        message: Message::AppendRequest {
+            id: RequestId {
+                boot: Boot(1),
+                number: 300,
+            },
+            prev: LogId::new(1, 1),
+            entries: (2..).zip(payloads).map(entry).collect(),
+            commit: Index(1),
+        },
+    }
+}
+
+#[test]
+fn a_membership_returns_its_parts() {
+    assert_eq!(Membership::from_parts(parts()).unwrap().to_parts(), parts());
+}
+
+/// Programs store these bytes, so a change of the types must be deliberate.
+#[test]
+fn golden_bytes() {
+    let bytes = [
+        &[7; 16][..],
+        // Sender, receiver and term.
+        &[2, 2, 1, 1, 1, 1],
+        // The variant, its id, the previous entry, and the number of entries.
+        &[4, 1, 0xac, 2, 1, 1, 3],
+        &[2, 1, 0],
+        &[3, 1, 1, 3, b's', b'e', b't'],
+        &[4, 1, 2, 3],
+        &[
+            1, 1, 1, b'x', 0, 0, 2, 2, 1, b'x', 0, 0, 3, 3, 1, b'x', 0, 0,
+        ],
+        &[2, 1, 3, 2, 1, 2, 1, 2, 1, 3, 7, 2, 9, 8],
+        // The commit index.
+        &[1],
+    ]
+    .concat();
+    assert_eq!(to_stdvec(&append()).unwrap(), bytes);
+    assert_eq!(from_bytes::<Envelope>(&bytes).unwrap(), append());
+
+    let hard_state = HardState {
+        term: Term(5),
+        voted_for: Some(member(2, 3)),
+        commit: Index(9),
+        claim: Some(LogId::new(11, 4)),
+    };
+    assert_eq!(to_stdvec(&hard_state).unwrap(), [5, 1, 2, 3, 9, 1, 11, 4]);
+}
+
+#[test]
+fn an_invalid_membership_is_refused() {
+    for voters in [vec![], vec![NodeId(1), NodeId(1)], vec![NodeId(4)]] {
+        let bytes = to_stdvec(&MembershipParts { voters, ..parts() }).unwrap();
+
+        assert!(from_bytes::<MembershipParts>(&bytes).is_ok());
+        assert!(from_bytes::<Membership>(&bytes).is_err());
+    }
+}
+
+/// With postcard, a byte string and a sequence of bytes have the same encoding. But it asks for
+/// space once for a string, and once for each element of a sequence.
+#[test]
+fn a_command_is_encoded_in_one_step() {
+    struct CountWrites(usize);
+
+    impl postcard::ser_flavors::Flavor for CountWrites {
+        type Output = usize;
+
+        fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+            self.try_extend(&[byte])
+        }
+
+        fn try_extend(&mut self, _: &[u8]) -> postcard::Result<()> {
+            self.0 += 1;
+            Ok(())
+        }
+
+        fn finalize(self) -> postcard::Result<usize> {
+            Ok(self.0)
+        }
+    }
+
+    let command = Payload::Command(Bytes::from(vec![1; 1000]));
+    let writes = postcard::serialize_with_flavor(&command, CountWrites(0));
+
+    // The variant, the length and the content.
+    assert_eq!(writes, Ok(3));
+}
+
+#[test]
+fn a_huge_length_is_not_allocated() {
+    let mut bytes = to_stdvec(&u64::MAX).unwrap();
+    bytes.extend([1, 1, 0]);
+
+    assert!(from_bytes::<Entries>(&bytes).is_err());
+    assert!(from_bytes::<Membership>(&bytes).is_err());
+}
+
+#[test]
+fn a_member_id_is_parsed_as_it_is_printed() {
+    for id in [member(1, 1), member(12, 0x9f3a), member(u64::MAX, u64::MAX)] {
+        assert_eq!(id.to_string().parse(), Ok(id));
+    }
+    for text in [
+        "",
+        "n1",
+        "1#2",
+        "n#2",
+        "n1#",
+        "n1#g",
+        "n1#2#3",
+        "n1#10000000000000000",
+    ] {
+        assert_eq!(text.parse::<MemberId>(), Err(ParseMemberIdError), "{text}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn every_message_is_decoded_as_it_was(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+        for input in attack::decode(&bytes) {
+            let Input::Hear(_, _, message) = input else { continue };
+
+            match from_bytes::<Message>(&to_stdvec(&message).unwrap()) {
+                Ok(decoded) => prop_assert_eq!(decoded, message),
+                // The attacker also sends memberships without voters.
+                Err(_) => prop_assert!(has_invalid_membership(&message)),
+            }
+        }
+    }
+
+    #[test]
+    fn damaged_bytes_cause_no_panic(changes in prop::collection::vec(any::<(usize, u8)>(), 1..4)) {
+        let mut bytes = to_stdvec(&append()).unwrap();
+        for (at, byte) in changes {
+            let at = at % bytes.len();
+            bytes[at] = byte;
+        }
+
+        if let Ok(envelope) = from_bytes::<Envelope>(&bytes) {
+            attack::run(&[Input::Receive(envelope), Input::Drain(100)]);
+        }
+    }
+}
+
+fn has_invalid_membership(message: &Message) -> bool {
+    let nobody = attack::of_nobody();
+    match message {
+        Message::SnapshotRequest { snapshot, .. } => snapshot.membership == nobody,
+        Message::AppendRequest { entries, .. } => {
+            let payload = Payload::Membership(nobody);
+            entries.iter().any(|entry| entry.payload == payload)
+        }
+        _ => false,
+    }
+}
