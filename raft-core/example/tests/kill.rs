@@ -150,7 +150,7 @@ impl Clients {
     }
 
     /// Checks that a read on this node has all acknowledged writes, and none that was not sent.
-    async fn check_read(&self, node: usize) {
+    async fn check_read(&self, node: usize) -> u64 {
         loop {
             let least = self.history(|history| history.totals.iter().max().copied());
             if let Some(client) = connect(node).await
@@ -162,10 +162,19 @@ impl Clients {
                     possible.contains(&total),
                     "node {node} has {total}, not {possible:?}"
                 );
-                return;
+                return total;
             }
             sleep(PAUSE).await;
         }
+    }
+
+    /// Checks that no read is behind the one before it. Without writes, all nodes must then agree.
+    async fn check_nodes_agree(&self) {
+        let mut totals = Vec::new();
+        for node in [1, 2, 3, 1] {
+            totals.push(self.check_read(node).await);
+        }
+        assert!(totals.is_sorted(), "the nodes differ: {totals:?}");
     }
 
     fn check_totals_are_unique(&self) {
@@ -233,6 +242,10 @@ async fn acknowledged_writes_survive_kills() {
         let ended = timeout(PATIENCE, round(&mut cluster, &clients, &mut random)).await;
         ended.expect("the cluster makes no progress");
     }
+
+    tasks.shutdown().await;
+    let ended = timeout(PATIENCE, clients.check_nodes_agree()).await;
+    ended.expect("the cluster answers no reads");
     clients.history(|history| println!("{} acknowledged writes", history.totals.len()));
 }
 
