@@ -61,6 +61,16 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "RAFT_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
 
+    /// Connect through this command, which gets a member's address
+    #[arg(
+        long,
+        global = true,
+        env = "RAFT_TUNNEL",
+        value_name = "COMMAND",
+        conflicts_with = "tls_dir"
+    )]
+    pub(crate) tunnel: Option<String>,
+
     /// Give up after this time, such as 500ms, 5s or 1m
     #[arg(
         long,
@@ -118,6 +128,7 @@ pub(crate) fn connect(global: &Global) -> Result<Client, Failure> {
     options.timeout = global.timeout;
     options.connect_timeout = CONNECT_TIMEOUT * distance(global);
     options.tls_dir = global.tls_dir.clone();
+    options.tunnels = global.tunnel.clone().map(crate::tunnel::tunnels);
     options.token = token.transpose()?;
     Ok(Client::connect(global.endpoints.iter().cloned(), options)?)
 }

@@ -17,6 +17,7 @@ mod context;
 mod failure;
 mod output;
 mod shell;
+mod tunnel;
 mod values;
 
 use std::ffi::OsString;

@@ -230,7 +230,8 @@
 //!      not be durable.
 //!   4. Write the superblock with the next boot number; `fdatasync`.
 //!   5. Remove unused segments, except those kept for recycling: at most 16 and N+1, with a header
-//!      of this log, the size of new segments, and an epoch below the new boot number. Those
+//!      of this log, the size of new segments, and an epoch below the new boot number. While the
+//!      segments grow, N+1 may have the size for its number instead of the full one. Those
 //!      below byte 320 of the superblock stay too.
 //!   6. Finish an interrupted compaction: release the segments that it freed.
 //!   7. Commit a boot record, so that no old record after a truncated end ever chains to a new one.

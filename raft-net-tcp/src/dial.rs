@@ -18,7 +18,9 @@ use crate::connection_task::ConnectionTask;
 use crate::error::{CloseReason, ConnectError};
 use crate::handshake::{AdmitAll, Local, Policy, Role};
 use crate::link::{self, Link, Opened};
+use crate::socket::Socket;
 use crate::transport::{Plain, Secured, Transport};
+use crate::tunnel::Tunnel;
 
 /// How long an address of a name has before the next one is tried as well. Three addresses all get
 /// their turn within the default connect timeout.
@@ -84,7 +86,7 @@ impl Dial {
         self
     }
 
-    /// Connects to `address`, in the form `host:port`.
+    /// Connects to `address`, in the form `host:port` unless the transport has another one.
     ///
     /// # Errors
     /// See [`ConnectError`].
@@ -126,9 +128,9 @@ impl Dial {
         // A machine that does not answer and a process that does not have different causes.
         let mut answered = false;
         let made = timeout(after, async {
-            let (stream, remote) = self.connect_tcp(address).await?;
+            let socket = self.transport.open(address).await?;
             answered = true;
-            self.handshake(address, stream, remote).await
+            self.handshake(address, socket).await
         })
         .await;
 
@@ -146,44 +148,9 @@ impl Dial {
         }
     }
 
-    async fn connect_tcp(&self, address: &str) -> Result<(TcpStream, SocketAddr), ConnectError> {
-        let tcp = |error: io::Error| ConnectError::Tcp {
-            address: address.to_owned(),
-            kind: error.kind(),
-        };
-
-        let stream = match address.parse::<SocketAddr>() {
-            Ok(address) => TcpStream::connect(address).await.map_err(tcp)?,
-            // Resolve names for each attempt, because their addresses can change.
-            Err(_) => {
-                let resolve = |kind| ConnectError::Resolve {
-                    address: address.to_owned(),
-                    kind,
-                };
-                let found = tokio::net::lookup_host(address)
-                    .await
-                    .map_err(|error| resolve(error.kind()))?;
-                let found: Vec<SocketAddr> = found.collect();
-                if found.is_empty() {
-                    return Err(resolve(io::ErrorKind::NotFound));
-                }
-                connect_any(found).await.map_err(tcp)?
-            }
-        };
-
-        // Everything that waits is sent with one write, so a delay would not save packets.
-        stream.set_nodelay(true).map_err(tcp)?;
-        let remote = stream.peer_addr().map_err(tcp)?;
-        Ok((stream, remote))
-    }
-
-    async fn handshake(
-        &self,
-        address: &str,
-        stream: TcpStream,
-        remote: SocketAddr,
-    ) -> Result<Opened, ConnectError> {
+    async fn handshake(&self, address: &str, socket: Socket) -> Result<Opened, ConnectError> {
         let start = Instant::now();
+        let remote = socket.remote().unwrap_or(Tunnel::NO_ADDRESS);
         let failed = |reason: CloseReason| {
             debug!(%remote, role = %self.role, %reason, "handshake failed");
             ConnectError::Handshake {
@@ -193,7 +160,7 @@ impl Dial {
         };
 
         // Secure the connection before sending the hello, which may contain a token.
-        let secured = self.transport.connect(stream.into(), self.expected_node);
+        let secured = self.transport.connect(socket, self.expected_node);
         let Secured {
             stream, security, ..
         } = secured
@@ -234,6 +201,37 @@ impl Dial {
         tokio::spawn(task.linger());
         Err(failed(reason))
     }
+}
+
+/// Connects to `host:port`.
+pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
+    let tcp = |error: io::Error| ConnectError::Tcp {
+        address: address.to_owned(),
+        kind: error.kind(),
+    };
+
+    let stream = match address.parse::<SocketAddr>() {
+        Ok(address) => TcpStream::connect(address).await.map_err(tcp)?,
+        // Resolve names for each attempt, because their addresses can change.
+        Err(_) => {
+            let resolve = |kind| ConnectError::Resolve {
+                address: address.to_owned(),
+                kind,
+            };
+            let found = tokio::net::lookup_host(address)
+                .await
+                .map_err(|error| resolve(error.kind()))?;
+            let found: Vec<SocketAddr> = found.collect();
+            if found.is_empty() {
+                return Err(resolve(io::ErrorKind::NotFound));
+            }
+            connect_any(found).await.map_err(tcp)?
+        }
+    };
+
+    // Everything that waits is sent with one write, so a delay would not save packets.
+    stream.set_nodelay(true).map_err(tcp)?;
+    Ok(stream)
 }
 
 /// Connects to the first address that answers. Some addresses of a name may not work, such as IPv6

@@ -180,6 +180,14 @@ pub enum ConnectError {
         /// The error of the operating system.
         kind: io::ErrorKind,
     },
+    /// The program could not open a [`Tunnel`](crate::Tunnel).
+    #[error("{address}: cannot connect: {why}")]
+    Tunnel {
+        /// The given address.
+        address: String,
+        /// The error of the program.
+        why: String,
+    },
     /// The TCP connection was not established in time.
     #[error(
         "{address}: no connection within {after:?}: the node may be down or paused, or the network is interrupted"

@@ -26,6 +26,7 @@ mod sync;
 #[cfg(feature = "tls")]
 pub mod tls;
 mod transport;
+mod tunnel;
 mod turns;
 
 pub use client::Client;
@@ -49,3 +50,4 @@ pub use transport::{
     ANY_NODE, Certificate, Plain, Secured, Security, Stream, Transport, is_user_name, node_name,
     user_name,
 };
+pub use tunnel::{Remote, Tunnel, Tunnels};

@@ -31,6 +31,7 @@ use crate::slots::{Slot, Slots};
 use crate::socket::{Progress, Socket};
 use crate::sync::lock;
 use crate::transport::{Plain, Secured, Security, Transport, node_name};
+use crate::tunnel::Tunnel;
 use crate::turns::Turns;
 
 /// Connections after the handshake that wait for [`Listener::accept`].
@@ -216,8 +217,41 @@ impl Listener {
         policy: impl Policy,
         http: Option<mpsc::Sender<Secured>>,
     ) -> Result<Listener, BindError> {
+        Listener::start(Source::Tcp(socket), config, transport, local, policy, http)
+    }
+
+    /// Like [`bind`](Listener::bind), for the tunnels that the program has accepted. `transport` is
+    /// a [`Tunnels`](crate::Tunnels). All addresses are [`Tunnel::NO_ADDRESS`].
+    ///
+    /// # Errors
+    /// See [`BindError`].
+    pub fn from_tunnels(
+        tunnels: mpsc::Receiver<Tunnel>,
+        config: Config,
+        transport: Arc<dyn Transport>,
+        local: impl Fn() -> Local + Send + Sync + 'static,
+        policy: impl Policy,
+    ) -> Result<Listener, BindError> {
+        Listener::start(
+            Source::Tunnels(tunnels),
+            config,
+            transport,
+            local,
+            policy,
+            None,
+        )
+    }
+
+    fn start(
+        source: Source,
+        config: Config,
+        transport: Arc<dyn Transport>,
+        local: impl Fn() -> Local + Send + Sync + 'static,
+        policy: impl Policy,
+        http: Option<mpsc::Sender<Secured>>,
+    ) -> Result<Listener, BindError> {
         config.validate()?;
-        let local_addr = socket.local_addr().map_err(|source| BindError::Io {
+        let local_addr = source.local_addr().map_err(|source| BindError::Io {
             address: "a given socket".into(),
             source,
         })?;
@@ -242,7 +276,7 @@ impl Listener {
         });
 
         let (sender, links) = mpsc::channel(BACKLOG);
-        let task = tokio::spawn(accept_all(acceptor.clone(), sender, socket));
+        let task = tokio::spawn(accept_all(acceptor.clone(), sender, source));
         Ok(Listener {
             links,
             local_addr,
@@ -301,11 +335,40 @@ impl Drop for Listener {
     }
 }
 
-/// The socket is the last parameter, so that it is closed before the others are dropped. Their
+/// Where the connections of a listener come from.
+enum Source {
+    Tcp(TcpListener),
+    Tunnels(mpsc::Receiver<Tunnel>),
+}
+
+impl Source {
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Source::Tcp(socket) => socket.local_addr(),
+            Source::Tunnels(_) => Ok(Tunnel::NO_ADDRESS),
+        }
+    }
+
+    /// Waits for a connection. Returns it with the address of the other side.
+    async fn next(&mut self) -> (Socket, SocketAddr) {
+        match self {
+            Source::Tcp(socket) => {
+                let (stream, remote) = next_connection(socket).await;
+                (stream.into(), remote)
+            }
+            Source::Tunnels(tunnels) => match tunnels.recv().await {
+                Some(tunnel) => (tunnel.into(), Tunnel::NO_ADDRESS),
+                None => std::future::pending().await,
+            },
+        }
+    }
+}
+
+/// The source is the last parameter, so that it is closed before the others are dropped. Their
 /// receivers then know that the port is free.
-async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, socket: TcpListener) {
+async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, mut source: Source) {
     for id in 0.. {
-        let (stream, remote) = next_connection(&socket).await;
+        let (socket, remote) = source.next().await;
         let Ok(slot) = acceptor.sockets.clone().try_acquire_owned() else {
             // Dropping the connection closes it.
             acceptor.refused(remote, &CloseReason::Io(io::ErrorKind::QuotaExceeded));
@@ -315,7 +378,7 @@ async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, sock
         // Meanwhile, the kernel keeps further connections.
         acceptor.free_a_slot().await;
         let progress = Arc::new(Progress::new());
-        let socket = Socket::accepted(stream, progress.clone(), slot);
+        let socket = socket.accepted(progress.clone(), slot);
 
         let mut pending = lock(&acceptor.pending);
         // Still under the lock. Otherwise the task could remove itself from the list before it is

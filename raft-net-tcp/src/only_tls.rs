@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use tokio::sync::watch;
 
 use crate::early_refusal::refuse_frames;
-use crate::error::CloseReason;
+use crate::error::{CloseReason, ConnectError};
 use crate::handshake::PREAMBLE;
 use crate::refusal::Refusal;
 use crate::socket::Socket;
@@ -38,6 +38,14 @@ impl OnlyTls {
 
 #[async_trait]
 impl Transport for OnlyTls {
+    async fn open(&self, address: &str) -> Result<Socket, ConnectError> {
+        self.transport.open(address).await
+    }
+
+    fn uses_tcp(&self) -> bool {
+        self.transport.uses_tcp()
+    }
+
     async fn accept(&self, mut socket: Socket) -> io::Result<Secured> {
         const FRAMES: u8 = PREAMBLE[0];
         let first = socket.first_byte().await?;

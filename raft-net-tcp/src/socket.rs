@@ -1,4 +1,4 @@
-//! A TCP connection that can change its runtime.
+//! A TCP connection that can change its runtime, or a tunnel.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -14,6 +14,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::coop;
 use tokio::time::Instant;
 
+use crate::tunnel::{ByteStream, Remote, Tunnel};
+
 /// The task of a connection moves about this number of bytes before others get a turn. They may
 /// include the node loop.
 const TURN_BYTES_MAX: usize = 64 * 1024;
@@ -21,20 +23,26 @@ const TURN_BYTES_MAX: usize = 64 * 1024;
 /// tokio ends the turn of a task after this number of operations, whatever their size.
 const TURN_OPERATIONS: usize = 128;
 
-/// A TCP connection that can change its runtime.
+/// A TCP connection that can change its runtime, or a [`Tunnel`].
 ///
 /// Handshakes run in another runtime than the connections afterwards. A socket wakes tasks only
 /// through the runtime in which it is registered.
 #[derive(Debug)]
 pub struct Socket {
-    /// Always there, except within [`Socket::enter_runtime`].
-    tcp: Option<TcpStream>,
+    carrier: Carrier,
     /// During the handshake of an accepted connection.
     progress: Option<Arc<Progress>>,
     /// Whether [`TURN_BYTES_MAX`] does not apply.
     has_long_turns: bool,
     /// The slot of an accepted connection in the limit for all of them.
     _slot: Option<OwnedSemaphorePermit>,
+}
+
+#[derive(Debug)]
+enum Carrier {
+    /// Always there, except within [`Socket::enter_runtime`].
+    Tcp(Option<TcpStream>),
+    Tunnel(Tunnel),
 }
 
 /// When this side last sent something in a handshake. The other side has to answer soon after that.
@@ -79,23 +87,35 @@ impl Progress {
 }
 
 impl Socket {
-    pub(crate) fn accepted(
-        tcp: TcpStream,
-        progress: Arc<Progress>,
-        slot: OwnedSemaphorePermit,
-    ) -> Socket {
+    fn new(carrier: Carrier) -> Socket {
         Socket {
-            tcp: Some(tcp),
-            progress: Some(progress),
+            carrier,
+            progress: None,
             has_long_turns: false,
+            _slot: None,
+        }
+    }
+
+    pub(crate) fn accepted(self, progress: Arc<Progress>, slot: OwnedSemaphorePermit) -> Socket {
+        Socket {
+            progress: Some(progress),
             _slot: Some(slot),
+            ..self
+        }
+    }
+
+    /// Who the program says the other side is. None for TCP.
+    pub(crate) fn vouched(&self) -> Option<&Remote> {
+        match &self.carrier {
+            Carrier::Tcp(_) => None,
+            Carrier::Tunnel(tunnel) => Some(&tunnel.remote),
         }
     }
 
     /// Waits for the first byte, and leaves it in the socket. None if the other side sends none.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// Those of the socket. A tunnel does not support this.
     pub async fn first_byte(&mut self) -> io::Result<Option<u8>> {
         let mut first = [0];
         let count = self.tcp()?.peek(&mut first).await?;
@@ -103,7 +123,7 @@ impl Socket {
         Ok((count > 0).then_some(byte))
     }
 
-    /// Registers the socket in the current runtime.
+    /// Registers the socket in the current runtime. A tunnel stays where the program has made it.
     ///
     /// # Errors
     /// The runtime does not take it. Then it cannot be used any more.
@@ -113,23 +133,30 @@ impl Socket {
     pub fn enter_runtime(&mut self) -> io::Result<()> {
         // The handshake is over, so silence no longer counts.
         self.progress = None;
-        let tcp = self.tcp.take().ok_or(io::ErrorKind::NotConnected)?;
+        let Carrier::Tcp(slot) = &mut self.carrier else {
+            return Ok(());
+        };
+
+        let tcp = slot.take().ok_or(io::ErrorKind::NotConnected)?;
         // Only a new registration binds the socket to this runtime.
-        self.tcp = Some(TcpStream::from_std(tcp.into_std()?)?);
+        *slot = Some(TcpStream::from_std(tcp.into_std()?)?);
         Ok(())
     }
 
-    /// The address of the other side. None if the connection has ended.
+    /// The address of the other side. None if the connection has ended, or is a tunnel.
     #[must_use]
     pub fn remote(&self) -> Option<std::net::SocketAddr> {
-        self.tcp.as_ref()?.peer_addr().ok()
+        match &self.carrier {
+            Carrier::Tcp(tcp) => tcp.as_ref()?.peer_addr().ok(),
+            Carrier::Tunnel(_) => None,
+        }
     }
 
     /// Ends the connection when the other side has vanished, or takes no data, for about this time.
     /// The operating system checks that, so the protocol needs no messages for it.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// Those of the socket. A tunnel does not support this.
     pub fn end_after_silence(&mut self, silence_max: Duration) -> io::Result<()> {
         let tcp = self.tcp()?;
         // The first probe comes after half of the time, and up to three more in the rest.
@@ -168,16 +195,26 @@ impl Socket {
 
     /// The TCP connection.
     pub(crate) fn tcp(&mut self) -> io::Result<&mut TcpStream> {
-        Ok(self.tcp.as_mut().ok_or(io::ErrorKind::NotConnected)?)
+        match &mut self.carrier {
+            Carrier::Tcp(tcp) => Ok(tcp.as_mut().ok_or(io::ErrorKind::NotConnected)?),
+            Carrier::Tunnel(_) => Err(io::ErrorKind::Unsupported.into()),
+        }
     }
 
-    /// Writes to the TCP connection, and notes progress.
+    fn stream(&mut self) -> io::Result<&mut dyn ByteStream> {
+        match &mut self.carrier {
+            Carrier::Tcp(tcp) => Ok(tcp.as_mut().ok_or(io::ErrorKind::NotConnected)?),
+            Carrier::Tunnel(tunnel) => Ok(&mut *tunnel.stream),
+        }
+    }
+
+    /// Writes to the connection, and notes progress.
     fn write(
         &mut self,
         cx: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut TcpStream>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+        write: impl FnOnce(Pin<&mut dyn ByteStream>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
-        let written = write(Pin::new(self.tcp()?), cx);
+        let written = write(Pin::new(self.stream()?), cx);
 
         // Errors count too, because they end the connection anyway.
         if written.is_ready()
@@ -195,12 +232,13 @@ impl Socket {
 
 impl From<TcpStream> for Socket {
     fn from(tcp: TcpStream) -> Socket {
-        Socket {
-            tcp: Some(tcp),
-            progress: None,
-            has_long_turns: false,
-            _slot: None,
-        }
+        Socket::new(Carrier::Tcp(Some(tcp)))
+    }
+}
+
+impl From<Tunnel> for Socket {
+    fn from(tunnel: Tunnel) -> Socket {
+        Socket::new(Carrier::Tunnel(tunnel))
     }
 }
 
@@ -211,7 +249,7 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = Pin::new(self.tcp()?).poll_read(cx, buffer);
+        let read = Pin::new(self.stream()?).poll_read(cx, buffer);
         self.count(buffer.filled().len().saturating_sub(before), cx);
         read
     }
@@ -223,7 +261,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.write(cx, |tcp, cx| tcp.poll_write(cx, bytes))
+        self.write(cx, |stream, cx| stream.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -231,7 +269,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.write(cx, |tcp, cx| tcp.poll_write_vectored(cx, slices))
+        self.write(cx, |stream, cx| stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -239,11 +277,11 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // TCP does not buffer, so this is no progress.
-        Pin::new(self.tcp()?).poll_flush(cx)
+        // The bytes have counted as progress when they were written.
+        Pin::new(self.stream()?).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(self.tcp()?).poll_shutdown(cx)
+        Pin::new(self.stream()?).poll_shutdown(cx)
     }
 }

@@ -11,7 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::dial::connect_tcp;
 use crate::early_refusal::refuse_frames;
+use crate::error::ConnectError;
 use crate::refusal::Refusal;
 use crate::socket::Socket;
 
@@ -31,6 +33,20 @@ pub(crate) const TLS_RECORD: u8 = 0x16;
 /// Secures connections. It is called once for each of them.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
+    /// Opens a connection, before it is secured. By default, that is TCP to `host:port`.
+    ///
+    /// # Errors
+    /// See [`ConnectError`].
+    async fn open(&self, address: &str) -> Result<Socket, ConnectError> {
+        connect_tcp(address).await.map(Socket::from)
+    }
+
+    /// Whether addresses have the form `host:port`. Otherwise they are those of
+    /// [`Tunnels`](crate::Tunnels).
+    fn uses_tcp(&self) -> bool {
+        true
+    }
+
     /// Secures a connection that this side accepted.
     ///
     /// # Errors
@@ -84,7 +100,7 @@ pub struct Secured {
 /// How a connection is secured.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
-    /// Whether the connection uses TLS.
+    /// Whether the connection uses TLS, or is a [`Tunnel`](crate::Tunnel) that the program secures.
     pub tls: bool,
     /// The certificate of the other side. Always none without TLS. With TLS, clients may have none.
     pub certificate: Option<Certificate>,

@@ -62,6 +62,9 @@ pub use node::{Node, NodeHandle};
 pub use raft_node_protocol::Opaque;
 pub use raft_node_runtime::{COMMAND_BYTES_MAX, Changes, ClusterView, NodeConfig, NodeControl};
 
+// The program's own port.
+pub use raft_node_runtime::{CustomTransport, Remote, Tunnel};
+
 // Its cluster.
 pub use raft_core::{ClusterId, NodeId};
 pub use raft_node_client::{Comparison, EndpointState, Health, Member, MemberProblem, Overview};

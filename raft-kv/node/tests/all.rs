@@ -10,4 +10,5 @@
 mod free_ports;
 mod nodes;
 
+mod one_port;
 mod replicated;

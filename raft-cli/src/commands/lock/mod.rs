@@ -376,6 +376,9 @@ impl Request {
 
         // With these variables, a `raft-cli` in the command uses the same cluster.
         let mut environment = vec![("RAFT_ENDPOINTS", endpoints.join(",").into())];
+        if let Some(command) = &context.global.tunnel {
+            environment.push(("RAFT_TUNNEL", command.into()));
+        }
         let files = [
             ("RAFT_TLS_DIR", &context.global.tls_dir),
             ("RAFT_TOKEN_FILE", &context.global.token_file),

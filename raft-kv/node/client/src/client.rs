@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_net_tcp::{OnlyTls, Plain, Transport};
+use raft_net_tcp::{OnlyTls, Plain, Transport, Tunnels};
 use raft_node_protocol::Protocol;
-use raft_node_protocol::access::{Token, encode_hello};
+use raft_node_protocol::access::{ADMIN, Token, encode_hello};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -44,6 +44,10 @@ pub struct Options {
     /// A token, which proves who this client is instead of a certificate. Then `tls_dir` needs only
     /// `ca.crt`.
     pub token: Option<Token>,
+    /// Opens all connections, for nodes that use the transport of their program. Then the endpoints
+    /// are addresses of that transport, `tls_dir` has no effect, and the client acts as `admin`
+    /// unless it has a token.
+    pub tunnels: Option<Tunnels>,
 }
 
 impl Default for Options {
@@ -55,6 +59,7 @@ impl Default for Options {
             seed: None,
             tls_dir: None,
             token: None,
+            tunnels: None,
         }
     }
 }
@@ -120,9 +125,7 @@ fn tls(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
     let user = tls.own_certificate().and_then(|own| match own.user() {
         Some(user) => Some(Bytes::copy_from_slice(user.as_bytes())),
         // Nodes can write to the log anyway.
-        None => own
-            .is_any_node()
-            .then(|| raft_node_protocol::access::ADMIN.into()),
+        None => own.is_any_node().then(|| ADMIN.into()),
     });
     Ok((Arc::new(tls), user.unwrap_or_default()))
 }
@@ -180,10 +183,14 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     where
         E: Into<String>,
     {
-        let (transport, user) = match &options.tls_dir {
-            Some(dir) => tls(dir)?,
-            None if options.token.is_some() => return Err(ConnectError::TokenWithoutTls),
-            None => (Arc::new(Plain) as Arc<dyn Transport>, Bytes::new()),
+        let (transport, user) = match (&options.tunnels, &options.tls_dir) {
+            (Some(tunnels), _) => (
+                Arc::new(tunnels.clone()) as Arc<dyn Transport>,
+                ADMIN.into(),
+            ),
+            (None, Some(dir)) => tls(dir)?,
+            (None, None) if options.token.is_some() => return Err(ConnectError::TokenWithoutTls),
+            (None, None) => (Arc::new(Plain) as Arc<dyn Transport>, Bytes::new()),
         };
 
         // If there is a token, it says who the user is, and not the certificate.
@@ -220,7 +227,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         if endpoints.is_empty() {
             return Err(ConnectError::NoEndpoints);
         }
-        if let Some(endpoint) = endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
+        let is_valid = if transport.uses_tcp() {
+            is_endpoint
+        } else {
+            Tunnels::is_address
+        };
+        if let Some(endpoint) = endpoints.iter().find(|endpoint| !is_valid(endpoint)) {
             return Err(ConnectError::BadEndpoint {
                 endpoint: endpoint.clone(),
             });

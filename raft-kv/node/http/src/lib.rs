@@ -21,14 +21,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{io, thread};
 
 use http_body_util::BodyExt;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raft_net_tcp::{Secured, Security, Stream};
-use raft_node_runtime::{HttpPort, Service};
+use raft_node_runtime::{HttpPort, RuntimeThread, Service};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -129,36 +128,18 @@ pub fn spawn(
 /// Starts the thread when the first connection arrives, and waits for its end.
 async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
     while let Some(first) = connections.recv().await {
-        match start_thread().await {
-            Ok((runtime, _keep)) => {
-                let _ = runtime.spawn(serve_all(site, first, connections)).await;
+        match RuntimeThread::start("http") {
+            Ok(thread) => {
+                let _ = thread
+                    .runtime
+                    .spawn(serve_all(site, first, connections))
+                    .await;
                 return;
             }
             // The next connection tries again.
             Err(error) => warn!(%error, "cannot start the thread for HTTP; a connection is closed"),
         }
     }
-}
-
-/// Starts a runtime on a new thread. It ends when the returned sender is dropped.
-async fn start_thread() -> io::Result<(runtime::Handle, oneshot::Sender<Infallible>)> {
-    let (keep, dropped) = oneshot::channel();
-    let (started, handle) = oneshot::channel();
-
-    // The runtime is made on its thread, because a task must not drop one if the thread fails.
-    thread::Builder::new().name("http".into()).spawn(move || {
-        match runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
-                let _ = started.send(Ok(runtime.handle().clone()));
-                let _ = runtime.block_on(dropped);
-                // Do not wait for a blocking thread that hangs in a disk.
-                runtime.shutdown_background();
-            }
-            Err(error) => drop(started.send(Err(error))),
-        }
-    })?;
-
-    Ok((handle.await.map_err(io::Error::other)??, keep))
 }
 
 /// Answers health checks, and passes all other connections on.

@@ -6,9 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raft_core::{Config, ConfigError, NodeId, SnapshotPolicy};
+use raft_net_tcp::Tunnels;
 use raft_node_replica::REPLACE_AFTER;
 use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
 use raft_node_replica::ticks::TICK;
+
+use crate::port::custom::CustomTransport;
 
 /// Limit on the size of a command, in bytes. Log records may be slightly larger.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
@@ -90,6 +93,10 @@ pub struct NodeConfig {
     /// Listen on an address that other machines can reach, although there is no `tls_dir`. Everyone
     /// who reaches it can then read and change everything.
     pub insecure: bool,
+    /// Use connections of the program, and open no port. `listen` is then the address of this node
+    /// in that transport. An address has up to 255 printable ASCII characters, without spaces and
+    /// commas. The node serves no HTTP. Never together with `tls_dir` or `insecure`.
+    pub transport: Option<CustomTransport>,
 }
 
 /// Why the settings are invalid. The messages name fields of [`NodeConfig`] in backticks.
@@ -156,6 +163,14 @@ pub enum NodeConfigError {
     /// Without certificates, there is no TLS to change to.
     #[error("`tls_migrate` needs `tls_dir`")]
     NothingToMigrateTo,
+    /// There is a transport of the program, and a setting for the security of the node's own port.
+    #[error(
+        "with `transport`, the program secures all connections; leave out `tls_dir` and `insecure`"
+    )]
+    TransportAndPort,
+    /// Two nodes that run have the same transport.
+    #[error("`transport` belongs to a node that still runs; give each node its own")]
+    TransportInUse,
     /// The certificates cannot be used.
     #[error("`tls_dir`: {0}")]
     Tls(String),
@@ -172,10 +187,13 @@ pub enum NodeConfigError {
     },
 }
 
-/// The text is not an address of the form `host:port`.
+/// The text is not an address of the form `host:port`, or of the form that a transport needs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an address; use HOST:PORT")]
-pub struct AddressError(String);
+#[error("{address:?} is not an address; use {form}")]
+pub struct AddressError {
+    address: String,
+    form: &'static str,
+}
 
 impl NodeConfig {
     /// The settings of a node that waits until it is added to a running cluster. It listens on
@@ -222,7 +240,13 @@ impl NodeConfig {
             tls_dir: None,
             tls_migrate: false,
             insecure: false,
+            transport: None,
         }
+    }
+
+    /// Whether connections can prove who is at the other side.
+    pub(crate) fn authenticates(&self) -> bool {
+        self.tls_dir.is_some() || self.transport.is_some()
     }
 
     /// The settings of the core. `seed` is for its random election timeouts.
@@ -278,7 +302,8 @@ impl NodeConfig {
         let advertise = self.advertise.iter().map(|address| ("advertise", address));
         let addresses = cluster.chain(dialed).chain(advertise);
         for (field, address) in addresses.chain([("listen", &self.listen)]) {
-            check_address(address).map_err(|error| NodeConfigError::Address { field, error })?;
+            check_address(address, self.transport.is_none())
+                .map_err(|error| NodeConfigError::Address { field, error })?;
         }
         if let Some(host) = self.http_hosts.iter().find(|host| !is_host_name(host)) {
             return Err(NodeConfigError::HttpHost(host.clone()));
@@ -286,6 +311,9 @@ impl NodeConfig {
 
         if self.join && !self.cluster.is_empty() {
             return Err(NodeConfigError::FoundAndJoin);
+        }
+        if self.transport.is_some() && (self.tls_dir.is_some() || self.insecure) {
+            return Err(NodeConfigError::TransportAndPort);
         }
         if self.tls_dir.is_some() && self.insecure {
             return Err(NodeConfigError::SecureAndInsecure);
@@ -320,21 +348,30 @@ pub fn initial_members_of(config: &NodeConfig) -> NodeAddresses {
         .collect()
 }
 
-/// Checks that an address has the form `host:port`. The host may not exist.
-pub(crate) fn check_address(address: &str) -> Result<(), AddressError> {
-    let good = address.rsplit_once(':').is_some_and(|(host, port)| {
+/// Checks the form of an address, for TCP or else for a tunnel. The host may not exist.
+pub(crate) fn check_address(address: &str, uses_tcp: bool) -> Result<(), AddressError> {
+    let (is_valid, form) = if uses_tcp {
+        (is_host_and_port(address), "HOST:PORT")
+    } else {
+        let form = "1 to 255 printable ASCII characters without spaces, commas or a leading -";
+        (Tunnels::is_address(address), form)
+    };
+
+    if is_valid {
+        return Ok(());
+    }
+    let address = address.to_owned();
+    Err(AddressError { address, form })
+}
+
+fn is_host_and_port(address: &str) -> bool {
+    address.rsplit_once(':').is_some_and(|(host, port)| {
         let bracketed = host.starts_with('[') && host.ends_with(']');
         let fits = |c: char| !c.is_control() && !c.is_whitespace() && c != '/';
         // An IPv6 address contains colons. Without brackets, it is not clear where its port begins.
         let colon = !bracketed && host.contains(':');
         !host.is_empty() && !colon && host.chars().all(fits) && port.parse::<u16>().is_ok()
-    });
-
-    if good {
-        Ok(())
-    } else {
-        Err(AddressError(address.to_owned()))
-    }
+    })
 }
 
 fn is_host_name(host: &str) -> bool {
@@ -370,7 +407,7 @@ mod tests {
     #[test]
     fn an_address_has_a_host_and_a_port() {
         for good in ["127.0.0.1:7101", "[::1]:7101", "node-1.example:7101"] {
-            assert_eq!(check_address(good), Ok(()), "{good}");
+            assert_eq!(check_address(good, true), Ok(()), "{good}");
         }
         for bad in [
             "",
@@ -384,7 +421,7 @@ mod tests {
             "a b:1",
             "a\u{7}:1",
         ] {
-            let refused = check_address(bad).unwrap_err();
+            let refused = check_address(bad, true).unwrap_err();
             assert!(refused.to_string().contains("use HOST:PORT"), "{bad}");
         }
     }

@@ -13,7 +13,6 @@ use raft_node_protocol::{
 use raft_node_replica::Exit;
 use tokio::sync::{oneshot, watch};
 
-use crate::config::reachable;
 use crate::monitoring::status::ClusterView;
 use crate::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
 use crate::port::security::NodeSecurity;
@@ -33,6 +32,8 @@ pub(crate) struct Shared<P: Protocol> {
     pub(crate) monitor: SendRequest,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) local_addr: SocketAddr,
+    /// The address at which this process reaches the node.
+    pub(crate) address: String,
     pub(crate) security: Arc<NodeSecurity>,
     pub(crate) files: WatchedFiles,
     pub(crate) view: watch::Receiver<ClusterView>,
@@ -92,7 +93,8 @@ impl<P: Protocol> NodeControl<P> {
         exit.unwrap_or(Exit::RuntimeEnded)
     }
 
-    /// The address on which the node listens.
+    /// The address on which the node listens. It is `0.0.0.0:0` with a
+    /// [`transport`](crate::NodeConfig::transport) of the program.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.node.local_addr
@@ -137,8 +139,7 @@ impl<P: Protocol> NodeControl<P> {
     /// # Errors
     /// See [`NodeError`].
     pub async fn status(&self) -> Result<NodeStatus, NodeError<P::Error>> {
-        let address = reachable(self.node.local_addr).to_string();
-        let status = self.client().status(&address).await;
+        let status = self.client().status(&self.node.address).await;
         status.map_err(|why| self.not_done(&why))
     }
 

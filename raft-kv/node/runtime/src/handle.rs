@@ -59,7 +59,7 @@ impl<S: Service> Handle<S> {
         let mut options = Options::default();
         // A program may do everything with its own node. While the cluster changes to TLS, there
         // are connections without it, and they have no users.
-        if config.tls_dir.is_some() && !config.tls_migrate {
+        if config.authenticates() && !config.tls_migrate {
             options.machine.user = ADMIN.into();
         }
 
@@ -85,6 +85,7 @@ impl<S: Service> Handle<S> {
             monitor: inbox.monitor(),
             liveness,
             local_addr,
+            address: clients.address,
             security: clients.security,
             files,
             view: clients.view,

@@ -13,7 +13,6 @@ use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
     Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses, panic_message,
 };
-use tokio::net::TcpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::info;
@@ -29,15 +28,16 @@ use crate::peers::{Dialer, Peers};
 use crate::port::Port;
 use crate::port::handshake::HandshakePolicy;
 use crate::port::http::{HttpPort, ServeHttp};
-use crate::port::listen::{bind, listen};
+use crate::port::listen::Source;
 use crate::port::network::network_with;
 use crate::port::security::NodeSecurity;
 use crate::random;
 use crate::service::{MachineOf, ReplicaOf, Service};
 use crate::threads::DiskThreads;
-use crate::threads::handshakes::HandshakeThread;
+use crate::threads::handshakes;
 use crate::threads::marker_file::MarkerFile;
 use crate::threads::processor_wait::ProcessorMonitor;
+use crate::threads::runtime::RuntimeThread;
 
 /// Limit on the HTTP connections that wait to be served.
 const HTTP_WAITING_MAX: usize = 16;
@@ -109,14 +109,14 @@ pub(crate) async fn launch<S: Service>(
     let (clients, closer) = Clients::new(&config, service, &machine, connections_max);
 
     // Check the address before anything is created on the disk.
-    let socket = bind(&config).await?;
+    let source = Source::of(&config).await?;
     let loaded = load(&config, machine, storage, file_config).await?;
 
     let endpoint = Endpoint {
-        socket,
+        source,
         network,
         security,
-        http,
+        http: http.filter(|_| config.transport.is_none()),
     };
     run(&config, loaded, endpoint, Arc::new(clients), closer)
 }
@@ -152,8 +152,7 @@ async fn load<S: Service>(
 
 /// What a node needs to open its port.
 struct Endpoint<S: Service> {
-    /// See [`bind`].
-    socket: io::Result<TcpSocket>,
+    source: Source,
     network: raft_net_tcp::Config,
     security: Arc<NodeSecurity>,
     http: Option<ServeHttp<S>>,
@@ -166,11 +165,11 @@ struct Listening<S: Service> {
     http: Option<(ServeHttp<S>, mpsc::Receiver<Secured>)>,
     dialer: Dialer,
     security: Arc<NodeSecurity>,
-    handshakes: Arc<HandshakeThread>,
+    handshakes: Option<Arc<RuntimeThread>>,
 }
 
 impl<S: Service> Endpoint<S> {
-    /// Listens on the thread of the handshakes.
+    /// Starts to listen.
     fn listen(
         self,
         config: &NodeConfig,
@@ -183,12 +182,15 @@ impl<S: Service> Endpoint<S> {
                 .set_members(replica.identity().member, raft.membership());
         }
 
-        let handshakes = HandshakeThread::shared().map_err(StartError::Thread)?;
+        // The code and the streams of the program stay in its runtime.
+        let handshakes = config.transport.is_none().then(handshakes::thread);
+        let handshakes = handshakes.transpose().map_err(StartError::Thread)?;
+        let runtime = handshakes.as_ref().map(|thread| thread.runtime.clone());
         let dialer = Dialer {
             config: self.network,
             transport: self.security.transport.clone(),
             handshake: handshake_policy(replica, clients),
-            runtime: handshakes.runtime.clone(),
+            runtime: runtime.unwrap_or_else(tokio::runtime::Handle::current),
         };
         let _ = clients.dialer.set(dialer.clone());
 
@@ -196,7 +198,7 @@ impl<S: Service> Endpoint<S> {
         let (to_http, connections) = mpsc::channel(HTTP_WAITING_MAX);
         let to_http = self.http.is_some().then_some(to_http);
         Ok(Listening {
-            listener: listen(config, self.socket, &dialer, to_http)?,
+            listener: self.source.listen(config, &dialer, to_http)?,
             http: self.http.map(|serve| (serve, connections)),
             dialer,
             security: self.security,

@@ -49,13 +49,15 @@ pub use handle::{Changes, Handle};
 pub use launch::{Application, StartError};
 pub use monitoring::status::{ClusterView, Inspection, status_of_node};
 pub use peers::incoming::{decode_frame, disconnected_event};
+pub use port::custom::CustomTransport;
 pub use port::handshake::{Admits, HandshakePolicy, MAY_LACK_USERS, SharedHandshakePolicy};
 pub use port::http::{HttpPort, ServeHttp};
 pub use port::network::network;
 pub use port::security::NodeSecurity;
-pub use raft_net_tcp::BindError;
+pub use raft_net_tcp::{BindError, Remote, Tunnel};
 pub use service::{Access, Admit, ErrorOf, MachineOf, ReplicaOf, Service};
 pub use threads::disk_use::{Cached, DiskUse};
+pub use threads::runtime::RuntimeThread;
 
 /// A random number. The keys of a `RandomState` come from the operating system.
 pub(crate) fn random() -> u64 {

@@ -127,7 +127,8 @@ async fn carry_out<S: Service>(
             } else {
                 Some(find_moved_node(clients, id, &address).await)
             };
-            check_address(&address).map_err(|error| RequestError::Invalid(error.to_string()))?;
+            check_address(&address, clients.uses_tcp)
+                .map_err(|error| RequestError::Invalid(error.to_string()))?;
             MemberCommand::Update { id, address, node }
         }
         Admin::RemoveMember { id, force } => MemberCommand::Remove { id, force },
@@ -214,7 +215,8 @@ async fn find_node<S: Service>(
     id: u64,
     address: &str,
 ) -> Result<Search, NotDone> {
-    check_address(address).map_err(|error| NotDone::Refused(error.to_string()))?;
+    check_address(address, clients.uses_tcp)
+        .map_err(|error| NotDone::Refused(error.to_string()))?;
     let cluster = ClusterId(clients.observed().header.cluster);
 
     let node = match id {

@@ -68,7 +68,10 @@ impl<S: Service> LocalClients<S> {
     ) -> Self {
         Self {
             node: config.id,
-            address: reachable(local_addr).to_string(),
+            address: match config.transport {
+                Some(_) => config.listen.clone(),
+                None => reachable(local_addr).to_string(),
+            },
             clients: Arc::downgrade(clients),
             inbox: inbox.clone(),
             security: security.clone(),

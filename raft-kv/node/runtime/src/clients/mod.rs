@@ -81,6 +81,8 @@ pub(crate) struct Clients<S: Service> {
     pub(crate) unreachable_after_ticks: u64,
     /// Connects to other nodes. Set at the start, before the first request.
     pub(crate) dialer: OnceLock<Dialer>,
+    /// Whether the addresses of members are `host:port`, and not those of a custom transport.
+    uses_tcp: bool,
     backups: Arc<Backups>,
     /// Held while a command of an operator runs, so that only one runs at a time.
     operator: tokio::sync::Mutex<()>,
@@ -114,7 +116,7 @@ impl<S: Service> Clients<S> {
     ) -> (Self, Closer) {
         // Without TLS, and if access was open at the last stop, this node cannot miss any rights.
         let was_closed = was_closed(&config.data_dir);
-        let has_caught_up = config.tls_dir.is_none() && !was_closed;
+        let has_caught_up = !config.authenticates() && !was_closed;
         let has_users = S::access(service.rules(machine)).is_some();
 
         let (close, closing) = watch::channel(false);
@@ -125,6 +127,7 @@ impl<S: Service> Clients<S> {
             disk_use: DiskUse::new(config.data_dir.clone()),
             unreachable_after_ticks: ticks_in(config.election_timeout * 2),
             dialer: OnceLock::new(),
+            uses_tcp: config.transport.is_none(),
             backups: Arc::default(),
             operator: tokio::sync::Mutex::new(()),
             observed: Mutex::new(Observed {

@@ -28,7 +28,7 @@ pub(crate) async fn serve_peer(
 ) {
     // First, because the replica has to know the release before it hears anything else of this
     // boot.
-    let event = node_info(&link.hello, link.remote.ip());
+    let event = node_info(&link.hello, link.remote);
     if peers.send(QueuedPeerEvent::small(event)).await.is_err() {
         return;
     }
@@ -89,13 +89,19 @@ async fn reserve(capacity: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemapho
 }
 
 /// The release and the address that a peer's handshake contains.
-fn node_info(hello: &raft_net_tcp::Hello, remote: IpAddr) -> PeerEvent {
+fn node_info(hello: &raft_net_tcp::Hello, remote: SocketAddr) -> PeerEvent {
     let (release, address) = convert::node_info(hello);
+    let address = if remote == raft_net_tcp::Tunnel::NO_ADDRESS {
+        check_address(&address, false).is_ok().then_some(address)
+    } else {
+        peer_address(address, remote.ip())
+    };
+
     PeerEvent::NodeInfo {
         from: convert::member_from_net(&hello.identity),
         boot: Boot(hello.identity.boot),
         release,
-        address: peer_address(address, remote),
+        address,
     }
 }
 
@@ -107,7 +113,7 @@ fn peer_address(address: String, remote: IpAddr) -> Option<String> {
             Some(SocketAddr::new(remote.to_canonical(), all.port()).to_string())
         }
         // The text comes from the network, and this node will connect to it.
-        _ => check_address(&address).is_ok().then_some(address),
+        _ => check_address(&address, true).is_ok().then_some(address),
     }
 }
 

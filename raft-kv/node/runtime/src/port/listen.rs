@@ -7,13 +7,56 @@ use raft_net_tcp::{Listener, Secured};
 use tokio::net::{TcpSocket, lookup_host};
 use tokio::sync::mpsc;
 
+use super::custom::CustomTransport;
 use super::handshake::SharedHandshakePolicy;
 use super::security::check_exposure;
 use crate::config::{NodeConfig, NodeConfigError};
+use crate::launch::StartError;
 use crate::peers::Dialer;
 
 /// Limit on the connections that wait in the kernel.
 const BACKLOG: u32 = 1024;
+
+/// Where the connections of a node will come from.
+pub(crate) enum Source {
+    /// See [`bind`].
+    Socket(io::Result<TcpSocket>),
+    Program(CustomTransport),
+}
+
+impl Source {
+    pub(crate) async fn of(config: &NodeConfig) -> Result<Self, NodeConfigError> {
+        match &config.transport {
+            Some(transport) => Ok(Self::Program(transport.clone())),
+            None => bind(config).await.map(Self::Socket),
+        }
+    }
+
+    /// Starts to take connections. `http` gets those of a socket that speak HTTP.
+    pub(crate) fn listen(
+        self,
+        config: &NodeConfig,
+        dialer: &Dialer,
+        http: Option<mpsc::Sender<Secured>>,
+    ) -> Result<Listener, StartError> {
+        let transport = match self {
+            Self::Socket(socket) => return Ok(listen(config, socket, dialer, http)?),
+            Self::Program(transport) => transport,
+        };
+
+        let address = config.advertise.as_ref().unwrap_or(&config.listen);
+        dialer.handshake.announce(address.clone());
+
+        let local = dialer.handshake.clone();
+        Ok(Listener::from_tunnels(
+            transport.attach()?,
+            dialer.config.clone(),
+            dialer.transport.clone(),
+            move || local.local(),
+            SharedHandshakePolicy(dialer.handshake.clone()),
+        )?)
+    }
+}
 
 /// Reserves the address, without accepting connections. The node may need time to load its state,
 /// and clients should try others meanwhile.
@@ -21,7 +64,7 @@ const BACKLOG: u32 = 1024;
 /// # Errors
 /// Others can reach the address, and there is no TLS. The inner error means that the address cannot
 /// be used. [`listen`] reports it, after any problem with the data directory.
-pub(crate) async fn bind(config: &NodeConfig) -> Result<io::Result<TcpSocket>, NodeConfigError> {
+async fn bind(config: &NodeConfig) -> Result<io::Result<TcpSocket>, NodeConfigError> {
     let found = match lookup_host(&config.listen).await {
         Ok(found) => found,
         Err(error) => return Ok(Err(error)),
@@ -62,7 +105,7 @@ fn reserve(address: SocketAddr) -> io::Result<(SocketAddr, TcpSocket)> {
 
 /// Starts to listen. The handshakes run on their own thread. Without `http`, the listener refuses
 /// HTTP connections.
-pub(crate) fn listen(
+fn listen(
     config: &NodeConfig,
     socket: io::Result<TcpSocket>,
     dialer: &Dialer,

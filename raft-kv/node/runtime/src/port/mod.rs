@@ -1,6 +1,7 @@
 //! The one port of a node. Messages of other nodes become events of the node loop, and clients are
 //! passed to [`clients`](crate::clients).
 
+pub(crate) mod custom;
 pub(crate) mod handshake;
 pub(crate) mod http;
 pub(crate) mod listen;
@@ -20,7 +21,7 @@ use crate::clients::{Clients, socket};
 use crate::node_loop::inbox::Inbox;
 use crate::peers::incoming::serve_peer;
 use crate::service::Service;
-use crate::threads::handshakes::HandshakeThread;
+use crate::threads::runtime::RuntimeThread;
 use security::NodeSecurity;
 
 /// The open port of a node.
@@ -33,7 +34,7 @@ pub(crate) struct Port {
     http_ended: Option<oneshot::Receiver<Infallible>>,
     /// The task that looks for new certificates. Dropping this ends it.
     _reloads: JoinSet<()>,
-    _handshakes: Arc<HandshakeThread>,
+    _handshakes: Option<Arc<RuntimeThread>>,
     pub security: Arc<NodeSecurity>,
 }
 
@@ -42,7 +43,7 @@ impl Port {
     pub(crate) fn open<S: Service>(
         listener: Listener,
         http_ended: Option<oneshot::Receiver<Infallible>>,
-        handshakes: Arc<HandshakeThread>,
+        handshakes: Option<Arc<RuntimeThread>>,
         security: Arc<NodeSecurity>,
         inbox: &Inbox<S>,
         clients: &Arc<Clients<S>>,
@@ -62,7 +63,9 @@ impl Port {
 
         // Not on the thread of the node loop, which must not wait for files or certificates.
         let mut reloads = JoinSet::new();
-        reloads.spawn_on(security.clone().watch_files(), &handshakes.runtime);
+        if let Some(thread) = &handshakes {
+            reloads.spawn_on(security.clone().watch_files(), &thread.runtime);
+        }
         tokio::spawn(clients.clone().run(inbox.requests.clone()));
 
         Self {

@@ -11,13 +11,13 @@ use crate::config::NodeConfig;
 /// file stops it.
 const FILES_RESERVED: u64 = 200;
 
-/// The least time for an attempt to connect with TLS, which takes more round trips.
+/// The least time for an attempt to connect with TLS or a tunnel, which take more round trips.
 const TLS_CONNECT_MAX: Duration = Duration::from_millis(500);
 
 /// Network settings for a node. Its storage keeps at most `open_files` files open.
 pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp::Config {
     let mut net = network(config.election_timeout, config.heartbeat);
-    if config.tls_dir.is_some() {
+    if config.authenticates() {
         net.connect_timeout = net.connect_timeout.max(TLS_CONNECT_MAX);
     }
     let open_files_max = open_files_max();

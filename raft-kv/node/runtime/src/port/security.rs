@@ -1,4 +1,5 @@
-//! How a node secures its connections: with the certificates in a directory, or not at all.
+//! How a node secures its connections: with the certificates in a directory, by the transport of
+//! its program, or not at all.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -119,6 +120,15 @@ impl NodeSecurity {
         config: &NodeConfig,
         http: &'static [&'static str],
     ) -> Result<Self, NodeConfigError> {
+        if let Some(custom) = &config.transport {
+            let tunnels: Arc<dyn Transport> = Arc::new(custom.tunnels.clone());
+            // No tunnel is without a proof, so none has to be refused while access is closed.
+            return Ok(Self {
+                transport: tunnels.clone(),
+                ..Self::new(tunnels, None, config, false)
+            });
+        }
+
         match &config.tls_dir {
             Some(dir) => Self::with_tls(dir, config, http),
             None => Ok(Self::new(Arc::new(Plain), None, config, true)),
@@ -177,9 +187,9 @@ impl NodeSecurity {
         ))
     }
 
-    /// Whether the node has certificates.
+    /// Whether the node has certificates, or tunnels, which count as the same.
     pub fn uses_tls(&self) -> bool {
-        self.files.is_some()
+        self.files.is_some() || !self.transport.uses_tcp()
     }
 
     /// Whether access is closed.
@@ -296,13 +306,16 @@ impl NodeSecurity {
     pub fn unusable(&self) -> Option<String> {
         let why = match &self.files {
             Some(_) => self.own_certificate().refusal.clone()?,
-            None => self.is_closed().then(|| NEEDS_TLS.to_owned())?,
+            None => (self.is_closed() && !self.uses_tls()).then(|| NEEDS_TLS.to_owned())?,
         };
         Some(format!("clients cannot connect to this node: {why}"))
     }
 
     /// Logs who can connect to this node.
     pub fn log(&self, listen: SocketAddr) {
+        if !self.transport.uses_tcp() {
+            return info!("the program opens, accepts and secures all connections");
+        }
         if self.is_closed() && !self.uses_tls() {
             return error!("{NEEDS_TLS}");
         }
@@ -323,7 +336,7 @@ impl NodeSecurity {
     /// Looks for new certificates from time to time, and warns before the one in use ends.
     pub async fn watch_files(self: Arc<Self>) {
         let mut warned: Option<Instant> = None;
-        while self.uses_tls() {
+        while self.files.is_some() {
             if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
                 && let Some(warning) = self.end_warning()
             {

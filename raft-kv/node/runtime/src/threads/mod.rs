@@ -10,6 +10,7 @@ pub(crate) mod log;
 pub(crate) mod marker_file;
 mod on_demand;
 pub(crate) mod processor_wait;
+pub(crate) mod runtime;
 pub(crate) mod workers;
 
 use std::io;

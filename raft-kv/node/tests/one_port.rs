@@ -1,0 +1,220 @@
+//! Nodes on the port of their program, with the tunnels of the example `one_port`.
+
+#[path = "../examples/one_port/tunnel.rs"]
+mod tunnel;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::serve::ListenerExt;
+use raft_net_tcp::{Config, Dial, Identity, Local, Role, Tunnels};
+use raft_node::{CustomTransport, NodeConfig, Remote, Replicated, State, Tunnel};
+use raft_node_client::{Client, Options};
+use raft_node_protocol::{Opaque, wire};
+use tokio::net::TcpListener;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinHandle;
+
+use crate::free_ports::addresses;
+use crate::nodes::{PATIENCE, found, soon};
+
+const SECRET: &str = "secret";
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Counter(u64);
+
+impl State for Counter {
+    type Command = u64;
+    type Output = u64;
+
+    fn apply(&mut self, add: u64) -> u64 {
+        self.0 += add;
+        self.0
+    }
+}
+
+/// Starts these nodes on one port, and returns them in the same order.
+async fn program(port: String, configs: Vec<NodeConfig>) -> Vec<Replicated<Counter>> {
+    let mut app = Router::new();
+    let mut starts = Vec::new();
+    for mut config in configs {
+        let (transport, route) = tunnel::transport(SECRET);
+        config.transport = Some(transport);
+        app = app.route(config.listen.strip_prefix(&port).unwrap(), route);
+        starts.push(tokio::spawn(Replicated::<Counter>::start(config)));
+    }
+    let port = TcpListener::bind(port).await.unwrap();
+    let port = port.tap_io(|socket| drop(socket.set_nodelay(true)));
+    tokio::spawn(axum::serve(port, app).into_future());
+
+    let mut nodes = Vec::new();
+    for start in starts {
+        nodes.push(soon(start).await.unwrap().unwrap().timeout(PATIENCE));
+    }
+    nodes
+}
+
+fn runtime() -> Runtime {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(1).enable_all().build().unwrap()
+}
+
+/// Each program has a runtime of its own. Its end closes all connections without a word.
+#[test]
+fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
+    let home = tempfile::tempdir().unwrap();
+    let ports = addresses(3);
+    let start = |id: u64| {
+        let config = |group: &str| {
+            let cluster = ports
+                .iter()
+                .map(|(&id, port)| (id, format!("{port}/{group}")));
+            NodeConfig::new(id, home.path().join(format!("{group}{id}")), cluster)
+        };
+        let runtime = runtime();
+        let nodes = runtime.spawn(program(ports[&id].clone(), vec![config("a"), config("b")]));
+        (runtime, nodes)
+    };
+
+    let test = runtime();
+    let ready = |(runtime, nodes): (Runtime, JoinHandle<Vec<Replicated<Counter>>>)| {
+        (runtime, test.block_on(nodes).unwrap())
+    };
+    let add = |nodes: &[Replicated<Counter>]| {
+        [(0, 1), (1, 100)].map(|(group, add)| test.block_on(nodes[group].apply(add)).unwrap())
+    };
+
+    // At least two of the programs forward their commands to the leader.
+    let mut programs = Vec::from([1, 2, 3].map(start).map(ready));
+    for (count, (_, nodes)) in (1..).zip(&programs) {
+        assert_eq!(add(nodes), [count, 100 * count]);
+    }
+
+    let status = test.block_on(programs[0].1[0].status()).unwrap();
+    let leader = status.leader.map_or(1, |leader| leader.node);
+    drop(programs.remove(leader as usize - 1));
+    assert_eq!(add(&programs[0].1), [4, 400]);
+
+    let (_runtime, nodes) = ready(start(leader));
+    assert_eq!(add(&nodes), [5, 500]);
+    test.block_on(nodes[0].backup(home.path().join("backup")))
+        .unwrap();
+
+    let refused = test.block_on(tunnel::open(&format!("{}/a", ports[&1]), "guess"));
+    assert!(refused.unwrap_err().to_string().contains("401"));
+}
+
+/// Tunnels to a node, whose program says that they come from `caller`. They lead to `callee`.
+fn tunnels(node: &CustomTransport, caller: Remote, callee: Remote) -> Tunnels {
+    let node = node.clone();
+    Tunnels::new(move |_| {
+        let (near, far) = tokio::io::duplex(4096);
+        node.accept(Tunnel::new(far, caller.clone()));
+        std::future::ready(Ok(Tunnel::new(near, callee.clone())))
+    })
+}
+
+#[tokio::test]
+async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
+    let home = tempfile::tempdir().unwrap();
+    let transport = CustomTransport::new(|_| async { Err(std::io::Error::other("alone")) });
+    let mut config = NodeConfig::new(1, home.path(), [(1, "one")]);
+    config.transport = Some(transport.clone());
+    let _node = soon(Replicated::<Counter>::start(config.clone()))
+        .await
+        .unwrap();
+    let user = |name: &str| Remote::User(name.into());
+
+    for (caller, is_admitted) in [
+        (user("admin"), true),
+        (user("guest"), false),
+        (Remote::Node(9), false),
+    ] {
+        let mut options = Options::default().timeout(PATIENCE);
+        options.tunnels = Some(tunnels(&transport, caller.clone(), Remote::Node(1)));
+        let client = Client::<Opaque>::connect(["one"], options).unwrap();
+        let is_confirmed = tokio::select! {
+            confirmed = client.confirm() => confirmed.is_ok(),
+            () = client.stopped() => false,
+        };
+        assert_eq!(is_confirmed, is_admitted, "{caller:?}");
+    }
+
+    // Each poses as node 2, and wants to reach node 1.
+    for (caller, callee, why) in [
+        (user("admin"), Remote::Node(1), "has to be for 2.node"),
+        (Remote::Node(3), Remote::Node(1), "has to be for 2.node"),
+        (Remote::Node(2), Remote::Node(3), "not to node 1"),
+    ] {
+        let identity = Identity {
+            node: 2,
+            ..Identity::default()
+        };
+        let network = Config {
+            connect_timeout: PATIENCE,
+            ..Config::default()
+        };
+        let dial = Dial::new(network, Role::Peer, move || {
+            Local::new(wire::PROTOCOL, identity)
+        })
+        .transport(Arc::new(tunnels(&transport, caller, callee)))
+        .expect_node(1);
+        let error = dial.connect("one").await.unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+    }
+
+    let other = tempfile::tempdir().unwrap();
+    config.data_dir = other.path().into();
+    let second = Replicated::<Counter>::start(config).await.err().unwrap();
+    assert!(
+        second.to_string().contains("give each node its own"),
+        "{second}"
+    );
+}
+
+fn count(dir: &str) -> usize {
+    std::fs::read_dir(dir).unwrap().count()
+}
+
+fn bytes_in(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir).unwrap();
+    files
+        .map(|file| file.unwrap().metadata().unwrap().len())
+        .sum()
+}
+
+/// With `--nocapture`, this prints what the nodes take.
+#[cfg(target_os = "linux")]
+#[test]
+fn idle_nodes_are_cheap() {
+    const NODES: usize = 100;
+
+    // It counts the threads of its process, so it runs in a new one.
+    if std::env::var_os("RAFT_IS_ALONE").is_none() {
+        let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
+        alone.args(["one_port::idle_nodes_are_cheap", "--exact", "--nocapture"]);
+        return assert!(alone.env("RAFT_IS_ALONE", "1").status().unwrap().success());
+    }
+
+    let home = tempfile::tempdir().unwrap();
+    let port = addresses(1)[&1].clone();
+    let dir = |group: usize| home.path().join(group.to_string());
+    let config = |group| NodeConfig::new(1, dir(group), [(1, format!("{port}/{group}"))]);
+    runtime().block_on(async {
+        let nodes = program(port.clone(), (0..NODES).map(config).collect()).await;
+        for node in &nodes {
+            assert_eq!(node.apply(1).await.unwrap(), 1);
+        }
+
+        // One for each node, and a few for the process and for checks.
+        found(async || (count("/proc/self/task") <= NODES + 10).then_some(())).await;
+        let disk = (0..NODES).map(|group| bytes_in(&dir(group))).max().unwrap();
+        assert!(disk <= 2 << 20, "{disk}");
+        let descriptors = count("/proc/self/fd");
+        assert!(descriptors <= 8 * NODES, "{descriptors}");
+
+        let threads = count("/proc/self/task");
+        println!("{threads} threads, {descriptors} descriptors, and {disk} bytes for each node");
+    });
+}

@@ -1,0 +1,174 @@
+//! Connections that the program opens and accepts itself, such as upgraded HTTP requests.
+//!
+//! The program vouches for who the other side is, and that counts like a certificate. Handshake,
+//! checksums and limits are the same as with TCP.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use async_trait::async_trait;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+
+use crate::error::{CloseReason, ConnectError};
+use crate::refusal::Refusal;
+use crate::socket::Socket;
+use crate::transport::{ANY_NODE, Certificate, Secured, Security, Transport, node_name, user_name};
+
+/// Who the other side of a [`Tunnel`] has proven to be.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Remote {
+    /// The node with this id. It cannot pose as another node.
+    Node(u64),
+    /// A node whose id is not proven, as with a secret that all nodes share. It may use any id. So
+    /// a removed node keeps its rights until the secret changes.
+    AnyNode,
+    /// The user with this name. It can only be a client.
+    User(String),
+}
+
+impl Remote {
+    /// A certificate that says the same.
+    fn certificate(&self) -> Certificate {
+        let names = match self {
+            Remote::Node(id) => vec![node_name(*id), ANY_NODE.to_owned()],
+            Remote::AnyNode => vec![ANY_NODE.to_owned()],
+            Remote::User(name) => vec![user_name(name)],
+        };
+
+        let has_any_id = *self == Remote::AnyNode;
+        let valid = names.clone();
+        let is_for = move |name: &str| {
+            valid.iter().any(|valid| valid == name) || (has_any_id && name.ends_with(ANY_NODE))
+        };
+        // No CA can be removed.
+        Certificate::new(names, is_for, watch::channel(0).1)
+    }
+}
+
+pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// A stream of bytes whose other side has proven who it is.
+pub struct Tunnel {
+    pub(crate) stream: Box<dyn ByteStream>,
+    pub(crate) remote: Remote,
+}
+
+impl Tunnel {
+    /// Used where a TCP connection has an IP address and a port.
+    pub const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+    /// Vouches that the other side of `stream` is `remote`. Call this only after it has proven
+    /// that, because nothing else checks it. Nothing else encrypts the stream either.
+    pub fn new(
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        remote: Remote,
+    ) -> Tunnel {
+        Tunnel {
+            stream: Box::new(stream),
+            remote,
+        }
+    }
+}
+
+impl fmt::Debug for Tunnel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Tunnel").field(&self.remote).finish()
+    }
+}
+
+type Opening = Pin<Box<dyn Future<Output = io::Result<Tunnel>> + Send>>;
+
+/// The [`Transport`] for tunnels. It opens them through the program, and refuses TCP connections.
+#[derive(Clone)]
+pub struct Tunnels(Arc<dyn Fn(String) -> Opening + Send + Sync>);
+
+impl Tunnels {
+    /// `open` opens a tunnel to an address. Its future is dropped if it takes too long.
+    pub fn new<F>(open: impl Fn(String) -> F + Send + Sync + 'static) -> Tunnels
+    where
+        F: Future<Output = io::Result<Tunnel>> + Send + 'static,
+    {
+        Tunnels(Arc::new(move |address| Box::pin(open(address))))
+    }
+
+    /// Whether a text can be the address of a tunnel: 1 to 255 printable ASCII characters without
+    /// spaces and commas, and no `-` at the start. Only the program knows what it means.
+    pub fn is_address(text: &str) -> bool {
+        let fits = |c: u8| c.is_ascii_graphic() && c != b',';
+        (1..=255).contains(&text.len()) && text.bytes().all(fits) && !text.starts_with('-')
+    }
+}
+
+impl fmt::Debug for Tunnels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tunnels").finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl Transport for Tunnels {
+    async fn open(&self, address: &str) -> Result<Socket, ConnectError> {
+        let failed = |why| ConnectError::Tunnel {
+            address: address.to_owned(),
+            why,
+        };
+
+        // It may come from another process.
+        if !Tunnels::is_address(address) {
+            return Err(failed("this is not an address".to_owned()));
+        }
+
+        let tunnel = (self.0)(address.to_owned()).await;
+        tunnel
+            .map(Socket::from)
+            .map_err(|error| failed(error.to_string()))
+    }
+
+    fn uses_tcp(&self) -> bool {
+        false
+    }
+
+    async fn accept(&self, socket: Socket) -> io::Result<Secured> {
+        let certificate = vouched(&socket)?.certificate();
+        Ok(secured(socket, certificate))
+    }
+
+    async fn connect(&self, socket: Socket, node: Option<u64>) -> io::Result<Secured> {
+        let remote = vouched(&socket)?;
+        let certificate = remote.certificate();
+        let message = match node {
+            Some(id) if !certificate.is_node(id) => {
+                format!("the tunnel leads to {remote:?}, and not to node {id}")
+            }
+            None if !certificate.is_any_node() => {
+                format!("the tunnel leads to {remote:?}, and not to a node")
+            }
+            _ => return Ok(secured(socket, certificate)),
+        };
+
+        let refusal = Refusal::WrongCertificate { message };
+        Err(io::Error::other(CloseReason::Refused(refusal)))
+    }
+}
+
+/// Nobody has vouched for a TCP connection.
+fn vouched(socket: &Socket) -> io::Result<&Remote> {
+    Ok(socket.vouched().ok_or(io::ErrorKind::PermissionDenied)?)
+}
+
+fn secured(socket: Socket, certificate: Certificate) -> Secured {
+    Secured {
+        stream: Box::new(socket),
+        security: Security {
+            tls: true,
+            certificate: Some(certificate),
+        },
+        http: false,
+    }
+}
