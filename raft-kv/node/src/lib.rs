@@ -36,9 +36,12 @@
 //!
 //! # Features
 //!
+//! - `database`: state machines on disk, in the module `database`.
 //! - `http`: the status page, health checks and metrics on the port of a node.
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
 
+#[cfg(feature = "database")]
+pub mod database;
 pub mod error;
 mod node;
 mod replicated;

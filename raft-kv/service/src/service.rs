@@ -68,7 +68,7 @@ impl KvService {
 }
 
 impl Service for KvService {
-    type Machine = Store;
+    type Machine = Sessions<Store>;
     type Storage = StoreStorage;
     type Connection = ConnectionWatches;
     type StreamChange = WatchChange;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 29] = [
+const LAYERS: [(&str, &[&str]); 31] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -31,7 +31,9 @@ const LAYERS: [(&str, &[&str]); 29] = [
     ("raft-node-disk", &["raft-node-replica"]),
     ("raft-node-runtime", &["raft-node-disk", "raft-node-client"]),
     ("raft-node-http", &["raft-node-runtime"]),
-    ("raft-node", &["raft-node-http"]),
+    ("raft-node-database", &["raft-node-disk"]),
+    ("raft-node", &["raft-node-database", "raft-node-http"]),
+    ("raft-sqlite", &["raft-node"]),
     // The store.
     ("raft-kv-api", &["raft-node-protocol"]),
     ("raft-kv-client", &["raft-kv-api", "raft-node-client"]),

@@ -76,7 +76,7 @@ impl Checkpoints {
         };
 
         let is_needed =
-            context.is_receiving_snapshot() || context.raft().and_then(Raft::claim).is_some();
+            context.receiving().is_some() || context.raft().and_then(Raft::claim).is_some();
         if !is_needed && store.revision() >= staged {
             context.start_job(WorkerJob::Storage(StoreJob::RemoveStaged));
         }

@@ -17,7 +17,7 @@ use raft_node_machine::Sessions;
 use raft_node_replica::fetch::Download;
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::wire::BlockId;
-use raft_node_replica::{ObjectToRead, Storage, WorkerJob};
+use raft_node_replica::{ObjectToRead, Storage, Turn, WorkerJob};
 
 use crate::data::{Catalog, DataConfig};
 use crate::history::{Archive, HistoryConfig, Keeper};
@@ -176,9 +176,16 @@ impl<M: HoldsStore> Storage for StoreStorage<M> {
         entry: &Entry,
         machine: &mut M,
         context: &mut Context<'_, M>,
-    ) -> bool {
-        self.values
-            .prepare_entry(entry, machine.store(), self.data_config, context)
+    ) -> Turn<M::Output> {
+        let store = machine.store();
+        if self
+            .values
+            .prepare_entry(entry, store, self.data_config, context)
+        {
+            Turn::Apply
+        } else {
+            Turn::Wait
+        }
     }
 
     fn set_proposer(machine: &mut M, is_proposer: bool) {
@@ -247,7 +254,11 @@ impl<M: HoldsStore> Storage for StoreStorage<M> {
         self.history.note_full(is_disk_full);
     }
 
-    fn object_to_read(&self, name: &[u8], machine: &M) -> Option<ObjectToRead<StoreObjectToRead>> {
+    fn object_to_read(
+        &mut self,
+        name: &[u8],
+        machine: &M,
+    ) -> Option<ObjectToRead<StoreObjectToRead>> {
         let object = match StoreObject::with_name(name) {
             Some(StoreObject::Items { in_memory_too }) => StoreObjectToRead::Items {
                 store: in_memory_too.then(|| Box::new(machine.store().clone())),

@@ -1,1 +1,47 @@
-//! To be written.
+//! Runs a database on disk as the state machine of a node.
+//!
+//! This crate is internal, and has no stable API. Programs use `raft-node`.
+//!
+//! Three rules hold everything together:
+//!
+//! 1. The database stores its position in the log, and the sessions, in the same transaction as
+//!    the effects of the commands.
+//! 2. The database may be *ahead* of the replica, because it contains only committed entries. The
+//!    replica then passes over the entries that it has.
+//! 3. It must not be *behind* the snapshot in the log. So a snapshot is a sync of the database and
+//!    a small file, and any image that is at least as new serves a node that lacks its state.
+//!
+//! | module | runs | job |
+//! | --- | --- | --- |
+//! | `database`, `batch`, `image` | | what a program implements |
+//! | `storage`, `proxy` | in the node loop | decide what to apply, offer and fetch; no I/O |
+//! | `host`, `records`, `loan` | on threads | use the open database |
+//! | `files` | on threads | do the jobs, and replace the files of the database |
+//! | `manifest`, `objects`, `backup` | | formats |
+
+mod backup;
+mod batch;
+mod database;
+mod engine;
+mod files;
+mod host;
+mod image;
+mod loan;
+mod manifest;
+mod objects;
+mod proxy;
+mod records;
+mod storage;
+
+pub use batch::{Batch, Command, Record};
+pub use database::{Database, Fault, Scan};
+pub use files::{DATABASE_DIR, DatabaseFiles, DatabaseWorker};
+pub use host::Host;
+pub use image::Image;
+pub use proxy::{Proxy, ReadAccess};
+pub use storage::{DatabaseStorage, Job, JobResult, Object};
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

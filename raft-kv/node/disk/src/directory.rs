@@ -101,11 +101,24 @@ pub fn load<S: StorageFiles, F: Files>(
     let mut repairs = 0;
     let mut damaged_files = Vec::new();
     loop {
-        let opened = open_with::<S, F>(files.clone(), dir, id, options.clone(), config, draw);
+        let opened = open_with::<S, F>(
+            files.clone(),
+            dir,
+            id,
+            options.clone(),
+            config.clone(),
+            draw,
+        );
         let loaded = opened.and_then(|mut directory| {
             directory.repaired = repairs > 0;
             directory.damage.clone_from(&damaged_files);
             let loaded = load_state(files, &directory, dir, machine)?;
+
+            let cluster = directory.disk.as_ref().map(|disk| disk.cluster);
+            S::start(&directory.data, cluster).map_err(|source| DirectoryError::OtherState {
+                dir: dir.to_path_buf(),
+                source,
+            })?;
 
             let cleaned = directory.log.clean_up();
             cleaned.map_err(|source| DirectoryError::Open {

@@ -58,7 +58,8 @@ pub enum DirectoryError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The state machine does not support the state in the snapshot.
+    /// The state machine does not support the state in the snapshot, or the database does not
+    /// belong to the log.
     #[error("data directory {}: {source}", dir.display())]
     OtherState {
         /// The data directory.

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 use raft_core::{Incarnation, LogId, NodeId, Raft};
 use raft_log::{FileHandle, Files, Options, SnapshotEncoder, SnapshotReader, peek_identity_with};
+use raft_node_machine::StateSnapshot;
 use raft_node_machine::backup_file::EncodedState;
 use raft_node_machine::wire::{self, RestoredState, RestoredStateHead};
-use raft_node_machine::{StateMachine, StateSnapshot};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::wire::DirectoryIdentity;
 use raft_node_replica::{InMemory, convert};
@@ -141,20 +141,21 @@ pub(crate) fn load<S: StorageFiles, F: Files>(
 
     let file = convert::snapshot_file(reader.id());
     let reader = S::prepare_restored_state(data, reader, other, machine);
-    read(file, reader, machine).map_err(|source| unreadable(dir, source))
+    let restore = |from: &mut dyn Read| S::read_restored_state(data, file.last, from, machine);
+    read(file, reader, restore).map_err(|source| unreadable(dir, source))
 }
 
 fn read(
     file: wire::SnapshotFile,
     mut reader: impl Read,
-    machine: &mut impl StateMachine,
+    restore: impl FnOnce(&mut dyn Read) -> io::Result<()>,
 ) -> io::Result<LoadedState> {
     let RestoredStateHead {
         source_cluster: _,
         source,
         initial_members,
     } = wire::read_restored_state_head(&mut reader)?;
-    machine.restore(file.last, &mut reader)?;
+    restore(&mut reader)?;
 
     // Only an attempt to read more shows whether this is the end.
     let left = io::copy(&mut reader.take(1), &mut io::sink())?;

@@ -8,12 +8,13 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use bytes::Bytes;
-use raft_core::{Incarnation, LogId};
+use raft_core::{ClusterId, Incarnation, LogId};
 use raft_log::{Failure, Files, FinishedSnapshot, SnapshotReader, Snapshots};
+use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 use raft_node_replica::fetch::Block;
 use raft_node_replica::wire::{BlockId, FetchRequest};
-use raft_node_replica::{FoundDamage, Garbage, Storage, WorkerResult};
+use raft_node_replica::{Fatal, FoundDamage, Garbage, Storage, WorkerResult};
 
 use crate::restored_state::BUFFER_BYTES;
 use crate::verify::{IntactLog, StorageFindings};
@@ -23,7 +24,7 @@ use crate::{Lane, Progress};
 #[expect(unused_variables, reason = "the defaults document their arguments")]
 pub trait StorageFiles: Storage {
     /// The settings of the files.
-    type FileConfig: Copy + Debug + Send + Sync + 'static;
+    type FileConfig: Clone + Debug + Send + Sync + 'static;
     /// The files in an open directory. Clones refer to the same ones.
     type Open<F: Files>: Clone + Send + 'static;
     /// What each thread has, to work on the files.
@@ -47,6 +48,12 @@ pub trait StorageFiles: Storage {
         incarnation: Incarnation,
         config: Self::FileConfig,
     ) -> Result<Self::Open<F>, Failure>;
+
+    /// Called when the log and its snapshot are loaded. `cluster` is the one that the log belongs
+    /// to. An error says that the files do not fit, and what to do.
+    fn start<F: Files>(data: &Self::Open<F>, cluster: Option<ClusterId>) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Lets the storage of a replica know the open files.
     fn attach<F: Files>(&mut self, data: &Self::Open<F>) {}
@@ -89,6 +96,16 @@ pub trait StorageFiles: Storage {
         machine: &mut Self::Machine,
     ) -> Box<dyn Read> {
         Box::new(BufReader::with_capacity(BUFFER_BYTES, reader))
+    }
+
+    /// Reads that state, which is the one after the entry `at`.
+    fn read_restored_state<F: Files>(
+        data: &Self::Open<F>,
+        at: LogId,
+        from: &mut dyn Read,
+        machine: &mut Self::Machine,
+    ) -> io::Result<()> {
+        machine.restore(at, from)
     }
 
     // Jobs, as the node loop sees them.
@@ -222,6 +239,8 @@ pub enum TakeError<R> {
     Io(io::Error),
     /// The storage can remove the cause, when it gets this result.
     Storage(R),
+    /// The node cannot go on.
+    Fatal(Fatal),
 }
 
 /// Stores the parts of a snapshot that this node fetches.

@@ -87,11 +87,12 @@ impl<S: StorageFiles> Task<S> {
 
 /// Runs the tasks of one thread, in their order.
 pub struct Worker<S: StorageFiles, F: Files> {
+    /// Dropped first, while `snapshots` still keeps the directory locked.
+    storage: S::Worker<F>,
     snapshots: Snapshots<F>,
     data: S::Open<F>,
     reader: ObjectReader<S, F>,
     receiver: Receiver<F>,
-    storage: S::Worker<F>,
     disk: F,
     dir: PathBuf,
 }
@@ -174,6 +175,7 @@ impl<S: StorageFiles, F: Files> Worker<S, F> {
             Ok(finished) => Ok(finished),
             Err(TakeError::Io(error)) => Err(error.to_string()),
             Err(TakeError::Storage(cause)) => return WorkerResult::NotTaken { last, cause },
+            Err(TakeError::Fatal(why)) => return WorkerResult::Fatal(why),
         };
         WorkerResult::Taken { last, finished }
     }

@@ -19,17 +19,20 @@ pub enum FileKind {
     History,
     /// The file `members`.
     Members,
+    /// The files of a database.
+    Database,
 }
 
 impl FileKind {
     /// All kinds.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Segment,
         Self::Superblock,
         Self::Snapshot,
         Self::Data,
         Self::History,
         Self::Members,
+        Self::Database,
     ];
 
     /// The word for it in metrics and in JSON.
@@ -42,6 +45,7 @@ impl FileKind {
             Self::Data => "data",
             Self::History => "history",
             Self::Members => "members",
+            Self::Database => "database",
         }
     }
 }

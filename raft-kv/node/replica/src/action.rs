@@ -372,6 +372,9 @@ pub enum Fatal {
         /// The message of the panic.
         message: String,
     },
+    /// The database has failed, or does not belong to the log. The text says what to do.
+    #[error("this node stopped because of its database: {0}")]
+    Database(String),
     /// The node loop passed an answer that the core had not asked for.
     #[error("internal error: {0}")]
     Completion(CompletionError),

@@ -36,7 +36,7 @@ pub use replica::events::{DiskEvent, FoundDamage, PeerEvent, WorkerResult, Writt
 pub use replica::persist::encode_fallback;
 pub use replica::start::{FormedDisk, Origin, REPLACE_AFTER, ReplicaConfig, ReplicaError, Start};
 pub use replica::{Replica, panic_message};
-pub use storage::{Context, InMemory, Storage};
+pub use storage::{Context, InMemory, StateOfSnapshot, Storage, Turn};
 pub use wire::PeerMessage;
 
 #[cfg(doctest)]

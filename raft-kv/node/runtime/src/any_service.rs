@@ -4,9 +4,14 @@
 //! only `admin` may use it.
 
 use std::convert::Infallible;
+use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
-use raft_node_machine::{AnyMachine, EntryReply, SessionSettings, Sessions, Validator};
+use raft_node_disk::StorageFiles;
+use raft_node_machine::{
+    AnyMachine, EntryReply, SessionSettings, Sessions, Validator, WithSessions,
+};
 use raft_node_protocol::access::{ADMIN, Caller};
 use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{
@@ -24,22 +29,48 @@ use crate::service::{Access, Admit, MachineOf, ReplicaOf, Service};
 /// Limit on the output of a command, in bytes.
 const OUTPUT_BYTES_MAX: usize = 2 << 20;
 
-/// Runs a boxed state machine, so that a node is compiled only once for all of them.
-#[derive(Debug)]
-pub struct AnyService {
+/// Runs a boxed state machine or database, so that a node is compiled only once for all of them.
+pub struct AnyService<T = InMemory<Sessions<AnyMachine>>> {
     /// Connections check commands with it, because only the node loop has the state machine.
     validator: Arc<Validator>,
+    storage: PhantomData<fn(&T)>,
+}
+
+impl<T> fmt::Debug for AnyService<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AnyService")
+    }
 }
 
 impl AnyService {
-    /// A state machine as the application of a node, without HTTP.
+    /// A state machine in memory as the application of a node, without HTTP.
     pub fn application(machine: AnyMachine) -> Application<Self> {
-        let validator = Arc::new(machine.validator());
+        let validator = machine.validator();
+        let machine = Sessions::new(machine, SessionSettings::default());
+        Self::with_storage(machine, InMemory::default(), (), validator)
+    }
+}
+
+impl<T> AnyService<T>
+where
+    T: StorageFiles<Machine: WithSessions, Output = EntryReply> + Send,
+{
+    /// Like [`application`](AnyService::application), with any storage.
+    pub fn with_storage(
+        machine: T::Machine,
+        storage: T,
+        file_config: T::FileConfig,
+        validator: Validator,
+    ) -> Application<Self> {
+        let service = Self {
+            validator: Arc::new(validator),
+            storage: PhantomData,
+        };
         Application {
-            service: Arc::new(Self { validator }),
-            machine: Sessions::new(machine, SessionSettings::default()),
-            storage: InMemory::default(),
-            file_config: (),
+            service: Arc::new(service),
+            machine,
+            storage,
+            file_config,
             open_files: 0,
             http: None,
             http2: false,
@@ -51,7 +82,7 @@ fn has_no_user(caller: &Caller) -> bool {
     caller.is_node || caller.user.is_empty()
 }
 
-impl Admit for AnyService {
+impl<T: 'static> Admit for AnyService<T> {
     type Protocol = Opaque;
     type Rules = Validator;
     type Read = Infallible;
@@ -99,9 +130,12 @@ impl Admit for AnyService {
     }
 }
 
-impl Service for AnyService {
-    type Machine = AnyMachine;
-    type Storage = InMemory<Sessions<AnyMachine>>;
+impl<T> Service for AnyService<T>
+where
+    T: StorageFiles<Machine: WithSessions, Output = EntryReply> + Send,
+{
+    type Machine = T::Machine;
+    type Storage = T;
     type Connection = ();
     type StreamChange = Infallible;
     type InFlight = Infallible;

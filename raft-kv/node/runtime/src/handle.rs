@@ -23,6 +23,7 @@ use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::any_service::AnyService;
 use crate::clients::requests::{ClientRead, LoopRequest, RequestQueue};
 use crate::config::NodeConfig;
 use crate::control::{NodeControl, NodeError, Shared};
@@ -114,6 +115,12 @@ impl<S: Service> Handle<S> {
         }
     }
 
+    /// How long a request may take, all attempts together.
+    #[must_use]
+    pub fn time_limit(&self) -> Duration {
+        self.control.timeout
+    }
+
     /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
     /// was acknowledged before. That may take as long as it takes to start the other nodes.
     ///
@@ -147,23 +154,6 @@ impl<S: Service> Handle<S> {
         F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
     {
         self.read_with(Freshness::Stale, inspect).await
-    }
-
-    /// Like [`read`](Self::read), and returns all commands that this node applies afterwards.
-    pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), HandleError<S>>
-    where
-        T: Send + 'static,
-        F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
-    {
-        let readability = self.readability.clone();
-        let inspect = |machine: &MachineOf<S>| {
-            let changes = Changes {
-                commands: Some(machine.follow()),
-                readability,
-            };
-            (inspect(machine), changes)
-        };
-        self.read(inspect).await
     }
 
     /// Reads, and tries again until it succeeds or the time is over.
@@ -276,6 +266,25 @@ impl<S: Service> Handle<S> {
         let done = spawn_blocking(work).await;
         let done = done.map_err(|error| self.not_done(&error))?;
         done.map_err(|error| self.not_done(&error))
+    }
+}
+
+impl Handle<AnyService> {
+    /// Like [`read`](Self::read), and returns all commands that this node applies afterwards.
+    pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), NodeError>
+    where
+        T: Send + 'static,
+        F: FnOnce(&MachineOf<AnyService>) -> T + Send + 'static,
+    {
+        let readability = self.readability.clone();
+        let inspect = |machine: &MachineOf<AnyService>| {
+            let changes = Changes {
+                commands: Some(machine.follow()),
+                readability,
+            };
+            (inspect(machine), changes)
+        };
+        self.read(inspect).await
     }
 }
 

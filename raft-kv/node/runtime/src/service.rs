@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use raft_node_disk::StorageFiles;
-use raft_node_machine::{EntryReply, Hosted, Sessions};
+use raft_node_machine::{EntryReply, WithSessions};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{
@@ -24,7 +24,7 @@ use crate::clients::response::PreparedResponse;
 use crate::monitoring::{Figure, Gauge, StateSize};
 
 /// The replicated state of a node: the state machine inside its sessions.
-pub type MachineOf<S> = Sessions<<S as Service>::Machine>;
+pub type MachineOf<S> = <S as Service>::Machine;
 /// The replica of a node.
 pub type ReplicaOf<S> = Replica<<S as Service>::Storage, ClientWrite<S>, ClientRead<S>>;
 /// Why a request to a node has failed.
@@ -99,8 +99,8 @@ pub trait Admit: Debug + Send + Sync + Sized + 'static {
 /// The node loop and all connections share it. The functions that get the state run in the node
 /// loop, and must not wait.
 pub trait Service: Admit {
-    /// The state machine, without its sessions.
-    type Machine: Hosted<Output = Encoded>;
+    /// The state machine, with its sessions.
+    type Machine: WithSessions;
     /// What the state keeps beside its snapshot.
     type Storage: StorageFiles<Machine = MachineOf<Self>, Output = EntryReply> + Send;
     /// The streams of one connection. It is dropped when the connection ends.

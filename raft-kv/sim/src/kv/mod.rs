@@ -32,7 +32,7 @@ use raft_kv_service::reads::{StoreRead, read_store};
 use raft_kv_service::{KvService, status};
 use raft_kv_store::{Settings, Store};
 use raft_net_tcp::Frame;
-use raft_node_machine::{EntryReply, SessionSettings, Sessions};
+use raft_node_machine::{EntryReply, SessionSettings, Sessions, WithSessions};
 use raft_node_replica::{NotDone, WriteFailure};
 use raft_node_runtime::{Inspection, for_command, status_of_node};
 
@@ -351,7 +351,11 @@ impl App for Kv {
         let store = &inspection.replica.machine().inner;
         let header = status::header(&inspection.replica.view(), store);
         let mut node = status_of_node(inspection);
-        node.hashes = store.hashes().map(|(at, hash)| (at.0, hash)).collect();
+        node.hashes = store
+            .hashes()
+            .into_iter()
+            .map(|(at, hash)| (at.0, hash))
+            .collect();
         status::add_store(&mut node, store, 0, 0);
 
         let body = Ok(Reply::Status(Box::new(node)));

@@ -6,6 +6,7 @@
 //! reply. The sessions are part of the replicated state, and of its snapshots.
 
 mod image;
+mod pieces;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -54,6 +55,19 @@ pub struct Sessions<S> {
     compared: Arc<OnceLock<(Index, u64)>>,
     /// Set by the first call of [`follow`](Self::follow).
     changes: OnceLock<broadcast::Sender<AppliedCommand>>,
+}
+
+/// A state machine with its sessions, as a node runs it.
+pub trait WithSessions: Hosted<Output = EntryReply> {
+    /// How many sessions are open.
+    fn session_count(&self) -> usize;
+
+    /// Hashes of the state after some of the last entries, ascending.
+    fn hashes(&self) -> Vec<(Index, u64)>;
+
+    /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
+    /// replies may contain values that were deleted long ago.
+    fn backup(&self) -> Self::Image;
 }
 
 /// A command that the state machine has applied.
@@ -172,12 +186,6 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         self.table.known(sender)
     }
 
-    /// How many sessions are open.
-    #[must_use]
-    pub fn session_count(&self) -> usize {
-        self.table.len()
-    }
-
     /// About how many bytes the replies take that are kept for retries.
     #[must_use]
     pub fn kept_reply_bytes(&self) -> u64 {
@@ -189,18 +197,6 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     #[must_use]
     pub fn state_hash(&self) -> u64 {
         whole_hash(self.applied, self.table.hash(), self.machine.state_hash())
-    }
-
-    /// Hashes of the state after some of the last entries, ascending. If the state machine has a
-    /// cheap hash, the last one is of the state as it is.
-    pub fn hashes(&self) -> impl Iterator<Item = (Index, u64)> + use<S> {
-        let mut hashes: BTreeMap<Index, u64> = self.compared.get().copied().into_iter().collect();
-        // Without a cheap hash, there are only those of comparisons.
-        if self.machine.state_hash() != 0 {
-            hashes.extend(self.recent_hashes.iter().copied());
-            hashes.insert(self.applied, self.state_hash());
-        }
-        hashes.into_iter()
     }
 
     /// Hashes the state for a comparison. This may take long, so a thread does it.
@@ -253,12 +249,6 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         image::read_tag(from, S::SNAPSHOT_TAG)
     }
 
-    /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
-    /// replies may contain values that were deleted long ago.
-    pub fn backup(&self) -> SessionsImage<S::Image> {
-        self.image_with(Table::new(self.table.settings()))
-    }
-
     fn image_with(&self, table: Table) -> SessionsImage<S::Image> {
         SessionsImage {
             table,
@@ -289,18 +279,58 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         );
     }
 
+    /// Applies the command in an entry. `apply` stands in for the state machine, and is not called
+    /// if the sessions know the reply.
+    ///
+    /// # Errors
+    /// This release cannot apply the command, or an error of `apply`.
+    pub fn apply_with(
+        &mut self,
+        at: LogId,
+        payload: &Bytes,
+        apply: impl FnOnce(&mut S, Sender<'_>, &Bytes) -> Result<Encoded, ApplyError>,
+    ) -> Result<EntryReply, ApplyError> {
+        self.assert_next(at.index);
+
+        let halt = |why: &dyn fmt::Display| ApplyError(format!("entry {at}: {why}"));
+        let header = wire::command_header(payload).map_err(|error| halt(&error))?;
+        // Checked before the rest is decoded, because only this header is the same in all formats.
+        if header.format > COMMAND_FORMAT_MAX {
+            return Err(halt(&format_args!(
+                "its command has format {}, but this release supports up to {COMMAND_FORMAT_MAX}; start a newer release",
+                header.format
+            )));
+        }
+
+        // A leader should never have appended it.
+        let in_force = self.machine.version();
+        if header.cluster_version > in_force {
+            return Err(halt(&format_args!(
+                "its command needs cluster version {}, and {in_force} is in force; a member runs a release that is too new for this cluster",
+                header.cluster_version
+            )));
+        }
+
+        let (sender, command) = wire::split_command(payload).map_err(|error| halt(&error))?;
+        let reply = self.apply_once(at, sender, command, apply)?;
+        // Only after success. A node that stops here has not applied the entry.
+        self.advance(at.index);
+        Ok(reply)
+    }
+
     /// Applies a command at an index, unless its session knows it.
     fn apply_once(
         &mut self,
         at: LogId,
         sender: Sender<'_>,
         command: Option<Bytes>,
+        apply: impl FnOnce(&mut S, Sender<'_>, &Bytes) -> Result<Encoded, ApplyError>,
     ) -> Result<EntryReply, ApplyError> {
         let numbers = sender.numbers;
         let command = match (command, numbers.session) {
             // A leader's own command. It needs no session, because applying it twice does no harm.
             (Some(command), 0) => {
-                return Ok(EntryReply::Machine(self.run(at, sender.user, &command)?));
+                return Ok(EntryReply::Machine(self.run(sender, &command, apply)?));
             }
             (Some(command), _) => command,
             // A command without content is not for the state machine.
@@ -310,7 +340,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         Ok(match self.table.begin_command(at.index.0, sender) {
             Verdict::Known(reply) => reply,
             Verdict::Fresh => {
-                let reply = self.run(at, sender.user, &command)?;
+                let reply = self.run(sender, &command, apply)?;
                 self.table.keep(numbers, &reply);
                 EntryReply::Machine(reply)
             }
@@ -337,9 +367,14 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     }
 
     /// Passes a command to the state machine.
-    fn run(&mut self, at: LogId, user: &[u8], command: &Bytes) -> Result<Encoded, ApplyError> {
+    fn run(
+        &mut self,
+        sender: Sender<'_>,
+        command: &Bytes,
+        apply: impl FnOnce(&mut S, Sender<'_>, &Bytes) -> Result<Encoded, ApplyError>,
+    ) -> Result<Encoded, ApplyError> {
         let needed_users = self.machine.needs_users();
-        let reply = self.machine.apply_for(at, user, command)?;
+        let reply = apply(&mut self.machine, sender, command)?;
 
         // The replies of a session without an owner would be available to the first user who names
         // it.
@@ -367,33 +402,12 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     type Output = EntryReply;
 
     fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<EntryReply, ApplyError> {
-        self.assert_next(at.index);
+        let apply = |machine: &mut S, sender: Sender<'_>, command: &Bytes| {
+            machine.apply_for(at, sender.user, command)
+        };
+        let reply = self.apply_with(at, payload, apply)?;
 
-        let halt = |why: &dyn fmt::Display| ApplyError(format!("entry {at}: {why}"));
-        let header = wire::command_header(payload).map_err(|error| halt(&error))?;
-        // Checked before the rest is decoded, because only this header is the same in all formats.
-        if header.format > COMMAND_FORMAT_MAX {
-            return Err(halt(&format_args!(
-                "its command has format {}, but this release supports up to {COMMAND_FORMAT_MAX}; start a newer release",
-                header.format
-            )));
-        }
-
-        // A leader should never have appended it.
-        let in_force = self.machine.version();
-        if header.cluster_version > in_force {
-            return Err(halt(&format_args!(
-                "its command needs cluster version {}, and {in_force} is in force; a member runs a release that is too new for this cluster",
-                header.cluster_version
-            )));
-        }
-
-        let (sender, command) = wire::split_command(payload).map_err(|error| halt(&error))?;
-        let reply = self.apply_once(at, sender, command)?;
-        // Only after success. A node that stops here has not applied the entry.
-        self.advance(at.index);
-
-        // After `advance`, because the hash includes the applied index.
+        // Afterwards, because the hash includes the applied index.
         if reply == EntryReply::Session(SessionReply::Hashed) {
             self.hash_for_comparison();
         }
@@ -455,6 +469,27 @@ impl<S: Hosted<Output = Encoded>> Hosted for Sessions<S> {
     fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
         self.machine
             .prefetch(&mut commands.filter_map(wire::operation_in));
+    }
+}
+
+impl<S: Hosted<Output = Encoded>> WithSessions for Sessions<S> {
+    fn session_count(&self) -> usize {
+        self.table.len()
+    }
+
+    /// If the state machine has a cheap hash, the last one is of the state as it is.
+    fn hashes(&self) -> Vec<(Index, u64)> {
+        let mut hashes: BTreeMap<Index, u64> = self.compared.get().copied().into_iter().collect();
+        // Without a cheap hash, there are only those of comparisons.
+        if self.machine.state_hash() != 0 {
+            hashes.extend(self.recent_hashes.iter().copied());
+            hashes.insert(self.applied, self.state_hash());
+        }
+        hashes.into_iter().collect()
+    }
+
+    fn backup(&self) -> Self::Image {
+        self.image_with(Table::new(self.table.settings()))
     }
 }
 

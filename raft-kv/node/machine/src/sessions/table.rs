@@ -514,12 +514,33 @@ impl Table {
     /// Writes the settings and all sessions for a snapshot after the entry `applied`. Equal tables
     /// give equal bytes.
     pub(super) fn write_to(&self, applied: Index, out: &mut dyn io::Write) -> io::Result<()> {
-        let head = (applied.0, self.settings, self.map.len() as u64, self.hash());
-        out.write_all(&[SNAPSHOT_VERSION])?;
-        write_packed(&head, out)?;
+        self.write_head(applied, out)?;
         self.map
             .values()
             .try_for_each(|session| write_packed(&**session, out))
+    }
+
+    /// Writes what comes before the sessions.
+    pub(super) fn write_head(&self, applied: Index, out: &mut dyn io::Write) -> io::Result<()> {
+        let head = (applied.0, self.settings, self.map.len() as u64, self.hash());
+        out.write_all(&[SNAPSHOT_VERSION])?;
+        write_packed(&head, out)
+    }
+
+    /// Writes one session. Writes nothing if it is not open.
+    pub(super) fn write_session(&self, id: SessionId, out: &mut dyn io::Write) -> io::Result<()> {
+        let session = self.map.get(&id);
+        session.map_or(Ok(()), |session| write_packed(&**session, out))
+    }
+
+    pub(super) fn contains(&self, id: SessionId) -> bool {
+        self.map.contains_key(&id)
+    }
+
+    /// The sessions that an entry after this one has opened or used.
+    pub(super) fn used_after(&self, index: Index) -> impl Iterator<Item = SessionId> {
+        let of_users = self.users.map.values();
+        of_users.flat_map(move |of_user| of_user.by_use.range(index.0 + 1..).map(|(_, &id)| id))
     }
 
     /// Reads what [`write_to`](Self::write_to) has written, and nothing after it.

@@ -67,7 +67,7 @@ impl FetchServer {
         &mut self,
         to: MemberId,
         request: FetchRequest,
-        storage: &S,
+        storage: &mut S,
         machine: &S::Machine,
         local: &LocalNode,
         out: &mut impl Outbox<Storage = S>,
@@ -127,7 +127,7 @@ impl FetchServer {
 /// None if the node cannot tell now whether it has blocks of the object.
 fn object_to_read<S: Storage>(
     name: &[u8],
-    storage: &S,
+    storage: &mut S,
     machine: &S::Machine,
     local: &LocalNode,
 ) -> Option<ObjectToRead<S::Object>> {

@@ -60,6 +60,10 @@ pub(crate) struct LocalNode {
     leaderless_ticks: u32,
     /// Whether the node has stopped, or failed. Then all events are ignored.
     pub(crate) stopped: bool,
+    /// Whether clients cannot connect.
+    pub(crate) is_port_unusable: bool,
+    /// Whether the storage cannot serve them.
+    pub(crate) is_storage_unusable: bool,
 }
 
 impl LocalNode {
@@ -80,6 +84,8 @@ impl LocalNode {
             ticks: 0,
             leaderless_ticks: 0,
             stopped: false,
+            is_port_unusable: false,
+            is_storage_unusable: false,
         }
     }
 
@@ -114,6 +120,14 @@ impl LocalNode {
     /// The role in the cluster. A node that belongs to none is a follower.
     pub(crate) fn role(&self) -> RoleName {
         self.raft().map_or(RoleName::Follower, Raft::role)
+    }
+
+    /// Tells the core whether clients cannot use this node, for either reason.
+    pub(crate) fn report_unusable(&mut self) {
+        let is_unusable = self.is_port_unusable || self.is_storage_unusable;
+        if let Some(core) = self.raft_mut() {
+            core.set_unusable(is_unusable);
+        }
     }
 
     /// Passes the time to the core, or to the bootstrap.

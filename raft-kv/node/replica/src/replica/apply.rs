@@ -11,7 +11,7 @@ use raft_node_machine::{Hosted, StateMachine};
 use super::Replica;
 use crate::parts::announcer::announce_members;
 use crate::parts::unapplied::Task;
-use crate::{Action, Fatal, Storage};
+use crate::{Action, Fatal, Storage, Turn};
 
 /// The number of commands that the state machine can prefetch together.
 const PREFETCHED: usize = 32;
@@ -54,10 +54,16 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
             for entry in entries {
                 let (storage, machine, mut context) = self.storage_in_context();
-                if !storage.prepare_entry(entry, machine, &mut context) {
-                    break 'time;
-                }
-                if let Err(fatal) = self.apply_entry(entry) {
+                let applied = match storage.prepare_entry(entry, machine, &mut context) {
+                    Turn::Wait => break 'time,
+                    Turn::Stop(fatal) => Err(fatal),
+                    Turn::Apply => self.apply_entry(entry),
+                    Turn::Applied(output) => {
+                        self.pass_entry(entry, output);
+                        Ok(())
+                    }
+                };
+                if let Err(fatal) = applied {
                     self.fail(fatal);
                     return count;
                 }
@@ -87,11 +93,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
     fn apply_entry(&mut self, entry: &Entry) -> Result<(), Fatal> {
         let at = entry.id;
-        assert!(
-            at.index == self.local.applied.next(),
-            "entry {at} was handed out to apply after {}",
-            self.local.applied
-        );
+        self.assert_next(at);
 
         let is_proposer = at.term == self.local.term() && self.local.role() == RoleName::Leader;
         S::set_proposer(&mut self.machine, is_proposer);
@@ -99,16 +101,40 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let output = match &entry.payload {
             // Skipping the entry would make this replica differ from the others.
             Payload::Command(command) => Some(apply(&mut self.machine, at, command)?),
-            Payload::Noop => {
+            Payload::Noop | Payload::Membership(_) => {
                 self.machine.skip(at);
-                None
-            }
-            Payload::Membership(membership) => {
-                self.machine.skip(at);
-                announce_members(at.index, membership, &mut self.actions);
                 None
             }
         };
+        self.on_applied(entry, output);
+        Ok(())
+    }
+
+    /// Passes an entry that the storage has applied.
+    fn pass_entry(&mut self, entry: &Entry, output: Option<S::Output>) {
+        self.assert_next(entry.id);
+        self.machine.skip(entry.id);
+
+        // The client tries again, and gets the output from its session.
+        if output.is_none() {
+            self.writes.give_up(entry.id.index, &mut self.actions);
+        }
+        self.on_applied(entry, output);
+    }
+
+    fn assert_next(&self, at: LogId) {
+        assert!(
+            at.index == self.local.applied.next(),
+            "entry {at} was handed out to apply after {}",
+            self.local.applied
+        );
+    }
+
+    fn on_applied(&mut self, entry: &Entry, output: Option<S::Output>) {
+        let at = entry.id;
+        if let Payload::Membership(membership) = &entry.payload {
+            announce_members(at.index, membership, &mut self.actions);
+        }
 
         self.local.applied = at.index;
         self.local.applied_term = at.term;
@@ -118,7 +144,6 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             self.actions
                 .push_back(Action::Written { waiter, at, output });
         }
-        Ok(())
     }
 }
 

@@ -16,7 +16,7 @@ use super::Replica;
 use crate::bootstrap::NodeAddresses;
 use crate::parts::{Outbox, strangers};
 use crate::wire::{BlockId, FetchRequestId, PeerMessage, PingMessage};
-use crate::{Exit, Notice, Storage, convert};
+use crate::{Exit, Fatal, Notice, Storage, convert};
 
 /// An event from a connection of another node. `from` is the node that its handshake named.
 pub enum PeerEvent {
@@ -140,6 +140,8 @@ pub enum WorkerResult<S: Storage> {
     /// The snapshot that the log refers to cannot be restored.
     NotRestored(String),
     Storage(S::JobResult),
+    /// A job of the storage has failed, and the node cannot go on.
+    Fatal(Fatal),
     /// The file `members` could not be written, for example because the disk is full.
     MembersNotRecorded {
         at: Index,
@@ -233,6 +235,7 @@ impl<S: Storage> WorkerResult<S> {
                 return Ok(Some(replica.snapshot_restored(last, machine)));
             }
             Self::Storage(result) => replica.on_storage_result(result),
+            Self::Fatal(why) => return Err(Exit::Fatal(why)),
             Self::MembersNotRecorded { at, membership, .. } => {
                 replica
                     .damage
@@ -281,9 +284,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// Whether clients cannot connect to this node. Then a leader transfers leadership to a voter
     /// that they can use.
     pub fn set_unusable(&mut self, unusable: bool) {
-        if let Some(core) = self.local.raft_mut() {
-            core.set_unusable(unusable);
-        }
+        self.local.is_port_unusable = unusable;
+        self.local.report_unusable();
     }
 
     /// Sets for how many ticks a disk operation has held up requests without any progress. See

@@ -35,7 +35,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         self.fetch_server.respond(
             to,
             request,
-            &self.storage,
+            &mut self.storage,
             &self.machine,
             &self.local,
             &mut self.actions,
@@ -100,9 +100,9 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             &mut self.actions,
         );
 
-        if let Some(ended) = self
-            .receiver
-            .poll(&self.machine, &self.local, &mut self.actions)
+        if let Some(ended) =
+            self.receiver
+                .poll(&self.storage, &self.machine, &self.local, &mut self.actions)
         {
             self.on_repair_snapshot(ended);
         }

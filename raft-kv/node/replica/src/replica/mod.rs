@@ -161,7 +161,10 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         match effect {
             Effect::Send(envelope) => self.actions.send_envelope(envelope),
             Effect::Persist(job) => self.on_persist(job),
-            Effect::Apply(job) => self.unapplied.push(Task::Apply(job.entries)),
+            Effect::Apply(job) => {
+                self.storage.on_committed(&job.entries);
+                self.unapplied.push(Task::Apply(job.entries));
+            }
             Effect::FetchLog(job) => self.actions.push_back(Action::Fetch(job)),
             Effect::TakeSnapshot(snapshot) => self.unapplied.push(Task::TakeSnapshot(snapshot)),
             Effect::SendSnapshot(envelope) => {

@@ -29,7 +29,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         // once.
         self.local.role() == RoleName::Leader
             && (self.backlog.is_log_busy(&self.local)
-                || !self.unapplied.is_empty()
+                || (!self.unapplied.is_empty() && !S::APPLIES_IN_BACKGROUND)
                 || self.storage.is_behind())
     }
 

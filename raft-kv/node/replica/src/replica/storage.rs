@@ -56,7 +56,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let context = Context {
             local: &mut self.local,
             outputs: &mut self.actions,
-            is_receiving_snapshot: self.receiver.is_receiving(),
+            receiving: self.receiver.receiving(),
         };
         (&mut self.storage, &mut self.machine, context)
     }

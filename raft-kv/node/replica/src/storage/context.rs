@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use raft_core::{ClusterId, Index, LogId, MemberId, Raft};
 
 use super::Storage;
-use crate::parts::local_node::{LocalNode, sources};
+use crate::parts::local_node::{LocalNode, Phase, sources};
 use crate::{Action, Notice, WorkerJob};
 
 /// The replica, as its [`Storage`] sees it.
 pub struct Context<'a, S: Storage> {
     pub(crate) local: &'a mut LocalNode,
     pub(crate) outputs: &'a mut dyn Outputs<S>,
-    pub(crate) is_receiving_snapshot: bool,
+    pub(crate) receiving: Option<(LogId, &'a [MemberId])>,
 }
 
 /// The queue of actions, without the types of the waiters.
@@ -62,9 +62,19 @@ impl<S: Storage> Context<'_, S> {
         self.local.raft()
     }
 
-    /// Whether the node is fetching a snapshot.
-    pub fn is_receiving_snapshot(&self) -> bool {
-        self.is_receiving_snapshot
+    /// Whether the disk has recorded the cluster.
+    pub fn is_cluster_durable(&self) -> bool {
+        matches!(&self.local.phase, Phase::Formed(member) if member.durable)
+    }
+
+    /// The last entry of the snapshot that the node is fetching, and the members that have it.
+    pub fn receiving(&self) -> Option<(LogId, &[MemberId])> {
+        self.receiving
+    }
+
+    /// This node.
+    pub fn me(&self) -> MemberId {
+        self.local.me()
     }
 
     /// The members to ask for something that this node lacks, the preferred one first.
@@ -87,6 +97,12 @@ impl<S: Storage> Context<'_, S> {
     /// Reports something to log.
     pub fn notify(&mut self, notice: Notice) {
         self.outputs.notify(notice);
+    }
+
+    /// Whether the storage cannot serve clients. Then a leader transfers leadership.
+    pub fn set_unusable(&mut self, is_unusable: bool) {
+        self.local.is_storage_unusable = is_unusable;
+        self.local.report_unusable();
     }
 
     /// See [`Raft::request_snapshot`].

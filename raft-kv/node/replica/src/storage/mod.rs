@@ -11,14 +11,39 @@ use std::fmt::Debug;
 use std::iter;
 
 use bytes::Bytes;
-use raft_core::{Entry, Index};
+use raft_core::{Entries, Entry, Index, LogId};
 use raft_node_machine::Hosted;
 
 use crate::fetch::Download;
 use crate::wire::BlockId;
-use crate::{ObjectToRead, WorkerJob};
+use crate::{Fatal, ObjectToRead, WorkerJob};
 pub use context::Context;
 pub use in_memory::InMemory;
+
+/// What happens with the next committed entry.
+#[derive(Debug)]
+pub enum Turn<O> {
+    /// The state machine applies it now.
+    Apply,
+    /// It waits for a job of the storage.
+    Wait,
+    /// The storage has applied it, with this output. None if it is no command, or if its output is
+    /// not known here.
+    Applied(Option<O>),
+    /// The node cannot go on.
+    Stop(Fatal),
+}
+
+/// Whether a storage can continue after a snapshot whose file has arrived.
+#[derive(Debug)]
+pub enum StateOfSnapshot {
+    /// Yes, also after a crash.
+    Present,
+    /// The storage is fetching what it lacks. The number rises with its progress.
+    Coming(u64),
+    /// It has tried that in vain.
+    Unavailable { why: String, is_full: bool },
+}
 
 /// The decisions about the files that a state keeps beside its snapshot. The defaults are those of
 /// a state without such files.
@@ -38,6 +63,9 @@ pub trait Storage: Debug + Sized + 'static {
     type Object: Send;
     /// A copy of the state, whose parts need not be fetched for a snapshot.
     type Base: Send;
+
+    /// Whether another thread applies the entries. Then a leader takes requests meanwhile.
+    const APPLIES_IN_BACKGROUND: bool = false;
 
     /// Whether this state has files beside its snapshot.
     fn has_files(machine: &Self::Machine) -> bool {
@@ -82,6 +110,10 @@ pub trait Storage: Debug + Sized + 'static {
 
     // Applying.
 
+    /// These entries are committed, and will get their [turn](Self::prepare_entry) unless a
+    /// snapshot covers them before.
+    fn on_committed(&mut self, entries: &Entries) {}
+
     /// Whether the next entry has to wait for a job. `ticks` is the time since the start.
     fn delays_apply(&self, ticks: u64) -> bool {
         false
@@ -90,14 +122,14 @@ pub trait Storage: Debug + Sized + 'static {
     /// Called before a batch of entries is applied.
     fn prepare_entries(&mut self) {}
 
-    /// Returns whether an entry can be applied now. If not, starts the jobs that it waits for.
+    /// Decides on the next entry, and starts the jobs that it waits for.
     fn prepare_entry(
         &mut self,
         entry: &Entry,
         machine: &mut Self::Machine,
         context: &mut Context<'_, Self>,
-    ) -> bool {
-        true
+    ) -> Turn<Self::Output> {
+        Turn::Apply
     }
 
     /// Whether this node has proposed the entry that is applied next, and so answers its client.
@@ -136,6 +168,12 @@ pub trait Storage: Debug + Sized + 'static {
 
     // Receiving snapshots.
 
+    /// Asked before the file of the snapshot in [`Context::receiving`] is completed. The node does
+    /// not acknowledge a snapshot until its state is present.
+    fn state_of_snapshot(&self, last: LogId) -> StateOfSnapshot {
+        StateOfSnapshot::Present
+    }
+
     /// The copy for the thread that finds out which parts of a snapshot this node lacks.
     fn base(machine: &Self::Machine) -> Option<Self::Base> {
         None
@@ -160,7 +198,7 @@ pub trait Storage: Debug + Sized + 'static {
     /// The object with a name that is not that of an [`Object`](crate::objects::Object). None if
     /// the node cannot tell now whether it has blocks of it.
     fn object_to_read(
-        &self,
+        &mut self,
         name: &[u8],
         machine: &Self::Machine,
     ) -> Option<ObjectToRead<Self::Object>> {

@@ -221,7 +221,9 @@ fn is_replaced<S: Service>(parts: &Parts<S>, found: &FoundDamage) -> bool {
             !in_use.iter().any(|path| path.ends_with(&found.name))
         }
         FileKind::Snapshot => parts.reader.snapshot().map(convert::snapshot_file) != found.snapshot,
-        FileKind::Data | FileKind::History => parts.replica.storage().is_repaired(found),
+        FileKind::Data | FileKind::History | FileKind::Database => {
+            parts.replica.storage().is_repaired(found)
+        }
         FileKind::Superblock | FileKind::Members => false,
     }
 }

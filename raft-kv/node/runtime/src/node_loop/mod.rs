@@ -31,6 +31,7 @@ use std::time::Duration;
 use raft_core::ProposalId;
 use raft_log::Reader;
 use raft_node_disk::{Task, WatchedFiles};
+use raft_node_machine::WithSessions;
 use raft_node_protocol::{Header, Readability};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::{Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage};

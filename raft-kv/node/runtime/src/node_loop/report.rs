@@ -2,7 +2,7 @@
 
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use raft_node_disk::StorageFiles;
-use raft_node_machine::StateMachine;
+use raft_node_machine::{StateMachine, WithSessions};
 use raft_node_protocol::{LeaderHint, NodeStatus, Readability, days_until};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::unstarted::{UNSTARTED, started_members};
@@ -185,7 +185,11 @@ impl<S: Service> NodeLoop<S> {
     pub(super) fn status(&self) -> NodeStatus {
         let mut node = status_of_node(&self.inspection());
         let machine = self.parts.replica.machine();
-        node.hashes = machine.hashes().map(|(at, hash)| (at.0, hash)).collect();
+        node.hashes = machine
+            .hashes()
+            .into_iter()
+            .map(|(at, hash)| (at.0, hash))
+            .collect();
         self.parts.clients.service.add_status(&mut node, machine);
         node
     }

@@ -1,7 +1,7 @@
 //! Fetches a snapshot: first its file, and then those of the parts that it lists which this node
 //! lacks. A leader has announced it, or a repair needs it.
 
-use raft_core::{Index, MemberId, NodeId, Raft, Term};
+use raft_core::{Index, LogId, MemberId, NodeId, Raft, Term};
 use raft_log::FinishedSnapshot;
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 
@@ -11,7 +11,7 @@ use crate::objects::{Object, snapshot_blocks};
 use crate::parts::snapshots::Snapshots;
 use crate::parts::{LocalNode, Outbox};
 use crate::wire::{PeerMessage, SnapshotMessage, SnapshotProgress};
-use crate::{Received, Storage, WorkerJob, Written};
+use crate::{Received, StateOfSnapshot, Storage, WorkerJob, Written};
 
 /// The snapshot that is being fetched.
 #[derive(Debug)]
@@ -29,6 +29,8 @@ struct Receiving {
     writing: Option<usize>,
     /// The number of blocks that are written.
     written: u64,
+    /// The progress of a storage that fetches its state by itself.
+    storage_steps: u64,
     /// When the snapshot was last announced, or blocks were written, in ticks since the start.
     active_at: u64,
     replay: Replay,
@@ -65,6 +67,21 @@ pub(crate) struct NotReceived {
     progress: SnapshotProgress,
 }
 
+impl NotReceived {
+    fn not_stored(why: String, is_full: bool) -> Self {
+        let progress = if is_full {
+            SnapshotProgress::DiskFull
+        } else {
+            SnapshotProgress::NotStored
+        };
+        Self {
+            why,
+            silent: Vec::new(),
+            progress,
+        }
+    }
+}
+
 impl Receiving {
     /// Whether these blocks complete the file.
     fn is_end_of_file(&self, blocks: &[Block]) -> bool {
@@ -97,8 +114,10 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
-    pub(crate) fn is_receiving(&self) -> bool {
-        self.receiving.is_some()
+    /// The last entry of the snapshot that is being fetched, and its sources.
+    pub(crate) fn receiving(&self) -> Option<(LogId, &[MemberId])> {
+        let receiving = self.receiving.as_ref()?;
+        Some((receiving.file.last, &receiving.sources))
     }
 
     /// Whether this is the number of the transfer in progress.
@@ -137,7 +156,7 @@ impl Receiver {
         sources.push(from.member);
         let receiving = self.begin_receiving(file, &sources, local, out);
         receiving.leader = Some(from);
-        let blocks = receiving.written;
+        let blocks = receiving.written + receiving.storage_steps;
         report_progress(
             from.member.node,
             file,
@@ -185,6 +204,7 @@ impl Receiver {
                 download: Download::new(Object::snapshot(file).name(), blocks, &[]),
                 writing: None,
                 written: 0,
+                storage_steps: 0,
                 active_at: 0,
                 replay,
             }
@@ -201,6 +221,7 @@ impl Receiver {
     /// Writes the blocks that have arrived, or gives up.
     pub(crate) fn poll<S: Storage>(
         &mut self,
+        storage: &S,
         machine: &S::Machine,
         local: &LocalNode,
         out: &mut impl Outbox<Storage = S>,
@@ -208,7 +229,7 @@ impl Receiver {
         let patience = local.timeouts(PATIENCE_TIMEOUTS);
         let commit = local.raft().map_or(Index::ZERO, Raft::commit);
         let is_replaying = self.is_replaying(commit, local) && S::has_files(machine);
-        let receiving = self.receiving.as_ref()?;
+        let receiving = self.receiving.as_mut()?;
         if receiving.writing.is_some() {
             return None;
         }
@@ -225,6 +246,19 @@ impl Receiver {
         // The end of the file decides which parts are fetched. The log may still bring many.
         if is_replaying && receiving.is_end_of_file(&blocks) {
             return None;
+        }
+        // A node that has acknowledged a snapshot counts as one that has its state.
+        if receiving.is_end_of_file(&blocks) {
+            match storage.state_of_snapshot(receiving.file.last) {
+                StateOfSnapshot::Present => {}
+                StateOfSnapshot::Coming(steps) => {
+                    receiving.storage_steps = steps;
+                    return None;
+                }
+                StateOfSnapshot::Unavailable { why, is_full } => {
+                    return self.give_up_receiving(NotReceived::not_stored(why, is_full), out);
+                }
+            }
         }
         if !blocks.is_empty() {
             self.write_received(blocks, machine, local, out);
@@ -324,19 +358,7 @@ impl Receiver {
                 self.on_snapshot_complete(*head, finished, snapshots, out)
             }
             Written::Failed { why, is_full } => {
-                let progress = if is_full {
-                    SnapshotProgress::DiskFull
-                } else {
-                    SnapshotProgress::NotStored
-                };
-                self.give_up_receiving(
-                    NotReceived {
-                        why,
-                        silent: Vec::new(),
-                        progress,
-                    },
-                    out,
-                )
+                self.give_up_receiving(NotReceived::not_stored(why, is_full), out)
             }
         }
     }
@@ -399,6 +421,7 @@ fn report_progress(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::InMemory;
     use crate::parts::testing::{Actions, Probe, file, member, node, sent, summary};
 
     /// Passes an announcement of node 1.
@@ -452,9 +475,9 @@ mod tests {
         repairing.receive_for_repair(file(9), &[member(1)], &local, &mut out);
 
         local.ticks += 2 * local.timeouts(PATIENCE_TIMEOUTS);
-        announced.poll(&Probe::default(), &local, &mut out);
-        repairing.poll(&Probe::default(), &local, &mut out);
-        assert!(!announced.is_receiving());
+        announced.poll(&InMemory::default(), &Probe::default(), &local, &mut out);
+        repairing.poll(&InMemory::default(), &Probe::default(), &local, &mut out);
+        assert!(announced.receiving().is_none());
         assert!(repairing.is_receiving_for_repair());
     }
 

@@ -1,0 +1,119 @@
+//! The entries that a database applies in one transaction.
+
+use std::fmt;
+
+use bytes::Bytes;
+use raft_core::{ClusterId, Entry, Index, LogId, Payload};
+use raft_node_machine::{ApplyError, EntryReply};
+use raft_node_protocol::SessionReply;
+
+use crate::records::Ledger;
+
+/// The commands for one transaction of a [`Database`](crate::Database). There may be none.
+pub struct Batch<'a> {
+    pub(crate) ledger: &'a mut Ledger,
+    pub(crate) cluster: ClusterId,
+    pub(crate) entries: &'a mut dyn Iterator<Item = &'a Entry>,
+    /// Whether the batch ends with an entry after which the members compare their states.
+    pub(crate) may_compare: bool,
+    pub(crate) outcome: &'a mut Outcome,
+}
+
+/// A committed command.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Command<'a> {
+    /// The command, as it was proposed.
+    pub bytes: &'a Bytes,
+    /// The index of its log entry. It is the same on every node, and higher for each command.
+    pub index: u64,
+    /// The version in force, see [`Database::release`](crate::Database::release).
+    pub version: u16,
+}
+
+/// A change of the records that the node keeps in the database: what was applied, and the outputs
+/// that clients may still ask for. They need a table of their own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// Less than 2⁶³.
+    pub key: u64,
+    /// The new value, of up to about 2 MiB, but mostly small. None removes the key.
+    pub value: Option<Vec<u8>>,
+}
+
+/// What a batch has done so far.
+#[derive(Debug, Default)]
+pub(crate) struct Outcome {
+    /// Whether the database has received the records.
+    pub(crate) is_complete: bool,
+    /// The entry that was passed to the database last.
+    pub(crate) current: LogId,
+    pub(crate) replies: Vec<(Index, EntryReply)>,
+    /// Whether the batch has ended early, so that the state can be compared.
+    pub(crate) compares: bool,
+    /// Why this release cannot apply the entry after the batch.
+    pub(crate) unknown_command: Option<ApplyError>,
+}
+
+impl Batch<'_> {
+    /// Passes each command to `apply`, which returns its output, of at most 2 MiB. A retry of an
+    /// earlier command is left out. Returns the records to store in the same transaction.
+    ///
+    /// `apply` may depend only on the command and the content. It must not use a clock or random
+    /// numbers, or depend on where a batch begins: that differs between nodes.
+    ///
+    /// # Errors
+    /// The first error of `apply`. Then roll the transaction back.
+    pub fn run<O: Into<Bytes>, E>(
+        self,
+        mut apply: impl FnMut(Command<'_>) -> Result<O, E>,
+    ) -> Result<Vec<Record>, E> {
+        let mut failure = None;
+        let records = self.run_entries(&mut |command| {
+            let output = apply(command).map_err(|error| failure = Some(error));
+            output.ok().map(Into::into)
+        });
+        failure.map_or(Ok(records), Err)
+    }
+
+    /// `apply` returns none if the database has failed. Then there are no records.
+    fn run_entries(self, apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>) -> Vec<Record> {
+        let Self {
+            ledger, outcome, ..
+        } = self;
+
+        for entry in self.entries {
+            outcome.current = entry.id;
+            let Payload::Command(payload) = &entry.payload else {
+                ledger.skip(entry.id);
+                continue;
+            };
+
+            let reply = match ledger.apply(entry.id, payload, apply) {
+                Ok(Some(reply)) => reply,
+                Ok(None) => return Vec::new(),
+                // The entries before it are applied, as on a node that has received them alone.
+                Err(error) => {
+                    outcome.unknown_command = Some(error);
+                    break;
+                }
+            };
+
+            outcome.compares =
+                self.may_compare && reply == EntryReply::Session(SessionReply::Hashed);
+            outcome.replies.push((entry.id.index, reply));
+            if outcome.compares {
+                break;
+            }
+        }
+
+        outcome.is_complete = true;
+        ledger.changed_records(self.cluster)
+    }
+}
+
+impl fmt::Debug for Batch<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batch").finish_non_exhaustive()
+    }
+}

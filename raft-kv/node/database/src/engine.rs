@@ -1,0 +1,113 @@
+//! Hides the type of a database, so that the node is compiled only once for all of them.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{fmt, io};
+
+use raft_node_replica::panic_message;
+
+use crate::{Batch, Database, Fault, Image, Scan};
+
+/// An error of any database, or of its files.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) fault: Fault,
+    pub(crate) why: String,
+}
+
+impl Failure {
+    pub(crate) fn other(why: impl fmt::Display) -> Self {
+        Self {
+            fault: Fault::Other,
+            why: why.to_string(),
+        }
+    }
+
+    pub(crate) fn damaged(why: impl fmt::Display) -> Self {
+        Self {
+            fault: Fault::Damaged,
+            why: why.to_string(),
+        }
+    }
+
+    /// Says in front of the reason what has failed.
+    pub(crate) fn during(self, what: impl fmt::Display) -> Self {
+        let why = format!("{what}: {}", self.why);
+        Self { why, ..self }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self {
+            fault: Fault::of_io(&error),
+            why: error.to_string(),
+        }
+    }
+}
+
+impl From<Failure> for io::Error {
+    fn from(failure: Failure) -> Self {
+        let kind = match failure.fault {
+            Fault::Full => io::ErrorKind::StorageFull,
+            Fault::Damaged | Fault::Other => io::ErrorKind::Other,
+        };
+        Self::new(kind, failure.why)
+    }
+}
+
+pub(crate) type AnyReader = Box<dyn Any + Send + Sync>;
+
+/// A [`Database`] of any type.
+pub(crate) trait Engine: Send {
+    fn apply(&mut self, batch: Batch<'_>) -> Result<(), Failure>;
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, Failure>;
+    fn sync(&mut self) -> Result<(), Failure>;
+    fn image(&mut self) -> Result<Image, Failure>;
+    fn scan(&mut self) -> Result<Scan<Failure>, Failure>;
+    fn reader(&mut self) -> Result<AnyReader, Failure>;
+}
+
+impl<D: Database> Engine for D {
+    fn apply(&mut self, batch: Batch<'_>) -> Result<(), Failure> {
+        call::<D, _>(|| Database::apply(self, batch))
+    }
+
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
+        call::<D, _>(|| Database::records(self))
+    }
+
+    fn sync(&mut self) -> Result<(), Failure> {
+        call::<D, _>(|| Database::sync(self))
+    }
+
+    fn image(&mut self) -> Result<Image, Failure> {
+        call::<D, _>(|| Database::image(self))
+    }
+
+    fn scan(&mut self) -> Result<Scan<Failure>, Failure> {
+        let scan = call::<D, _>(|| Database::scan(self))?;
+        Ok(Scan::new(|out| call::<D, _>(|| scan.write_to(out))))
+    }
+
+    fn reader(&mut self) -> Result<AnyReader, Failure> {
+        Ok(Box::new(call::<D, _>(|| Database::reader(self))?))
+    }
+}
+
+/// Runs code of the program. Its panic becomes an error, so that the thread survives it.
+pub(crate) fn call<D: Database, T>(
+    run: impl FnOnce() -> Result<T, D::Error>,
+) -> Result<T, Failure> {
+    match catch_unwind(AssertUnwindSafe(run)) {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(error)) => Err(Failure {
+            fault: D::fault(&error),
+            why: error.to_string(),
+        }),
+        Err(panic) => {
+            let message = panic_message(&*panic);
+            Err(Failure::other(format_args!("it panicked: {message}")))
+        }
+    }
+}

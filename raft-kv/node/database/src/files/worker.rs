@@ -1,0 +1,300 @@
+//! Does the jobs of the storage.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::{ClusterId, Entries, Index};
+use raft_log::{Files, FinishedSnapshot, Snapshots};
+use raft_node_disk::snapshot::write_draft;
+use raft_node_disk::{PartReceiver, StorageWorker, TakeError};
+use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
+use raft_node_replica::fetch::pack;
+use raft_node_replica::wire::{BlockId, FetchRequest};
+use raft_node_replica::{Fatal, Garbage, WorkerResult};
+use tracing::{info, warn};
+
+use super::DatabaseFiles;
+use super::staging::{Staging, Survey};
+use crate::backup::write_reference;
+use crate::engine::Failure;
+use crate::manifest::{Manifest, hash};
+use crate::objects::{Offer, PIECE_BYTES};
+use crate::records::Position;
+use crate::storage::{Done, Offered, Readable, Step, StepDone, Work};
+use crate::{DatabaseStorage, Fault, Job, JobResult, Object};
+
+/// Works on the database, on one thread. The database is closed when any worker is dropped.
+pub struct DatabaseWorker<F: Files> {
+    data: DatabaseFiles<F>,
+    /// What the steps of a replacement pass on. They all run on one thread.
+    survey: Option<Survey>,
+    staging: Option<Staging<F>>,
+}
+
+impl<F: Files> DatabaseWorker<F> {
+    fn work(&mut self, work: Work, is_cancelled: &dyn Fn() -> bool) -> Result<Option<Done>, Fatal> {
+        let host = &self.data.host;
+        Ok(Some(match work {
+            Work::Apply {
+                cluster,
+                entries,
+                may_compare,
+            } => self.apply(cluster, &entries, may_compare)?,
+            Work::Sync => Done::Synced(self.sync(Index::ZERO)?),
+            Work::Open(cluster) => Done::Opened(unless_fatal(self.data.open(Some(cluster)))?),
+            Work::Hash(scan) => {
+                let at = scan.at;
+                let scanned = host.finish_scan(scan, is_cancelled);
+                let scanned = scanned.inspect_err(|failure| {
+                    warn!(
+                        error = failure.why,
+                        "cannot hash the database for a comparison"
+                    );
+                });
+                Done::Hashed(scanned.ok().map(|hash| (at, hash)))
+            }
+            Work::Offer => {
+                let offered = self.offer(is_cancelled).inspect_err(|failure| {
+                    warn!(
+                        error = failure.why,
+                        "cannot make an image of the database for a member"
+                    );
+                });
+                Done::Offered(offered.ok().map(Arc::new))
+            }
+            Work::Replace(step) => {
+                let done = self.step(step, is_cancelled).inspect_err(|failure| {
+                    warn!(error = failure.why, "cannot replace the database");
+                });
+                Done::Step(done)
+            }
+            Work::Forget(offered) => {
+                drop(offered);
+                return Ok(None);
+            }
+            Work::RemoveStaged => {
+                let folder = &self.data.folder;
+                if let Err(error) = folder.remove_files(&folder.staged) {
+                    warn!(%error, dir = %folder.staged.display(), "cannot remove files that are no longer needed");
+                }
+                return Ok(None);
+            }
+            Work::EndReplacement => {
+                self.survey = None;
+                self.staging = None;
+                return Ok(None);
+            }
+        }))
+    }
+
+    fn apply(
+        &self,
+        cluster: ClusterId,
+        entries: &[Entries],
+        may_compare: bool,
+    ) -> Result<Done, Fatal> {
+        let host = &self.data.host;
+        let applied = host.apply(cluster, entries, may_compare);
+        let full = match applied.map(unless_fatal).transpose()? {
+            Some(Ok(applied)) => return Ok(Done::Applied(Box::new(applied))),
+            Some(Err(failure)) if failure.fault == Fault::Full => Some(failure.why),
+            Some(Err(_)) | None => None,
+        };
+
+        let position = host.position();
+        Ok(Done::NotApplied { position, full })
+    }
+
+    fn sync(&self, needed: Index) -> Result<Result<Index, Failure>, Fatal> {
+        let Some(synced) = self.data.host.sync(needed) else {
+            return Ok(Err(Failure::other("the database is being replaced")));
+        };
+        unless_fatal(synced.map_err(|failure| failure.during("cannot sync the database")))
+    }
+
+    fn offer(&self, is_cancelled: &dyn Fn() -> bool) -> Result<Offered, Failure> {
+        let (image, applied) = self.data.host.image(Index::ZERO)?;
+        let manifest = Manifest::of(&image, is_cancelled)?;
+        let offer = Offer {
+            id: hash(&manifest.encoded),
+            applied: applied.index.0,
+            manifest_bytes: manifest.encoded.len() as u64,
+            block_bytes: manifest.block_bytes,
+        };
+        Ok(Offered {
+            offer,
+            manifest,
+            image,
+        })
+    }
+
+    fn step(&mut self, step: Step, is_cancelled: &dyn Fn() -> bool) -> Result<StepDone, Failure> {
+        const IN_ORDER: &str = "the steps of a replacement come in their order";
+        let DatabaseFiles { folder, host } = &self.data;
+
+        Ok(match step {
+            Step::Survey { block_bytes } => {
+                host.close();
+                self.data.finish_replacement()?;
+                self.survey = Some(Survey::take(folder, block_bytes, is_cancelled)?);
+                StepDone::Surveyed
+            }
+            Step::Plan { offer, manifest } => {
+                if hash(&manifest) != offer.id {
+                    return Err(Failure::other(
+                        "the manifest is not the one that was offered",
+                    ));
+                }
+                let manifest = Manifest::decode(manifest)?;
+                let blocks = manifest.block_count();
+
+                let survey = self.survey.take().expect(IN_ORDER);
+                let (staging, missing) = Staging::begin(folder, survey, manifest)?;
+                self.staging = Some(staging);
+                info!(
+                    applied = offer.applied,
+                    bytes = missing.len() as u64 * offer.block_bytes,
+                    of_bytes = blocks * offer.block_bytes,
+                    "fetching the database of another member"
+                );
+                StepDone::Planned(missing)
+            }
+            Step::Write(blocks) => {
+                self.staging.as_mut().expect(IN_ORDER).write(&blocks)?;
+                StepDone::Written
+            }
+            Step::Install { cluster, needed } => {
+                self.staging.take().expect(IN_ORDER).finish(is_cancelled)?;
+                StepDone::Installed(self.install(cluster, needed, is_cancelled)?)
+            }
+        })
+    }
+
+    /// Makes the staged files the database, if they are intact and have the state that is needed.
+    fn install(
+        &self,
+        cluster: ClusterId,
+        needed: Index,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Position, Failure> {
+        let DatabaseFiles { folder, host } = &self.data;
+        let of_image =
+            |failure: Failure| failure.during("the image of the other member is unusable");
+
+        let mut store = host.load(&folder.staged).map_err(of_image)?;
+        let found = store.ledger.position();
+        if found.cluster != cluster || found.applied.index < needed {
+            return Err(of_image(Failure::other(format_args!(
+                "it has entry {} of cluster {}",
+                found.applied, found.cluster
+            ))));
+        }
+        // Otherwise, damage would spread.
+        store.verify(is_cancelled).map_err(of_image)?;
+        drop(store);
+
+        self.data.replace_by_staged()?;
+        let position = self.data.open(Some(cluster))?;
+        info!(applied = %position.applied, "database replaced");
+        Ok(position)
+    }
+}
+
+/// Separates the failures that stop the node from those that it can wait out or repair.
+fn unless_fatal<T>(result: Result<T, Failure>) -> Result<Result<T, Failure>, Fatal> {
+    match result {
+        Err(failure) if failure.fault == Fault::Other => Err(Fatal::Database(failure.why)),
+        result => Ok(result),
+    }
+}
+
+impl<F: Files> StorageWorker<DatabaseStorage, F> for DatabaseWorker<F> {
+    type Held = ();
+
+    fn new(data: DatabaseFiles<F>) -> Self {
+        Self {
+            data,
+            survey: None,
+            staging: None,
+        }
+    }
+
+    fn run(
+        &mut self,
+        Job(work): Job,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Option<WorkerResult<DatabaseStorage>> {
+        match self.work(work, is_cancelled) {
+            Ok(done) => Some(WorkerResult::Storage(JobResult(done?))),
+            Err(fatal) => Some(WorkerResult::Fatal(fatal)),
+        }
+    }
+
+    fn take(
+        &self,
+        snapshots: &Snapshots<F>,
+        head: &SnapshotHead,
+        (): (),
+        _: Garbage,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<FinishedSnapshot, TakeError<JobResult>> {
+        // After the compaction, only the database has these entries.
+        let last = head.snapshot.last;
+        let synced = self.sync(last.index).map_err(TakeError::Fatal)?;
+        synced.map_err(|failure| TakeError::Io(failure.into()))?;
+
+        let draft = write_draft(snapshots, last, is_cancelled, |out| {
+            out.write_all(&encode_snapshot_head(head))?;
+            write_reference(last.index, out)
+        });
+        let finished = draft.and_then(|draft| Ok(draft.finish()?));
+        finished.map_err(TakeError::Io)
+    }
+
+    fn hold(&self) {}
+
+    fn read<'a>(
+        &self,
+        request: &FetchRequest,
+        Object(object): Object,
+        _: impl Iterator<Item = &'a ()>,
+    ) -> Bytes {
+        pack(request, |block, out| match &object {
+            Readable::Answer(answer) => {
+                out.extend(answer.encode());
+                true
+            }
+            Readable::Manifest(offered) => {
+                let mut pieces = offered.manifest.encoded.chunks(PIECE_BYTES as usize);
+                let piece = pieces.nth(block.major as usize);
+                piece.map(|piece| out.extend_from_slice(piece)).is_some()
+            }
+            Readable::Blocks(offered) => {
+                let Some((place, _)) = offered.manifest.block(block.major) else {
+                    return false;
+                };
+                out.resize(place.length, 0);
+                let read = (offered.image).with(|image| image.read(place.file, place.offset, out));
+                read.is_some_and(|read| read.is_ok())
+            }
+        })
+    }
+
+    fn receive(
+        &self,
+        (): &(),
+        _: Option<&()>,
+        _: &dyn Fn() -> bool,
+    ) -> io::Result<(Box<dyn PartReceiver>, Vec<BlockId>)> {
+        let what = "it holds the state of another program";
+        Err(io::Error::new(ErrorKind::Unsupported, what))
+    }
+}
+
+impl<F: Files> Drop for DatabaseWorker<F> {
+    /// The node is stopping. Another one may open the files as soon as it has unlocked the directory.
+    fn drop(&mut self) {
+        self.data.host.close();
+    }
+}

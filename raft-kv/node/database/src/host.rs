@@ -1,0 +1,419 @@
+//! The open database, as the threads of a node share it.
+//!
+//! One lock orders all calls of the database. The node loop never takes it. Reads, scans and the
+//! readers of images do not need it either, so they run beside a batch.
+
+use std::fmt;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use raft_core::{ClusterId, Entries, Entry, Index, LogId};
+use raft_node_machine::hash::{ItemHash, Kind};
+use raft_node_protocol::release::Release;
+use sha2::{Digest, Sha256};
+
+use crate::batch::Outcome;
+use crate::engine::{AnyReader, Engine, Failure, call};
+use crate::loan::{Lender, Loan};
+use crate::records::{Ledger, Position};
+use crate::{Batch, Database, Fault, Image, Scan};
+
+type Opener = dyn Fn(&Path) -> Result<Box<dyn Engine>, Failure> + Send + Sync;
+
+/// The database of a node. It is closed while its files are replaced.
+pub struct Host {
+    opener: Box<Opener>,
+    pub(crate) release: Release,
+    open: Mutex<Option<Open>>,
+    /// A copy of the one in `open`, for those who must not wait for a batch.
+    shared: Mutex<Option<Arc<Shared>>>,
+    /// The first damage in the present files. Nothing uses the database after that.
+    damage: Mutex<Option<String>>,
+}
+
+/// An open database. The fields are dropped in this order.
+struct Open {
+    lender: Lender,
+    shared: Arc<Shared>,
+    store: Store,
+}
+
+struct Shared {
+    reader: Loan<AnyReader>,
+    /// The last entry that the reader is certain to show.
+    applied: AtomicU64,
+    /// Ends the scans, which the database would have to wait for.
+    is_closing: AtomicBool,
+}
+
+/// An engine with the content of its records.
+pub(crate) struct Store {
+    engine: Box<dyn Engine>,
+    pub(crate) ledger: Ledger,
+}
+
+/// A scan that waits for its thread.
+pub(crate) struct PendingScan {
+    // The lock only makes it `Sync`.
+    scan: Loan<Mutex<Scan<Failure>>>,
+    shared: Arc<Shared>,
+    pub(crate) at: Index,
+    ledger_hash: u64,
+}
+
+/// The result of a batch.
+pub(crate) struct Applied {
+    pub(crate) outcome: Outcome,
+    pub(crate) position: Position,
+    /// Set if the members compare their states after this batch.
+    pub(crate) scan: Option<PendingScan>,
+}
+
+impl Host {
+    /// `open` opens the database in a directory, or creates it there.
+    pub fn new<D: Database>(
+        open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let opener = move |dir: &Path| {
+            let database = call::<D, _>(|| open(dir))?;
+            Ok(Box::new(database) as Box<dyn Engine>)
+        };
+        Arc::new(Self {
+            opener: Box::new(opener),
+            release: D::release(),
+            open: Mutex::default(),
+            shared: Mutex::default(),
+            damage: Mutex::default(),
+        })
+    }
+
+    // Opening and closing.
+
+    /// Creates a database that has applied nothing, in an empty directory.
+    pub(crate) fn create(&self, dir: &Path) -> Result<(), Failure> {
+        let mut store = Store {
+            engine: (self.opener)(dir)?,
+            ledger: Ledger::new(self.release.version_max),
+        };
+        store.save_ledger()?;
+
+        if store.engine.records()?.is_empty() {
+            let why = "`apply` has not stored the records that `Batch::run` returned";
+            return Err(Failure::other(why));
+        }
+        Ok(())
+    }
+
+    /// Opens the files in a directory, without making them the database of the node.
+    pub(crate) fn load(&self, dir: &Path) -> Result<Store, Failure> {
+        let mut engine = (self.opener)(dir)?;
+        let ledger = Ledger::load(engine.records()?, self.release.version_max)?;
+        Ok(Store { engine, ledger })
+    }
+
+    /// Opens the database of the node. `cluster` is the one that its log belongs to.
+    pub(crate) fn open(&self, dir: &Path, cluster: Option<ClusterId>) -> Result<Position, Failure> {
+        let mut open = lock(&self.open);
+        assert!(open.is_none(), "the database was to be opened twice");
+
+        let mut store = self.watch(self.load(dir))?;
+        let position = store.ledger.position();
+        check_cluster(position, cluster)?;
+
+        let mut lender = Lender::default();
+        let shared = Arc::new(Shared {
+            reader: lender.lend(self.watch(store.engine.reader())?),
+            applied: AtomicU64::new(position.applied.index.0),
+            is_closing: AtomicBool::new(false),
+        });
+        *lock(&self.shared) = Some(shared.clone());
+        *open = Some(Open {
+            lender,
+            shared,
+            store,
+        });
+        Ok(position)
+    }
+
+    /// Waits for the batch and the reads in progress, and closes the database.
+    pub(crate) fn close(&self) {
+        let mut open = lock(&self.open);
+        if let Some(shared) = lock(&self.shared).take() {
+            shared.is_closing.store(true, Ordering::Relaxed);
+        }
+        *open = None;
+    }
+
+    /// None while the database is closed.
+    pub(crate) fn position(&self) -> Option<Position> {
+        let open = lock(&self.open);
+        open.as_ref().map(|open| open.store.ledger.position())
+    }
+
+    // Damage.
+
+    pub(crate) fn damage(&self) -> Option<String> {
+        lock(&self.damage).clone()
+    }
+
+    pub(crate) fn note_damage(&self, why: &str) {
+        lock(&self.damage).get_or_insert_with(|| why.to_owned());
+    }
+
+    /// Other files have replaced those of the closed database.
+    pub(crate) fn forget_damage(&self) {
+        *lock(&self.damage) = None;
+    }
+
+    /// Notes the damage that a call of the database reports.
+    fn watch<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
+        if let Err(failure) = &result
+            && failure.fault == Fault::Damaged
+        {
+            self.note_damage(&failure.why);
+        }
+        result
+    }
+
+    // Calls of the database.
+
+    /// Returns none if the database is closed or damaged, or has not applied the entry `needed`.
+    fn with_open<T>(
+        &self,
+        needed: Index,
+        work: impl FnOnce(&mut Open) -> Result<T, Failure>,
+    ) -> Option<Result<T, Failure>> {
+        let mut open = lock(&self.open);
+        let open = open.as_mut().filter(|_| self.damage().is_none())?;
+        let has_entry = open.store.ledger.position().applied.index >= needed;
+        has_entry.then(|| self.watch(work(open)))
+    }
+
+    /// Applies those of the entries that the database does not have yet, in one transaction.
+    pub(crate) fn apply(
+        &self,
+        cluster: ClusterId,
+        entries: &[Entries],
+        may_compare: bool,
+    ) -> Option<Result<Applied, Failure>> {
+        self.with_open(Index::ZERO, |open| {
+            let before = open.store.ledger.position().applied.index;
+            let entries = entries.iter().flatten();
+            let entries = entries.skip_while(|entry| entry.id.index <= before);
+            let applied = open.store.apply(cluster, entries, may_compare);
+
+            // The ledger is ahead of the database, unless the commit has happened after all.
+            if applied.as_ref().is_err_and(|it| it.fault == Fault::Full) {
+                open.store.load_ledger(self.release.version_max)?;
+            }
+            let position = open.store.ledger.position();
+            let index = position.applied.index.0;
+            if applied
+                .as_ref()
+                .err()
+                .is_none_or(|it| it.fault == Fault::Full)
+            {
+                open.shared.applied.store(index, Ordering::Release);
+            }
+
+            let outcome = applied?;
+            // If that fails, the operator's client asks again.
+            let scan = outcome.compares.then(|| self.watch(open.begin_scan()).ok());
+            Ok(Applied {
+                outcome,
+                position,
+                scan: scan.flatten(),
+            })
+        })
+    }
+
+    /// Makes the database durable, at least up to the entry `needed`. Returns up to where.
+    pub(crate) fn sync(&self, needed: Index) -> Option<Result<Index, Failure>> {
+        self.with_open(needed, |open| {
+            open.store.engine.sync()?;
+            Ok(open.store.ledger.position().applied.index)
+        })
+    }
+
+    /// An image with the entry `needed`, and its last entry.
+    pub(crate) fn image(&self, needed: Index) -> Result<(Loan<Image>, LogId), Failure> {
+        let image = self.with_open(needed, |open| {
+            let image = open.lender.lend(open.store.engine.image()?);
+            Ok((image, open.store.ledger.position().applied))
+        });
+        image.unwrap_or_else(|| Err(not_usable()))
+    }
+
+    pub(crate) fn begin_scan(&self) -> Result<PendingScan, Failure> {
+        let scan = self.with_open(Index::ZERO, Open::begin_scan);
+        scan.unwrap_or_else(|| Err(not_usable()))
+    }
+
+    /// Returns the hash that members compare: of the content, the sessions and the applied index.
+    pub(crate) fn finish_scan(
+        &self,
+        pending: PendingScan,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<u64, Failure> {
+        let is_closing = &pending.shared.is_closing;
+        let is_cancelled = || is_cancelled() || is_closing.load(Ordering::Relaxed);
+
+        // Damage is noted during the loan, so it is never blamed on the next files.
+        let scanned = pending.scan.finish(|scan| {
+            let scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
+            self.watch(hash_content(scan, &is_cancelled))
+        });
+        let content = scanned.unwrap_or_else(|| Err(not_usable()))?;
+
+        let hash = ItemHash::new(Kind::WHOLE).word(pending.ledger_hash);
+        Ok(hash.word(content).finish())
+    }
+
+    /// Runs `read` with the reader. Returns none if that may lack the entry `needed`.
+    pub(crate) fn read<T>(&self, needed: Index, read: impl FnOnce(&AnyReader) -> T) -> Option<T> {
+        let shared = lock(&self.shared).clone()?;
+        if shared.applied.load(Ordering::Acquire) < needed.0 || self.damage().is_some() {
+            return None;
+        }
+        shared.reader.with(read)
+    }
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Host").finish_non_exhaustive()
+    }
+}
+
+impl Open {
+    fn begin_scan(&mut self) -> Result<PendingScan, Failure> {
+        let Store { engine, ledger } = &mut self.store;
+        Ok(PendingScan {
+            scan: self.lender.lend(Mutex::new(engine.scan()?)),
+            shared: self.shared.clone(),
+            at: ledger.position().applied.index,
+            ledger_hash: ledger.hash(),
+        })
+    }
+}
+
+impl Store {
+    fn apply<'a>(
+        &mut self,
+        cluster: ClusterId,
+        entries: impl Iterator<Item = &'a Entry>,
+        may_compare: bool,
+    ) -> Result<Outcome, Failure> {
+        let mut outcome = Outcome::default();
+        let applied = self.engine.apply(Batch {
+            ledger: &mut self.ledger,
+            cluster,
+            // This shortens the lifetime of the entries to that of the batch.
+            entries: &mut entries.map(|entry| -> &Entry { entry }),
+            may_compare,
+            outcome: &mut outcome,
+        });
+
+        match applied {
+            Ok(()) if outcome.is_complete => Ok(outcome),
+            Ok(()) => Err(Failure::other(
+                "`apply` has not called `Batch::run`, or has ignored its error",
+            )),
+            Err(failure) if outcome.current == LogId::ZERO => Err(failure),
+            Err(failure) => Err(failure.during(format_args!("at entry {}", outcome.current))),
+        }
+    }
+
+    fn load_ledger(&mut self, version_max: u16) -> Result<(), Failure> {
+        // Without the ledger, there is nothing to wait with.
+        let records = self
+            .engine
+            .records()
+            .map_err(|failure| match failure.fault {
+                Fault::Full => Failure::other(failure.why),
+                Fault::Damaged | Fault::Other => failure,
+            })?;
+        self.ledger = Ledger::load(records, version_max)?;
+        Ok(())
+    }
+
+    /// Makes the ledger durable, in a database that belongs to no cluster yet.
+    pub(crate) fn save_ledger(&mut self) -> Result<(), Failure> {
+        self.apply(ClusterId::UNKNOWN, std::iter::empty(), false)?;
+        self.engine.sync()
+    }
+
+    /// Reads the whole content, and makes what the engine has written since it was opened durable.
+    pub(crate) fn verify(&mut self, is_cancelled: &dyn Fn() -> bool) -> Result<(), Failure> {
+        hash_content(self.engine.scan()?, is_cancelled)?;
+        self.engine.sync()
+    }
+}
+
+/// With the database of another cluster, this node would differ from the others without a sign.
+fn check_cluster(position: Position, cluster: Option<ClusterId>) -> Result<(), Failure> {
+    let found = position.cluster;
+    if found == ClusterId::UNKNOWN || Some(found) == cluster {
+        return Ok(());
+    }
+
+    let of_log = match cluster {
+        Some(cluster) => format!("the log to cluster {cluster}"),
+        None => "the log to none".to_owned(),
+    };
+    Err(Failure::other(format_args!(
+        "it belongs to cluster {found}, and {of_log}; put this node's own files back, or move the \
+         database away, and the node builds its own. To start a new cluster with its content, \
+         restore a backup"
+    )))
+}
+
+fn not_usable() -> Failure {
+    Failure::other("the database of this node is being replaced")
+}
+
+fn hash_content(scan: Scan<Failure>, is_cancelled: &dyn Fn() -> bool) -> Result<u64, Failure> {
+    let hasher = ContentHasher {
+        hash: Sha256::new(),
+        is_cancelled,
+    };
+
+    // An engine may write a few bytes at a time.
+    let mut out = io::BufWriter::with_capacity(64 << 10, hasher);
+    let written = scan.write_to(&mut out);
+    // An engine may report the failure of the writer as anything.
+    if is_cancelled() {
+        return Err(Failure::other("the database is being closed"));
+    }
+    written?;
+
+    let hasher = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+    let hash = ItemHash::new(Kind::WHOLE).bytes(&hasher.hash.finalize());
+    Ok(hash.finish())
+}
+
+struct ContentHasher<'a> {
+    hash: Sha256,
+    is_cancelled: &'a dyn Fn() -> bool,
+}
+
+impl Write for ContentHasher<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if (self.is_cancelled)() {
+            return Err(io::Error::other("the scan is no longer needed"));
+        }
+        self.hash.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Panics of the program are caught, and any other one stops the node.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,82 @@
+//! The files of a database at one moment.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use raft_log::FileHandle;
+
+use crate::manifest::{FileEntry, check_files};
+
+/// The files of a [`Database`](crate::Database) at one moment. The node sends them to a member or
+/// into a backup, and opens a copy of them with the same engine.
+///
+/// Their bytes must not change while the image exists. An engine that only appends to its files, or
+/// that can put off its checkpoints, needs no copy for that.
+#[derive(Default)]
+pub struct Image {
+    files: Vec<(FileEntry, Arc<dyn FileHandle>)>,
+    /// Dropped after the files.
+    guards: Vec<Box<dyn Any + Send + Sync>>,
+}
+
+impl Image {
+    /// An image without files.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds the first `bytes` bytes of an open file, such as a [`File`](std::fs::File). Its copy
+    /// gets this name: 1 to 255 letters, digits, `.`, `_` and `-`, with no `.` at the start. An
+    /// image has at most 65,536 files, and 4 TiB.
+    #[must_use]
+    pub fn with_file(mut self, name: &str, file: Arc<dyn FileHandle>, bytes: u64) -> Self {
+        let name = name.to_owned();
+        self.files.push((FileEntry { name, bytes }, file));
+        self
+    }
+
+    /// Keeps a value until the image is dropped, such as one that keeps the files from changing.
+    #[must_use]
+    pub fn with_guard(mut self, guard: impl Send + Sync + 'static) -> Self {
+        self.guards.push(Box::new(guard));
+        self
+    }
+
+    /// The names and sizes of the files, if they are valid.
+    pub(crate) fn entries(&self) -> io::Result<Vec<FileEntry>> {
+        let entries: Vec<FileEntry> = self.files.iter().map(|(entry, _)| entry.clone()).collect();
+        check_files(&entries)?;
+        Ok(entries)
+    }
+
+    /// Fills the buffer from the file at this position among the [entries](Self::entries).
+    pub(crate) fn read(&self, file: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let (_, handle) = self.files.get(file).ok_or(io::ErrorKind::NotFound)?;
+        read_exact_at(&**handle, offset, buffer)
+    }
+}
+
+impl fmt::Debug for Image {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let entries = self.files.iter().map(|(entry, _)| entry);
+        f.debug_list().entries(entries).finish()
+    }
+}
+
+pub(crate) fn read_exact_at(
+    file: &dyn FileHandle,
+    mut offset: u64,
+    mut buffer: &mut [u8],
+) -> io::Result<()> {
+    while !buffer.is_empty() {
+        let count = file.read_at(buffer, offset)?;
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        offset += count as u64;
+        buffer = buffer.split_at_mut(count).1;
+    }
+    Ok(())
+}

@@ -1,0 +1,184 @@
+//! The manifest of an image: its files, and the hash of each block.
+//!
+//! The blocks are numbered through all files. The last one of a file may be short. A block is
+//! recognized by its hash, wherever it is. So a node can use the pages of its old files even if
+//! they are at other offsets, and never uses a block of another image by mistake.
+//!
+//! # Format
+//!
+//! First the list of the files, encoded with postcard: their number, and the name and the size of
+//! each. Then for each block the first 16 bytes of its SHA-256. A block has 4 KiB. In an image of
+//! more than 16 GiB, it has the least power of two of which 2²² hold the image.
+
+use std::collections::BTreeSet;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::Image;
+use crate::backup::CHUNK_BYTES;
+use crate::loan::Loan;
+
+/// The size of a page in most engines.
+const BLOCK_BYTES_MIN: u64 = 4096;
+/// This limits the memory for manifests.
+pub(crate) const BLOCKS_MAX: u64 = 1 << 22;
+const IMAGE_BYTES_MAX: u64 = BLOCKS_MAX * CHUNK_BYTES;
+const FILES_MAX: usize = 1 << 16;
+const NAME_BYTES_MAX: usize = 255;
+
+pub(crate) const LIST_BYTES_MAX: usize = FILES_MAX * (NAME_BYTES_MAX + 16);
+pub(crate) const MANIFEST_BYTES_MAX: u64 =
+    LIST_BYTES_MAX as u64 + (BLOCKS_MAX + FILES_MAX as u64) * size_of::<Hash>() as u64;
+
+/// Names a block or a manifest by its content.
+pub(crate) type Hash = [u8; 16];
+
+pub(crate) fn hash(bytes: &[u8]) -> Hash {
+    let whole: [u8; 32] = Sha256::digest(bytes).into();
+    *whole.first_chunk().expect("16 is less than 32")
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileEntry {
+    pub(crate) name: String,
+    pub(crate) bytes: u64,
+}
+
+impl FileEntry {
+    /// Splits the file into pieces of this size. Returns the offset and the length of each.
+    pub(crate) fn pieces(&self, size: u64) -> impl Iterator<Item = (u64, usize)> + use<> {
+        let bytes = self.bytes;
+        let offsets = (0..bytes).step_by(size as usize);
+        offsets.map(move |offset| (offset, size.min(bytes - offset) as usize))
+    }
+}
+
+/// Checks the files of an image. A name from a backup or a member must not lead out of the
+/// directory.
+pub(crate) fn check_files(files: &[FileEntry]) -> io::Result<()> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let mut names = BTreeSet::new();
+    for FileEntry { name, .. } in files {
+        let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
+            && !name.starts_with('.')
+            && name.bytes().all(is_plain);
+        if !is_valid || !names.insert(name) {
+            return Err(invalid(format_args!(
+                "an image cannot have a file {name:?}, or has it twice"
+            )));
+        }
+    }
+
+    if files.is_empty() || files.len() > FILES_MAX || total_bytes(files) > IMAGE_BYTES_MAX {
+        return Err(invalid(
+            "an image must have 1 to 65,536 files, and at most 4 TiB",
+        ));
+    }
+    Ok(())
+}
+
+fn total_bytes(files: &[FileEntry]) -> u64 {
+    let sizes = files.iter().map(|file| file.bytes);
+    sizes.fold(0, u64::saturating_add)
+}
+
+fn block_bytes_of(files: &[FileEntry]) -> u64 {
+    let least = total_bytes(files).div_ceil(BLOCKS_MAX);
+    least.next_power_of_two().max(BLOCK_BYTES_MIN)
+}
+
+pub(crate) fn is_block_size(bytes: u64) -> bool {
+    bytes.is_power_of_two() && (BLOCK_BYTES_MIN..=CHUNK_BYTES).contains(&bytes)
+}
+
+pub(crate) fn invalid(why: impl fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.to_string())
+}
+
+/// Where a block is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Place {
+    /// The position in the list of the files.
+    pub(crate) file: usize,
+    pub(crate) offset: u64,
+    pub(crate) length: usize,
+}
+
+pub(crate) struct Manifest {
+    pub(crate) files: Vec<FileEntry>,
+    pub(crate) block_bytes: u64,
+    /// The number of the first block of each file.
+    first_blocks: Vec<u64>,
+    hashes: Bytes,
+    pub(crate) encoded: Bytes,
+}
+
+impl Manifest {
+    /// Reads the whole image.
+    pub(crate) fn of(image: &Loan<Image>, is_cancelled: &dyn Fn() -> bool) -> io::Result<Self> {
+        let closed = || io::Error::other("the database was closed");
+        let files = image.with(Image::entries).ok_or_else(closed)??;
+        let block_bytes = block_bytes_of(&files) as usize;
+        let mut encoded = postcard::to_allocvec(&files).map_err(io::Error::other)?;
+
+        let mut chunk = Vec::new();
+        for (file, entry) in files.iter().enumerate() {
+            for (offset, length) in entry.pieces(CHUNK_BYTES) {
+                chunk.resize(length, 0);
+                let read = image.with(|image| image.read(file, offset, &mut chunk));
+                read.filter(|_| !is_cancelled()).ok_or_else(closed)??;
+                encoded.extend(chunk.chunks(block_bytes).flat_map(hash));
+            }
+        }
+        Self::decode(encoded.into())
+    }
+
+    pub(crate) fn decode(encoded: Bytes) -> io::Result<Self> {
+        let (files, hashes): (Vec<FileEntry>, _) =
+            postcard::take_from_bytes(&encoded).map_err(invalid)?;
+        check_files(&files)?;
+
+        let block_bytes = block_bytes_of(&files);
+        let mut count = 0;
+        let mut first_blocks = Vec::with_capacity(files.len());
+        for file in &files {
+            first_blocks.push(count);
+            count += file.bytes.div_ceil(block_bytes);
+        }
+        if hashes.len() as u64 != count * size_of::<Hash>() as u64 {
+            return Err(invalid("the manifest does not have a hash for each block"));
+        }
+
+        Ok(Self {
+            files,
+            block_bytes,
+            first_blocks,
+            hashes: encoded.slice_ref(hashes),
+            encoded,
+        })
+    }
+
+    pub(crate) fn block_count(&self) -> u64 {
+        (self.hashes.len() / size_of::<Hash>()) as u64
+    }
+
+    /// None if there is no block with this number.
+    pub(crate) fn block(&self, number: u64) -> Option<(Place, Hash)> {
+        let (hashes, _) = self.hashes.as_chunks();
+        let hash = *hashes.get(usize::try_from(number).ok()?)?;
+
+        // Empty files have the same first block as the next one.
+        let file = self.first_blocks.partition_point(|first| *first <= number) - 1;
+        let offset = (number - self.first_blocks.get(file)?) * self.block_bytes;
+        let length = self.block_bytes.min(self.files.get(file)?.bytes - offset) as usize;
+        let place = Place {
+            file,
+            offset,
+            length,
+        };
+        Some((place, hash))
+    }
+}

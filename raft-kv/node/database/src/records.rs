@@ -1,0 +1,280 @@
+//! What the node keeps in the database: its position in the log, and the sessions.
+//!
+//! # Format
+//!
+//! The record with the key 0 is the *head*. All numbers are little-endian.
+//!
+//! | bytes | content |
+//! |---|---|
+//! | 1 | the version of this format: 1 |
+//! | 16 | the cluster id; zeros until the first entry is applied |
+//! | 8, 8 | the index and the term of the last applied entry |
+//! | 2 | the version of commands in force |
+//! | | the head of the sessions, as in a snapshot |
+//! | 4 | the CRC-32C of all bytes before |
+//!
+//! Each other record is a session, as in a snapshot, with its id as the key. The head has the
+//! number of sessions and their hash.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use bytes::{Buf, BufMut, Bytes};
+use raft_core::{ClusterId, Index, LogId};
+use raft_node_machine::{
+    ApplyError, EntryReply, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
+    WithSessions,
+};
+use raft_node_protocol::SessionId;
+use raft_node_protocol::wire::{Encoded, own_command};
+
+use crate::engine::Failure;
+use crate::{Command, Record};
+
+const HEAD_KEY: u64 = 0;
+const FORMAT: u8 = 1;
+
+/// What a database has applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Position {
+    /// Unknown in a new or restored database.
+    pub(crate) cluster: ClusterId,
+    pub(crate) applied: LogId,
+    /// The version of commands in force.
+    pub(crate) version: u16,
+    pub(crate) session_count: usize,
+}
+
+/// The content of the records, in memory. During a batch, it is ahead of the database. So it has to
+/// be loaded again if the batch fails.
+pub(crate) struct Ledger {
+    cluster: ClusterId,
+    applied: LogId,
+    sessions: Sessions<VersionInForce>,
+    /// The newest version that the program supports.
+    version_max: u16,
+    /// The sessions that have records, and the entry up to which those are current.
+    stored: BTreeSet<SessionId>,
+    stored_at: Index,
+}
+
+impl Ledger {
+    /// The ledger of a database that has applied nothing.
+    pub(crate) fn new(version_max: u16) -> Self {
+        Self {
+            cluster: ClusterId::UNKNOWN,
+            applied: LogId::ZERO,
+            sessions: no_sessions(Index::ZERO),
+            version_max,
+            stored: BTreeSet::new(),
+            stored_at: Index::ZERO,
+        }
+    }
+
+    pub(crate) fn load(
+        mut records: Vec<(u64, Vec<u8>)>,
+        version_max: u16,
+    ) -> Result<Self, Failure> {
+        records.sort_unstable_by_key(|(key, _)| *key);
+        let Some(((HEAD_KEY, head), sessions)) = records.split_first() else {
+            return Err(Failure::other(
+                "no node has created this database, so it is not known which commands it contains; \
+                 move it away, and the node builds its own from the log and from the other members",
+            ));
+        };
+
+        let mut ledger = Self::new(version_max);
+        let mut pieces = ledger.decode_head(head)?.to_vec();
+        for (id, session) in sessions {
+            pieces.extend_from_slice(session);
+            ledger.stored.insert(*id);
+        }
+        ledger.stored_at = ledger.applied.index;
+
+        let restored = ledger.sessions.restore_pieces(ledger.applied, &pieces);
+        restored.map_err(|why| Failure::damaged(why).during("the sessions are unreadable"))?;
+        Ok(ledger)
+    }
+
+    /// Returns the head of the sessions.
+    fn decode_head<'a>(&mut self, head: &'a [u8]) -> Result<&'a [u8], Failure> {
+        let damaged = || Failure::damaged("the record of the last applied entry is damaged");
+        let (mut fields, checksum) = head.split_last_chunk().ok_or_else(damaged)?;
+        if crc32c::crc32c(fields) != u32::from_le_bytes(*checksum) {
+            return Err(damaged());
+        }
+        if fields.try_get_u8() != Ok(FORMAT) {
+            return Err(Failure::other(NEWER_RELEASE));
+        }
+
+        let mut decode = || {
+            fields.try_copy_to_slice(&mut self.cluster.0)?;
+            self.applied = LogId::new(fields.try_get_u64_le()?, fields.try_get_u64_le()?);
+            fields.try_get_u16_le()
+        };
+        self.sessions.0 = decode().map_err(|_| damaged())?;
+        if self.sessions.0 > self.version_max {
+            return Err(Failure::other(NEWER_RELEASE));
+        }
+        Ok(fields)
+    }
+
+    fn encode_head(&self) -> Vec<u8> {
+        let mut head = vec![FORMAT];
+        head.put_slice(&self.cluster.0);
+        head.put_u64_le(self.applied.index.0);
+        head.put_u64_le(self.applied.term.0);
+        head.put_u16_le(self.sessions.0);
+        self.sessions.encode_head(&mut head);
+        head.put_u32_le(crc32c::crc32c(&head));
+        head
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        Position {
+            cluster: self.cluster,
+            applied: self.applied,
+            version: self.sessions.0,
+            session_count: self.sessions.session_count(),
+        }
+    }
+
+    /// A hash of the applied index, the sessions and the version.
+    pub(crate) fn hash(&self) -> u64 {
+        self.sessions.state_hash()
+    }
+
+    /// Passes an entry that contains no command.
+    pub(crate) fn skip(&mut self, at: LogId) {
+        self.sessions.skip(at);
+        self.applied = at;
+    }
+
+    /// Applies a command, unless its session knows it. Returns none if `apply` does.
+    ///
+    /// # Errors
+    /// This release does not know the command. Then nothing has changed.
+    pub(crate) fn apply(
+        &mut self,
+        at: LogId,
+        payload: &Bytes,
+        apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>,
+    ) -> Result<Option<EntryReply>, ApplyError> {
+        let mut has_failed = false;
+        let reply = self
+            .sessions
+            .apply_with(at, payload, |in_force, sender, bytes| {
+                // Only the leader's own commands have no session.
+                if sender.numbers.session == 0 {
+                    return in_force.raise(bytes, self.version_max);
+                }
+
+                let command = Command {
+                    bytes,
+                    index: at.index.0,
+                    version: in_force.0,
+                };
+                let output = apply(command);
+                has_failed = output.is_none();
+                Ok(output.unwrap_or_default().into())
+            })?;
+
+        self.applied = at;
+        Ok((!has_failed).then_some(reply))
+    }
+
+    /// Ends all sessions, and continues after the entry `at` of a new cluster.
+    pub(crate) fn restart_at(&mut self, at: LogId) {
+        self.sessions.restart_at(at.index);
+        self.applied = at;
+    }
+
+    /// The records that differ from those of the last call, for a database of this cluster.
+    pub(crate) fn changed_records(&mut self, cluster: ClusterId) -> Vec<Record> {
+        self.cluster = cluster;
+        let mut records = vec![Record {
+            key: HEAD_KEY,
+            value: Some(self.encode_head()),
+        }];
+
+        for (key, session) in self.sessions.changed_after(self.stored_at) {
+            self.stored.insert(key);
+            let value = Some(session);
+            records.push(Record { key, value });
+        }
+        self.stored_at = self.applied.index;
+
+        // Most batches end no session.
+        if self.stored.len() > self.sessions.session_count() {
+            let has_ended = |id: &SessionId| !self.sessions.has_session(*id);
+            let ended = self.stored.extract_if(.., has_ended);
+            records.extend(ended.map(|key| Record { key, value: None }));
+        }
+        records
+    }
+}
+
+const NEWER_RELEASE: &str = "a newer release of the program has written it; start that release";
+
+/// No sessions, after this entry.
+pub(crate) fn no_sessions(applied: Index) -> Sessions<VersionInForce> {
+    let mut sessions = Sessions::new(VersionInForce(1), SessionSettings::default());
+    sessions.restart_at(applied);
+    sessions
+}
+
+/// The command with which a leader raises the version in force: the new one, little-endian.
+pub(crate) fn raise_command(in_force: u16, version: u16) -> Bytes {
+    own_command(in_force, &Bytes::copy_from_slice(&version.to_le_bytes()))
+}
+
+/// The state machine inside of the sessions. The database has the rest of the state.
+pub(crate) struct VersionInForce(u16);
+
+impl VersionInForce {
+    fn raise(&mut self, command: &[u8], version_max: u16) -> Result<Encoded, ApplyError> {
+        let version = command.try_into().ok().map(u16::from_le_bytes);
+        let Some(version) = version.filter(|version| *version <= version_max) else {
+            return Err(ApplyError(NEWER_RELEASE.into()));
+        };
+
+        self.0 = self.0.max(version);
+        Ok(Bytes::new().into())
+    }
+}
+
+impl StateMachine for VersionInForce {
+    type Output = Encoded;
+
+    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Encoded, ApplyError> {
+        Err(ApplyError("only the database applies commands".into()))
+    }
+
+    fn version(&self) -> u16 {
+        self.0
+    }
+
+    fn state_hash(&self) -> u64 {
+        self.0.into()
+    }
+
+    fn snapshot(&self) -> StateSnapshot {
+        StateSnapshot::new(|_| Ok(()))
+    }
+
+    fn empty(&self) -> Self {
+        Self(1)
+    }
+
+    fn restore(&mut self, _: LogId, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Hosted for VersionInForce {
+    type Image = StateSnapshot;
+
+    fn image(&self) -> StateSnapshot {
+        self.snapshot()
+    }
+}

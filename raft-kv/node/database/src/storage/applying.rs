@@ -1,0 +1,160 @@
+//! Passes committed entries to the database, and their replies to the replica.
+//!
+//! ```text
+//!  passed by the replica │ in the database │ in the running batch │ for the next batch
+//!                        └──────────────────── the queue ───────────────────────────┘
+//! ```
+//!
+//! One batch runs at a time. It takes all entries that were committed while the last one ran. The
+//! core limits the queue, because it hands out only so much that the replica has not passed.
+
+use std::collections::VecDeque;
+
+use raft_core::{Entries, Index, LogId};
+use raft_node_machine::EntryReply;
+use raft_node_replica::{Fatal, Turn};
+
+use super::{Replica, Work};
+use crate::files::DATABASE_DIR;
+use crate::host::Applied;
+use crate::records::Position;
+
+#[derive(Default)]
+pub(super) struct Applying {
+    queue: VecDeque<Entries>,
+    /// The replies to the commands that the replica has not passed yet.
+    replies: VecDeque<(Index, EntryReply)>,
+    is_running: bool,
+    /// Whether the replica has asked for an entry that the database lacks.
+    is_awaited: bool,
+    /// Whether a thread hashes the content. Then further requests for that are ignored.
+    is_hashing: bool,
+    /// Why the last batch did not fit on the disk, and when to try again.
+    full: Option<(String, u64)>,
+    /// The entry that this release cannot apply.
+    unknown_command: Option<(LogId, Fatal)>,
+}
+
+impl Applying {
+    pub(super) fn push(&mut self, entries: Entries) {
+        self.queue.push_back(entries);
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        self.is_awaited
+    }
+
+    pub(super) fn full(&self) -> Option<&str> {
+        self.full.as_ref().map(|(why, _)| why.as_str())
+    }
+
+    /// Lets the replica ask for the next entry again.
+    pub(super) fn wake(&mut self) {
+        self.is_awaited = false;
+    }
+
+    /// The database was closed or opened, and may have applied other entries than before.
+    pub(super) fn forget_results(&mut self) {
+        self.replies.clear();
+        self.full = None;
+        self.unknown_command = None;
+        self.wake();
+    }
+
+    /// Decides on the next entry. `applied` is the last one in the database, if that is usable.
+    pub(super) fn turn(&mut self, at: LogId, applied: Option<LogId>) -> Turn<EntryReply> {
+        if let Some((_, fatal)) = self.unknown_command.take_if(|(entry, _)| *entry == at) {
+            return Turn::Stop(fatal);
+        }
+        let Some(applied) = applied.filter(|applied| at.index <= applied.index) else {
+            self.is_awaited = true;
+            return Turn::Wait;
+        };
+
+        // Both are committed entries, so they are on one branch (paper §5.4.3).
+        let is_last = at.index == applied.index;
+        if at.term > applied.term || (is_last && at != applied) {
+            return Turn::Stop(Fatal::Database(format!(
+                "it has applied entry {applied}, which contradicts entry {at} of the log. The \
+                 other members may run on old copies of their data directories. If they are right, \
+                 move the directory `{DATABASE_DIR}` away, and start the node again"
+            )));
+        }
+
+        // A snapshot has covered the earlier ones.
+        while self
+            .replies
+            .pop_front_if(|(index, _)| *index < at.index)
+            .is_some()
+        {}
+        let reply = self.replies.pop_front_if(|(index, _)| *index == at.index);
+        Turn::Applied(reply.map(|(_, reply)| reply))
+    }
+
+    /// Starts the next batch. `usable` is the position of the database, if it is usable.
+    pub(super) fn poll(&mut self, usable: Option<Position>, replica: &mut Replica<'_>) {
+        let passed = replica.applied();
+        while self
+            .queue
+            .pop_front_if(|entries| last_of(entries) <= passed)
+            .is_some()
+        {}
+
+        let is_paused = (self.full.as_ref()).is_some_and(|(_, until)| replica.ticks() < *until);
+        let may_begin = !self.is_running && !is_paused && self.unknown_command.is_none();
+        let Some(position) = usable.filter(|_| may_begin) else {
+            return;
+        };
+
+        let is_new = |entries: &&Entries| last_of(entries) > position.applied.index;
+        let entries: Vec<Entries> = self.queue.iter().filter(is_new).cloned().collect();
+        if entries.is_empty() {
+            // The commit of the last batch has succeeded after all.
+            self.full = None;
+            return;
+        }
+
+        self.is_running = true;
+        let batch = Work::Apply {
+            cluster: replica.cluster(),
+            entries,
+            may_compare: !self.is_hashing,
+        };
+        batch.start(replica);
+    }
+
+    pub(super) fn on_applied(&mut self, applied: Applied, replica: &mut Replica<'_>) {
+        let Applied { outcome, scan, .. } = applied;
+        self.is_running = false;
+        self.full = None;
+        self.replies.extend(outcome.replies);
+        self.wake();
+
+        let at = outcome.current;
+        self.unknown_command =
+            (outcome.unknown_command).map(|error| (at, Fatal::Apply { at, error }));
+
+        if let Some(scan) = scan {
+            self.is_hashing = true;
+            Work::Hash(scan).start(replica);
+        }
+    }
+
+    pub(super) fn on_not_applied(&mut self, full: Option<String>, replica: &Replica<'_>) {
+        self.is_running = false;
+        self.full = full.map(|why| (why, replica.ticks() + replica.timeouts(1) / 2));
+        self.wake();
+    }
+
+    pub(super) fn on_hashed(&mut self) {
+        self.is_hashing = false;
+    }
+}
+
+fn last_of(entries: &Entries) -> Index {
+    entries.last().map_or(Index::ZERO, |entry| entry.id.index)
+}

@@ -1,0 +1,115 @@
+//! The jobs that the storage gives to threads, and their results.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::{ClusterId, Entries, Index};
+use raft_node_disk::Lane;
+use raft_node_replica::WorkerJob;
+use raft_node_replica::fetch::Block;
+
+use super::{Offered, Replica};
+use crate::engine::Failure;
+use crate::host::{Applied, PendingScan};
+use crate::objects::Offer;
+use crate::records::Position;
+
+/// Work on the database, for another thread.
+pub struct Job(pub(crate) Work);
+
+/// The result of a [`Job`].
+pub struct JobResult(pub(crate) Done);
+
+pub(crate) enum Work {
+    Apply {
+        cluster: ClusterId,
+        entries: Vec<Entries>,
+        may_compare: bool,
+    },
+    Sync,
+    /// Open the database, which must belong to this cluster.
+    Open(ClusterId),
+    /// Hash the content for a comparison.
+    Hash(PendingScan),
+    /// Make an image and its manifest.
+    Offer,
+    /// Drop an image. That may wait for the disk.
+    Forget(Arc<Offered>),
+    Replace(Step),
+    /// Free what a failed replacement has used. Its files stay for the next one.
+    EndReplacement,
+    /// Remove those files.
+    RemoveStaged,
+}
+
+/// The steps of a replacement, in their order.
+pub(crate) enum Step {
+    /// Close the database, and hash the blocks that this node has.
+    Survey { block_bytes: u64 },
+    /// Find out which blocks of an image this node lacks.
+    Plan { offer: Offer, manifest: Bytes },
+    /// Write some of them.
+    Write(Vec<Block>),
+    /// Copy the other blocks, verify the result, and make it the database.
+    Install { cluster: ClusterId, needed: Index },
+}
+
+pub(crate) enum Done {
+    Applied(Box<Applied>),
+    /// The database is damaged, or its disk is full, with this message.
+    NotApplied {
+        position: Option<Position>,
+        full: Option<String>,
+    },
+    Synced(Result<Index, Failure>),
+    Opened(Result<Position, Failure>),
+    Hashed(Option<(Index, u64)>),
+    Offered(Option<Arc<Offered>>),
+    Step(Result<StepDone, Failure>),
+}
+
+pub(crate) enum StepDone {
+    Surveyed,
+    /// The numbers of the blocks to fetch.
+    Planned(Vec<u32>),
+    Written,
+    Installed(Position),
+}
+
+impl Work {
+    pub(super) fn start(self, replica: &mut Replica<'_>) {
+        replica.start_job(WorkerJob::Storage(Job(self)));
+    }
+
+    /// Only the jobs that commands wait for anyway share their thread.
+    pub(crate) fn lane(&self) -> Lane {
+        match self {
+            Self::Apply { .. } | Self::Sync => Lane::StorageWrite,
+            Self::Hash(_) | Self::Offer | Self::Forget(_) => Lane::StorageRead,
+            Self::Open(_) | Self::Replace(_) | Self::EndReplacement | Self::RemoveStaged => {
+                Lane::Receive
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Job {
+    /// Leaves out commands and blocks.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match &self.0 {
+            Work::Apply { .. } => "Apply",
+            Work::Sync => "Sync",
+            Work::Open(_) => "Open",
+            Work::Hash(_) => "Hash",
+            Work::Offer => "Offer",
+            Work::Forget(_) => "Forget",
+            Work::Replace(Step::Survey { .. }) => "Survey",
+            Work::Replace(Step::Plan { .. }) => "Plan",
+            Work::Replace(Step::Write(_)) => "WriteBlocks",
+            Work::Replace(Step::Install { .. }) => "Install",
+            Work::EndReplacement => "EndReplacement",
+            Work::RemoveStaged => "RemoveStaged",
+        })
+    }
+}

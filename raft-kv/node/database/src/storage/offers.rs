@@ -1,0 +1,107 @@
+//! The images that this node keeps for other members. It makes one when a member asks, and drops it
+//! when nobody has asked for a while. So there is none while all members are up.
+
+use std::sync::Arc;
+
+use raft_core::ClusterId;
+
+use super::{Replica, Work};
+use crate::Image;
+use crate::loan::Loan;
+use crate::manifest::Manifest;
+use crate::objects::{Answer, Name, Offer};
+use crate::records::Position;
+
+/// An image is dropped after this number of election timeouts without a request.
+const IDLE_TIMEOUTS: u64 = 10;
+/// The most images at a time. A member that needs a newer one waits.
+const IMAGES_MAX: usize = 2;
+
+/// An image with its manifest.
+pub(crate) struct Offered {
+    pub(crate) offer: Offer,
+    pub(crate) manifest: Manifest,
+    pub(crate) image: Loan<Image>,
+}
+
+/// An object that a member asks for.
+pub struct Object(pub(crate) Readable);
+
+pub(crate) enum Readable {
+    Answer(Answer),
+    Manifest(Arc<Offered>),
+    Blocks(Arc<Offered>),
+}
+
+#[derive(Default)]
+pub(super) struct Offers {
+    /// Each with the time of its last request, in ticks. The newest is the last.
+    images: Vec<(Arc<Offered>, u64)>,
+    /// Whether a member needs a newer one.
+    is_wanted: bool,
+    is_preparing: bool,
+    /// After a failure, members are sent elsewhere until this time.
+    refuses_until: u64,
+}
+
+impl Offers {
+    /// None if this node has no such object. `usable` is the position of its database.
+    pub(super) fn object(
+        &mut self,
+        name: Name,
+        usable: Option<Position>,
+        now: u64,
+    ) -> Option<Object> {
+        // Only a database that names its cluster can be verified by the receiver.
+        let position = usable.filter(|position| position.cluster != ClusterId::UNKNOWN)?;
+
+        let readable = match name {
+            Name::Manifest(id) => Readable::Manifest(self.find(|offer| offer.id == id, now)?),
+            Name::Blocks(id) => Readable::Blocks(self.find(|offer| offer.id == id, now)?),
+            Name::Offer { needed } => match self.find(|offer| offer.applied >= needed, now) {
+                Some(offered) => Readable::Answer(Answer::Ready(offered.offer)),
+                None if position.applied.index.0 < needed || now < self.refuses_until => {
+                    return None;
+                }
+                None => {
+                    self.is_wanted = true;
+                    Readable::Answer(Answer::Preparing)
+                }
+            },
+        };
+        Some(Object(readable))
+    }
+
+    /// Finds the newest image that fits, and keeps it for longer.
+    fn find(&mut self, fits: impl Fn(&Offer) -> bool, now: u64) -> Option<Arc<Offered>> {
+        let mut images = self.images.iter_mut();
+        let (offered, asked_at) = images.rfind(|(offered, _)| fits(&offered.offer))?;
+        *asked_at = now;
+        Some(offered.clone())
+    }
+
+    pub(super) fn poll(&mut self, is_usable: bool, replica: &mut Replica<'_>) {
+        let now = replica.ticks();
+        let idle_max = replica.timeouts(IDLE_TIMEOUTS);
+        let has_ended = |(_, asked_at): &mut (_, u64)| !is_usable || now >= *asked_at + idle_max;
+        for (offered, _) in self.images.extract_if(.., has_ended) {
+            Work::Forget(offered).start(replica);
+        }
+
+        // A member that has to wait asks again.
+        let is_wanted = std::mem::take(&mut self.is_wanted);
+        if is_wanted && is_usable && !self.is_preparing && self.images.len() < IMAGES_MAX {
+            self.is_preparing = true;
+            Work::Offer.start(replica);
+        }
+    }
+
+    pub(super) fn on_offered(&mut self, offered: Option<Arc<Offered>>, replica: &Replica<'_>) {
+        self.is_preparing = false;
+        self.is_wanted = false;
+        match offered {
+            Some(offered) => self.images.push((offered, replica.ticks())),
+            None => self.refuses_until = replica.ticks() + replica.timeouts(IDLE_TIMEOUTS),
+        }
+    }
+}

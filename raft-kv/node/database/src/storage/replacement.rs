@@ -1,0 +1,219 @@
+//! One attempt to replace the database by the image of another member.
+//!
+//! ```text
+//! Asking ─► Survey ─► Asking ─► Manifest ─► Plan ─► Blocks ─► Install
+//! ```
+//!
+//! The database stays open until a member has an image. The survey of the own files may take so long
+//! that this member drops it, so the node then asks again.
+
+use std::collections::VecDeque;
+use std::iter;
+
+use raft_core::{Index, MemberId};
+use raft_node_replica::fetch::{Block, Download};
+
+use super::{Replica, Step, StepDone, Work};
+use crate::engine::Failure;
+use crate::objects::{Answer, Name, Offer, PIECE_BYTES, block_id};
+use crate::records::Position;
+
+/// A member may prepare an image for this number of election timeouts. Its disk may hang.
+const PREPARING_TIMEOUTS: u64 = 1800;
+
+pub(super) struct Replacement {
+    /// The image must have this entry.
+    needed: Index,
+    /// The first one is the one that is being asked.
+    sources: VecDeque<MemberId>,
+    /// When it was first asked, in ticks.
+    asked_at: Option<u64>,
+    has_closed: bool,
+    stage: Stage,
+}
+
+enum Stage {
+    /// The next question is due at this time.
+    Pausing(u64),
+    Asking(Download),
+    Surveying,
+    Manifest(Offer, Download, Vec<u8>),
+    Planning(Offer),
+    Blocks {
+        download: Download,
+        /// The number of blocks that a thread is writing.
+        writing: Option<usize>,
+    },
+    Installing,
+}
+
+impl Replacement {
+    pub(super) fn new(needed: Index, sources: Vec<MemberId>) -> Self {
+        Self {
+            needed,
+            sources: sources.into(),
+            asked_at: None,
+            has_closed: false,
+            stage: Stage::Pausing(0),
+        }
+    }
+
+    /// Whether a thread was told to close the database.
+    pub(super) fn has_closed(&self) -> bool {
+        self.has_closed
+    }
+
+    pub(super) fn download(&mut self) -> Option<&mut Download> {
+        match &mut self.stage {
+            Stage::Asking(download)
+            | Stage::Manifest(_, download, _)
+            | Stage::Blocks { download, .. } => Some(download),
+            Stage::Pausing(_) | Stage::Surveying | Stage::Planning(_) | Stage::Installing => None,
+        }
+    }
+
+    /// Uses the blocks that have arrived. `may_close` says that no batch is running. `steps` counts
+    /// the answers of a member that prepares an image.
+    pub(super) fn poll(
+        &mut self,
+        may_close: bool,
+        steps: &mut u64,
+        replica: &mut Replica<'_>,
+    ) -> Result<(), Failure> {
+        match &mut self.stage {
+            Stage::Pausing(until) if replica.ticks() >= *until => self.ask(replica),
+            Stage::Asking(download) => {
+                let answer = download.arrived().next();
+                if answer.is_none() && download.not_found(replica.patience_ticks()).is_none() {
+                    return Ok(());
+                }
+                *steps += 1;
+                let answer = answer.and_then(|block| Answer::decode(&block.content));
+                self.on_answer(answer, may_close, replica)
+            }
+            Stage::Manifest(offer, download, manifest) => {
+                let pieces: Vec<Block> = download.arrived().collect();
+                download.accept(pieces.len());
+                manifest.extend(pieces.iter().flat_map(|piece| &piece.content));
+                if manifest.len() as u64 > offer.manifest_bytes {
+                    return Err(Failure::other("the manifest is longer than announced"));
+                }
+                if !download.is_complete() {
+                    return check_source(download, replica);
+                }
+
+                let offer = *offer;
+                let manifest = std::mem::take(manifest).into();
+                Work::Replace(Step::Plan { offer, manifest }).start(replica);
+                self.stage = Stage::Planning(offer);
+                Ok(())
+            }
+            Stage::Blocks { download, .. } if download.is_complete() => {
+                let cluster = replica.cluster();
+                let needed = self.needed;
+                Work::Replace(Step::Install { cluster, needed }).start(replica);
+                self.stage = Stage::Installing;
+                Ok(())
+            }
+            Stage::Blocks { download, writing } if writing.is_none() => {
+                let blocks: Vec<Block> = download.arrived().collect();
+                if blocks.is_empty() {
+                    return check_source(download, replica);
+                }
+                *writing = Some(blocks.len());
+                Work::Replace(Step::Write(blocks)).start(replica);
+                Ok(())
+            }
+            Stage::Pausing(_)
+            | Stage::Surveying
+            | Stage::Planning(_)
+            | Stage::Blocks { .. }
+            | Stage::Installing => Ok(()),
+        }
+    }
+
+    fn ask(&mut self, replica: &Replica<'_>) -> Result<(), Failure> {
+        let needed = self.needed.0;
+        self.asked_at.get_or_insert(replica.ticks());
+        self.stage = Stage::Asking(self.fetch(Name::Offer { needed }, iter::once(0))?);
+        Ok(())
+    }
+
+    /// `answer` is none if the member is silent, or has no image.
+    fn on_answer(
+        &mut self,
+        answer: Option<Answer>,
+        may_close: bool,
+        replica: &mut Replica<'_>,
+    ) -> Result<(), Failure> {
+        let now = replica.ticks();
+        let gives_up_at = self.asked_at.unwrap_or(now) + replica.timeouts(PREPARING_TIMEOUTS);
+
+        self.stage = match answer {
+            Some(Answer::Ready(offer)) if self.has_closed => {
+                let pieces = 0..offer.manifest_bytes.div_ceil(PIECE_BYTES);
+                let download = self.fetch(Name::Manifest(offer.id), pieces)?;
+                Stage::Manifest(offer, download, Vec::new())
+            }
+            Some(Answer::Ready(Offer { block_bytes, .. })) if may_close => {
+                self.has_closed = true;
+                Work::Replace(Step::Survey { block_bytes }).start(replica);
+                Stage::Surveying
+            }
+            Some(_) if now < gives_up_at => Stage::Pausing(now + replica.timeouts(1) / 20 + 1),
+            Some(_) | None => {
+                self.sources.pop_front();
+                self.asked_at = None;
+                return self.ask(replica);
+            }
+        };
+        Ok(())
+    }
+
+    /// Passes the result of a step. Returns the position of the new database after the last one.
+    pub(super) fn on_step(&mut self, done: StepDone) -> Result<Option<Position>, Failure> {
+        match (&mut self.stage, done) {
+            (Stage::Surveying, StepDone::Surveyed) => self.stage = Stage::Pausing(0),
+            (&mut Stage::Planning(offer), StepDone::Planned(missing)) => {
+                let missing = missing.into_iter().map(u64::from);
+                self.stage = Stage::Blocks {
+                    download: self.fetch(Name::Blocks(offer.id), missing)?,
+                    writing: None,
+                };
+            }
+            (Stage::Blocks { download, writing }, StepDone::Written) => {
+                download.accept(writing.take().unwrap_or(0));
+            }
+            (Stage::Installing, StepDone::Installed(position)) => return Ok(Some(position)),
+            _ => unreachable!("a replacement neither goes on nor ends while a step runs"),
+        }
+        Ok(None)
+    }
+
+    /// Begins to fetch blocks from the present source.
+    fn fetch(
+        &self,
+        name: Name,
+        blocks: impl Iterator<Item = u64> + Send + Sync + 'static,
+    ) -> Result<Download, Failure> {
+        let Some(&source) = self.sources.front() else {
+            return Err(Failure::other(format_args!(
+                "no other member offers one with entry {}",
+                self.needed
+            )));
+        };
+        Ok(Download::new(
+            name.encode(),
+            blocks.map(block_id),
+            &[source],
+        ))
+    }
+}
+
+/// Fails if the source is silent, or no longer has the image.
+fn check_source(download: &Download, replica: &Replica<'_>) -> Result<(), Failure> {
+    match download.not_found(replica.patience_ticks()) {
+        Some(_) => Err(Failure::other("the member has stopped sending its image")),
+        None => Ok(()),
+    }
+}
