@@ -10,5 +10,7 @@
 mod free_ports;
 mod nodes;
 
+#[cfg(feature = "database")]
+mod database;
 mod one_port;
 mod replicated;

@@ -1,0 +1,187 @@
+//! A cluster of nodes with databases. Nodes are named by their position, which is their id less 1.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raft_node::database::DatabaseHandle;
+use raft_node::{Exit, Node, NodeConfig, NodeStatus, StartError};
+use tempfile::TempDir;
+
+use super::example::count;
+use super::faulty::{Faults, Faulty};
+use crate::nodes::{PATIENCE, configs, found, soon};
+
+pub(super) type Handle<const VERSION: u16 = 1> = DatabaseHandle<Faulty<VERSION>>;
+
+pub(super) struct Cluster {
+    running: BTreeMap<usize, Handle>,
+    pub(super) configs: Vec<NodeConfig>,
+    pub(super) faults: Vec<Arc<Faults>>,
+    pub(super) home: TempDir,
+    /// How often [`Cluster::increment`] was called.
+    pub(super) count: u64,
+}
+
+impl Cluster {
+    /// A cluster whose nodes do not run yet. They compact their logs often.
+    pub(super) fn new(size: u64) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let mut configs = configs(home.path(), size);
+        for config in &mut configs {
+            config.snapshot_every = 10;
+            config.snapshot_tail = 2;
+        }
+
+        Self {
+            running: BTreeMap::new(),
+            faults: configs.iter().map(|_| Arc::default()).collect(),
+            configs,
+            home,
+            count: 0,
+        }
+    }
+
+    /// A running cluster that has applied one command.
+    pub(super) async fn started(size: u64) -> Self {
+        let mut cluster = Self::new(size);
+        cluster.start_all().await;
+        cluster.increment(0).await;
+        cluster.assert_counts().await;
+        cluster
+    }
+
+    pub(super) fn node(&self, node: usize) -> &Handle {
+        &self.running[&node]
+    }
+
+    pub(super) fn database_dir(&self, node: usize) -> PathBuf {
+        self.configs[node].data_dir.join("database")
+    }
+
+    pub(super) fn copies_opened(&self, node: usize) -> u64 {
+        self.faults[node].copies_opened.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn images_made(&self) -> u64 {
+        let made = |faults: &Arc<Faults>| faults.images_made.load(Ordering::Relaxed);
+        self.faults.iter().map(made).sum()
+    }
+
+    // Starting and stopping.
+
+    /// Starts a node with a release of the program, and leaves it to the caller.
+    pub(super) async fn try_start<const VERSION: u16>(
+        &self,
+        node: usize,
+    ) -> Result<Handle<VERSION>, StartError> {
+        let faults = self.faults[node].clone();
+        let open = move |dir: &Path| Faulty::open(dir, &faults);
+        let started = Node::start_database(self.configs[node].clone(), open).await;
+        started.map(|handle| handle.timeout(PATIENCE))
+    }
+
+    pub(super) async fn start(&mut self, node: usize) {
+        let handle = self.try_start(node).await.unwrap();
+        self.running.insert(node, handle);
+    }
+
+    pub(super) async fn start_all(&mut self) {
+        for node in 0..self.configs.len() {
+            self.start(node).await;
+        }
+    }
+
+    pub(super) async fn stop(&mut self, node: usize) {
+        self.node(node).stop();
+        assert_eq!(self.ended(node).await, Exit::Stopped);
+    }
+
+    pub(super) async fn stop_all(&mut self) {
+        while let Some(&node) = self.running.keys().next() {
+            self.stop(node).await;
+        }
+    }
+
+    pub(super) async fn ended(&mut self, node: usize) -> Exit {
+        soon(self.running.remove(&node).unwrap().ended()).await
+    }
+
+    // Requests.
+
+    pub(super) async fn status(&self, node: usize) -> NodeStatus {
+        self.node(node).status().await.unwrap()
+    }
+
+    /// Waits until the status of a node is as wanted.
+    pub(super) async fn until(&self, node: usize, wanted: impl Fn(&NodeStatus) -> bool) {
+        found(async || wanted(&self.status(node).await).then_some(())).await;
+    }
+
+    pub(super) async fn leader(&self) -> usize {
+        let leads = |node: &usize| self.node(*node).watch_cluster().borrow().is_leader;
+        found(async || self.running.keys().copied().find(leads)).await
+    }
+
+    /// The leader and one of its followers.
+    pub(super) async fn leader_and_follower(&self) -> (usize, usize) {
+        let leader = self.leader().await;
+        (leader, (leader + 1) % self.configs.len())
+    }
+
+    /// Increments the counter `n` through a node, and checks the output.
+    pub(super) async fn increment(&mut self, node: usize) {
+        self.count += 1;
+        let output = self.node(node).propose("n").await.unwrap();
+        assert_eq!(output, self.count.to_string());
+    }
+
+    /// Increments until no running node has the entries that exist now in its log.
+    pub(super) async fn compact(&mut self, through: usize) {
+        let last = self.status(through).await.last;
+        let running: Vec<usize> = self.running.keys().copied().collect();
+        for node in running {
+            soon(async {
+                while self.status(node).await.first <= last + 2 {
+                    self.increment(through).await;
+                }
+            })
+            .await;
+        }
+    }
+
+    /// Checks that every running node has applied each increment once.
+    pub(super) async fn assert_counts(&self) {
+        for (node, handle) in &self.running {
+            let found = handle.read(|db| count(db, b"n")).await.unwrap();
+            assert_eq!(found, self.count, "on node {}", node + 1);
+        }
+    }
+
+    /// Checks the counts, and that all running nodes have the same content and sessions.
+    pub(super) async fn assert_equal(&self) {
+        self.assert_counts().await;
+
+        let any = self.running.values().next().unwrap();
+        let is_complete = |it: &raft_node::Comparison| it.hashes.len() == self.running.len();
+        let compared =
+            found(async || Some(any.compare_states().await.unwrap()).filter(is_complete));
+        let compared = compared.await;
+        assert!(compared.is_equal(), "{compared:?}");
+    }
+}
+
+/// Makes `to` a copy of a directory.
+pub(super) fn copy_dir(from: &Path, to: &Path) {
+    if to.exists() {
+        fs::remove_dir_all(to).unwrap();
+    }
+    fs::create_dir(to).unwrap();
+
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
+}

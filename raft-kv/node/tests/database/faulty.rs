@@ -1,0 +1,151 @@
+//! The database of the example, with faults that a test switches on.
+
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+
+use raft_node::database::{Batch, Command, Database, Fault, Image, Scan};
+use raft_node::{Bytes, Release};
+
+use super::example::{self, Counters};
+
+/// What the next batches do instead of their work.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Apply {
+    /// Run the commands, and then fail as a commit would.
+    Fails(Fault),
+    /// Commit, and report a full disk nevertheless. This happens once.
+    CommitsAndFails,
+    Panics,
+    ForgetsRecords,
+    IgnoresBatch,
+}
+
+/// The faults of one node, and what its database has seen.
+#[derive(Default)]
+pub(super) struct Faults {
+    /// Damage is reported once, because the next files are others.
+    pub(super) apply: Mutex<Option<Apply>>,
+    /// The next scan fails so.
+    pub(super) scan: Mutex<Option<Fault>>,
+    /// Batches wait until the sender is dropped.
+    gate: Mutex<Option<mpsc::Receiver<()>>>,
+    /// How often the node has opened a copy: a new database, or one that it has received.
+    pub(super) copies_opened: AtomicU64,
+    pub(super) images_made: AtomicU64,
+    /// The number of images that exist.
+    pub(super) images: Arc<()>,
+}
+
+impl Faults {
+    pub(super) fn set_apply(&self, apply: Option<Apply>) {
+        *self.apply.lock().unwrap() = apply;
+    }
+
+    /// Blocks all batches until the result is dropped.
+    pub(super) fn close_gate(&self) -> mpsc::Sender<()> {
+        let (key, gate) = mpsc::channel();
+        *self.gate.lock().unwrap() = Some(gate);
+        key
+    }
+
+    fn next_apply(&self) -> Option<Apply> {
+        let mut apply = self.apply.lock().unwrap();
+        match *apply {
+            Some(Apply::Fails(Fault::Damaged) | Apply::CommitsAndFails) => apply.take(),
+            lasting => lasting,
+        }
+    }
+}
+
+/// `VERSION` is the newest version of commands that it supports.
+pub(super) struct Faulty<const VERSION: u16 = 1> {
+    counters: Counters,
+    faults: Arc<Faults>,
+}
+
+impl<const VERSION: u16> Faulty<VERSION> {
+    pub(super) fn open(dir: &Path, faults: &Arc<Faults>) -> Result<Self, redb::Error> {
+        if !dir.ends_with("database") {
+            faults.copies_opened.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(Self {
+            counters: example::open(dir)?,
+            faults: faults.clone(),
+        })
+    }
+}
+
+pub(super) fn error_of(fault: Fault) -> redb::Error {
+    match fault {
+        Fault::Full => redb::Error::Io(io::ErrorKind::StorageFull.into()),
+        Fault::Damaged => redb::Error::Corrupted("a page is torn".into()),
+        Fault::Other => redb::Error::Io(io::Error::other("the disk is gone")),
+    }
+}
+
+impl<const VERSION: u16> Database for Faulty<VERSION> {
+    type Reader = Arc<redb::Database>;
+    type Error = redb::Error;
+
+    fn fault(error: &redb::Error) -> Fault {
+        match error {
+            redb::Error::Io(error) if Fault::of_io(error) == Fault::Full => Fault::Full,
+            other => Counters::fault(other),
+        }
+    }
+
+    fn apply(&mut self, batch: Batch<'_>) -> Result<(), redb::Error> {
+        let gate = self.faults.gate.lock().unwrap().take();
+        if let Some(gate) = gate {
+            gate.recv().unwrap_err();
+        }
+
+        let without_effect = |_: Command<'_>| Ok::<_, redb::Error>(Bytes::new());
+        match self.faults.next_apply() {
+            None => self.counters.apply(batch),
+            Some(Apply::Fails(fault)) => batch.run(without_effect).and(Err(error_of(fault))),
+            Some(Apply::CommitsAndFails) => {
+                self.counters.apply(batch)?;
+                Err(error_of(Fault::Full))
+            }
+            Some(Apply::Panics) => panic!("a bug in the program"),
+            Some(Apply::ForgetsRecords) => batch.run(without_effect).map(drop),
+            Some(Apply::IgnoresBatch) => Ok(()),
+        }
+    }
+
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
+        self.counters.records()
+    }
+
+    fn sync(&mut self) -> Result<(), redb::Error> {
+        self.counters.sync()
+    }
+
+    fn image(&mut self) -> Result<Image, redb::Error> {
+        self.faults.images_made.fetch_add(1, Ordering::Relaxed);
+        let image = self.counters.image()?;
+        Ok(image.with_guard(self.faults.images.clone()))
+    }
+
+    fn scan(&mut self) -> Result<Scan<redb::Error>, redb::Error> {
+        let fault = self.faults.scan.lock().unwrap().take();
+        match fault {
+            Some(fault) => Ok(Scan::new(move |_| Err(error_of(fault)))),
+            None => self.counters.scan(),
+        }
+    }
+
+    fn reader(&mut self) -> Result<Self::Reader, redb::Error> {
+        self.counters.reader()
+    }
+
+    fn release() -> Release {
+        Release {
+            name: format!("counters {VERSION}"),
+            version_max: VERSION,
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! State machines on disk, on real nodes. The database is that of the example `redb`.
+
+mod cluster;
+#[path = "../../examples/redb.rs"]
+#[allow(dead_code, reason = "the tests have their own `main`")]
+mod example;
+mod faulty;
+
+mod restart;
