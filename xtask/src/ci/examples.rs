@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use crate::cargo;
 
 /// The crates that other programs can use.
-const CRATES: [&str; 8] = [
+const CRATES: [&str; 9] = [
     "raft-core",
     "raft-log",
     "raft-log/sim",
@@ -16,6 +16,7 @@ const CRATES: [&str; 8] = [
     "raft-kv",
     "raft-kv/client",
     "raft-kv/node",
+    "raft-kv/node/sqlite",
     "raft-kv/sim",
 ];
 

@@ -11,9 +11,9 @@ use super::{Client, Overview};
 
 /// How long the members may take to answer one request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the members may take to apply the entry after which they hash their states. A follower
-/// that received a snapshot instead has no hash, so another entry is needed then.
-const APPLY_MAX: Duration = Duration::from_secs(3);
+/// How long the members may take at first to hash their states. A follower that received a snapshot
+/// instead of the entry has no hash, so another entry is needed then. The time doubles with each.
+const HASH_TIME: Duration = Duration::from_secs(3);
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -38,7 +38,8 @@ pub enum ComparisonError<E: AppError = Never> {
     /// Only one of several members has answered.
     #[error("only node {0} answered: a comparison needs at least two")]
     OnlyOne(u64),
-    /// A member is behind, or runs another version of the program.
+    /// A member is behind, runs another version of the program, or needs more time to hash a large
+    /// state.
     #[error("the members' data could not be compared at the same log entry")]
     NoCommonEntry,
 }
@@ -71,18 +72,22 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let deadline = self.deadline();
         let within = |limit| self.until(deadline.min(Instant::now() + limit));
 
+        let mut first_asked_at = None;
+        let mut hash_time = HASH_TIME;
+
         loop {
             let hashing = within(RESPONSE_TIMEOUT).admin(Admin::HashState).await;
             let at = match hashing {
-                Ok(AdminReply::Hashing { at }) => at,
+                Ok(AdminReply::Hashing { at }) => *first_asked_at.get_or_insert(at),
                 // Without a leader, older hashes must do.
                 _ => 0,
             };
 
-            let applied_by = Instant::now() + APPLY_MAX;
+            let hashed_by = Instant::now() + hash_time;
+            hash_time *= 2;
             // The members apply the entry at different times, so ask until all of them have its
             // hash.
-            while Instant::now() < applied_by {
+            while Instant::now() < hashed_by {
                 let overview = within(RESPONSE_TIMEOUT).overview().await;
                 let compared = compare(&overview)?;
                 // If the leader has asked for new hashes, older ones do not count.

@@ -13,7 +13,8 @@ use raft_node_protocol::release::Release;
 ///
 /// The state is in memory. From time to time, the node writes it to a snapshot and compacts the
 /// log. After a restart, the node restores the snapshot into a new state machine and applies the
-/// entries after it.
+/// entries after it. So a state machine that keeps its state in files would apply them twice. It
+/// has to implement `raft_node::database::Database` instead, as does one with slow commands.
 ///
 /// Most programs implement [`State`](crate::State) instead, which needs no code for encodings,
 /// snapshots and versions.

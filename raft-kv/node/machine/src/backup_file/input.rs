@@ -44,7 +44,7 @@ const ETCD: (usize, &[u8]) = (16, b"\xed\xda\x0c\xed");
 pub struct BackupInput<'a> {
     /// What the user has called it.
     pub path: &'a Path,
-    file: File,
+    pub(super) file: File,
 }
 
 impl<'a> BackupInput<'a> {

@@ -1,13 +1,16 @@
 //! The state in a backup, which may belong to any program.
 
-use std::io::{self, BufReader, Read};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_node_protocol::wire::Encoded;
 
 use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary, read_error};
-use crate::{ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot};
+use crate::{ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot, hash_of_snapshot};
 
 /// A restored cluster cannot start at this revision: it would exceed the highest possible one, or
 /// repeat revisions of the old cluster.
@@ -20,21 +23,63 @@ pub struct JumpTooFar {
     pub jump: u64,
 }
 
-/// The state of a state machine, as it has written it. Only its program can decode it.
+/// The state of a state machine, as it has written it. Only its program can decode it. It may be
+/// larger than the memory, so it stays in its backup.
 #[derive(Clone, Debug, Default)]
-pub struct EncodedState(Bytes);
+pub struct EncodedState {
+    /// None for an empty state.
+    backup: Option<Arc<OpenBackup>>,
+    hash: u64,
+}
+
+#[derive(Debug)]
+struct OpenBackup {
+    file: File,
+    path: PathBuf,
+    last: LogId,
+}
+
+impl OpenBackup {
+    /// Reads the state again, and verifies it.
+    fn copy_state(&self, out: &mut dyn Write) -> io::Result<()> {
+        let input = BackupInput::of(self.file.try_clone()?, &self.path);
+        let (_, mut state) = read_sessions(&input, self.last).map_err(io::Error::other)?;
+        io::copy(&mut state, out).map(drop)
+    }
+}
+
+/// Reads what comes before the state. Returns the reader for the rest.
+fn read_sessions(
+    input: &BackupInput<'_>,
+    last: LogId,
+) -> Result<(Sessions<EncodedState>, impl Read + Send + use<>), BackupError> {
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, input.reader()?);
+    input.read_head(&mut reader)?;
+
+    let mut sessions = Sessions::new(EncodedState::default(), SessionSettings::default());
+    let restored = sessions.restore_sessions(last, &mut reader);
+    restored.map_err(|error| read_error(input.path, error))?;
+    Ok((sessions, reader))
+}
 
 impl BackupContent for Sessions<EncodedState> {
     type Summary = Summary;
 
     fn read(input: &BackupInput<'_>, last: LogId, _: Option<&Self>) -> Result<Self, BackupError> {
-        let mut reader = BufReader::with_capacity(BUFFER_BYTES, input.reader()?);
-        input.read_head(&mut reader)?;
+        let failed = |error| read_error(input.path, error);
+        let (mut sessions, mut state) = read_sessions(input, last)?;
+        let state = StateSnapshot::new(move |out| io::copy(&mut state, out).map(drop));
 
-        let mut state = Self::new(EncodedState::default(), SessionSettings::default());
-        let restored = state.restore(last, &mut reader);
-        restored.map_err(|error| read_error(input.path, error))?;
-        Ok(state)
+        let backup = OpenBackup {
+            file: input.file.try_clone().map_err(failed)?,
+            path: input.path.to_owned(),
+            last,
+        };
+        *sessions = EncodedState {
+            backup: Some(Arc::new(backup)),
+            hash: hash_of_snapshot(state).map_err(failed)?,
+        };
+        Ok(sessions)
     }
 
     fn hash(&self) -> u64 {
@@ -77,23 +122,20 @@ impl StateMachine for EncodedState {
     }
 
     fn state_hash(&self) -> u64 {
-        // Writing to memory cannot fail.
-        crate::hash_of_snapshot(self.snapshot()).unwrap_or_default()
+        self.hash
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        let state = self.0.clone();
-        StateSnapshot::new(move |out| out.write_all(&state))
+        let backup = self.backup.clone();
+        StateSnapshot::new(move |out| backup.map_or(Ok(()), |backup| backup.copy_state(out)))
     }
 
     fn empty(&self) -> Self {
         Self::default()
     }
 
-    fn restore(&mut self, _: LogId, from: &mut dyn Read) -> io::Result<()> {
-        let mut state = Vec::new();
-        from.read_to_end(&mut state)?;
-        self.0 = state.into();
-        Ok(())
+    fn restore(&mut self, _: LogId, _: &mut dyn Read) -> io::Result<()> {
+        let why = "only the program that created this state can restore it";
+        Err(io::Error::new(io::ErrorKind::Unsupported, why))
     }
 }
