@@ -1,5 +1,6 @@
 //! Measures the data directory.
 
+use std::fs::DirEntry;
 use std::path::Path;
 
 /// Disk space of the data directory.
@@ -13,10 +14,6 @@ pub struct DiskSpace {
 
 /// Measures the files in a directory and the free space of its file system.
 pub fn space(dir: &Path) -> DiskSpace {
-    // Files can disappear while this runs, so errors are ignored.
-    let files = std::fs::read_dir(dir).into_iter().flatten();
-    let sizes = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
-
     // Some FUSE file systems report no size. `f_bavail` leaves out the blocks that only root may
     // use.
     let disk = rustix::fs::statvfs(dir)
@@ -25,14 +22,35 @@ pub fn space(dir: &Path) -> DiskSpace {
     let free = disk.map(|disk| disk.f_bavail * disk.f_frsize);
 
     DiskSpace {
-        used_bytes: sizes.sum(),
+        used_bytes: size_of_files(dir),
         free_bytes: free,
     }
+}
+
+/// Includes subdirectories, such as that of a database, but follows no links.
+fn size_of_files(dir: &Path) -> u64 {
+    // Files can disappear while this runs, so errors are ignored.
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let size = |entry: DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => size_of_files(&entry.path()),
+        Ok(found) => found.len(),
+        Err(_) => 0,
+    };
+    entries.map(size).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_files_in_subdirectories_count() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("database")).unwrap();
+        std::fs::write(dir.path().join("database/main"), [0; 7]).unwrap();
+        std::fs::write(dir.path().join("members"), [0; 2]).unwrap();
+        assert_eq!(space(dir.path()).used_bytes, 9);
+    }
 
     /// An alert would take 0 for a full disk.
     #[test]
