@@ -325,7 +325,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     counter(
         &["raft_kv_repairs_total"],
-        "Damaged files that were repaired (segment, superblock, snapshot, data, history, members)",
+        "Damaged files that were repaired (segment, superblock, snapshot, data, history, members, database)",
         |all| {
             let repairs = all.node.repairs.iter();
             let label = |kind: &FileKind| format!("kind=\"{}\"", kind.name());
