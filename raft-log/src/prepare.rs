@@ -285,6 +285,10 @@ impl<F: Files> Preparer<F> {
                 .rename(aside, number)
                 .map_err(Failure::into_permanent)?;
             self.next = Next::Done(Ok(prepared));
+        } else if larger.is_ok() && prepared.header.size < self.sizes.of(aside) {
+            // As a spare, it would be too small again and again, and the segments would never grow.
+            let removed = self.segment_dir.remove([aside]);
+            removed.map_err(Failure::into_permanent)?;
         } else if larger.is_ok() {
             self.spares.keep_next(Spare {
                 number: aside,
@@ -353,6 +357,19 @@ mod tests {
         });
         let mut preparer = Preparer::new(segment_dir(home.path()), SIZES, spares);
         assert!(preparer.take(2, 0).is_ok());
+    }
+
+    #[test]
+    fn a_segment_that_was_too_small_does_not_keep_the_next_ones_from_growing() {
+        let home = tempfile::tempdir().unwrap();
+        let sizes = SegmentSizes {
+            first: 4096,
+            max: 1 << 20,
+        };
+        let mut preparer = Preparer::new(segment_dir(home.path()), sizes, SpareSegments::default());
+
+        preparer.take(1, 64 << 10).unwrap();
+        assert_eq!(preparer.take(2, 0).unwrap().header.size, sizes.of(2));
     }
 
     /// A failure stays until it is reported, even if another attempt would succeed.

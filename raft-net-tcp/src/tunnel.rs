@@ -97,10 +97,11 @@ impl Tunnels {
         Tunnels(Arc::new(move |address| Box::pin(open(address))))
     }
 
-    /// Whether a text can be the address of a tunnel: 1 to 255 printable ASCII characters without
-    /// spaces and commas, and no `-` at the start. Only the program knows what it means.
+    /// Whether a text can be the address of a tunnel: 1 to 255 letters, digits and `._:/@[]%+=-`,
+    /// with no `-` at the start. Only the program knows what it means. It may come from another
+    /// process and end up in a command, so it has nothing that a shell would run.
     pub fn is_address(text: &str) -> bool {
-        let fits = |c: u8| c.is_ascii_graphic() && c != b',';
+        let fits = |c: u8| c.is_ascii_alphanumeric() || b"._:/@[]%+=-".contains(&c);
         (1..=255).contains(&text.len()) && text.bytes().all(fits) && !text.starts_with('-')
     }
 }
@@ -170,5 +171,18 @@ fn secured(socket: Socket, certificate: Certificate) -> Secured {
             certificate: Some(certificate),
         },
         http: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_nothing_that_a_shell_would_run() {
+        assert!(Tunnels::is_address("[::1]:443/bank"));
+        for text in ["a;b", "a|b", "$(a)", "`a`", "a>b", "a&", "'a'", "a b", "-a", ""] {
+            assert!(!Tunnels::is_address(text), "{text}");
+        }
     }
 }

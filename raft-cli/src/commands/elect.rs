@@ -22,7 +22,7 @@ use crate::values::{format_lease_id, name};
 /// An election is a lock whose holder publishes a VALUE, such as its address. See `raft-cli
 /// lock --help` for guarantees and exit statuses. COMMAND finds the variables
 /// RAFT_ELECTION_NAME, RAFT_ELECTION_VALUE, RAFT_ELECTION_KEY, RAFT_ELECTION_TOKEN,
-/// RAFT_ENDPOINTS, RAFT_TLS_DIR and RAFT_TOKEN_FILE.
+/// RAFT_ENDPOINTS, RAFT_TLS_DIR, RAFT_TOKEN_FILE and RAFT_TUNNEL.
 ///
 /// With --observe, print the current leader and each new one. For a lock, this shows the
 /// machine and process that hold it. As with `etcdctl elect`, the leader is the oldest key under

@@ -61,7 +61,7 @@ fn the_commands_in_the_operations_guide_work() {
         .env("PATH", path)
         .env_remove("RAFT_ENDPOINTS")
         .env_remove("RAFT_TLS_DIR")
-        .env_remove("RAFT_TOKEN_FILE")
+        .env_remove("RAFT_TOKEN_FILE").env_remove("RAFT_TUNNEL")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -73,8 +73,9 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// fencing token and hold the lock until SIGINT (Ctrl-C), SIGTERM or SIGHUP.
 ///
 /// COMMAND finds the lock in the variables RAFT_LOCK_NAME, RAFT_LOCK_KEY and RAFT_LOCK_TOKEN,
-/// and the cluster in RAFT_ENDPOINTS, RAFT_TLS_DIR and RAFT_TOKEN_FILE. Signals are forwarded to
-/// it. When it exits, raft-cli stops the processes that it started, then releases the lock.
+/// and the cluster in RAFT_ENDPOINTS, RAFT_TLS_DIR, RAFT_TOKEN_FILE and RAFT_TUNNEL. Signals are
+/// forwarded to it. When it exits, raft-cli stops the processes that it started, then releases
+/// the lock.
 ///
 /// If the lock might be lost, COMMAND and its children get SIGTERM and then SIGKILL before
 /// another client can get the lock. This works even if raft-cli itself is stopped or killed. It

@@ -8,6 +8,9 @@
 //! ```
 //!
 //! A further node in the same process needs only a further route.
+//!
+//! `axum::serve` accepts any number of connections, and a node stops if its process can open no more
+//! files. So limit them before you open the port to strangers, for example with a reverse proxy.
 
 mod tunnel;
 

@@ -1,7 +1,7 @@
 //! Tunnels between the nodes, as HTTP requests that are upgraded.
 //!
-//! A secret proves that the caller is one of our nodes. Between machines, use HTTPS: it hides the
-//! secret, and proves who answers.
+//! A secret proves that the caller is one of our nodes. Whoever listens at the address receives it.
+//! So between machines, and on one with other users, use HTTPS, which proves who answers.
 
 use std::error::Error;
 use std::io;

@@ -94,8 +94,8 @@ pub struct NodeConfig {
     /// who reaches it can then read and change everything.
     pub insecure: bool,
     /// Use connections of the program, and open no port. `listen` is then the address of this node
-    /// in that transport. An address has up to 255 printable ASCII characters, without spaces and
-    /// commas. The node serves no HTTP. Never together with `tls_dir` or `insecure`.
+    /// in that transport. An address has up to 255 letters, digits and
+    /// `._:/@[]%+=-`. The node serves no HTTP. Never together with `tls_dir` or `insecure`.
     pub transport: Option<CustomTransport>,
 }
 
@@ -353,7 +353,7 @@ pub(crate) fn check_address(address: &str, uses_tcp: bool) -> Result<(), Address
     let (is_valid, form) = if uses_tcp {
         (is_host_and_port(address), "HOST:PORT")
     } else {
-        let form = "1 to 255 printable ASCII characters without spaces, commas or a leading -";
+        let form = "1 to 255 letters, digits and ._:/@[]%+=- without a leading -";
         (Tunnels::is_address(address), form)
     };
 

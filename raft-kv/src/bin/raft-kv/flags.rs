@@ -253,7 +253,7 @@ pub(crate) struct Flags {
     /// most 10s
     #[arg(long, value_name = "TIME", env = "RAFT_KV_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value_t = Time(defaults().watch_progress_notify_interval))]
     pub(crate) watch_progress_notify_interval: Time,
-    /// Size of each log file; two are created at the start
+    /// Size of each log file; the first ones are smaller
     #[arg(long, value_name = "SIZE", env = "RAFT_KV_SEGMENT_BYTES", default_value_t = Size(defaults().node.segment_bytes))]
     pub(crate) segment_bytes: Size,
     /// Format of log lines on standard error; RUST_LOG sets the level
