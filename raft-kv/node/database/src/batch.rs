@@ -9,6 +9,9 @@ use raft_node_protocol::SessionReply;
 
 use crate::records::Ledger;
 
+/// A batch ends when its outputs have this size, because all of them stay in memory until then.
+const OUTPUT_BYTES_MAX: usize = 16 << 20;
+
 /// The commands for one transaction of a [`Database`](crate::Database). There may be none.
 pub struct Batch<'a> {
     pub(crate) ledger: &'a mut Ledger,
@@ -82,6 +85,7 @@ impl Batch<'_> {
             ledger, outcome, ..
         } = self;
 
+        let mut output_bytes = 0;
         for entry in self.entries {
             outcome.current = entry.id;
             let Payload::Command(payload) = &entry.payload else {
@@ -99,10 +103,13 @@ impl Batch<'_> {
                 }
             };
 
+            if let EntryReply::Machine(output) = &reply {
+                output_bytes += output.byte_count();
+            }
             outcome.compares =
                 self.may_compare && reply == EntryReply::Session(SessionReply::Hashed);
             outcome.replies.push((entry.id.index, reply));
-            if outcome.compares {
+            if outcome.compares || output_bytes >= OUTPUT_BYTES_MAX {
                 break;
             }
         }

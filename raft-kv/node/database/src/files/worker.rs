@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Entries, Index};
@@ -42,7 +43,13 @@ impl<F: Files> DatabaseWorker<F> {
                 may_compare,
             } => self.apply(cluster, &entries, may_compare)?,
             Work::Sync => Done::Synced(self.sync(Index::ZERO)?),
-            Work::Open(cluster) => Done::Opened(unless_fatal(self.data.open(Some(cluster)))?),
+            Work::Open(cluster) => {
+                let opened = unless_fatal(self.data.open(Some(cluster)))?;
+                if opened.as_ref().is_err_and(|it| it.fault == Fault::Full) {
+                    self.remove_staged();
+                }
+                Done::Opened(opened)
+            }
             Work::Hash(scan) => {
                 let at = scan.at;
                 let scanned = host.finish_scan(scan, is_cancelled);
@@ -63,21 +70,13 @@ impl<F: Files> DatabaseWorker<F> {
                 });
                 Done::Offered(offered.ok().map(Arc::new))
             }
-            Work::Replace(step) => {
-                let done = self.step(step, is_cancelled).inspect_err(|failure| {
-                    warn!(error = failure.why, "cannot replace the database");
-                });
-                Done::Step(done)
-            }
+            Work::Replace(step) => Done::Step(self.replace(step, is_cancelled)),
             Work::Forget(offered) => {
                 drop(offered);
                 return Ok(None);
             }
             Work::RemoveStaged => {
-                let folder = &self.data.folder;
-                if let Err(error) = folder.remove_files(&folder.staged) {
-                    warn!(%error, dir = %folder.staged.display(), "cannot remove files that are no longer needed");
-                }
+                self.remove_staged();
                 return Ok(None);
             }
             Work::EndReplacement => {
@@ -126,7 +125,31 @@ impl<F: Files> DatabaseWorker<F> {
             offer,
             manifest,
             image,
+            is_spoiled: AtomicBool::new(false),
         })
+    }
+
+    /// Does a step of a replacement. If it fails, the staged files may serve the next attempt.
+    fn replace(&mut self, step: Step, is_cancelled: &dyn Fn() -> bool) -> Result<StepDone, Failure> {
+        let syncs = matches!(step, Step::Install { .. });
+        self.step(step, is_cancelled).inspect_err(|failure| {
+            warn!(error = failure.why, "cannot replace the database");
+
+            // After a failed sync, the cache may show what the disk lacks. On a full disk, the log
+            // needs the space.
+            if (syncs && !is_cancelled()) || failure.fault == Fault::Full {
+                self.remove_staged();
+            }
+        })
+    }
+
+    fn remove_staged(&mut self) {
+        self.staging = None;
+        let folder = &self.data.folder;
+        if let Err(error) = folder.remove_files(&folder.staged) {
+            let dir = folder.staged.display();
+            warn!(%error, %dir, "cannot remove files that are no longer needed");
+        }
     }
 
     fn step(&mut self, step: Step, is_cancelled: &dyn Fn() -> bool) -> Result<StepDone, Failure> {
@@ -201,6 +224,27 @@ impl<F: Files> DatabaseWorker<F> {
     }
 }
 
+/// Returns whether the image has this block, as its manifest describes it.
+fn read_block(offered: &Offered, number: u64, out: &mut Vec<u8>) -> bool {
+    let Some((place, expected)) = offered.manifest.block(number) else {
+        return false;
+    };
+
+    out.resize(place.length, 0);
+    let read = (offered.image).with(|image| image.read(place.file, place.offset, out));
+    let error = match read {
+        Some(Ok(())) if hash(out) == expected => return true,
+        Some(Ok(())) => "its files have changed".to_owned(),
+        Some(Err(error)) => error.to_string(),
+        None => return false,
+    };
+
+    if !offered.is_spoiled.swap(true, Ordering::Relaxed) {
+        warn!(error, "cannot read the image of the database for a member");
+    }
+    false
+}
+
 /// Separates the failures that stop the node from those that it can wait out or repair.
 fn unless_fatal<T>(result: Result<T, Failure>) -> Result<Result<T, Failure>, Fatal> {
     match result {
@@ -270,14 +314,7 @@ impl<F: Files> StorageWorker<DatabaseStorage, F> for DatabaseWorker<F> {
                 let piece = pieces.nth(block.major as usize);
                 piece.map(|piece| out.extend_from_slice(piece)).is_some()
             }
-            Readable::Blocks(offered) => {
-                let Some((place, _)) = offered.manifest.block(block.major) else {
-                    return false;
-                };
-                out.resize(place.length, 0);
-                let read = (offered.image).with(|image| image.read(place.file, place.offset, out));
-                read.is_some_and(|read| read.is_ok())
-            }
+            Readable::Blocks(offered) => read_block(offered, block.major, out),
         })
     }
 

@@ -50,7 +50,7 @@ pub struct DatabaseStorage {
     replacement: Option<Replacement>,
     /// The number of replacements that have begun.
     attempts: usize,
-    /// The number of results that replacements have had. It shows the leader that there is progress.
+    /// Rises while a replacement makes progress. The leader keeps its log for this node meanwhile.
     steps: u64,
     /// Why the database was not synced, opened or replaced, and when to try again.
     setback: Option<(Failure, u64)>,
@@ -147,9 +147,19 @@ impl DatabaseStorage {
     /// Begins what gives the database the state that the replica needs: the one after the entries
     /// that it has passed, and that of the snapshot that it is receiving.
     fn provide_state(&mut self, replica: &mut Replica<'_>) {
-        if self.replacement.is_some() || self.is_busy {
+        let snapshot = replica.receiving().map(|(last, _)| last.index);
+        let needed = replica.applied().max(snapshot.unwrap_or_default());
+        let has_state = self.usable().is_some_and(|it| it.applied.index >= needed);
+
+        // The log may have brought the state meanwhile. An older image would lose entries then.
+        self.replacement.take_if(|it| has_state && !it.has_closed());
+        if let Some(replacement) = &mut self.replacement {
+            return replacement.require(needed);
+        }
+        if self.is_busy {
             return;
         }
+
         // A failed replacement has left it closed, or the disk was full at the start.
         let is_closed = self.position.is_none() && self.damage().is_none();
         let is_full = self.pause().is_some_and(|it| it.fault == Fault::Full);
@@ -158,9 +168,6 @@ impl DatabaseStorage {
             return Work::Open(replica.cluster()).start(replica);
         }
 
-        let snapshot = replica.receiving().map(|(last, _)| last.index);
-        let needed = replica.applied().max(snapshot.unwrap_or_default());
-        let has_state = self.usable().is_some_and(|it| it.applied.index >= needed);
         if has_state && snapshot.is_none_or(|last| last <= self.synced) {
             self.setback = None;
         } else if self.pause().is_some() {

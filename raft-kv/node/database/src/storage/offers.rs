@@ -2,6 +2,7 @@
 //! when nobody has asked for a while. So there is none while all members are up.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_core::ClusterId;
 
@@ -22,6 +23,8 @@ pub(crate) struct Offered {
     pub(crate) offer: Offer,
     pub(crate) manifest: Manifest,
     pub(crate) image: Loan<Image>,
+    /// Set when a block cannot be read, or has changed. A member would fail again and again.
+    pub(crate) is_spoiled: AtomicBool,
 }
 
 /// An object that a member asks for.
@@ -83,7 +86,9 @@ impl Offers {
     pub(super) fn poll(&mut self, is_usable: bool, replica: &mut Replica<'_>) {
         let now = replica.ticks();
         let idle_max = replica.timeouts(IDLE_TIMEOUTS);
-        let has_ended = |(_, asked_at): &mut (_, u64)| !is_usable || now >= *asked_at + idle_max;
+        let has_ended = |(offered, asked_at): &mut (Arc<Offered>, u64)| {
+            !is_usable || offered.is_spoiled.load(Ordering::Relaxed) || now >= *asked_at + idle_max
+        };
         for (offered, _) in self.images.extract_if(.., has_ended) {
             Work::Forget(offered).start(replica);
         }

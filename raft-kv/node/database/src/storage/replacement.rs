@@ -18,8 +18,9 @@ use crate::engine::Failure;
 use crate::objects::{Answer, Name, Offer, PIECE_BYTES, block_id};
 use crate::records::Position;
 
-/// A member may prepare an image for this number of election timeouts. Its disk may hang.
-const PREPARING_TIMEOUTS: u64 = 1800;
+/// For this number of election timeouts, a thread that reads a whole database counts as making
+/// progress, here or on the member. After that, its disk may hang.
+const READING_TIMEOUTS: u64 = 1800;
 
 pub(super) struct Replacement {
     /// The image must have this entry.
@@ -36,7 +37,8 @@ enum Stage {
     /// The next question is due at this time.
     Pausing(u64),
     Asking(Download),
-    Surveying,
+    /// Since this time.
+    Surveying(u64),
     Manifest(Offer, Download, Vec<u8>),
     Planning(Offer),
     Blocks {
@@ -44,7 +46,8 @@ enum Stage {
         /// The number of blocks that a thread is writing.
         writing: Option<usize>,
     },
-    Installing,
+    /// Since this time.
+    Installing(u64),
 }
 
 impl Replacement {
@@ -63,17 +66,25 @@ impl Replacement {
         self.has_closed
     }
 
+    /// The node needs a later entry by now. An attempt that has closed the database goes on,
+    /// because the next one is much shorter then.
+    pub(super) fn require(&mut self, needed: Index) {
+        if !self.has_closed {
+            self.needed = self.needed.max(needed);
+        }
+    }
+
     pub(super) fn download(&mut self) -> Option<&mut Download> {
         match &mut self.stage {
             Stage::Asking(download)
             | Stage::Manifest(_, download, _)
             | Stage::Blocks { download, .. } => Some(download),
-            Stage::Pausing(_) | Stage::Surveying | Stage::Planning(_) | Stage::Installing => None,
+            Stage::Pausing(_) | Stage::Surveying(_) | Stage::Planning(_) | Stage::Installing(_) => None,
         }
     }
 
-    /// Uses the blocks that have arrived. `may_close` says that no batch is running. `steps` counts
-    /// the answers of a member that prepares an image.
+    /// Uses the blocks that have arrived. `may_close` says that no batch is running. `steps` rises
+    /// while the attempt waits for a member or a thread that is at work.
     pub(super) fn poll(
         &mut self,
         may_close: bool,
@@ -112,7 +123,7 @@ impl Replacement {
                 let cluster = replica.cluster();
                 let needed = self.needed;
                 Work::Replace(Step::Install { cluster, needed }).start(replica);
-                self.stage = Stage::Installing;
+                self.stage = Stage::Installing(replica.ticks());
                 Ok(())
             }
             Stage::Blocks { download, writing } if writing.is_none() => {
@@ -124,11 +135,11 @@ impl Replacement {
                 Work::Replace(Step::Write(blocks)).start(replica);
                 Ok(())
             }
-            Stage::Pausing(_)
-            | Stage::Surveying
-            | Stage::Planning(_)
-            | Stage::Blocks { .. }
-            | Stage::Installing => Ok(()),
+            Stage::Surveying(since) | Stage::Installing(since) => {
+                *steps += u64::from(replica.ticks() < *since + replica.timeouts(READING_TIMEOUTS));
+                Ok(())
+            }
+            Stage::Pausing(_) | Stage::Planning(_) | Stage::Blocks { .. } => Ok(()),
         }
     }
 
@@ -147,7 +158,7 @@ impl Replacement {
         replica: &mut Replica<'_>,
     ) -> Result<(), Failure> {
         let now = replica.ticks();
-        let gives_up_at = self.asked_at.unwrap_or(now) + replica.timeouts(PREPARING_TIMEOUTS);
+        let gives_up_at = self.asked_at.unwrap_or(now) + replica.timeouts(READING_TIMEOUTS);
 
         self.stage = match answer {
             Some(Answer::Ready(offer)) if self.has_closed => {
@@ -158,7 +169,7 @@ impl Replacement {
             Some(Answer::Ready(Offer { block_bytes, .. })) if may_close => {
                 self.has_closed = true;
                 Work::Replace(Step::Survey { block_bytes }).start(replica);
-                Stage::Surveying
+                Stage::Surveying(now)
             }
             Some(_) if now < gives_up_at => Stage::Pausing(now + replica.timeouts(1) / 20 + 1),
             Some(_) | None => {
@@ -173,7 +184,7 @@ impl Replacement {
     /// Passes the result of a step. Returns the position of the new database after the last one.
     pub(super) fn on_step(&mut self, done: StepDone) -> Result<Option<Position>, Failure> {
         match (&mut self.stage, done) {
-            (Stage::Surveying, StepDone::Surveyed) => self.stage = Stage::Pausing(0),
+            (Stage::Surveying(_), StepDone::Surveyed) => self.stage = Stage::Pausing(0),
             (&mut Stage::Planning(offer), StepDone::Planned(missing)) => {
                 let missing = missing.into_iter().map(u64::from);
                 self.stage = Stage::Blocks {
@@ -184,7 +195,7 @@ impl Replacement {
             (Stage::Blocks { download, writing }, StepDone::Written) => {
                 download.accept(writing.take().unwrap_or(0));
             }
-            (Stage::Installing, StepDone::Installed(position)) => return Ok(Some(position)),
+            (Stage::Installing(_), StepDone::Installed(position)) => return Ok(Some(position)),
             _ => unreachable!("a replacement neither goes on nor ends while a step runs"),
         }
         Ok(None)
