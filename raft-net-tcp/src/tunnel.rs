@@ -181,7 +181,9 @@ mod tests {
     #[test]
     fn an_address_has_nothing_that_a_shell_would_run() {
         assert!(Tunnels::is_address("[::1]:443/bank"));
-        for text in ["a;b", "a|b", "$(a)", "`a`", "a>b", "a&", "'a'", "a b", "-a", ""] {
+        for text in [
+            "a;b", "a|b", "$(a)", "`a`", "a>b", "a&", "'a'", "a b", "-a", "",
+        ] {
             assert!(!Tunnels::is_address(text), "{text}");
         }
     }

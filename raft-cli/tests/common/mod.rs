@@ -139,7 +139,8 @@ pub(crate) fn command() -> Command {
     command
         .env_remove("RAFT_ENDPOINTS")
         .env_remove("RAFT_TLS_DIR")
-        .env_remove("RAFT_TOKEN_FILE").env_remove("RAFT_TUNNEL")
+        .env_remove("RAFT_TOKEN_FILE")
+        .env_remove("RAFT_TUNNEL")
         .env_remove("RAFT_TIMEOUT");
     command
 }

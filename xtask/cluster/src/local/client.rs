@@ -107,7 +107,8 @@ impl Client {
         command
             .env_remove("RAFT_ENDPOINTS")
             .env_remove("RAFT_TLS_DIR")
-            .env_remove("RAFT_TOKEN_FILE").env_remove("RAFT_TUNNEL")
+            .env_remove("RAFT_TOKEN_FILE")
+            .env_remove("RAFT_TUNNEL")
             .env_remove("RAFT_TIMEOUT");
         command
     }

@@ -130,7 +130,11 @@ impl<F: Files> DatabaseWorker<F> {
     }
 
     /// Does a step of a replacement. If it fails, the staged files may serve the next attempt.
-    fn replace(&mut self, step: Step, is_cancelled: &dyn Fn() -> bool) -> Result<StepDone, Failure> {
+    fn replace(
+        &mut self,
+        step: Step,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<StepDone, Failure> {
         let syncs = matches!(step, Step::Install { .. });
         self.step(step, is_cancelled).inspect_err(|failure| {
             warn!(error = failure.why, "cannot replace the database");

@@ -79,7 +79,9 @@ impl Replacement {
             Stage::Asking(download)
             | Stage::Manifest(_, download, _)
             | Stage::Blocks { download, .. } => Some(download),
-            Stage::Pausing(_) | Stage::Surveying(_) | Stage::Planning(_) | Stage::Installing(_) => None,
+            Stage::Pausing(_) | Stage::Surveying(_) | Stage::Planning(_) | Stage::Installing(_) => {
+                None
+            }
         }
     }
 

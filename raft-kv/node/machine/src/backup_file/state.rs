@@ -10,7 +10,9 @@ use raft_core::{Index, LogId};
 use raft_node_protocol::wire::Encoded;
 
 use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary, read_error};
-use crate::{ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot, hash_of_snapshot};
+use crate::{
+    ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot, hash_of_snapshot,
+};
 
 /// A restored cluster cannot start at this revision: it would exceed the highest possible one, or
 /// repeat revisions of the old cluster.
