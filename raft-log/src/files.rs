@@ -71,6 +71,10 @@ pub trait Files: Clone + Send + Sync + 'static {
     /// Renames a file within a directory, and replaces an existing one. After a crash, the name
     /// belongs to the old or the new file.
     ///
+    /// A directory can be renamed in the same way, but it replaces only an empty one. A sync of its
+    /// parent makes the new name durable, and not the names in it. The log itself renames no
+    /// directory.
+    ///
     /// # Errors
     /// Any error of the file system.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;

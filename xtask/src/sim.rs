@@ -10,6 +10,8 @@ use crate::{bugs, cargo, ci};
 
 /// How many seeds CI runs.
 const CI_SEEDS: u64 = 160;
+/// How many it runs with a database.
+const CI_DATABASE_SEEDS: u64 = 60;
 
 /// Optimize our crates, because simulations are long. The dependencies stay as they are for the
 /// programs of a cluster, so that cargo need not compile them again.
@@ -87,8 +89,15 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// The optimized program contains the deliberate bugs, but none is active. So `search`, `bugs`,
 /// `sim` and `replay` share one build.
 pub(crate) fn ci() -> Result<()> {
-    let mut command = Command::new(bugs::programs()?.simulator);
-    simulate(command.args(["--seeds", &CI_SEEDS.to_string(), "--marks"]))
+    let program = bugs::programs()?.simulator;
+    let campaign = |seeds: u64| {
+        let mut command = Command::new(&program);
+        command.args(["--seeds", &seeds.to_string(), "--marks"]);
+        command
+    };
+
+    simulate(&mut campaign(CI_SEEDS))?;
+    simulate(campaign(CI_DATABASE_SEEDS).arg("--database"))
 }
 
 /// Checks that a seed is the same run in every build. The comparison with the program of `test`

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_core::LogId;
+use raft_core::{Index, LogId};
 use raft_kv_api::MemberAddresses;
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
+use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
+use raft_node_disk::StorageFiles;
 use raft_node_machine::{Hosted, StateMachine};
-use raft_node_replica::{NotDone, ReadRequest, Replica, View, WriteFailure};
+use raft_node_replica::{NotDone, ReadRequest, Replica, Storage, View, WriteFailure};
 use raft_node_runtime::Inspection;
 
 use crate::clock::Clock;
@@ -18,15 +20,23 @@ use crate::coverage::Marks;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::network::LinkId;
-use crate::node::observed::Observed;
+use crate::node::observed::Observable;
 use crate::node::storage::SimStorage;
+use crate::setup::Setup;
 use crate::trace::TraceEvent;
 
 /// The output of the application's state machine.
 pub(crate) type Output<A> = <<A as App>::Machine as StateMachine>::Output;
 
-/// The state machine as the nodes run it. It records what it applies.
-pub(crate) type Machine<A> = Observed<<A as App>::Machine>;
+/// The state machine as the nodes run it. The checks can look into it.
+pub(crate) type Machine<A> = <<A as App>::Storage as Storage>::Machine;
+
+/// The state of a process that has not opened its data directory yet.
+pub(crate) struct NewState<A: App> {
+    pub(crate) machine: Machine<A>,
+    pub(crate) storage: A::Storage,
+    pub(crate) file_config: <A::Storage as StorageFiles>::FileConfig,
+}
 
 /// The replica of an application's state machine.
 pub(crate) type AppReplica<A> = Replica<<A as App>::Storage, <A as App>::Write, <A as App>::Read>;
@@ -38,14 +48,26 @@ pub(crate) type AppReplica<A> = Replica<<A as App>::Storage, <A as App>::Write, 
 pub(crate) trait App: Sized {
     type Machine: Hosted;
     /// What the state machine keeps beside its snapshot.
-    type Storage: SimStorage<Machine = Observed<Self::Machine>, Output = Output<Self>>;
+    type Storage: SimStorage<Machine: Observable<Inner = Self::Machine>, Output = Output<Self>>;
     /// The types that identify who waits for a write, a read or the status of a node.
     type Write;
     type Read;
     type Status;
 
-    /// Creates the state machine of a release that supports cluster versions up to `version_max`.
-    fn machine(&self, version_max: u16) -> Self::Machine;
+    /// Creates the state for a node with this disk, and with a release that supports cluster
+    /// versions up to `version_max`.
+    fn new_state(
+        &self,
+        setup: &Setup,
+        host: usize,
+        disk: &SimDisk,
+        version_max: u16,
+    ) -> NewState<Self>;
+
+    /// Returns the last entry in the database on this disk, if the state is a database.
+    fn applied_on_disk(_: &SimDisk) -> Option<Result<Index, String>> {
+        None
+    }
 
     /// Returns a hash of the whole state. Equal states must have equal hashes.
     fn state_hash(machine: &Self::Machine) -> u64;
@@ -194,7 +216,7 @@ impl<'a, A: App> Context<'a, A> {
         let view = replica.view();
         let (machine, storage) = replica.machine_and_storage();
         Self {
-            machine: &mut machine.inner,
+            machine: machine.inner_mut(),
             storage,
             view,
         }

@@ -193,6 +193,27 @@ marks! {
     StoppedAfterTransfer,
     /// A node stopped before it could answer all requests.
     StoppedWithOpen,
+    /// A node had fetched the database of another one, and began to install it.
+    DatabaseFetched,
+    /// A power cut or a disk error was aimed at that.
+    ReplacementDisturbed,
+    /// After damage, a node started with a database that was unreadable, or behind its snapshot.
+    DatabaseLostState,
+}
+
+impl Mark {
+    /// The marks that only runs with a database reach.
+    const OF_DATABASE: [Self; 3] = [
+        Self::DatabaseFetched,
+        Self::ReplacementDisturbed,
+        Self::DatabaseLostState,
+    ];
+
+    /// Returns the marks that a campaign has to reach: one with a database, or one with the store.
+    pub fn required(has_database: bool) -> impl Iterator<Item = Self> {
+        let all = Self::ALL.into_iter();
+        all.filter(move |mark| Self::OF_DATABASE.contains(mark) == has_database)
+    }
 }
 
 impl Marks {
@@ -206,9 +227,9 @@ impl Marks {
         self.0.get(&mark).copied().unwrap_or(0)
     }
 
-    /// Returns the marks that were never hit.
-    pub fn missing(&self) -> impl Iterator<Item = Mark> {
-        Mark::ALL.into_iter().filter(|mark| self.count(*mark) == 0)
+    /// Returns the [required](Mark::required) marks that were never hit.
+    pub fn missing(&self, has_database: bool) -> impl Iterator<Item = Mark> {
+        Mark::required(has_database).filter(|mark| self.count(*mark) == 0)
     }
 
     /// Adds the hits of another run.

@@ -6,6 +6,7 @@
 //!
 //! - [`run_kv`] simulates the key-value store.
 //! - [`run_workload`] simulates your own state machine. The README has a complete example.
+//! - [`run_database`] simulates a state machine on disk: [`Chain`], or your own.
 //! - [`linearizability`] checks the history of any system.
 //! - [`shrink`] makes a failing run smaller. [`trace_json`] and [`html`] show it.
 //! - [`trace_tla`] writes a run for the TLA+ specification of the core.
@@ -24,6 +25,7 @@
 mod app;
 mod clock;
 mod coverage;
+mod database;
 mod event_queue;
 mod faults;
 pub mod html;
@@ -44,6 +46,7 @@ mod workload;
 mod world;
 
 pub use coverage::{Mark, Marks};
+pub use database::{Chain, ChainDatabase, DatabaseWorkload, run_database};
 pub use event_queue::Time;
 pub use faults::{Fault, Faults, Occurrence, UnknownFault};
 pub use invariants::Violation;

@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use raft_kv_store::Store;
+use raft_node_replica::Storage;
 
 use crate::app::{App, HistoryResult};
 use crate::coverage::Marks;
@@ -15,6 +16,7 @@ use crate::faults::{Fault, Occurrence};
 use crate::invariants::Violation;
 use crate::network::Endpoint;
 use crate::node::host::COMMAND_BYTES_MAX;
+use crate::node::observed::Observable;
 use crate::node::process::Process;
 use crate::node::storage::SimStorage;
 use crate::setup::Setup;
@@ -144,7 +146,7 @@ impl<A: App> World<A> {
         let hosts = self.hosts.iter().filter(|host| !host.damaged);
         let stores = hosts.filter_map(|host| {
             let replica = &host.process.as_ref()?.replica;
-            let store = A::store(&replica.machine().inner)?.clone();
+            let store = A::store(replica.machine().inner())?.clone();
             Some((store, replica.storage().history_keeper()?.archive().clone()))
         });
         let stores: Vec<_> = stores.collect();
@@ -163,7 +165,7 @@ impl<A: App> World<A> {
         let may_be_lost = self.setup.may_lose_history();
         let is_settled = |process: &Process<A>| {
             let keeper = process.replica.storage().history_keeper();
-            let memory = A::store(&process.replica.machine().inner).map(Store::history);
+            let memory = A::store(process.replica.machine().inner()).map(Store::history);
             keeper.zip(memory).is_none_or(|(keeper, memory)| {
                 let archive = keeper.archive();
                 if may_be_lost {
@@ -195,7 +197,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Checks liveness (L1 to L10). The faults end, and a majority of the nodes continues. The
+    /// Checks liveness (L1 to L11). The faults end, and a majority of the nodes continues. The
     /// others join later or stay down. There has to be one leader that stays, requests have to
     /// succeed, and all nodes have to catch up. Returns the nodes that still have their data.
     fn recover(&mut self) -> Checked<Vec<usize>> {
@@ -278,6 +280,7 @@ impl<A: App> World<A> {
             world.is_version_raised(&good)
         })?;
 
+        self.wait_for_databases(&good)?;
         self.check_dead_voters(&good)?;
         self.check_slow_nodes()?;
         self.wait_for_history(&good)?;
@@ -482,6 +485,9 @@ impl<A: App> World<A> {
                         .replica
                         .not_found()
                         .map(|it| format!(" ({})", it.what));
+                    let replica = &process.replica;
+                    let problem = replica.storage().problem(replica.machine(), view.applied);
+                    let lacks = lacks.or(problem.map(|it| format!(" ({it})")));
                     let lacks = lacks.unwrap_or_default();
                     format!(
                         "{:?} term {} applied {}{lacks}",

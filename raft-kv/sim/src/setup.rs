@@ -15,6 +15,8 @@ use crate::random::{Purpose, between, stream};
 pub struct Setup {
     /// The seed of all random numbers.
     pub seed: u64,
+    /// Whether the state is a database on disk. [`run_database`](crate::run_database) sets it.
+    pub has_database: bool,
     /// The number of nodes that form the cluster.
     pub nodes: usize,
     /// The number of further nodes that an operator can add.
@@ -149,6 +151,7 @@ impl Setup {
 
         Self {
             seed,
+            has_database: false,
             nodes,
             spares: if faults.has(Fault::Membership) {
                 spares
@@ -189,13 +192,16 @@ impl Setup {
             let _ = write!(command, " {text}");
         };
 
+        if self.has_database {
+            add("--database".into());
+        }
         if self.nodes != drawn.nodes {
             add(format!("--nodes {}", self.nodes));
         }
         if self.clients != drawn.clients {
             add(format!("--clients {}", self.clients));
         }
-        if self.coordination != drawn.coordination {
+        if self.coordination != drawn.coordination && !self.has_database {
             let Coordination {
                 transactors,
                 lockers,

@@ -9,13 +9,14 @@ use fastrand::Rng;
 use raft_core::{Index, LogId};
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
+use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{AnyMachine, StateMachine};
 use raft_node_replica::{Freshness, InMemory, NotDone, ReadRequest, WriteFailure};
 use raft_node_runtime::Inspection;
 
 use crate::app::{
-    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, Sim, concurrent,
+    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, NewState, Sim, concurrent,
 };
 use crate::event_queue::Time;
 use crate::invariants::{LINEARIZABILITY, Violation};
@@ -29,7 +30,7 @@ use crate::setup::{Coordination, Setup};
 /// The timeout of a request. Afterwards its outcome is unknown.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The maximum number of steps of the search for an order.
-const BUDGET: u64 = 2_000_000;
+pub(crate) const BUDGET: u64 = 2_000_000;
 
 /// A state machine with its clients. The README has an example.
 pub trait Workload {
@@ -74,6 +75,7 @@ pub trait Workload {
 /// The README of this crate has an example.
 pub fn run_workload<W: Workload>(setup: &Setup, workload: W) -> Report {
     let setup = &Setup {
+        has_database: false,
         coordination: Coordination::NONE,
         ..setup.clone()
     };
@@ -214,7 +216,7 @@ fn unboxed<W: Workload>(machine: &Boxed<W>) -> &W::Machine {
     machine.downcast_ref().expect("the workload has created it")
 }
 
-fn nanos(time: Time) -> u64 {
+pub(crate) fn nanos(time: Time) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -226,8 +228,13 @@ impl<W: Workload> App for Custom<W> {
     type Status = ();
 
     // The state machine has its own versions.
-    fn machine(&self, _follows: u16) -> Boxed<W> {
-        AnyMachine::new(self.workload.machine())
+    fn new_state(&self, _: &Setup, _: usize, _: &SimDisk, _: u16) -> NewState<Self> {
+        let machine = AnyMachine::new(self.workload.machine());
+        NewState {
+            machine: Observed::new(machine, Self::state_hash),
+            storage: InMemory::default(),
+            file_config: (),
+        }
     }
 
     fn state_hash(machine: &Boxed<W>) -> u64 {

@@ -128,7 +128,8 @@ impl Files for SimDisk {
         let mut state = self.begin(Operation::Read, dir, None)?;
         state.read()?;
         let names = state.dirs.get(dir).ok_or(io::ErrorKind::NotFound)?;
-        Ok(names.live.keys().cloned().collect())
+        let files = names.live.keys().cloned();
+        Ok(files.chain(state.subdirectories(dir)).collect())
     }
 
     fn create(&self, file: &Path) -> io::Result<SimFile> {
@@ -159,10 +160,16 @@ impl Files for SimDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.begin(Operation::Rename, to, None)?;
         state.change(|state| {
-            let inode = state.inode_of(from).ok_or(io::ErrorKind::NotFound)?;
+            let inode = state.inode_of(from);
+            if inode.is_none() && !state.dirs.contains_key(from) {
+                return Err(io::ErrorKind::NotFound.into());
+            }
             if from.parent() != to.parent() {
                 return Err(io::ErrorKind::CrossesDevices.into());
             }
+            let Some(inode) = inode else {
+                return Ok(((), state.rename_dir(from, to)?));
+            };
 
             let from = name_of(from)?;
             let rename = |to| NameChange::Rename { from, to, inode };
@@ -181,10 +188,11 @@ impl Files for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.begin(Operation::SyncDir, dir, None)?;
-        if !state.dirs.contains_key(dir) {
-            return Err(io::ErrorKind::NotFound.into());
-        }
-        state.sync(|pending| matches!(pending, Pending::Name { dir: at, .. } if **at == *dir))
+        let id = state.dirs.get(dir).ok_or(io::ErrorKind::NotFound)?.id;
+        state.sync(|pending| {
+            matches!(pending, Pending::Name { dir_id, .. } if *dir_id == id)
+                || pending.is_directory_in(Some(dir))
+        })
     }
 }
 
@@ -243,11 +251,6 @@ impl FileHandle for SimFile {
     fn sync_all(&self) -> io::Result<()> {
         let inode = self.inode;
         self.begin(Operation::SyncAll)?
-            .sync(|pending| match pending {
-                Pending::Write { inode: of, .. } | Pending::Length { inode: of, .. } => {
-                    *of == inode
-                }
-                Pending::Name { .. } | Pending::Directory { .. } => false,
-            })
+            .sync(|pending| pending.is_of_file(inode))
     }
 }

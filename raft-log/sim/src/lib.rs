@@ -5,7 +5,8 @@
 //! Each file has two contents: what a reader sees (the page cache), and what is durable. Changes
 //! that are not yet durable are *pending*: writes, changes of length, and created, renamed and
 //! removed names. A sync makes the pending changes of one file, or the names of one directory,
-//! durable.
+//! durable. The new name of a directory belongs to its parent, and the names in it move with it,
+//! whether they are durable or not. A directory that contains another one cannot be renamed.
 //!
 //! A power failure makes any subset of the pending changes durable, and drops the rest. It can tear
 //! a write at sectors of 512 bytes or at any byte. Lost parts read as the old content or as zeros.
@@ -286,6 +287,12 @@ impl SimDisk {
     pub fn restart_with(&self, fate: impl FnMut(usize, &Change) -> Fate) {
         self.state().restart(fate);
         self.shared.changed.notify_all();
+    }
+
+    /// False after a [`Fault::PowerLoss`], until [`SimDisk::restart`] or [`SimDisk::kill`].
+    #[must_use]
+    pub fn has_power(&self) -> bool {
+        self.state().check_power().is_ok()
     }
 
     /// All pending changes in order.

@@ -24,12 +24,31 @@ pub(super) enum Pending {
         len: u64,
     },
     Name {
+        /// The path at the time of the change.
         dir: Arc<Path>,
+        dir_id: u64,
         change: NameChange,
     },
     Directory {
         dir: Arc<Path>,
     },
+    /// The new name of a directory.
+    DirectoryName {
+        dir_id: u64,
+        to: Arc<Path>,
+    },
+}
+
+impl Pending {
+    /// Whether it changes the content or the length of this file.
+    pub(super) fn is_of_file(&self, file: u64) -> bool {
+        matches!(self, Self::Write { inode, .. } | Self::Length { inode, .. } if *inode == file)
+    }
+
+    /// Whether it creates or renames a directory in `parent`.
+    pub(super) fn is_directory_in(&self, parent: Option<&Path>) -> bool {
+        matches!(self, Self::Directory { dir } | Self::DirectoryName { to: dir, .. } if dir.parent() == parent)
+    }
 }
 
 /// A change of a directory.
@@ -51,6 +70,10 @@ pub(super) enum NameChange {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Dir {
+    /// It stays the same when the directory is renamed.
+    pub(super) id: u64,
+    /// Its path after a power failure. None if another directory has durably replaced it.
+    durable_path: Option<PathBuf>,
     pub(super) live: BTreeMap<String, u64>,
     durable: BTreeMap<String, u64>,
 }
@@ -79,6 +102,9 @@ pub(super) struct Misdirection {
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     pub(super) dirs: BTreeMap<PathBuf, Dir>,
+    /// Directories that a pending rename has replaced.
+    replaced_dirs: Vec<Dir>,
+    dir_last: u64,
     inodes: BTreeMap<u64, Inode>,
     inode_last: u64,
     pub(super) pending: Vec<Pending>,
@@ -244,7 +270,15 @@ impl State {
     /// Creates a directory, which is durable at once.
     pub(super) fn create_dir(&mut self, dir: &Path) -> io::Result<()> {
         self.change(|state| {
-            state.dirs.entry(dir.to_path_buf()).or_default();
+            // Its name may be free only because of a rename, which is synced with it.
+            state.settle_directories_in(dir.parent());
+
+            state.dir_last += 1;
+            state.dirs.entry(dir.to_path_buf()).or_insert(Dir {
+                id: state.dir_last,
+                durable_path: Some(dir.to_path_buf()),
+                ..Dir::default()
+            });
             Ok(((), Pending::Directory { dir: dir.into() }))
         })?;
 
@@ -252,6 +286,47 @@ impl State {
             |pending: &Pending| matches!(pending, Pending::Directory { dir: at } if **at == *dir);
         self.pending.retain(|pending| !is_it(pending));
         Ok(())
+    }
+
+    /// Makes the names of the directories in `parent` durable.
+    fn settle_directories_in(&mut self, parent: Option<&Path>) {
+        let is_in_parent = |pending: &mut Pending| pending.is_directory_in(parent);
+        let chosen: Vec<Pending> = self.pending.extract_if(.., is_in_parent).collect();
+        for pending in chosen {
+            self.settle(&pending, Fate::Kept);
+        }
+    }
+
+    /// The names of the directories in a directory.
+    pub(super) fn subdirectories(&self, dir: &Path) -> impl Iterator<Item = String> {
+        let inside = self.dirs.keys().filter(move |it| it.parent() == Some(dir));
+        inside.filter_map(|path| name_of(path).ok())
+    }
+
+    /// Renames a directory that contains only files. It may replace an empty one.
+    pub(super) fn rename_dir(&mut self, from: &Path, to: &Path) -> io::Result<Pending> {
+        if self.subdirectories(from).next().is_some() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        if self.inode_of(to).is_some() {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
+        let has_files = self.dirs.get(to).is_some_and(|dir| !dir.live.is_empty());
+        if has_files || self.subdirectories(to).next().is_some() {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+
+        let dir = self.dirs.remove(from).ok_or(io::ErrorKind::NotFound)?;
+        let dir_id = dir.id;
+        if let Some(replaced) = self.dirs.insert(to.to_path_buf(), dir) {
+            self.replaced_dirs.push(replaced);
+        }
+        let to = to.into();
+        Ok(Pending::DirectoryName { dir_id, to })
+    }
+
+    fn all_dirs(&mut self) -> impl Iterator<Item = &mut Dir> {
+        self.dirs.values_mut().chain(&mut self.replaced_dirs)
     }
 
     pub(super) fn new_inode(&mut self) -> u64 {
@@ -286,8 +361,11 @@ impl State {
 
         let names = self.dirs.get_mut(dir).ok_or(io::ErrorKind::NotFound)?;
         Dir::apply(&mut names.live, &change);
-        let dir = dir.into();
-        Ok(Pending::Name { dir, change })
+        Ok(Pending::Name {
+            dir: dir.into(),
+            dir_id: names.id,
+            change,
+        })
     }
 
     pub(super) fn write(&mut self, inode: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -388,10 +466,8 @@ impl State {
                 (_, None) => self.settle(&pending, Fate::Kept),
                 // The file system keeps names and writes them later. But it drops file content that
                 // could not be written, and reports the error only once.
-                (Pending::Name { .. } | Pending::Directory { .. }, Some(_)) => {
-                    self.pending.push(pending);
-                }
                 (Pending::Write { .. } | Pending::Length { .. }, Some(_)) => {}
+                (_, Some(_)) => self.pending.push(pending),
             }
         }
 
@@ -424,10 +500,20 @@ impl State {
                     node.durable_len = node.durable_len.max(*len);
                 }
             }
-            Pending::Name { dir, change } => {
-                if let Some(names) = self.dirs.get_mut(&**dir) {
+            Pending::Name { dir_id, change, .. } => {
+                if let Some(names) = self.all_dirs().find(|dir| dir.id == *dir_id) {
                     Dir::apply(&mut names.durable, change);
                 }
+            }
+            Pending::DirectoryName { dir_id, to } => {
+                for dir in self.all_dirs() {
+                    if dir.id == *dir_id {
+                        dir.durable_path = Some(to.to_path_buf());
+                    } else if dir.durable_path.as_deref() == Some(&**to) {
+                        dir.durable_path = None;
+                    }
+                }
+                self.replaced_dirs.retain(|dir| dir.durable_path.is_some());
             }
             Pending::Directory { .. } => {}
         }
@@ -454,6 +540,9 @@ impl State {
             Pending::Directory { dir } => Change::Directory {
                 dir: dir.to_path_buf(),
             },
+            Pending::DirectoryName { to, .. } => Change::Name {
+                dir: to.parent().unwrap_or(to).to_path_buf(),
+            },
         };
         self.pending.iter().map(describe).collect()
     }
@@ -468,6 +557,12 @@ impl State {
         for node in self.inodes.values_mut() {
             node.drop_pending();
         }
+
+        let dirs = std::mem::take(&mut self.dirs).into_values();
+        let dirs = dirs.chain(std::mem::take(&mut self.replaced_dirs));
+        self.dirs = dirs
+            .filter_map(|dir| Some((dir.durable_path.clone()?, dir)))
+            .collect();
 
         let mut named = BTreeSet::new();
         for dir in self.dirs.values_mut() {
@@ -512,7 +607,9 @@ impl State {
                         Arc::make_mut(&mut node.live).resize(*len as usize, 0);
                     }
                 }
-                Pending::Name { .. } | Pending::Directory { .. } => {}
+                Pending::Name { .. }
+                | Pending::Directory { .. }
+                | Pending::DirectoryName { .. } => {}
             }
         }
     }
@@ -527,10 +624,7 @@ impl State {
             node.make_durable();
         }
 
-        self.pending.retain(|pending| match pending {
-            Pending::Write { inode: of, .. } | Pending::Length { inode: of, .. } => *of != inode,
-            Pending::Name { .. } | Pending::Directory { .. } => true,
-        });
+        self.pending.retain(|pending| !pending.is_of_file(inode));
     }
 
     pub(super) fn lose(&mut self, file: &Path) {

@@ -572,3 +572,59 @@ fn forks_and_restarts_are_independent() {
     );
     drop(new);
 }
+
+/// A directory with one file, whose name is not durable.
+fn directory_with_file(disk: &SimDisk, dir: &str, name: &str) {
+    disk.create_dir(Path::new(dir)).unwrap();
+    disk.create(&Path::new(dir).join(name)).unwrap();
+}
+
+fn files_after(disk: &SimDisk, keep: Keep) -> Vec<String> {
+    let disk = disk.fork();
+    disk.restart(keep);
+    let files = disk.files();
+    files.iter().map(|it| it.display().to_string()).collect()
+}
+
+#[test]
+fn the_name_of_a_directory_and_the_names_in_it_become_durable_separately() {
+    let disk = SimDisk::new();
+    disk.create_dir(dir()).unwrap();
+    directory_with_file(&disk, "/d/a", "f");
+    disk.rename(Path::new("/d/a"), Path::new("/d/b")).unwrap();
+
+    assert_eq!(disk.list(dir()).unwrap(), ["b"]);
+    assert_eq!(files_after(&disk, Keep::All), ["/d/b/f"]);
+    assert_eq!(files_after(&disk, Keep::First(1)), ["/d/a/f"]);
+
+    let only_parent = disk.fork();
+    only_parent.sync_dir(dir()).unwrap();
+    only_parent.restart(Keep::Nothing);
+    assert_eq!(only_parent.list(dir()).unwrap(), ["b"]);
+    assert!(only_parent.files().is_empty());
+
+    disk.sync_dir(Path::new("/d/b")).unwrap();
+    assert_eq!(files_after(&disk, Keep::Nothing), ["/d/a/f"]);
+    disk.sync_dir(dir()).unwrap();
+    assert_eq!(files_after(&disk, Keep::Nothing), ["/d/b/f"]);
+}
+
+#[test]
+fn a_directory_replaces_only_an_empty_one_which_a_power_failure_can_bring_back() {
+    let disk = SimDisk::new();
+    disk.create_dir(dir()).unwrap();
+    let (from, to) = (Path::new("/d/a"), Path::new("/d/b"));
+    directory_with_file(&disk, "/d/a", "new");
+    directory_with_file(&disk, "/d/b", "old");
+    disk.sync_dir(from).unwrap();
+    disk.sync_dir(to).unwrap();
+
+    let refused = disk.rename(from, to).unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::DirectoryNotEmpty);
+
+    disk.remove(&to.join("old")).unwrap();
+    disk.rename(from, to).unwrap();
+    assert_eq!(files_after(&disk, Keep::Nothing), ["/d/a/new", "/d/b/old"]);
+    assert_eq!(files_after(&disk, Keep::First(1)), ["/d/a/new"]);
+    assert_eq!(files_after(&disk, Keep::Without(0)), ["/d/b/new"]);
+}

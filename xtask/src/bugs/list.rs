@@ -22,6 +22,8 @@ pub(super) struct Bug {
     edits: Vec<Edit>,
     /// The seed with which the simulator finds it.
     pub(super) seed: Option<Spanned<u64>>,
+    /// Whether the simulator needs `--database` for that.
+    pub(super) database: bool,
     /// The name of the state space search that finds it.
     pub(super) search: Option<String>,
     /// Another bug that has to be active in the search.
@@ -56,6 +58,9 @@ struct Entry {
     also: Vec<Edit>,
     /// The seed with which the simulator finds the bug.
     seed: Option<Spanned<u64>>,
+    /// Whether the simulator runs a database instead of the key-value store.
+    #[serde(default)]
+    database: bool,
     /// The name of the search in `raft-core/search/src/staged.rs` that finds the bug.
     search: Option<String>,
     /// Another bug that must be active in the search, because this one does no harm alone.
@@ -77,6 +82,7 @@ impl Bug {
             mistake: entry.mistake,
             edits,
             seed: entry.seed,
+            database: entry.database,
             search: entry.search,
             besides: entry.besides,
         }

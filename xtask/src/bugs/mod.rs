@@ -162,10 +162,10 @@ fn find(programs: &Programs, bug: &Bug) -> Result<Option<u64>> {
     // bug, a variant of the old seed is about ten times as likely to do so as any other seed.
     let others = (1..=SEEDS).flat_map(|nth| [nth, known % VARIANT + nth * VARIANT]);
     for seed in std::iter::once(known).chain(others) {
-        if let Some(why) = simulate_with(programs, &bug.name, seed)? {
+        if let Some(why) = simulate_with(programs, bug, &bug.name, seed)? {
             // The seeds in the list were checked when they were new.
             if seed != known
-                && let Some(why) = simulate_with(programs, "", seed)?
+                && let Some(why) = simulate_with(programs, bug, "", seed)?
             {
                 bail!("seed {seed} fails without this bug too: {why}");
             }
@@ -201,11 +201,20 @@ fn search_with(programs: &Programs, bug: &Bug, search: &str) -> Result<String> {
     })
 }
 
-/// Simulates a cluster with the bug of this name or none, and returns what the simulator found.
-fn simulate_with(programs: &Programs, bug: &str, seed: u64) -> Result<Option<String>> {
+/// Simulates a cluster of the kind that a bug needs, and returns what the simulator found. `active`
+/// is the name of that bug, or empty.
+fn simulate_with(
+    programs: &Programs,
+    bug: &Bug,
+    active: &str,
+    seed: u64,
+) -> Result<Option<String>> {
     let mut command = Command::new(&programs.simulator);
     command.args(["--seed", &seed.to_string(), "--last", "0"]);
-    found_by(command.env(SWITCH, bug), " violates ")
+    if bug.database {
+        command.arg("--database");
+    }
+    found_by(command.env(SWITCH, active), " violates ")
 }
 
 /// Runs a program that ends with status 1 when it finds something, and returns what the first line

@@ -63,7 +63,12 @@ const LAYERS: [(&str, &[&str]); 31] = [
     ("raft-log-sim", &["raft-log"]),
     (
         "raft-kv-sim",
-        &["raft-kv-client", "raft-kv-service", "raft-log-sim"],
+        &[
+            "raft-kv-client",
+            "raft-kv-service",
+            "raft-log-sim",
+            "raft-node-database",
+        ],
     ),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),

@@ -14,8 +14,8 @@ use raft_node_replica::{DiskEvent, FoundDamage};
 use super::damage_aimed::critical_records;
 use crate::app::App;
 use crate::coverage::Mark;
+use crate::node::database::is_of_database;
 use crate::node::host::dir;
-use crate::node::observed::Observed;
 use crate::node::storage::{OpenFiles, SimStorage};
 use crate::world::{Checked, Event, Heal, World};
 
@@ -83,15 +83,17 @@ impl<A: App> World<A> {
         self.hosts[host].data = Data::Damaged { may_refuse };
     }
 
-    /// A start skips most large values, so a node that was damaged `before` may still be. Lets it
-    /// check its files soon.
+    /// A start skips most large values, and repairs no database. So a node that was damaged `before`
+    /// may still be. Lets it check its files soon.
     pub(crate) fn follow_damaged_values(
         &mut self,
         host: usize,
         before: Data,
         data: &OpenFiles<A::Storage>,
     ) {
-        if matches!(before, Data::Damaged { .. }) && damage_in::<A::Storage>(data).is_some() {
+        if matches!(before, Data::Damaged { .. })
+            && (self.setup.has_database || damage_in::<A::Storage>(data).is_some())
+        {
             self.hosts[host].data = before;
             let epoch = self.hosts[host].epoch;
             self.events.schedule_in(
@@ -109,6 +111,7 @@ impl<A: App> World<A> {
         let is_checked = |file: &PathBuf| {
             file.ends_with(SUPERBLOCK)
                 || is_history(file)
+                || is_of_database(file)
                 || file.to_string_lossy().contains("/data-")
                 || file
                     .extension()
@@ -130,7 +133,9 @@ impl<A: App> World<A> {
         }
 
         // Damage in other places would matter only much later, when it cannot be foreseen.
-        if self.find_damage(host).is_empty() && !self.has_damaged_data_file(host) {
+        let hits_database = is_of_database(&file);
+        if !hits_database && self.find_damage(host).is_empty() && !self.has_damaged_data_file(host)
+        {
             return disk.rot(&file, |bytes| *bytes = before);
         }
 
@@ -141,7 +146,7 @@ impl<A: App> World<A> {
         ));
         self.note_damage(host, &[file]);
         // The history needs the evicted values too.
-        self.hosts[host].damaged |= self.has_damaged_data_file(host);
+        self.hosts[host].damaged |= hits_database || self.has_damaged_data_file(host);
         self.events
             .schedule_in(time, Event::Heal(Heal::Files { host, epoch }));
     }
@@ -161,14 +166,14 @@ impl<A: App> World<A> {
     /// Lets a running node check its files, again and again until it has replaced them.
     pub(super) fn check_files(&mut self, host: usize, epoch: u64) {
         let found = self.find_damage(host);
-        let in_data_file = self.has_damaged_data_file(host);
+        let in_storage = self.has_damaged_data_file(host) || self.lacks_database(host);
         let Some(process) = self.process(host, epoch) else {
             return;
         };
 
         // A retired file is needed again if the node starts from the snapshot before.
         let catalog = process.replica.storage().data_catalog();
-        let is_replaced = !in_data_file && catalog.and_then(Catalog::oldest_retirement).is_none();
+        let is_replaced = !in_storage && catalog.and_then(Catalog::oldest_retirement).is_none();
         if found.is_empty() && is_replaced {
             self.note_claim(host);
             return self.hit(Mark::ReplacedWhileRunning);
@@ -210,10 +215,8 @@ impl<A: App> World<A> {
         };
 
         let files = self.hosts[host].disk.clone();
-        let options = (
-            self.log_options(),
-            A::Storage::file_config(&self.setup.tuning),
-        );
+        let mut state = self.new_state(host);
+        let options = (self.log_options(), state.file_config);
 
         // Half of the attempts are interrupted, if there are such faults.
         if self.faults_active && self.setup.faults.has(super::Fault::Power) && self.rngs.disk.bool()
@@ -222,8 +225,6 @@ impl<A: App> World<A> {
             files.fail(at, raft_log_sim::Fault::PowerLoss);
         }
 
-        let machine = self.app.machine(self.hosts[host].version_max);
-        let mut machine = Observed::new(machine, A::state_hash);
         let id = host as u64 + 1;
         match raft_node_disk::load::<A::Storage, _>(
             &files,
@@ -231,7 +232,7 @@ impl<A: App> World<A> {
             id,
             options,
             Incarnation(1),
-            &mut machine,
+            &mut state.machine,
         ) {
             Ok((directory, _)) if directory.repaired => self.hit(Mark::Repaired),
             // The ordinary start handles a snapshot of a newer release.

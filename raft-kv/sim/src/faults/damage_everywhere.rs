@@ -95,7 +95,8 @@ impl<A: App> World<A> {
         }
 
         self.run_clients(30)?;
-        self.stop_clients()
+        self.stop_clients()?;
+        self.wait_for_databases(hosts)
     }
 
     /// Lets the clients work, and runs until this number of their operations have succeeded.
@@ -156,7 +157,8 @@ impl<A: App> World<A> {
         let one_copy = (pattern == Pattern::OneCopy).then(|| OneCopy::draw(&disks, rng));
 
         for (turn, (&host, disk)) in hosts.iter().zip(disks).enumerate() {
-            for file in disk.files().iter().filter(|file| file.starts_with(dir())) {
+            // Databases differ between nodes, so they cannot repair each other block by block.
+            for file in disk.files().iter().filter(|it| it.parent() == Some(dir())) {
                 let is_of_log = has_extension(file, "seg") || file.ends_with(SUPERBLOCK);
                 let before = disk.content(file).unwrap_or_default();
                 match pattern {

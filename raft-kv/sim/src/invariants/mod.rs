@@ -31,11 +31,13 @@
 //! | I25 | The data files have all items of the snapshot, unless a fault has damaged them |
 //! | I26 | A standby replaces only a voter that was silent for a majority. The number of voters stays the same, and the next replacement waits |
 //! | I27 | A node sends only what its own release can decode |
+//! | I28 | A database is intact, and has at least the entries of the snapshot, unless a fault has damaged the disk |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
 //! | L7 | Leadership moves once if the leader is slow, and at most twice if each leader is. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |
 //! | L9 | If all nodes are damaged, they repair each other. If no copy of something is left, they say so |
 //! | L10 | A standby replaces each dead voter |
+//! | L11 | All members get usable databases with equal content |
 //!
 //! Some violations have a name instead of a number. Examples are a panic, a node that does not
 //! survive a crash, a reused boot number, a wiped node that rejoins by itself, and a node that does
@@ -560,6 +562,23 @@ impl Checks {
         self.on_applied(host, &[entry])
     }
 
+    /// A node has a state with this hash after an entry (I5).
+    pub(crate) fn on_state(&mut self, host: usize, index: Index, hash: u64) -> Checked {
+        let place = (index.0 - 1) as usize;
+        if self.states.len() <= place {
+            self.states.resize(place + 1, None);
+        }
+
+        // The first node that applies an entry decides which state the others must have.
+        let known = *self.states[place].get_or_insert(hash);
+        hold(known == hash, "I5 all nodes apply the same entries", || {
+            let node = host + 1;
+            format!(
+                "the state of node {node} after entry {index} differs from that of another node"
+            )
+        })
+    }
+
     /// A node has applied entries (I5).
     pub(crate) fn on_applied(&mut self, host: usize, entries: &[AppliedEntry]) -> Checked {
         for entry in entries {
@@ -578,21 +597,7 @@ impl Checks {
                 },
             )?;
 
-            if self.states.len() <= place {
-                self.states.resize(place + 1, None);
-            }
-            // The first node that applies an entry decides which state the others must have.
-            let known = *self.states[place].get_or_insert(entry.state_hash);
-            hold(
-                known == entry.state_hash,
-                "I5 all nodes apply the same entries",
-                || {
-                    format!(
-                        "the state of node {node} after {} differs from that of another node",
-                        entry.at
-                    )
-                },
-            )?;
+            self.on_state(host, entry.at.index, entry.state_hash)?;
         }
 
         Ok(())

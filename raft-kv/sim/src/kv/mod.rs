@@ -31,12 +31,15 @@ use raft_kv_files::history::Archive;
 use raft_kv_service::reads::{StoreRead, read_store};
 use raft_kv_service::{KvService, status};
 use raft_kv_store::{Settings, Store};
+use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{EntryReply, SessionSettings, Sessions, WithSessions};
 use raft_node_replica::{NotDone, WriteFailure};
 use raft_node_runtime::{Inspection, for_command, status_of_node};
 
-use crate::app::{App, ClientRequest, Context, Effect, HistoryResult, OutgoingFrame, Sim};
+use crate::app::{
+    App, ClientRequest, Context, Effect, HistoryResult, NewState, OutgoingFrame, Sim,
+};
 use crate::clock::{Clock, Clocks};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -222,9 +225,14 @@ impl App for Kv {
     type Read = (Waiter, Bytes, StoreRead);
     type Status = Waiter;
 
-    fn machine(&self, version_max: u16) -> Sessions<Store> {
+    fn new_state(&self, setup: &Setup, _: usize, _: &SimDisk, version_max: u16) -> NewState<Self> {
         let store = Store::supporting(self.settings, version_max);
-        Sessions::new(store, SessionSettings::default())
+        let sessions = Sessions::new(store, SessionSettings::default());
+        NewState {
+            machine: Observed::new(sessions, Self::state_hash),
+            storage: StoreStorage::new(setup.tuning.history, setup.tuning.data),
+            file_config: setup.tuning.data,
+        }
     }
 
     fn state_hash(store: &Sessions<Store>) -> u64 {

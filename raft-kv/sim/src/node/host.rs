@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Config, Incarnation, LogId, MemberId, NodeId, SnapshotPolicy};
+use raft_core::{ClusterId, Config, Incarnation, LogId, MemberId, NodeId, SnapshotPolicy};
 use raft_kv_files::data::MissingItems;
 use raft_kv_store::StoreSnapshotError;
 use raft_log::{Log, OpenError, Options};
@@ -17,18 +17,19 @@ use raft_node_replica::ticks::ticks_in;
 use raft_node_replica::{FormedDisk, Origin, Replica, ReplicaConfig, Start, convert};
 use raft_node_runtime::{HandshakePolicy, SharedHandshakePolicy};
 
-use crate::app::{App, Machine};
+use crate::app::{App, Machine, NewState};
 use crate::clock::Clock;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::faults::damage::Data;
 use crate::faults::standby::REPLACE_AFTER_TIMEOUTS;
-use crate::invariants::StoredLog;
+use crate::invariants::{StoredLog, hold};
 use crate::network::Endpoint;
+use crate::node::database::is_injected;
 use crate::node::disk::lost_power;
-use crate::node::observed::Observed;
+use crate::node::observed::Observable;
 use crate::node::process::Process;
-use crate::node::storage::{OpenFiles, SimStorage};
+use crate::node::storage::OpenFiles;
 use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
@@ -154,11 +155,17 @@ impl<A: App> World<A> {
         let options = self.log_options();
         let id = host as u64 + 1;
         let fresh = Incarnation(self.rngs.nodes.u64(1..));
-        let config = A::Storage::file_config(&self.setup.tuning);
+        let state = self.new_state(host);
+        let config = state.file_config.clone();
         match raft_node_disk::open_with(files, dir(), id, options, config, || fresh) {
-            Ok(directory) => self.start_process(host, directory),
+            Ok(directory) => self.start_process(host, directory, state),
             Err(error) => self.on_open_error(host, &error),
         }
+    }
+
+    pub(crate) fn new_state(&self, host: usize) -> NewState<A> {
+        let machine = &self.hosts[host];
+        (self.app).new_state(&self.setup, host, &machine.disk, machine.version_max)
     }
 
     pub(crate) fn log_options(&self) -> Options {
@@ -201,7 +208,12 @@ impl<A: App> World<A> {
         })
     }
 
-    fn start_process(&mut self, host: usize, directory: Directory<A::Storage, SimDisk>) -> Checked {
+    fn start_process(
+        &mut self,
+        host: usize,
+        directory: Directory<A::Storage, SimDisk>,
+        state: NewState<A>,
+    ) -> Checked {
         self.check_end_of_log(host, directory.trimmed.is_some())?;
         let Directory {
             log,
@@ -231,6 +243,7 @@ impl<A: App> World<A> {
         }
 
         let snapshot = disk.as_ref().and_then(|disk| disk.snapshot.clone());
+        let cluster = disk.as_ref().map(|disk| disk.cluster);
         let held_log = disk.as_ref().map_or_else(Vec::new, starts_of_terms);
         let start = Start {
             member,
@@ -245,16 +258,22 @@ impl<A: App> World<A> {
 
         let config = self.replica_config();
         let file = snapshot.map(|(file, _)| file);
-        let Some(machine) = self.restore_machine(host, &log, &data, file)? else {
-            // Damage to values would go unnoticed at the next start.
-            if self.setup.tuning.has_large_values {
+        let NewState {
+            mut machine,
+            mut storage,
+            ..
+        } = state;
+        let is_loaded = self.restore_machine(host, &log, &data, file, &mut machine)?
+            && self.start_storage(host, &data, cluster, file)?;
+        if !is_loaded {
+            // Damage to values or to a database would go unnoticed at the next start.
+            if self.setup.tuning.has_large_values || self.setup.has_database {
                 self.hosts[host].data = before;
             }
             return Ok(());
-        };
+        }
 
         self.follow_damaged_values(host, before, &data);
-        let mut storage = A::Storage::with_tuning(&self.setup.tuning);
         storage.attach::<SimDisk>(&data);
         let replica = match Replica::start(config, start, machine, storage) {
             Ok(replica) => replica,
@@ -327,28 +346,44 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Creates the state machine and restores its snapshot. Returns `None` if the snapshot cannot
-    /// be read.
+    /// Opens the database, if there is one. Returns false if the disk fails.
+    fn start_storage(
+        &mut self,
+        host: usize,
+        data: &OpenFiles<A::Storage>,
+        cluster: Option<ClusterId>,
+        snapshot: Option<SnapshotFile>,
+    ) -> Checked<bool> {
+        if let Err(error) = A::Storage::start::<SimDisk>(data, cluster) {
+            let why = error.to_string();
+            hold(is_injected(&why), "a node starts after a crash", || {
+                format!("node {} does not start: {why}", host + 1)
+            })?;
+            self.on_unreadable_disk(host, why);
+            return Ok(false);
+        }
+
+        if let Some(file) = snapshot {
+            self.check_database_at_start(host, file.last)?;
+        }
+        Ok(true)
+    }
+
+    /// Restores the snapshot into a new state machine. Returns false if it cannot be read.
     fn restore_machine(
         &mut self,
         host: usize,
         log: &Log<SimDisk>,
         data: &OpenFiles<A::Storage>,
         snapshot: Option<SnapshotFile>,
-    ) -> Checked<Option<Machine<A>>> {
-        let mut machine: Machine<A> = Observed::new(
-            self.app.machine(self.hosts[host].version_max),
-            A::state_hash,
-        );
-
+        machine: &mut Machine<A>,
+    ) -> Checked<bool> {
         let Some(file) = snapshot else {
-            return Ok(Some(machine));
+            return Ok(true);
         };
 
         let restored =
-            snapshot::restore::<A::Storage, _>(&log.snapshots(), data, file, &mut machine, &|| {
-                false
-            });
+            snapshot::restore::<A::Storage, _>(&log.snapshots(), data, file, machine, &|| false);
         if let Err(error) = restored {
             let why = error.to_string();
             // Unless the machine has lost power, nothing explains this.
@@ -367,13 +402,14 @@ impl<A: App> World<A> {
             } else {
                 self.on_unreadable_disk(host, why);
             }
-            return Ok(None);
+            return Ok(false);
         }
 
-        let hash = machine.state_hash();
-        self.checks.on_restored(host, file.last, hash)?;
+        if let Some(hash) = machine.current_hash() {
+            self.checks.on_restored(host, file.last, hash)?;
+        }
         self.hit(Mark::SnapshotRestored);
-        Ok(Some(machine))
+        Ok(true)
     }
 
     /// A wiped node is in the cluster again, as a new member.

@@ -3,6 +3,7 @@
 //! The node is the production code. Only its tokio tasks are replaced: the node loop (`process`),
 //! the log writer (`disk`) and the snapshot threads (`snapshots`).
 
+pub(crate) mod database;
 pub(crate) mod disk;
 pub(crate) mod host;
 mod notices;

@@ -7,6 +7,7 @@ use raft_node_replica::{Fatal, Notice};
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::Violation;
+use crate::node::database::is_injected;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, World};
 
@@ -72,6 +73,10 @@ impl<A: App> World<A> {
     /// A node reports that it cannot continue. This is correct if its disk was wiped.
     pub(crate) fn fatal(&mut self, host: usize, why: Fatal) -> Checked {
         let why_text = why.to_string();
+        if matches!(why, Fatal::Database(_)) && is_injected(&why_text) {
+            return self.disk_failed(host, &why_text);
+        }
+
         self.kill_process(host, &why_text);
 
         if self.hosts[host].wiped && matches!(why, Fatal::CannotBootstrap(_)) {

@@ -3,10 +3,11 @@
 use std::io;
 
 use bytes::Bytes;
-use raft_core::{LogId, Term};
+use raft_core::{Index, LogId, Term};
 use raft_kv_files::{HoldsStore, StoreImage};
 use raft_kv_store::Store;
-use raft_node_machine::{ApplyError, Hosted, StateMachine, StateSnapshot};
+use raft_node_database::Proxy;
+use raft_node_machine::{ApplyError, Hosted, StateMachine, StateSnapshot, WithSessions};
 use raft_node_protocol::release::Release;
 
 /// An applied entry.
@@ -19,12 +20,58 @@ pub(crate) struct AppliedEntry {
     pub(crate) command: Option<Bytes>,
 }
 
+/// A state machine in a node loop, as the checks see it.
+pub(crate) trait Observable {
+    /// The state machine of the application.
+    type Inner;
+
+    fn inner(&self) -> &Self::Inner;
+
+    fn inner_mut(&mut self) -> &mut Self::Inner;
+
+    /// Returns the entries that it has applied since the last call.
+    fn take_fresh(&mut self) -> Vec<AppliedEntry>;
+
+    /// Returns the hash of the current state, if the node loop has the state.
+    fn current_hash(&self) -> Option<u64>;
+
+    /// Otherwise, returns the hashes that other threads have computed after some entries.
+    fn compared_hashes(&self) -> Vec<(Index, u64)> {
+        Vec::new()
+    }
+}
+
+/// Another thread applies the entries to a database.
+impl Observable for Proxy {
+    type Inner = Self;
+
+    fn inner(&self) -> &Self {
+        self
+    }
+
+    fn inner_mut(&mut self) -> &mut Self {
+        self
+    }
+
+    fn take_fresh(&mut self) -> Vec<AppliedEntry> {
+        Vec::new()
+    }
+
+    fn current_hash(&self) -> Option<u64> {
+        None
+    }
+
+    fn compared_hashes(&self) -> Vec<(Index, u64)> {
+        self.hashes()
+    }
+}
+
 /// Wraps a state machine and records the entries that it applies.
 pub(crate) struct Observed<S> {
     pub(crate) inner: S,
     hash: fn(&S) -> u64,
     /// The entries since the last look.
-    pub(crate) fresh: Vec<AppliedEntry>,
+    fresh: Vec<AppliedEntry>,
 }
 
 impl<S> Observed<S> {
@@ -36,18 +83,33 @@ impl<S> Observed<S> {
         }
     }
 
-    /// Returns the hash of the current state.
-    pub(crate) fn state_hash(&self) -> u64 {
-        (self.hash)(&self.inner)
-    }
-
     fn note(&mut self, at: LogId, command: Option<Bytes>) {
-        let state_hash = self.state_hash();
+        let state_hash = (self.hash)(&self.inner);
         self.fresh.push(AppliedEntry {
             at,
             state_hash,
             command,
         });
+    }
+}
+
+impl<S> Observable for Observed<S> {
+    type Inner = S;
+
+    fn inner(&self) -> &S {
+        &self.inner
+    }
+
+    fn inner_mut(&mut self) -> &mut S {
+        &mut self.inner
+    }
+
+    fn take_fresh(&mut self) -> Vec<AppliedEntry> {
+        std::mem::take(&mut self.fresh)
+    }
+
+    fn current_hash(&self) -> Option<u64> {
+        Some((self.hash)(&self.inner))
     }
 }
 

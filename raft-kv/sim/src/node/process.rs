@@ -23,7 +23,7 @@ use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::network::Channel;
 use crate::network::peers::PeerLink;
-use crate::node::observed::AppliedEntry;
+use crate::node::observed::{AppliedEntry, Observable};
 use crate::node::requests::Taken;
 use crate::node::snapshots::Snapshots;
 use crate::node::storage::OpenFiles;
@@ -334,6 +334,7 @@ impl<A: App> World<A> {
         self.check_state(host)?;
         self.check_applied(host)?;
         self.check_history_kept(host)?;
+        self.check_database(host)?;
         self.check_leader_applies(host)?;
 
         self.report_changes(host)?;
@@ -377,7 +378,7 @@ impl<A: App> World<A> {
             return Vec::new();
         };
 
-        let fresh = std::mem::take(&mut process.replica.machine_mut().fresh);
+        let fresh = process.replica.machine_mut().take_fresh();
         let now = self.events.now();
         for entry in &fresh {
             let leader = self.checks.leader(entry.at.term);

@@ -19,6 +19,7 @@ use crate::coverage::Mark;
 use crate::invariants::Violation;
 use crate::node::disk::lost_power;
 use crate::node::host::dir;
+use crate::node::observed::Observable;
 use crate::node::storage::{OpenFiles, SimStorage};
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
@@ -90,7 +91,7 @@ impl<A: App> World<A> {
         let Some(keeper) = process.replica.storage().history_keeper() else {
             return Ok(());
         };
-        let store = &process.replica.machine().inner;
+        let store = process.replica.machine().inner();
         let Some(store) = A::store(store).filter(|_| keeper.bytes_max() == u64::MAX) else {
             return Ok(());
         };
@@ -157,6 +158,13 @@ impl<A: App> World<A> {
 
     /// A thread runs its next task.
     pub(crate) fn run_task(&mut self, host: usize, epoch: u64, lane: Lane) -> Checked {
+        let next =
+            (self.process(host, epoch)).and_then(|it| it.snapshots.lanes[lane as usize].front());
+        if matches!(next, Some(Task::Job(WorkerJob::Storage(job))) if A::Storage::installs_database(job))
+        {
+            self.disturb_replacement(host);
+        }
+
         let Some(process) = self.process(host, epoch) else {
             return Ok(());
         };
@@ -170,15 +178,20 @@ impl<A: App> World<A> {
         let power_lost = answer.as_ref().and_then(failure);
         let power_lost = power_lost.is_some_and(|why| lost_power(&why));
 
-        let answer = answer.map(DiskEvent::Worker);
-        process.inbox.disk.extend(answer);
+        // The jobs of a database do not show their errors.
+        let is_off = self.setup.has_database && !self.hosts[host].disk.has_power();
+        self.check_database_result(host, answer.as_ref())?;
+
+        if let Some(process) = self.process(host, epoch) {
+            process.inbox.disk.extend(answer.map(DiskEvent::Worker));
+        }
         self.schedule_round(host);
         if more {
             self.schedule_task(host, lane);
         }
 
         // The machine lost power during the task.
-        if power_lost {
+        if power_lost || is_off {
             self.hit(Mark::CrashInSnapshot);
             self.power_off(host);
         }
@@ -192,7 +205,7 @@ impl<A: App> World<A> {
         &mut self,
         host: usize,
         event: &DiskEvent<A::Storage>,
-    ) -> Option<(LogId, u64)> {
+    ) -> Option<(LogId, Option<u64>)> {
         match event {
             DiskEvent::Full(false) => self.hit(Mark::DiskFull),
             DiskEvent::Worker(WorkerResult::Taken {
@@ -210,7 +223,7 @@ impl<A: App> World<A> {
                 ..
             }) if !self.hears_leader(host) => self.hit(Mark::SnapshotRepaired),
             DiskEvent::Worker(WorkerResult::Restored { last, machine }) => {
-                return Some((*last, machine.state_hash()));
+                return Some((*last, machine.current_hash()));
             }
             _ => {}
         }
@@ -223,7 +236,7 @@ impl<A: App> World<A> {
     }
 
     /// A received snapshot has replaced the state of a node.
-    pub(crate) fn installed(&mut self, host: usize, last: LogId, hash: u64) -> Checked {
+    pub(crate) fn installed(&mut self, host: usize, last: LogId, hash: Option<u64>) -> Checked {
         self.hit(Mark::SnapshotInstalled);
 
         if let Some(process) = &mut self.hosts[host].process {
@@ -231,7 +244,7 @@ impl<A: App> World<A> {
         }
 
         self.record(Some(host), TraceEvent::Installed { last });
-        self.checks.on_restored(host, last, hash)
+        hash.map_or(Ok(()), |hash| self.checks.on_restored(host, last, hash))
     }
 }
 

@@ -1,24 +1,25 @@
 //! What a state machine keeps beside its snapshot. The key-value store has history files and data
-//! files, which faults and checks look into. Other state machines have nothing.
+//! files, which faults and checks look into. A database has its own directory. Other
+//! state machines have nothing.
 
-use raft_kv_files::data::{Catalog, DataConfig, DataFiles};
+use raft_kv_files::data::{Catalog, DataFiles};
 use raft_kv_files::history::Keeper;
 use raft_kv_files::{HoldsStore, StoreJob, StoreResult, StoreStorage};
 use raft_log_sim::SimDisk;
+use raft_node_database::{DatabaseStorage, Job};
 use raft_node_disk::StorageFiles;
 use raft_node_machine::Hosted;
 use raft_node_replica::InMemory;
 
-use crate::setup::Tuning;
-
 /// The open files of a storage, on a simulated disk.
 pub(crate) type OpenFiles<S> = <S as StorageFiles>::Open<SimDisk>;
 
-/// A storage that the simulator can create and look into. The defaults are for one without files.
+/// A storage that the simulator can look into. The defaults are for one without files.
 pub(crate) trait SimStorage: StorageFiles {
-    fn with_tuning(tuning: &Tuning) -> Self;
-
-    fn file_config(tuning: &Tuning) -> Self::FileConfig;
+    /// Whether this job replaces the files of a database.
+    fn installs_database(_: &Self::Job) -> bool {
+        false
+    }
 
     fn history_keeper(&self) -> Option<&Keeper> {
         None
@@ -41,23 +42,15 @@ pub(crate) trait SimStorage: StorageFiles {
     }
 }
 
-impl<M: Hosted> SimStorage for InMemory<M> {
-    fn with_tuning(_: &Tuning) -> Self {
-        Self::default()
-    }
+impl<M: Hosted> SimStorage for InMemory<M> {}
 
-    fn file_config(_: &Tuning) {}
+impl SimStorage for DatabaseStorage {
+    fn installs_database(job: &Job) -> bool {
+        format!("{job:?}") == "Install"
+    }
 }
 
 impl<M: HoldsStore> SimStorage for StoreStorage<M> {
-    fn with_tuning(tuning: &Tuning) -> Self {
-        Self::new(tuning.history, tuning.data)
-    }
-
-    fn file_config(tuning: &Tuning) -> DataConfig {
-        tuning.data
-    }
-
     fn history_keeper(&self) -> Option<&Keeper> {
         Some(self.history())
     }

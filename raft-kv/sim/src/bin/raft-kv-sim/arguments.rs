@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
-use raft_kv_sim::{Coordination, Faults, Occurrence, Setup, UnknownFault};
+use raft_kv_sim::{
+    Chain, Coordination, Faults, Occurrence, Report, Setup, UnknownFault, run_database, run_kv,
+};
 
 /// Simulate whole clusters under faults, and check every result
 ///
@@ -37,6 +39,9 @@ pub(crate) struct Arguments {
     /// Fail if a coverage mark was never reached
     #[arg(long, conflicts_with_all = ["seed", "resume"])]
     pub(crate) marks: bool,
+    /// Simulate a database on disk instead of the key-value store
+    #[arg(long, conflicts_with = "coordination")]
+    pub(crate) database: bool,
     /// Number of nodes [default: 1, 3 or 5, chosen by the seed]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
     pub(crate) nodes: Option<u8>,
@@ -139,6 +144,15 @@ fn seed(text: &str) -> Result<u64, String> {
     parsed.map_err(|error| format!("{error}; a seed is a number, like 17 or 0x11"))
 }
 
+/// Simulates the state machine that a setup names.
+pub(crate) fn simulate(setup: &Setup, whole_trace: bool) -> Report {
+    if setup.has_database {
+        run_database(setup, Chain, whole_trace)
+    } else {
+        run_kv(setup, whole_trace)
+    }
+}
+
 impl Arguments {
     /// Returns the setup of a run.
     pub(crate) fn setup(&self, seed: u64) -> Setup {
@@ -149,6 +163,10 @@ impl Arguments {
             None => setup.faults.and(self.faults),
         };
 
+        if self.database {
+            setup.has_database = true;
+            setup.coordination = Coordination::NONE;
+        }
         if let Some(nodes) = self.nodes {
             setup.nodes = nodes.into();
         }

@@ -8,10 +8,10 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use raft_kv_sim::{Mark, Marks, Report, run_kv};
+use raft_kv_sim::{Mark, Marks, Report};
 use serde_json::json;
 
-use crate::arguments::Arguments;
+use crate::arguments::{Arguments, simulate};
 use crate::show;
 
 /// The number of seeds after which the progress is saved.
@@ -30,12 +30,14 @@ pub(crate) struct Totals {
     pub(crate) concurrent: u64,
     pub(crate) virtual_time: Duration,
     pub(crate) marks: Marks,
+    pub(crate) has_database: bool,
 }
 
 impl Totals {
     pub(crate) fn add(&mut self, report: &Report) {
         let seed = report.setup.seed;
         self.seeds += 1;
+        self.has_database = report.setup.has_database;
 
         if report.violation.is_some() {
             self.failed.push(seed);
@@ -109,7 +111,7 @@ fn hashes(arguments: &Arguments) -> bool {
     let mut lines = Vec::new();
     let mut good = true;
     let count = arguments.seeds.unwrap_or(4);
-    let run = |seed| run_kv(&arguments.setup(seed), false);
+    let run = |seed| simulate(&arguments.setup(seed), false);
 
     all(
         arguments.first,
@@ -168,7 +170,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
             count,
             until,
             jobs,
-            |seed| run_kv(&arguments.setup(seed), false),
+            |seed| simulate(&arguments.setup(seed), false),
             |report| {
                 totals.add(&report);
                 chunk.add(&report);
@@ -198,7 +200,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
     bar.finish_and_clear();
     summary(&totals, begun);
 
-    let missing: Vec<Mark> = totals.marks.missing().collect();
+    let missing: Vec<Mark> = totals.marks.missing(totals.has_database).collect();
     let unreached = arguments.marks && !missing.is_empty();
     if !missing.is_empty() {
         println!("marks that were never hit: {missing:?}");
@@ -238,13 +240,14 @@ fn bar(count: u64, endless: bool) -> ProgressBar {
 
 fn message(totals: &Totals, begun: Instant) -> String {
     let seconds = begun.elapsed().as_secs_f64().max(0.001);
-    let missing = totals.marks.missing().count();
+    let required = Mark::required(totals.has_database).count();
+    let missing = totals.marks.missing(totals.has_database).count();
     format!(
         "{:.1} seeds/s, {:.0} times real time, {} of {} marks, {} failed",
         totals.seeds as f64 / seconds,
         totals.virtual_time.as_secs_f64() / seconds,
-        Mark::ALL.len() - missing,
-        Mark::ALL.len(),
+        required - missing,
+        required,
         totals.failed.len()
     )
 }

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
 
-use raft_kv_sim::{Mark, Record, Report, html, run_kv, shrink, trace_json, trace_tla};
+use raft_kv_sim::{Mark, Record, Report, html, shrink, trace_json, trace_tla};
 
-use crate::arguments::Arguments;
+use crate::arguments::{Arguments, simulate};
 
 /// The maximum number of runs for shrinking.
 const SHRINK_RUNS: usize = 400;
@@ -15,7 +15,7 @@ const SHRINK_RUNS: usize = 400;
 pub(crate) fn one(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     let setup = arguments.setup(seed);
     let whole = arguments.trace.is_some() || arguments.html.is_some() || arguments.tla.is_some();
-    let mut report = run_kv(&setup, whole);
+    let mut report = simulate(&setup, whole);
 
     println!(
         "seed {seed}: {} nodes, {} clients, {} of them for more than single keys, faults: {}",
@@ -46,10 +46,10 @@ pub(crate) fn one(arguments: &Arguments, seed: u64) -> Result<bool, String> {
     let good = report.violation.is_none();
     if !good && arguments.shrink {
         println!("\nlooking for a smaller run…");
-        report = shrink(report, SHRINK_RUNS, |setup| run_kv(setup, false));
+        report = shrink(report, SHRINK_RUNS, |setup| simulate(setup, false));
         // The attempts had no complete trace.
         if whole {
-            report = run_kv(&report.setup, true);
+            report = simulate(&report.setup, true);
         }
 
         let setup = &report.setup;

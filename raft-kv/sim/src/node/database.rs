@@ -1,0 +1,151 @@
+//! The database of a node: the faults that aim at it, and the checks that look into it.
+//!
+//! A node replaces a database that is damaged or behind, which would hide most mistakes. So I28
+//! demands that this is never necessary, unless a fault has damaged the disk.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raft_core::LogId;
+use raft_log_sim::Fault as DiskFault;
+use raft_node_database::DATABASE_DIR;
+use raft_node_disk::{Progress, StorageFiles};
+use raft_node_replica::{Fatal, Storage, WorkerResult};
+
+use crate::app::App;
+use crate::coverage::Mark;
+use crate::faults::Fault;
+use crate::invariants::hold;
+use crate::node::disk::lost_power;
+use crate::node::host::dir;
+use crate::node::observed::Observable;
+use crate::world::{Checked, World};
+
+const KEEPS_STATE: &str = "I28 a database is intact, and not behind the snapshot";
+
+/// Returns whether a file belongs to the database in use.
+pub(crate) fn is_of_database(file: &Path) -> bool {
+    file.starts_with(dir().join(DATABASE_DIR))
+}
+
+/// Returns whether an injected fault of the disk explains an error.
+pub(crate) fn is_injected(why: &str) -> bool {
+    lost_power(why) || why.contains("simulated I/O error")
+}
+
+/// Lets a check of the files run at full speed.
+struct Unpaced;
+
+impl Progress for Unpaced {
+    fn add_bytes(&mut self, _: u64) -> bool {
+        true
+    }
+
+    fn add_files(&mut self, _: u64) {}
+}
+
+impl<A: App> World<A> {
+    /// A thread is about to replace the files of the database. That takes about a dozen operations,
+    /// which random faults would seldom hit.
+    pub(crate) fn disturb_replacement(&mut self, host: usize) {
+        self.hit(Mark::DatabaseFetched);
+
+        let (class, fault) = match self.rngs.disk.u8(0..4) {
+            0 | 1 => (Fault::Power, DiskFault::PowerLoss),
+            2 => (Fault::DiskError, DiskFault::Io),
+            _ => return,
+        };
+        if self.faults_active && self.setup.faults.has(class) {
+            let disk = &self.hosts[host].disk;
+            disk.fail(disk.operations() + self.rngs.disk.u64(1..20), fault);
+            self.hit(Mark::ReplacementDisturbed);
+        }
+    }
+
+    /// Checks that a thread stops its node only because of a fault.
+    pub(crate) fn check_database_result(
+        &self,
+        host: usize,
+        result: Option<&WorkerResult<A::Storage>>,
+    ) -> Checked {
+        let Some(WorkerResult::Fatal(Fatal::Database(why))) = result else {
+            return Ok(());
+        };
+
+        // No engine could keep its promises if the next process saw what a failed sync has dropped.
+        self.hosts[host].disk.evict();
+        hold(is_injected(why), "a node does not stop by itself", || {
+            format!("the database of node {} fails: {why}", host + 1)
+        })
+    }
+
+    /// A node starts with this snapshot (I28).
+    pub(crate) fn check_database_at_start(&mut self, host: usize, snapshot: LogId) -> Checked {
+        let machine = &self.hosts[host];
+        let Some(applied) = A::applied_on_disk(&machine.disk) else {
+            return Ok(());
+        };
+
+        let has_state = applied.as_ref().is_ok_and(|it| *it >= snapshot.index);
+        if !has_state && machine.damaged {
+            self.hit(Mark::DatabaseLostState);
+            return Ok(());
+        }
+        hold(has_state, KEEPS_STATE, || {
+            let node = host + 1;
+            format!("node {node} has a snapshot of {snapshot}, and its database {applied:?}")
+        })
+    }
+
+    /// Checks the database of a node after a round (I5, I28).
+    pub(crate) fn check_database(&mut self, host: usize) -> Checked {
+        let machine = &self.hosts[host];
+        let Some(process) = machine.process.as_ref().filter(|_| self.setup.has_database) else {
+            return Ok(());
+        };
+
+        let damage = process.replica.storage().damaged_files();
+        hold(damage.is_empty() || machine.damaged, KEEPS_STATE, || {
+            format!("node {} reports {damage:?}", host + 1)
+        })?;
+
+        for (index, hash) in process.replica.machine().compared_hashes() {
+            self.checks.on_state(host, index, hash)?;
+        }
+        Ok(())
+    }
+
+    /// Lets a running node scan its database. Returns whether that is damaged or behind.
+    pub(crate) fn lacks_database(&self, host: usize) -> bool {
+        let process = self.hosts[host].process.as_ref();
+        let Some(process) = process.filter(|_| self.setup.has_database) else {
+            return false;
+        };
+
+        let storage = process.replica.storage();
+        A::Storage::check_files(&process.snapshots.data, &storage.expected(), &mut Unpaced);
+        storage.is_blocked() || !storage.damaged_files().is_empty()
+    }
+
+    /// Checks L11: the members among these nodes get usable databases with equal content.
+    pub(crate) fn wait_for_databases(&mut self, hosts: &[usize]) -> Checked {
+        if !self.setup.has_database {
+            return Ok(());
+        }
+
+        let are_equal = |world: &Self| {
+            let members = world.members_among(hosts).into_iter().flatten();
+            let processes = members.filter_map(|host| world.hosts[host].process.as_ref());
+            let mut hashes = Vec::new();
+            for process in processes {
+                if process.replica.storage().is_blocked() {
+                    return false;
+                }
+                hashes.push(A::state_hash(process.replica.machine().inner()));
+            }
+            world.have_caught_up(hosts) && hashes.iter().all(|hash| *hash == hashes[0])
+        };
+        let invariant = "L11 all members have usable databases with equal content";
+        self.wait_for(Duration::from_secs(60), invariant, are_equal)
+    }
+}
