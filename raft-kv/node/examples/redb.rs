@@ -12,7 +12,7 @@ use raft_node::database::{Batch, Database, Fault, Image, Scan};
 use raft_node::{Node, NodeConfig};
 use redb::{Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
-const FILE: &str = "counters.redb";
+pub(crate) const FILE: &str = "counters.redb";
 pub(crate) const COUNTS: TableDefinition<'_, &[u8], u64> = TableDefinition::new("counts");
 const RECORDS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("raft");
 

@@ -163,7 +163,8 @@ pub trait StorageFiles: Storage {
         false
     }
 
-    /// Says what an operator can do about a damaged file that no member has replaced.
+    /// A line for the status about the files, such as what an operator can do about a damaged one
+    /// that no member has replaced.
     fn file_problem(&self) -> Option<String> {
         None
     }

@@ -5,7 +5,11 @@
 //! - `/health`: does a read succeed, is no alarm raised, and does the disk of this node work?
 //!
 //! `?exclude=NAME` leaves out a check, and `/livez/NAME` or `/readyz/NAME` runs only that one.
+//!
+//! A slow command of a database fails no check. All nodes run it at the same time, so a load
+//! balancer would take all of them out of service, although they still answer local reads.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +29,9 @@ const READ_MAX: Duration = Duration::from_secs(1);
 pub(super) const STOPPING: &str = "the node is stopping";
 /// How late a ready node may apply committed entries.
 const BEHIND_MAX: Duration = Duration::from_secs(1);
+/// How late a database applies entries while a command counts as slow. Before that, a read is worth
+/// waiting for. After that, the database may hang.
+const SLOW_COMMAND: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(60);
 
 /// The checks of `/livez`, by their names. They must depend on nothing that a restart cannot fix,
 /// such as other members, a leader or the disk. So the one that etcd has only looks at the loop.
@@ -65,11 +72,40 @@ impl Check {
             Self::SerializableRead => site.shared_read(Freshness::Stale).await,
             Self::LinearizableRead => {
                 // The state gives a better reason than a read that takes too long.
-                follows_leader(&*state().await?)?;
-                site.shared_read(Freshness::LinearizableHere).await
+                let state = state().await?;
+                follows_leader(&state)?;
+                read_linearizably(site, &state).await
             }
         }
     }
+}
+
+/// Tries a linearizable read, unless it would only wait for a slow command.
+async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> Verdict {
+    // The read would end in the node loop, without a sign of the state of a database.
+    if state.is_blocked {
+        return Err("this node cannot apply entries; see `raft-cli status`".into());
+    }
+    if runs_slow_command(state) {
+        return Ok(());
+    }
+
+    let Err(why) = site.shared_read(Freshness::LinearizableHere).await else {
+        return Ok(());
+    };
+
+    // The command may have begun just before the read.
+    match site.node_state().await {
+        Some(state) if runs_slow_command(&state) => Ok(()),
+        _ => Err(why),
+    }
+}
+
+fn runs_slow_command(state: &NodeState) -> bool {
+    let is_slow = state
+        .behind_for
+        .is_some_and(|late| SLOW_COMMAND.contains(&late));
+    is_slow && state.is_applying && state.node.leader.is_some()
 }
 
 fn is_live(liveness: &Liveness) -> Verdict {
@@ -117,7 +153,7 @@ fn follows_leader(state: &NodeState) -> Verdict {
     }
 
     match state.behind_for {
-        Some(late) if late <= BEHIND_MAX => Ok(()),
+        Some(late) if late <= BEHIND_MAX || runs_slow_command(state) => Ok(()),
         Some(late) => Err(format!("entries are applied {} late", words(late))),
         None => {
             let left = state.node.last.saturating_sub(state.node.applied);
@@ -225,14 +261,13 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
         return is_live(&site.liveness);
     }
 
-    let freshness = if is_serializable {
-        Freshness::Stale
+    let read = if is_serializable {
+        site.shared_read(Freshness::Stale).await
     } else if state.node.leader.is_some() {
-        Freshness::LinearizableHere
+        read_linearizably(site, &state).await
     } else {
         return Err("RAFT NO LEADER".into());
     };
-    let read = site.shared_read(freshness).await;
     read.map_err(|why| format!("RANGE ERROR:{why}"))
 }
 
@@ -292,9 +327,22 @@ mod tests {
             leaders: Vec::new(),
             same_leader_for: Duration::from_secs(1),
             behind_for: Some(BEHIND_MAX),
+            is_applying: false,
+            is_blocked: false,
             readability: Readability::Readable,
             stopping: false,
         }
+    }
+
+    #[test]
+    fn a_slow_command_is_tolerated_until_it_seems_to_hang() {
+        let late_by = |seconds| NodeState {
+            behind_for: Some(Duration::from_secs(seconds)),
+            is_applying: true,
+            ..ready()
+        };
+        assert_eq!(follows_leader(&late_by(59)), Ok(()));
+        assert!(follows_leader(&late_by(60)).is_err());
     }
 
     #[test]

@@ -483,6 +483,8 @@ mod tests {
                 leaders: vec![seen(2, 7, 61, Some(212)), seen(1, 6, 3 * 86_400, None)],
                 same_leader_for: Duration::from_secs(61),
                 behind_for: Some(Duration::ZERO),
+                is_applying: false,
+                is_blocked: false,
                 readability: Readability::Readable,
                 stopping: false,
             },

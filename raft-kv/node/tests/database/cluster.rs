@@ -10,7 +10,7 @@ use raft_node::database::DatabaseHandle;
 use raft_node::{Exit, Node, NodeConfig, NodeStatus, StartError};
 use tempfile::TempDir;
 
-use super::example::count;
+use super::example::{FILE, count};
 use super::faulty::{Faults, Faulty};
 use crate::nodes::{PATIENCE, configs, found, soon};
 
@@ -44,13 +44,20 @@ impl Cluster {
         }
     }
 
-    /// A running cluster that has applied one command.
-    pub(super) async fn started(size: u64) -> Self {
-        let mut cluster = Self::new(size);
-        cluster.start_all().await;
-        cluster.increment(0).await;
-        cluster.assert_counts().await;
-        cluster
+    /// Lets the logs keep all entries.
+    pub(super) fn without_compaction(mut self) -> Self {
+        for config in &mut self.configs {
+            config.snapshot_every = 1_000_000;
+        }
+        self
+    }
+
+    /// Starts all nodes, and waits until they have applied one command.
+    pub(super) async fn started(mut self) -> Self {
+        self.start_all().await;
+        self.increment(0).await;
+        self.assert_counts().await;
+        self
     }
 
     pub(super) fn node(&self, node: usize) -> &Handle {
@@ -59,6 +66,10 @@ impl Cluster {
 
     pub(super) fn database_dir(&self, node: usize) -> PathBuf {
         self.configs[node].data_dir.join("database")
+    }
+
+    pub(super) fn database_file(&self, node: usize) -> PathBuf {
+        self.database_dir(node).join(FILE)
     }
 
     pub(super) fn copies_opened(&self, node: usize) -> u64 {
@@ -84,7 +95,13 @@ impl Cluster {
     }
 
     pub(super) async fn start(&mut self, node: usize) {
-        let handle = self.try_start(node).await.unwrap();
+        let handle = found(async || match self.try_start(node).await {
+            Ok(handle) => Some(handle),
+            // A node that has failed may use its directory for a moment longer.
+            Err(error) if error.to_string().contains("is in use by") => None,
+            Err(error) => panic!("{error}"),
+        });
+        let handle = handle.await;
         self.running.insert(node, handle);
     }
 
@@ -99,6 +116,13 @@ impl Cluster {
         assert_eq!(self.ended(node).await, Exit::Stopped);
     }
 
+    /// Stops a node, and takes from its database all that was not synced.
+    pub(super) async fn cut_power(&mut self, node: usize) {
+        self.stop(node).await;
+        let synced = self.faults[node].synced.lock().unwrap();
+        fs::write(self.database_file(node), &*synced).unwrap();
+    }
+
     pub(super) async fn stop_all(&mut self) {
         while let Some(&node) = self.running.keys().next() {
             self.stop(node).await;
@@ -110,6 +134,24 @@ impl Cluster {
     }
 
     // Requests.
+
+    /// The code and the body of the answer to an HTTP request.
+    #[cfg(feature = "http")]
+    pub(super) async fn get(&self, node: usize, path: &str) -> (u16, String) {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        let address = self.node(node).local_addr();
+        let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+
+        let mut response = String::new();
+        soon(stream.read_to_string(&mut response)).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        let code = head.split(' ').nth(1).unwrap();
+        (code.parse().unwrap(), body.to_owned())
+    }
 
     pub(super) async fn status(&self, node: usize) -> NodeStatus {
         self.node(node).status().await.unwrap()
@@ -170,18 +212,5 @@ impl Cluster {
             found(async || Some(any.compare_states().await.unwrap()).filter(is_complete));
         let compared = compared.await;
         assert!(compared.is_equal(), "{compared:?}");
-    }
-}
-
-/// Makes `to` a copy of a directory.
-pub(super) fn copy_dir(from: &Path, to: &Path) {
-    if to.exists() {
-        fs::remove_dir_all(to).unwrap();
-    }
-    fs::create_dir(to).unwrap();
-
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
     }
 }

@@ -1,14 +1,14 @@
 //! The database of the example, with faults that a test switches on.
 
-use std::io;
-use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
+use std::{fs, io};
 
-use raft_node::database::{Batch, Command, Database, Fault, Image, Scan};
+use raft_node::database::{Batch, Command, Database, Fault, FileHandle, Image, Scan};
 use raft_node::{Bytes, Release};
 
-use super::example::{self, Counters};
+use super::example::{self, Counters, FILE};
 
 /// What the next batches do instead of their work.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +36,12 @@ pub(super) struct Faults {
     pub(super) images_made: AtomicU64,
     /// The number of images that exist.
     pub(super) images: Arc<()>,
+    /// Whether images are copies in memory, which count `bytes_sent`.
+    pub(super) measures_images: AtomicBool,
+    /// The bytes that were read from those, less one pass over each for its manifest.
+    pub(super) bytes_sent: AtomicI64,
+    /// The file after the last sync. A power cut may leave no more than that.
+    pub(super) synced: Mutex<Vec<u8>>,
 }
 
 impl Faults {
@@ -62,6 +68,7 @@ impl Faults {
 /// `VERSION` is the newest version of commands that it supports.
 pub(super) struct Faulty<const VERSION: u16 = 1> {
     counters: Counters,
+    file: PathBuf,
     faults: Arc<Faults>,
 }
 
@@ -72,6 +79,7 @@ impl<const VERSION: u16> Faulty<VERSION> {
         }
         Ok(Self {
             counters: example::open(dir)?,
+            file: dir.join(FILE),
             faults: faults.clone(),
         })
     }
@@ -121,12 +129,25 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
     }
 
     fn sync(&mut self) -> Result<(), redb::Error> {
-        self.counters.sync()
+        self.counters.sync()?;
+        *self.faults.synced.lock().unwrap() = fs::read(&self.file)?;
+        Ok(())
     }
 
     fn image(&mut self) -> Result<Image, redb::Error> {
         self.faults.images_made.fetch_add(1, Ordering::Relaxed);
-        let image = self.counters.image()?;
+        if !self.faults.measures_images.load(Ordering::Relaxed) {
+            let image = self.counters.image()?;
+            return Ok(image.with_guard(self.faults.images.clone()));
+        }
+
+        self.counters.sync()?;
+        let content = fs::read(&self.file)?;
+        let bytes = content.len() as u64;
+        let faults = self.faults.clone();
+        faults.bytes_sent.fetch_sub(bytes as i64, Ordering::Relaxed);
+
+        let image = Image::new().with_file(FILE, Arc::new(Measured { content, faults }), bytes);
         Ok(image.with_guard(self.faults.images.clone()))
     }
 
@@ -147,5 +168,36 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
             name: format!("counters {VERSION}"),
             version_max: VERSION,
         }
+    }
+}
+
+/// The file of an image, which counts what is read from it.
+struct Measured {
+    content: Vec<u8>,
+    faults: Arc<Faults>,
+}
+
+impl FileHandle for Measured {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.content.len() as u64)
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        let count = io::Read::read(&mut &self.content[offset as usize..], buffer)?;
+        let sent = &self.faults.bytes_sent;
+        sent.fetch_add(count as i64, Ordering::Relaxed);
+        Ok(count)
+    }
+
+    fn write_all_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+        unreachable!("an image is only read")
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        unreachable!("an image is only read")
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        unreachable!("an image is only read")
     }
 }

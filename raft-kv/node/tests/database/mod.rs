@@ -6,4 +6,8 @@ mod cluster;
 mod example;
 mod faulty;
 
+mod failures;
+mod images;
+mod operations;
 mod restart;
+mod slow;

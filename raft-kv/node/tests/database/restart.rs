@@ -1,16 +1,184 @@
-//! A node continues from what its database has applied.
+//! A node continues from what its database has applied, and refuses a database that is not its own.
 
-use super::cluster::Cluster;
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use raft_node::{Replicated, State};
+use serde::{Deserialize, Serialize};
+
+use super::cluster::{Cluster, Handle};
+use super::example;
+use crate::nodes::{found, soon};
 
 #[tokio::test]
 async fn a_restart_continues_and_applies_nothing_twice() {
-    let mut cluster = Cluster::started(3).await;
-    for node in 0..2 {
-        cluster.compact(node).await;
-        cluster.stop_all().await;
+    let mut cluster = Cluster::new(3).started().await;
+    cluster.compact(1).await;
+    cluster.assert_counts().await;
+    cluster.stop_all().await;
 
-        cluster.start_all().await;
-        cluster.increment(node).await;
-        cluster.assert_equal().await;
+    cluster.start_all().await;
+    cluster.increment(2).await;
+    cluster.assert_equal().await;
+}
+
+/// A single node has nobody to fetch from, so it shows that the log and the database are enough.
+#[tokio::test]
+async fn after_a_power_cut_the_log_has_what_the_database_has_lost() {
+    let mut cluster = Cluster::new(1).started().await;
+    for _ in 0..3 {
+        cluster.compact(0).await;
+        cluster.increment(0).await;
+        cluster.cut_power(0).await;
+        cluster.start(0).await;
+        cluster.assert_counts().await;
     }
+    assert_eq!(cluster.copies_opened(0), 1, "only the new database");
+}
+
+/// The commands in progress are sent again, and the other nodes may be beyond the log meanwhile.
+#[tokio::test]
+async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
+    let mut cluster = Cluster::new(3).started().await;
+    let is_over = Arc::new(AtomicBool::new(false));
+    let clients: Vec<_> = (0..8)
+        .map(|_| tokio::spawn(increment_until(cluster.node(0).clone(), is_over.clone())))
+        .collect();
+
+    for node in [1, 2, 1, 2] {
+        let id = node as u64 + 1;
+        // This is refused until the node has caught up, or if it leads already.
+        found(async || {
+            _ = cluster.node(0).transfer_leadership(Some(id)).await;
+            cluster.status(node).await.is_leader().then_some(())
+        })
+        .await;
+        let applied = cluster.status(node).await.applied;
+        cluster.until(node, |it| it.applied > applied + 20).await;
+
+        cluster.cut_power(node).await;
+        cluster.start(node).await;
+    }
+
+    is_over.store(true, Ordering::Relaxed);
+    let mut outputs = Vec::new();
+    for client in clients {
+        outputs.extend(soon(client).await.unwrap());
+    }
+    outputs.sort_unstable();
+    cluster.count += outputs.len() as u64;
+    assert!(outputs.into_iter().eq(2..=cluster.count));
+    cluster.assert_equal().await;
+}
+
+/// Returns the output of each command.
+async fn increment_until(node: Handle, is_over: Arc<AtomicBool>) -> Vec<u64> {
+    let mut outputs = Vec::new();
+    while !is_over.load(Ordering::Relaxed) {
+        let output = node.propose("n").await.unwrap();
+        outputs.push(str::from_utf8(&output).unwrap().parse().unwrap());
+    }
+    outputs
+}
+
+#[tokio::test]
+async fn a_database_that_is_ahead_of_its_log_waits_for_the_log() {
+    let mut cluster = Cluster::new(3).without_compaction().started().await;
+    cluster.stop(2).await;
+    for _ in 0..5 {
+        cluster.increment(0).await;
+    }
+    cluster.assert_counts().await;
+    cluster.stop_all().await;
+
+    fs::copy(cluster.database_file(0), cluster.database_file(2)).unwrap();
+    cluster.start(2).await;
+    cluster.start(1).await;
+    cluster.increment(2).await;
+    cluster.assert_equal().await;
+    assert_eq!(cluster.images_made(), 0);
+}
+
+#[tokio::test]
+async fn the_database_of_another_cluster_is_refused() {
+    let mut ours = Cluster::new(1).started().await;
+    let mut theirs = Cluster::new(1).started().await;
+    ours.stop(0).await;
+    theirs.stop(0).await;
+
+    fs::copy(theirs.database_file(0), ours.database_file(0)).unwrap();
+    let refusal = refusal(&ours).await;
+    assert!(refusal.contains("it belongs to cluster"), "{refusal}");
+
+    // The advice works.
+    assert!(refusal.contains("move the database away"), "{refusal}");
+    fs::remove_dir_all(ours.database_dir(0)).unwrap();
+    ours.start(0).await;
+    ours.assert_counts().await;
+}
+
+#[tokio::test]
+async fn a_database_whose_log_is_gone_is_refused() {
+    let mut cluster = Cluster::new(1).started().await;
+    cluster.stop(0).await;
+
+    let database = fs::read(cluster.database_file(0)).unwrap();
+    fs::remove_dir_all(&cluster.configs[0].data_dir).unwrap();
+    fs::create_dir_all(cluster.database_dir(0)).unwrap();
+    fs::write(cluster.database_file(0), database).unwrap();
+
+    let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
+    assert!(refusal.contains("holds no log"), "{refusal}");
+}
+
+#[tokio::test]
+async fn a_database_that_no_node_has_created_is_refused() {
+    let mut cluster = Cluster::new(1).started().await;
+    cluster.stop(0).await;
+    fs::remove_file(cluster.database_file(0)).unwrap();
+    example::open(&cluster.database_dir(0)).unwrap();
+
+    let refusal = refusal(&cluster).await;
+    assert!(refusal.contains("no node has created"), "{refusal}");
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct InMemory(u64);
+
+impl State for InMemory {
+    type Command = ();
+    type Output = ();
+
+    fn apply(&mut self, (): ()) {
+        self.0 += 1;
+    }
+}
+
+#[tokio::test]
+async fn the_snapshot_of_a_state_in_memory_is_refused_and_kept() {
+    let cluster = Cluster::new(1);
+    let start = || soon(Replicated::<InMemory>::start(cluster.configs[0].clone()));
+
+    let node = start().await.unwrap();
+    let mut count = 0;
+    while node.status().await.unwrap().first <= 2 {
+        node.apply(()).await.unwrap();
+        count += 1;
+    }
+    node.stop();
+    node.ended().await;
+
+    let refused = cluster.try_start::<1>(0).await.unwrap_err().to_string();
+    assert!(refused.contains("in memory"), "{refused}");
+    let node = start().await.unwrap();
+    assert_eq!(node.read(|state| state.0).await, Ok(count));
+}
+
+/// Why the first node does not start. The message must say where the database is.
+async fn refusal(cluster: &Cluster) -> String {
+    let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
+    let dir = cluster.database_dir(0).display().to_string();
+    assert!(refusal.contains(&dir), "{refusal}");
+    refusal
 }

@@ -13,7 +13,7 @@ use raft_core::{ClusterId, Incarnation, LogId};
 use raft_log::{FileHandle, Files};
 use raft_node_disk::{Lane, Progress, StorageFiles};
 use raft_node_machine::StateMachine;
-use raft_node_protocol::FileKind;
+use raft_node_protocol::{DISK_IS_FULL, FileKind};
 use raft_node_replica::FoundDamage;
 use tracing::{info, warn};
 
@@ -177,6 +177,11 @@ impl StorageFiles for DatabaseStorage {
             // The storage learns of damage from the host.
             Err(failure) => warn!(error = failure.why, "cannot check the database"),
         }
+    }
+
+    /// This line raises the alarm NOSPACE, as a full disk of the log does.
+    fn file_problem(&self) -> Option<String> {
+        self.is_full().then(|| DISK_IS_FULL.to_owned())
     }
 
     fn damaged_files(&self) -> Vec<FoundDamage> {

@@ -97,6 +97,11 @@ impl DatabaseStorage {
         self.host.damage()
     }
 
+    /// Whether the last batch did not fit on the disk.
+    pub(crate) fn is_full(&self) -> bool {
+        self.applying.full().is_some()
+    }
+
     /// The position of a usable database.
     fn usable(&self) -> Option<Position> {
         self.position.filter(|_| self.is_usable)
@@ -312,7 +317,11 @@ impl Storage for DatabaseStorage {
     // Requests.
 
     fn is_blocked(&self) -> bool {
-        self.applying.full().is_some() || (!self.is_usable && self.now > 0)
+        self.is_full() || (!self.is_usable && self.now > 0)
+    }
+
+    fn is_applying(&self) -> bool {
+        self.applying.is_running()
     }
 
     fn problem(&self, _: &Proxy, _: Index) -> Option<String> {

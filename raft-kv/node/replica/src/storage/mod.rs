@@ -93,6 +93,11 @@ pub trait Storage: Debug + Sized + 'static {
         false
     }
 
+    /// Whether another thread applies commands now.
+    fn is_applying(&self) -> bool {
+        false
+    }
+
     /// Whether some of the state may be lost. Only then is [`Self::refusal_of`] asked.
     fn has_losses(&self) -> bool {
         false

@@ -56,6 +56,10 @@ pub struct NodeState {
     /// How long ago the node heard of the oldest committed entry that it has not applied. None
     /// until it has applied what was committed before its start.
     pub behind_for: Option<Duration>,
+    /// Whether a database applies commands now, on its own thread.
+    pub is_applying: bool,
+    /// Whether it cannot apply entries, such as with a database that is full or being replaced.
+    pub is_blocked: bool,
     pub readability: Readability,
     /// Whether the node was told to stop.
     pub stopping: bool,

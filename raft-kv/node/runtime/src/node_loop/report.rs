@@ -6,7 +6,7 @@ use raft_node_machine::{StateMachine, WithSessions};
 use raft_node_protocol::{LeaderHint, NodeStatus, Readability, days_until};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::unstarted::{UNSTARTED, started_members};
-use raft_node_replica::{Defragmentation, ReadRequest, convert, standbys};
+use raft_node_replica::{Defragmentation, ReadRequest, Storage, convert, standbys};
 
 use super::NodeLoop;
 use super::failures::Task;
@@ -213,6 +213,8 @@ impl<S: Service> NodeLoop<S> {
             leaders: self.health.leaders(replica.ticks()),
             same_leader_for: self.health.same_leader_for(replica.ticks()),
             behind_for: replica.has_caught_up().then_some(behind_for),
+            is_applying: replica.storage().is_applying(),
+            is_blocked: replica.storage().is_blocked(),
             readability: replica.readability(),
             stopping: replica.is_shutting_down(),
         }

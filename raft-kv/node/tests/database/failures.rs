@@ -1,0 +1,99 @@
+//! A node waits for space. It stops after other failures of its database, and says why.
+
+use raft_node::database::Fault;
+use raft_node::{Exit, Fatal, NodeStatus};
+
+use super::cluster::Cluster;
+use super::faulty::Apply;
+use crate::nodes::{found, soon};
+
+#[tokio::test]
+async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
+    let mut cluster = Cluster::new(3).without_compaction().started().await;
+    let full = cluster.leader().await;
+    cluster.faults[full].set_apply(Some(Apply::Fails(Fault::Full)));
+
+    // Only another leader can answer these.
+    cluster.increment(full).await;
+    cluster.increment(full).await;
+    cluster.until(full, NodeStatus::has_no_space).await;
+    let status = cluster.status(full).await;
+    assert!(status.error.contains("free some space"), "{status:?}");
+    #[cfg(feature = "http")]
+    assert_eq!(cluster.get(full, "/health").await.0, 503);
+
+    cluster.faults[full].set_apply(None);
+    cluster.assert_equal().await;
+    cluster.until(full, |it| it.error.is_empty()).await;
+    assert_eq!(cluster.images_made(), 0);
+}
+
+#[tokio::test]
+async fn a_command_waits_while_the_only_disk_is_full() {
+    let mut cluster = Cluster::new(1).started().await;
+    cluster.faults[0].set_apply(Some(Apply::Fails(Fault::Full)));
+    let node = cluster.node(0).clone();
+    let waiting = tokio::spawn(async move { node.propose("n").await });
+    cluster.until(0, NodeStatus::has_no_space).await;
+    assert!(!waiting.is_finished());
+
+    cluster.faults[0].set_apply(None);
+    assert_eq!(soon(waiting).await.unwrap().unwrap(), "2");
+    cluster.count += 1;
+    cluster.increment(0).await;
+}
+
+#[tokio::test]
+async fn a_commit_that_has_succeeded_after_all_is_not_repeated() {
+    let mut cluster = Cluster::new(1).started().await;
+    cluster.faults[0].set_apply(Some(Apply::CommitsAndFails));
+    cluster.increment(0).await;
+    cluster.increment(0).await;
+    found(async || cluster.status(0).await.error.is_empty().then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_failure_stops_the_node_and_its_next_start_continues() {
+    let mut cluster = Cluster::new(1).started().await;
+    let failures = [
+        (Apply::Panics, "it panicked: a bug in the program"),
+        (Apply::IgnoresBatch, "`apply` has not called `Batch::run`"),
+        (Apply::Fails(Fault::Other), "the disk is gone"),
+    ];
+
+    for (failure, reason) in failures {
+        cluster.faults[0].set_apply(Some(failure));
+        cluster.node(0).propose("n").await.unwrap_err();
+        let exit = cluster.ended(0).await;
+        let says_it = matches!(&exit, Exit::Fatal(Fatal::Database(why)) if why.contains(reason));
+        assert!(says_it, "{exit}");
+
+        // The command was committed.
+        cluster.count += 1;
+        cluster.faults[0].set_apply(None);
+        cluster.start(0).await;
+        cluster.increment(0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_database_that_forgets_the_records_is_refused_at_its_first_start() {
+    let cluster = Cluster::new(1);
+    cluster.faults[0].set_apply(Some(Apply::ForgetsRecords));
+    let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
+    assert!(refusal.contains("has not stored the records"), "{refusal}");
+
+    cluster.faults[0].set_apply(None);
+    cluster.started().await;
+}
+
+#[tokio::test]
+async fn a_panic_of_a_read_ends_only_the_caller() {
+    let mut cluster = Cluster::new(1).started().await;
+    let node = cluster.node(0).clone();
+    let read = tokio::spawn(async move { node.read::<(), _>(|_| panic!("a bug")).await });
+    assert!(read.await.unwrap_err().is_panic());
+
+    cluster.increment(0).await;
+    cluster.assert_counts().await;
+}

@@ -1,0 +1,212 @@
+//! A node that lacks its state fetches an image, and there is none otherwise.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raft_node::NodeConfig;
+use raft_node::database::{Fault, ReadError};
+use raft_node_client::{Client, Options};
+use raft_node_protocol::Opaque;
+use sha2::{Digest, Sha256};
+
+use super::cluster::Cluster;
+use super::faulty::{Apply, error_of};
+use crate::free_ports::port;
+use crate::nodes::{PATIENCE, found};
+
+#[tokio::test]
+async fn compaction_needs_no_image_and_no_further_files() {
+    // With two nodes, each entry is in both logs before it is committed. So neither falls behind.
+    let mut cluster = Cluster::new(2).started().await;
+    for _ in 0..3 {
+        cluster.compact(0).await;
+    }
+    cluster.assert_equal().await;
+    assert_eq!(cluster.images_made(), 0);
+
+    cluster.stop_all().await;
+    for node in 0..2 {
+        assert_eq!(fs::read_dir(cluster.database_dir(node)).unwrap().count(), 1);
+        assert!(!cluster.database_dir(node).with_extension("staged").exists());
+    }
+}
+
+#[tokio::test]
+async fn a_follower_beyond_the_log_gets_an_image_that_is_dropped_afterwards() {
+    let mut cluster = Cluster::new(3).started().await;
+    cluster.stop(2).await;
+    cluster.compact(0).await;
+
+    cluster.start(2).await;
+    cluster.increment(2).await;
+    cluster.assert_equal().await;
+    assert!(cluster.copies_opened(2) > 1);
+
+    let is_dropped = |node: usize| Arc::strong_count(&cluster.faults[node].images) == 1;
+    found(async || (0..3).all(is_dropped).then_some(())).await;
+
+    // The image is durable, and fits the log.
+    cluster.stop(2).await;
+    cluster.start(2).await;
+    cluster.assert_counts().await;
+}
+
+#[tokio::test]
+async fn a_new_member_fetches_everything_and_an_older_copy_only_what_differs() {
+    const NAMES: u32 = 64;
+    const NAME_BYTES: u32 = 8 << 10;
+    const CONTENT_BYTES: i64 = (NAMES * NAME_BYTES) as i64;
+
+    let mut cluster = Cluster::new(2).started().await;
+    for number in 0..NAMES {
+        let hash = |part: u32| Sha256::digest(format!("{number} {part}"));
+        let name: Vec<u8> = (0..NAME_BYTES / 32).flat_map(hash).collect();
+        cluster.node(0).propose(name).await.unwrap();
+    }
+    cluster.compact(0).await;
+    for faults in &cluster.faults {
+        faults.measures_images.store(true, Ordering::Relaxed);
+    }
+
+    let address = format!("127.0.0.1:{}", port());
+    let mut config = NodeConfig::joining(3, cluster.home.path().join("3"), &*address);
+    config.election_timeout = cluster.configs[0].election_timeout;
+    config.heartbeat = cluster.configs[0].heartbeat;
+    config.segment_bytes = cluster.configs[0].segment_bytes;
+    cluster.configs.push(config);
+    cluster.faults.push(Arc::default());
+
+    cluster.start(2).await;
+    cluster.node(0).add_member(3, address).await.unwrap();
+    cluster.assert_equal().await;
+    let sent = take_bytes_sent(&cluster);
+    assert!(sent >= CONTENT_BYTES, "{sent}");
+
+    cluster.stop(2).await;
+    cluster.compact(0).await;
+    cluster.start(2).await;
+    cluster.assert_equal().await;
+    let sent = take_bytes_sent(&cluster);
+    assert!((1..CONTENT_BYTES / 2).contains(&sent), "{sent}");
+}
+
+fn take_bytes_sent(cluster: &Cluster) -> i64 {
+    let nodes = cluster.faults.iter();
+    nodes
+        .map(|it| it.bytes_sent.swap(0, Ordering::Relaxed))
+        .sum()
+}
+
+#[tokio::test]
+async fn a_database_that_is_deleted_outdated_or_unreadable_at_the_start_is_replaced() {
+    let mut cluster = Cluster::new(3).started().await;
+    let outdated = cluster.faults[2].synced.lock().unwrap().clone();
+    cluster.compact(0).await;
+
+    for content in [None, Some(outdated), Some(vec![7; 100_000])] {
+        cluster.stop(2).await;
+        match content {
+            Some(content) => fs::write(cluster.database_file(2), content).unwrap(),
+            None => fs::remove_dir_all(cluster.database_dir(2)).unwrap(),
+        }
+
+        cluster.start(2).await;
+        cluster.assert_counts().await;
+        cluster.increment(2).await;
+    }
+    cluster.assert_equal().await;
+}
+
+#[tokio::test]
+async fn a_node_without_its_database_and_without_a_source_says_what_to_do() {
+    let mut cluster = Cluster::new(1).started().await;
+    cluster.compact(0).await;
+    cluster.stop(0).await;
+    fs::remove_dir_all(cluster.database_dir(0)).unwrap();
+
+    cluster.start(0).await;
+    cluster
+        .until(0, |it| it.error.contains("restore a backup"))
+        .await;
+    #[cfg(feature = "http")]
+    assert_eq!(cluster.get(0, "/readyz").await.0, 503);
+
+    let hasty = cluster
+        .node(0)
+        .timeout(std::time::Duration::from_millis(200));
+    let read = hasty.read_local(|_| Ok(())).await;
+    assert!(matches!(read, Err(ReadError::Node(_))), "{read:?}");
+}
+
+/// Waits until a node has replaced its database, and continues with the right content.
+async fn assert_replaced(cluster: &mut Cluster, node: usize, copies_before: u64) {
+    found(async || (cluster.copies_opened(node) > copies_before).then_some(())).await;
+    cluster.increment(node).await;
+    cluster.assert_counts().await;
+    cluster.until(node, |it| it.error.is_empty()).await;
+}
+
+#[tokio::test]
+async fn damage_that_a_command_finds_is_repaired() {
+    let mut cluster = Cluster::new(3).started().await;
+    let (leader, follower) = cluster.leader_and_follower().await;
+
+    for node in [follower, leader] {
+        let copies = cluster.copies_opened(node);
+        cluster.faults[node].set_apply(Some(Apply::Fails(Fault::Damaged)));
+        cluster.increment(leader).await;
+        assert_replaced(&mut cluster, node, copies).await;
+    }
+    cluster.assert_equal().await;
+}
+
+#[tokio::test]
+async fn damage_that_a_read_finds_is_repaired() {
+    let mut cluster = Cluster::new(3).started().await;
+    let (leader, follower) = cluster.leader_and_follower().await;
+
+    for node in [follower, leader] {
+        let copies = cluster.copies_opened(node);
+        let damaged = |_: &_| Err::<(), _>(error_of(Fault::Damaged));
+        let read = cluster.node(node).read(damaged).await;
+        assert!(matches!(read, Err(ReadError::Database(_))), "{read:?}");
+        assert_replaced(&mut cluster, node, copies).await;
+    }
+    cluster.assert_equal().await;
+}
+
+#[tokio::test]
+async fn damage_that_a_check_of_the_files_finds_is_reported_and_repaired() {
+    let mut cluster = Cluster::new(3).started().await;
+    let (leader, follower) = cluster.leader_and_follower().await;
+
+    for node in [follower, leader] {
+        let copies = cluster.copies_opened(node);
+        *cluster.faults[node].scan.lock().unwrap() = Some(Fault::Damaged);
+
+        let address = cluster.configs[node].listen.clone();
+        let client = Client::<Opaque>::connect([&*address], Options::default());
+        let client = client.unwrap().timeout(PATIENCE);
+        client.check_files(&address, true).await.unwrap();
+        assert_replaced(&mut cluster, node, copies).await;
+
+        let check = async || client.check_files(&address, false).await.unwrap();
+        let check = found(async || check().await.filter(|it| it.has_read_all)).await;
+        assert_eq!((check.damaged, check.repaired), (1, 1), "{check:?}");
+    }
+    cluster.assert_equal().await;
+}
+
+#[tokio::test]
+async fn an_image_that_fails_its_scan_is_not_installed() {
+    let mut cluster = Cluster::new(3).started().await;
+    cluster.stop(2).await;
+    cluster.compact(0).await;
+
+    let copies = cluster.copies_opened(2);
+    *cluster.faults[2].scan.lock().unwrap() = Some(Fault::Damaged);
+    cluster.start(2).await;
+    cluster.assert_equal().await;
+    assert!(cluster.copies_opened(2) >= copies + 2);
+}

@@ -1,0 +1,77 @@
+//! Backups, upgrades and comparisons.
+
+use std::time::Duration;
+
+use raft_node::NodeError;
+
+use super::cluster::Cluster;
+use super::example::{self, count};
+use crate::nodes::soon;
+
+#[tokio::test]
+async fn a_backup_becomes_another_cluster() {
+    let mut old = Cluster::new(3).started().await;
+    old.compact(0).await;
+    let backup = old.home.path().join("backup.snap");
+    old.node(1).backup(&backup).await.unwrap();
+
+    let mut new = Cluster::new(3);
+    new.count = old.count;
+    old.increment(0).await;
+    old.stop_all().await;
+
+    for config in &new.configs {
+        raft_node::restore(config, &backup).unwrap();
+    }
+    let mut new = new.started().await;
+    new.assert_equal().await;
+
+    // A restart does not restore it again.
+    new.stop_all().await;
+    new.start_all().await;
+    new.increment(1).await;
+    new.assert_equal().await;
+    assert_eq!(new.images_made(), 0);
+}
+
+#[tokio::test]
+async fn a_new_version_comes_into_force_after_the_last_upgrade() {
+    let mut cluster = Cluster::new(2).started().await;
+    cluster.stop(0).await;
+    let first = cluster.try_start::<2>(0).await.unwrap();
+    assert_eq!(first.propose("n").await.unwrap(), "2");
+
+    let hasty = first.timeout(Duration::from_millis(200));
+    let refused = hasty.propose_for(2, "n".into()).await.unwrap_err();
+    assert!(matches!(refused, NodeError::NotDone(_)), "{refused}");
+
+    cluster.stop(1).await;
+    let second = cluster.try_start::<2>(1).await.unwrap();
+    assert_eq!(second.propose_for(2, "n".into()).await.unwrap(), "3");
+    assert_eq!(first.read(|db| count(db, b"n")).await.unwrap(), 3);
+    assert_eq!(first.status().await.unwrap().cluster_version, 2);
+
+    first.stop();
+    soon(first.ended()).await;
+    let refused = cluster.try_start::<1>(0).await.unwrap_err().to_string();
+    assert!(refused.contains("start that release"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_comparison_finds_content_that_differs() {
+    let mut cluster = Cluster::new(2).started().await;
+    cluster.stop(1).await;
+
+    let db = redb::Database::open(cluster.database_file(1)).unwrap();
+    let transaction = db.begin_write().unwrap();
+    let mut counts = transaction.open_table(example::COUNTS).unwrap();
+    counts.insert(&b"stray"[..], 1).unwrap();
+    drop(counts);
+    transaction.commit().unwrap();
+    drop(db);
+
+    cluster.start(1).await;
+    cluster.assert_counts().await;
+    let compared = cluster.node(0).compare_states().await.unwrap();
+    assert!(!compared.is_equal(), "{compared:?}");
+}

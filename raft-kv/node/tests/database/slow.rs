@@ -1,0 +1,97 @@
+//! A slow command delays only those who wait for it.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::cluster::Cluster;
+use super::example::count;
+use crate::nodes::soon;
+
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[tokio::test]
+async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
+    let mut cluster = Cluster::new(3).without_compaction();
+    for config in &mut cluster.configs {
+        config.election_timeout = ELECTION_TIMEOUT;
+    }
+    let mut cluster = cluster.started().await;
+    let leader = cluster.leader().await;
+    let before = cluster.status(leader).await;
+
+    let gates: Vec<_> = cluster.faults.iter().map(|it| it.close_gate()).collect();
+    let mut commands = Vec::new();
+    for number in 1..=5 {
+        let node = cluster.node(0).clone();
+        commands.push(tokio::spawn(async move { node.propose("n").await }));
+
+        for node in 0..3 {
+            cluster
+                .until(node, |it| it.commit >= before.last + number)
+                .await;
+            assert_serves(&cluster, node).await;
+        }
+        sleep(ELECTION_TIMEOUT).await;
+    }
+
+    for node in 0..3 {
+        let status = cluster.status(node).await;
+        assert_eq!((status.term, status.applied), (before.term, before.applied));
+        assert_eq!(status.last, before.last + 5, "a command was sent again");
+    }
+
+    drop(gates);
+    for command in commands {
+        cluster.count += 1;
+        let output = soon(command).await.unwrap().unwrap();
+        assert_eq!(output, cluster.count.to_string());
+    }
+    cluster.assert_equal().await;
+}
+
+async fn assert_serves(cluster: &Cluster, node: usize) {
+    let read = cluster.node(node).read_local(|db| count(db, b"n")).await;
+    assert_eq!(read.unwrap(), cluster.count);
+
+    #[cfg(feature = "http")]
+    for path in ["/livez", "/readyz", "/health"] {
+        let (code, body) = cluster.get(node, path).await;
+        assert_eq!(code, 200, "{path}: {body}");
+    }
+}
+
+#[tokio::test]
+async fn a_blocked_follower_delays_no_command() {
+    let mut cluster = Cluster::new(3).started().await;
+    let (leader, follower) = cluster.leader_and_follower().await;
+
+    let gate = cluster.faults[follower].close_gate();
+    for _ in 0..30 {
+        cluster.increment(leader).await;
+    }
+
+    drop(gate);
+    cluster.assert_equal().await;
+}
+
+#[tokio::test]
+async fn a_slow_read_delays_no_command_and_no_other_read() {
+    let mut cluster = Cluster::new(1).started().await;
+    let (has_begun, begun) = tokio::sync::oneshot::channel();
+    let (key, gate) = std::sync::mpsc::channel::<()>();
+
+    let node = cluster.node(0).clone();
+    let slow = move |_: &_| {
+        has_begun.send(()).unwrap();
+        gate.recv().unwrap_err();
+        Ok(())
+    };
+    let read = tokio::spawn(async move { node.read(slow).await });
+    soon(begun).await.unwrap();
+
+    cluster.compact(0).await;
+    cluster.assert_counts().await;
+    drop(key);
+    soon(read).await.unwrap().unwrap();
+}
