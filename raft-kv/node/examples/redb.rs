@@ -1,12 +1,9 @@
 //! Replicates counters in redb. Start nodes 1, 2 and 3, each in a terminal of its own:
-//!
 //! `cargo run -p raft-node --features database --example redb -- 1`
 
-use std::error::Error;
-use std::fs::File;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use raft_node::database::{Batch, Database, Fault, Image, Scan};
 use raft_node::{Node, NodeConfig};
@@ -28,11 +25,6 @@ pub(crate) fn open(dir: &Path) -> Result<Counters, redb::Error> {
     Ok(Counters { db, dir })
 }
 
-pub(crate) fn count(db: &redb::Database, name: &[u8]) -> Result<u64, redb::Error> {
-    let counts = db.begin_read()?.open_table(COUNTS)?;
-    Ok(counts.get(name)?.map_or(0, |count| count.value()))
-}
-
 impl Database for Counters {
     type Reader = Arc<redb::Database>;
     type Error = redb::Error;
@@ -41,8 +33,7 @@ impl Database for Counters {
         match error {
             redb::Error::Corrupted(_) => Fault::Damaged,
             redb::Error::Io(error) if error.kind() == io::ErrorKind::InvalidData => Fault::Damaged,
-            // Also a full disk, because redb has to be opened again after that.
-            _ => Fault::Other,
+            _ => Fault::Other, // Also a full disk, because redb has to be opened again after that.
         }
     }
 
@@ -91,7 +82,7 @@ impl Database for Counters {
         // redb overwrites its pages, so this needs a copy. Commands wait until it is complete.
         self.sync()?;
         let mut copy = tempfile::tempfile_in(&self.dir)?;
-        let bytes = io::copy(&mut File::open(self.dir.join(FILE))?, &mut copy)?;
+        let bytes = io::copy(&mut fs::File::open(self.dir.join(FILE))?, &mut copy)?;
         Ok(Image::new().with_file(FILE, Arc::new(copy), bytes))
     }
 
@@ -112,7 +103,7 @@ impl Database for Counters {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let id = std::env::args().nth(1).ok_or("give 1, 2 or 3")?.parse()?;
     let cluster = [1, 2, 3].map(|id| (id, format!("127.0.0.1:{}", 7500 + id)));
     let config = NodeConfig::new(id, format!("counters-{id}"), cluster);
@@ -120,7 +111,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     node.ready().await?;
 
     node.propose("starts").await?;
-    let starts = node.read(|db| count(db, b"starts")).await?;
-    println!("nodes have started {starts} times");
+    let starts = node.read(|db| {
+        let counts = db.begin_read()?.open_table(COUNTS)?;
+        Ok(counts.get(&b"starts"[..])?.map_or(0, |count| count.value()))
+    });
+    println!("nodes have started {} times", starts.await?);
     Err(node.ended().await.into())
 }

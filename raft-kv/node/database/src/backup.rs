@@ -103,3 +103,98 @@ fn read_start(at: LogId, kind: u8, from: &mut dyn Read) -> io::Result<()> {
     let why = "it contains a state that is in memory, and this program has a database";
     Err(io::Error::new(ErrorKind::Unsupported, why))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{entry, hex, image_of};
+
+    const AT: LogId = LogId::new(7, 2);
+    /// The sessions after entry 7, and `raft database`.
+    const START: &str = concat!(
+        "011900000007904e800880808001808080800100a1cdfeffffa1abeedd0100",
+        "72616674206461746162617365"
+    );
+
+    fn reference() -> Vec<u8> {
+        let mut bytes = Vec::new();
+        write_reference(AT.index, &mut bytes).unwrap();
+        bytes
+    }
+
+    fn backup() -> Vec<u8> {
+        let (_lender, image) = image_of(&[("a", b"xyz"), ("b", b"!")]);
+        let mut bytes = Vec::new();
+        write_image(AT.index, &image, &mut bytes).unwrap();
+        bytes
+    }
+
+    /// A backup that ends after this list, for which it announces `length` bytes.
+    fn with_list(length: u32, list: &[u8]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        write_start(AT.index, IMAGE, &mut bytes).unwrap();
+        [&bytes[..], &length.to_le_bytes(), list].concat()
+    }
+
+    #[test]
+    fn the_bytes_of_a_snapshot_do_not_change() {
+        assert_eq!(hex(&reference()), format!("{START}00"));
+        read_reference(AT, &mut &reference()[..]).unwrap();
+    }
+
+    #[test]
+    fn the_bytes_of_a_backup_do_not_change() {
+        let golden = [START, "01", "07000000", "02016103016201", "78797a21"];
+        let backup = backup();
+        assert_eq!(hex(&backup), golden.concat());
+
+        let mut rest = &backup[..];
+        let files = read_file_list(AT, &mut rest).unwrap();
+        assert_eq!(files, [entry("a", 3), entry("b", 1)]);
+        assert_eq!(rest, b"xyz!");
+    }
+
+    #[test]
+    fn bytes_that_end_early_are_refused() {
+        let reference = reference();
+        for length in 0..reference.len() {
+            assert!(read_reference(AT, &mut &reference[..length]).is_err());
+        }
+
+        let backup = backup();
+        for length in 0..backup.len() - b"xyz!".len() {
+            assert!(read_file_list(AT, &mut &backup[..length]).is_err());
+        }
+    }
+
+    #[test]
+    fn another_kind_or_entry_is_refused() {
+        assert!(read_reference(AT, &mut &backup()[..]).is_err());
+        assert!(read_file_list(AT, &mut &reference()[..]).is_err());
+        assert!(read_reference(LogId::new(8, 2), &mut &reference()[..]).is_err());
+    }
+
+    #[test]
+    fn a_state_in_memory_does_not_count_as_damage() {
+        let mut bytes = Vec::new();
+        no_sessions(AT.index).image().write_to(&mut bytes).unwrap();
+        bytes.extend(b"the state of another program");
+
+        let error = read_reference(AT, &mut &bytes[..]).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
+    }
+
+    #[test]
+    fn a_hostile_list_is_refused() {
+        let refusal = |length: usize, list: &[u8]| {
+            let backup = with_list(length as u32, list);
+            read_file_list(AT, &mut &backup[..])
+                .unwrap_err()
+                .to_string()
+        };
+        assert!(refusal(u32::MAX as usize, &[]).contains("too long"));
+
+        let outside = postcard::to_allocvec(&vec![entry("../lock", 1)]).unwrap();
+        assert!(refusal(outside.len(), &outside).contains("../lock"));
+    }
+}

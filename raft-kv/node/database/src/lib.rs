@@ -32,6 +32,8 @@ mod objects;
 mod proxy;
 mod records;
 mod storage;
+#[cfg(test)]
+mod testing;
 
 pub use batch::{Batch, Command, Record};
 pub use database::{Database, Fault, Scan};

@@ -182,3 +182,104 @@ impl Manifest {
         Some((place, hash))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{entry, hex, image_of, manifest_of};
+
+    fn sample() -> Manifest {
+        manifest_of(&[("a", &[1; 4097]), ("empty", &[]), ("b", b"xyz")])
+    }
+
+    fn decode_list(files: &[FileEntry]) -> io::Result<Manifest> {
+        Manifest::decode(postcard::to_allocvec(files).unwrap().into())
+    }
+
+    #[test]
+    fn the_bytes_of_a_manifest_do_not_change() {
+        let golden = [
+            "03",
+            "0161 8120",
+            "05656d707479 00",
+            "0162 03",
+            "3431383721510cf1c211de027cf958c1",
+            "4bf5122f344554c53bde2ebb8cd2b7e3",
+            "3608bca1e44ea6c4d268eb6db0226026",
+        ];
+        assert_eq!(hex(&sample().encoded), golden.concat().replace(' ', ""));
+    }
+
+    #[test]
+    fn blocks_are_numbered_through_all_files() {
+        let manifest = sample();
+        let position = |number| {
+            let (place, _) = manifest.block(number)?;
+            Some((place.file, place.offset, place.length))
+        };
+
+        assert_eq!(position(0), Some((0, 0, 4096)));
+        assert_eq!(position(1), Some((0, 4096, 1)));
+        assert_eq!(position(2), Some((2, 0, 3)));
+        assert_eq!(position(3), None);
+        assert_eq!(position(u64::MAX), None);
+    }
+
+    #[test]
+    fn blocks_grow_with_an_image_of_more_than_16_gib() {
+        let block_bytes = |bytes| block_bytes_of(&[entry("a", bytes)]);
+        assert_eq!(block_bytes(0), 4096);
+        assert_eq!(block_bytes(16 << 30), 4096);
+        assert_eq!(block_bytes((16 << 30) + 1), 8192);
+        assert_eq!(block_bytes(4 << 40), 1 << 20);
+    }
+
+    #[test]
+    fn a_manifest_of_another_length_is_refused() {
+        let encoded = sample().encoded;
+        for length in 0..encoded.len() {
+            assert!(
+                Manifest::decode(encoded.slice(..length)).is_err(),
+                "{length}"
+            );
+        }
+        assert!(Manifest::decode([&encoded[..], &[0; 16]].concat().into()).is_err());
+    }
+
+    #[test]
+    fn a_name_cannot_lead_out_of_the_directory() {
+        assert!(decode_list(&[entry("A-z_0.9", 0)]).is_ok());
+
+        let long = "a".repeat(256);
+        for name in [
+            "", ".", "..", "../a", "/a", "a/b", "a\\b", "a\0", "é", &long,
+        ] {
+            assert!(decode_list(&[entry(name, 0)]).is_err(), "{name:?}");
+        }
+        assert!(decode_list(&[entry("a", 0), entry("a", 0)]).is_err());
+    }
+
+    #[test]
+    fn numbers_beyond_the_limits_are_refused() {
+        assert!(check_files(&[]).is_err());
+        assert!(check_files(&[entry("a", 4 << 40)]).is_ok());
+        assert!(check_files(&[entry("a", 4 << 40), entry("b", 1)]).is_err());
+        assert!(check_files(&[entry("a", u64::MAX), entry("b", 1)]).is_err());
+
+        let many: Vec<_> = (0..=FILES_MAX).map(|n| entry(&n.to_string(), 0)).collect();
+        assert!(check_files(&many).is_err());
+
+        // No memory is reserved for the files that a list only announces.
+        let announced = postcard::to_allocvec(&(u64::MAX >> 1)).unwrap();
+        assert!(Manifest::decode(announced.into()).is_err());
+    }
+
+    #[test]
+    fn an_image_that_is_taken_back_has_no_manifest() {
+        let (lender, image) = image_of(&[("a", b"xyz")]);
+        assert!(Manifest::of(&image, &|| true).is_err());
+
+        drop(lender);
+        assert!(Manifest::of(&image, &|| false).is_err());
+    }
+}

@@ -80,7 +80,9 @@ impl Answer {
                 offer.manifest_bytes <= MANIFEST_BYTES_MAX && is_block_size(offer.block_bytes)
             }
         };
-        postcard::from_bytes(bytes).ok().filter(is_valid)
+
+        let (answer, rest) = postcard::take_from_bytes(bytes).ok()?;
+        (rest.is_empty() && is_valid(&answer)).then_some(answer)
     }
 }
 
@@ -88,5 +90,93 @@ pub(crate) fn block_id(number: u64) -> BlockId {
     BlockId {
         major: number,
         minor: 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::hex;
+
+    const OFFER: Offer = Offer {
+        id: [0xab; 16],
+        applied: 300,
+        manifest_bytes: 5,
+        block_bytes: 4096,
+    };
+
+    #[test]
+    fn the_bytes_of_names_do_not_change() {
+        let id = "ab".repeat(16);
+        let names = [
+            (Name::Offer { needed: 300 }, "0300ac02".to_owned()),
+            (Name::Manifest(OFFER.id), format!("0301{id}")),
+            (Name::Blocks(OFFER.id), format!("0302{id}")),
+        ];
+
+        for (name, golden) in names {
+            assert_eq!(hex(&name.encode()), golden);
+            assert_eq!(Name::decode(&name.encode()), Some(name));
+        }
+    }
+
+    #[test]
+    fn the_bytes_of_answers_do_not_change() {
+        let id = "ab".repeat(16);
+        let answers = [
+            (Answer::Preparing, "00".to_owned()),
+            (Answer::Ready(OFFER), format!("01{id}ac02058020")),
+        ];
+
+        for (answer, golden) in answers {
+            assert_eq!(hex(&answer.encode()), golden);
+            assert_eq!(Answer::decode(&answer.encode()), Some(answer));
+        }
+    }
+
+    #[test]
+    fn a_malformed_name_is_unknown() {
+        let name = Name::Blocks(OFFER.id).encode();
+        for length in 0..name.len() {
+            assert_eq!(Name::decode(&name[..length]), None);
+        }
+
+        assert_eq!(Name::decode(&[&name[..], &[0]].concat()), None);
+        assert_eq!(Name::decode(&[2, 0, 1]), None, "another prefix");
+        assert_eq!(Name::decode(&[3, 3, 1]), None, "another kind");
+    }
+
+    #[test]
+    fn a_malformed_answer_is_refused() {
+        let answer = Answer::Ready(OFFER).encode();
+        for length in 0..answer.len() {
+            assert_eq!(Answer::decode(&answer[..length]), None);
+        }
+
+        assert_eq!(Answer::decode(&[&answer[..], &[0]].concat()), None);
+        assert_eq!(Answer::decode(&[2]), None, "another kind");
+    }
+
+    #[test]
+    fn an_offer_beyond_the_limits_is_refused() {
+        let decode = |offer| Answer::decode(&Answer::Ready(offer).encode());
+        for block_bytes in [0, 2048, 4097, 2 << 20, u64::MAX] {
+            assert_eq!(
+                decode(Offer {
+                    block_bytes,
+                    ..OFFER
+                }),
+                None
+            );
+        }
+
+        let manifest_bytes = MANIFEST_BYTES_MAX + 1;
+        assert_eq!(
+            decode(Offer {
+                manifest_bytes,
+                ..OFFER
+            }),
+            None
+        );
     }
 }

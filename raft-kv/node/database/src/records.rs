@@ -76,12 +76,18 @@ impl Ledger {
         version_max: u16,
     ) -> Result<Self, Failure> {
         records.sort_unstable_by_key(|(key, _)| *key);
-        let Some(((HEAD_KEY, head), sessions)) = records.split_first() else {
+        let Some(((first_key, head), sessions)) = records.split_first() else {
             return Err(Failure::other(
                 "no node has created this database, so it is not known which commands it contains; \
                  move it away, and the node builds its own from the log and from the other members",
             ));
         };
+
+        if *first_key != HEAD_KEY {
+            return Err(Failure::damaged(
+                "the record of the last applied entry is missing",
+            ));
+        }
 
         let mut ledger = Self::new(version_max);
         let mut pieces = ledger.decode_head(head)?.to_vec();
@@ -93,6 +99,17 @@ impl Ledger {
 
         let restored = ledger.sessions.restore_pieces(ledger.applied, &pieces);
         restored.map_err(|why| Failure::damaged(why).during("the sessions are unreadable"))?;
+
+        // Such a record would stay when its session changes or ends.
+        if !ledger
+            .stored
+            .iter()
+            .all(|id| ledger.sessions.has_session(*id))
+        {
+            return Err(Failure::damaged(
+                "the record of a session has the wrong key",
+            ));
+        }
         Ok(ledger)
     }
 
@@ -278,3 +295,6 @@ impl Hosted for VersionInForce {
         self.snapshot()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,9 +8,10 @@ use std::sync::atomic::Ordering;
 
 use raft_node::database::DatabaseHandle;
 use raft_node::{Exit, Node, NodeConfig, NodeStatus, StartError};
+use redb::{ReadableDatabase, ReadableTable};
 use tempfile::TempDir;
 
-use super::example::{FILE, count};
+use super::example::{COUNTS, FILE};
 use super::faulty::{Faults, Faulty};
 use crate::nodes::{PATIENCE, configs, found, soon};
 
@@ -197,7 +198,7 @@ impl Cluster {
     /// Checks that every running node has applied each increment once.
     pub(super) async fn assert_counts(&self) {
         for (node, handle) in &self.running {
-            let found = handle.read(|db| count(db, b"n")).await.unwrap();
+            let found = handle.read(count).await.unwrap();
             assert_eq!(found, self.count, "on node {}", node + 1);
         }
     }
@@ -213,4 +214,10 @@ impl Cluster {
         let compared = compared.await;
         assert!(compared.is_equal(), "{compared:?}");
     }
+}
+
+/// Reads the counter `n`.
+pub(super) fn count(db: &Arc<redb::Database>) -> Result<u64, redb::Error> {
+    let counts = db.begin_read()?.open_table(COUNTS)?;
+    Ok(counts.get(&b"n"[..])?.map_or(0, |count| count.value()))
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use raft_node::NodeError;
 
-use super::cluster::Cluster;
-use super::example::{self, count};
+use super::cluster::{Cluster, count};
+use super::example;
 use crate::nodes::soon;
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn a_new_version_comes_into_force_after_the_last_upgrade() {
     cluster.stop(1).await;
     let second = cluster.try_start::<2>(1).await.unwrap();
     assert_eq!(second.propose_for(2, "n".into()).await.unwrap(), "3");
-    assert_eq!(first.read(|db| count(db, b"n")).await.unwrap(), 3);
+    assert_eq!(first.read(count).await.unwrap(), 3);
     assert_eq!(first.status().await.unwrap().cluster_version, 2);
 
     first.stop();

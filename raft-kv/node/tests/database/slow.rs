@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use raft_node::{Exit, NodeStatus};
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
-use super::example::count;
+use super::cluster::{Cluster, count};
 use crate::nodes::soon;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
 
     let gates: Vec<_> = cluster.faults.iter().map(|it| it.close_gate()).collect();
     let mut commands = Vec::new();
-    for number in 1..=5 {
+    for number in 1..=4 {
         let node = cluster.node(0).clone();
         commands.push(tokio::spawn(async move { node.propose("n").await }));
 
@@ -38,7 +38,7 @@ async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
     for node in 0..3 {
         let status = cluster.status(node).await;
         assert_eq!((status.term, status.applied), (before.term, before.applied));
-        assert_eq!(status.last, before.last + 5, "a command was sent again");
+        assert_eq!(status.last, before.last + 4, "a command was sent again");
     }
 
     drop(gates);
@@ -51,7 +51,7 @@ async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
 }
 
 async fn assert_serves(cluster: &Cluster, node: usize) {
-    let read = cluster.node(node).read_local(|db| count(db, b"n")).await;
+    let read = cluster.node(node).read_local(count).await;
     assert_eq!(read.unwrap(), cluster.count);
 
     #[cfg(feature = "http")]
@@ -94,4 +94,29 @@ async fn a_slow_read_delays_no_command_and_no_other_read() {
     cluster.assert_counts().await;
     drop(key);
     soon(read).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_leader_is_replaced_while_a_command_blocks_all_nodes() {
+    let mut cluster = Cluster::new(3).started().await;
+    let (leader, follower) = cluster.leader_and_follower().await;
+    let last = cluster.status(leader).await.last;
+
+    let gates: Vec<_> = cluster.faults.iter().map(|it| it.close_gate()).collect();
+    let node = cluster.node(follower).clone();
+    let command = tokio::spawn(async move { node.propose("n").await });
+    cluster.until(follower, |it| it.commit > last).await;
+
+    cluster.node(leader).stop();
+    let has_successor = |it: &NodeStatus| {
+        let hint = it.leader.as_ref();
+        hint.is_some_and(|hint| hint.node != leader as u64 + 1)
+    };
+    cluster.until(follower, has_successor).await;
+
+    drop(gates);
+    assert_eq!(cluster.ended(leader).await, Exit::Stopped);
+    assert_eq!(soon(command).await.unwrap().unwrap(), "2");
+    cluster.count += 1;
+    cluster.assert_equal().await;
 }

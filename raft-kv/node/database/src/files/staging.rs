@@ -280,3 +280,149 @@ fn check(is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use raft_log::OsFiles;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::objects::block_id;
+    use crate::testing::manifest_of;
+
+    const BLOCK_BYTES: usize = 4096;
+
+    /// Each letter is a block that is full of it.
+    fn content(letters: &str) -> Vec<u8> {
+        letters.bytes().flat_map(|it| [it; BLOCK_BYTES]).collect()
+    }
+
+    /// A data directory that receives an image.
+    struct Receiver {
+        folder: Folder<OsFiles>,
+        image: Vec<(&'static str, Vec<u8>)>,
+        _home: TempDir,
+    }
+
+    impl Receiver {
+        fn new(old: &str, image: &[(&'static str, &str)]) -> Self {
+            let home = tempfile::tempdir().unwrap();
+            let folder = Folder::new(OsFiles, home.path());
+            fs::create_dir(&folder.current).unwrap();
+            fs::write(folder.current.join("old"), content(old)).unwrap();
+
+            let files = image
+                .iter()
+                .map(|(name, letters)| (*name, content(letters)));
+            Self {
+                folder,
+                image: files.collect(),
+                _home: home,
+            }
+        }
+
+        fn manifest(&self) -> Manifest {
+            let files = self
+                .image
+                .iter()
+                .map(|(name, content)| (*name, &content[..]));
+            manifest_of(&files.collect::<Vec<_>>())
+        }
+
+        fn begin(&self) -> (Staging<OsFiles>, Vec<u32>) {
+            let survey = Survey::take(&self.folder, BLOCK_BYTES as u64, &|| false).unwrap();
+            Staging::begin(&self.folder, survey, self.manifest()).unwrap()
+        }
+
+        fn blocks(&self, numbers: &[u32]) -> Vec<Block> {
+            let files = self.image.iter();
+            let all: Vec<_> = files.flat_map(|(_, it)| it.chunks(BLOCK_BYTES)).collect();
+            let block = |&number: &u32| Block {
+                id: block_id(number.into()),
+                content: all[number as usize].to_vec().into(),
+            };
+            numbers.iter().map(block).collect()
+        }
+
+        /// Runs a whole attempt, and checks its result. Returns the blocks that it has fetched.
+        fn receive(&self) -> Vec<u32> {
+            let (mut staging, missing) = self.begin();
+            staging.write(&self.blocks(&missing)).unwrap();
+            staging.finish(&|| false).unwrap();
+
+            let names = self.folder.list(&self.folder.staged).unwrap();
+            assert!(names.iter().eq(self.image.iter().map(|(name, _)| name)));
+            for (name, content) in &self.image {
+                let staged = fs::read(self.folder.staged.join(name)).unwrap();
+                assert!(staged == *content, "{name} differs");
+            }
+            missing
+        }
+    }
+
+    #[test]
+    fn without_old_blocks_everything_is_fetched() {
+        let mut receiver = Receiver::new("", &[("a", "AB"), ("b", ""), ("c", "C")]);
+        receiver.image[0].1.push(1);
+        assert_eq!(receiver.receive(), [0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn old_blocks_are_used_at_any_position_and_in_any_file() {
+        let receiver = Receiver::new("ABCD", &[("a", "XABYD"), ("b", "CC")]);
+        assert_eq!(receiver.receive(), [0, 3]);
+
+        let old = fs::read(receiver.folder.current.join("old")).unwrap();
+        assert!(old == content("ABCD"));
+    }
+
+    #[test]
+    fn an_attempt_continues_with_the_blocks_of_the_last_one() {
+        let receiver = Receiver::new("", &[("a", "ABCD")]);
+        let (mut staging, _) = receiver.begin();
+        staging.write(&receiver.blocks(&[0, 2])).unwrap();
+        drop(staging);
+
+        assert_eq!(receiver.receive(), [1, 3]);
+        assert_eq!(receiver.receive(), [0; 0]);
+    }
+
+    #[test]
+    fn blocks_of_another_image_stay_only_if_they_are_equal() {
+        let mut receiver = Receiver::new("", &[("a", "ABC"), ("b", "DE"), ("gone", "F")]);
+        receiver.receive();
+
+        // The file `b` is shorter now, so it is written again.
+        receiver.image = vec![("a", content("AXCY")), ("b", content("D"))];
+        assert_eq!(receiver.receive(), [1, 3, 4]);
+    }
+
+    #[test]
+    fn a_wrong_block_is_refused() {
+        let receiver = Receiver::new("", &[("a", "AB")]);
+        let wrong = [(0, content("B")), (0, vec![b'A'; 100]), (2, content("A"))];
+
+        for (number, content) in wrong {
+            let (mut staging, _) = receiver.begin();
+            let block = Block {
+                id: block_id(number),
+                content: content.into(),
+            };
+            let error = staging.write(&[block]).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        }
+        assert_eq!(receiver.receive(), [0, 1]);
+    }
+
+    #[test]
+    fn an_old_block_that_has_changed_since_the_survey_is_refused() {
+        let receiver = Receiver::new("AB", &[("a", "AB")]);
+        let (staging, _) = receiver.begin();
+        fs::write(receiver.folder.current.join("old"), content("AX")).unwrap();
+
+        assert!(staging.finish(&|| false).is_err());
+        assert_eq!(receiver.receive(), [1]);
+    }
+}

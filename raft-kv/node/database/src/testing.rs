@@ -1,0 +1,37 @@
+//! What the tests of the formats share.
+
+use std::io::Write;
+use std::sync::Arc;
+
+use crate::Image;
+use crate::loan::{Lender, Loan};
+use crate::manifest::{FileEntry, Manifest};
+
+/// Lower-case hexadecimal digits.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(crate) fn entry(name: &str, bytes: u64) -> FileEntry {
+    let name = name.to_owned();
+    FileEntry { name, bytes }
+}
+
+/// An image of files with these names and this content. It is usable while the lender exists.
+pub(crate) fn image_of(files: &[(&str, &[u8])]) -> (Lender, Loan<Image>) {
+    let mut image = Image::new();
+    for (name, content) in files {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(content).unwrap();
+        image = image.with_file(name, Arc::new(file), content.len() as u64);
+    }
+
+    let mut lender = Lender::default();
+    let loan = lender.lend(image);
+    (lender, loan)
+}
+
+pub(crate) fn manifest_of(files: &[(&str, &[u8])]) -> Manifest {
+    let (_lender, image) = image_of(files);
+    Manifest::of(&image, &|| false).unwrap()
+}
