@@ -1,1 +1,28 @@
-//! To be written.
+#![doc = include_str!("../README.md")]
+
+// What programs use.
+mod error;
+mod handle;
+mod params;
+mod statement;
+
+// What the log contains.
+mod command;
+
+// What each node does with its file.
+mod engine;
+mod failure;
+mod functions;
+mod guard;
+mod reader;
+mod scan;
+mod schema;
+mod wal;
+mod writer;
+
+pub use error::{Constraint, Error};
+pub use handle::Sqlite;
+pub use params::Params;
+pub use raft_node::{self, NodeConfig, NodeError, StartError, restore};
+pub use rusqlite;
+pub use statement::{Column, Executed, ReturnedRow, Statement};

@@ -1,0 +1,203 @@
+//! The format of commands and their outputs.
+//!
+//! Both are these types in postcard's encoding. Logs and databases keep them, so the order of
+//! fields and variants must never change. A new variant needs a new version of the release.
+
+use bytes::Bytes;
+use rusqlite::types::ValueRef;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::Constraint;
+
+/// Work for all nodes, with everything that they would otherwise take from their surroundings.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Command {
+    pub(crate) work: Work,
+    /// What `'now'` means, in milliseconds since 1970.
+    pub(crate) now_ms: u64,
+    /// The source of `random()` and `randomblob()`.
+    pub(crate) seed: [u8; 16],
+    /// The most steps of SQLite's virtual machine, for all statements together.
+    pub(crate) steps_max: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Work {
+    Transaction(Vec<BoundStatement>),
+    /// Does nothing if the database has this migration. Numbers start at 1.
+    Migration {
+        number: u32,
+        script: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct BoundStatement {
+    pub(crate) sql: String,
+    pub(crate) params: Vec<Value>,
+    pub(crate) expected_rows: Option<u64>,
+}
+
+/// A value of SQLite. Unlike in rusqlite's `Value`, text need not be valid UTF-8.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Value {
+    Null,
+    Integer(i64),
+    Real(f64),
+    Text(Bytes),
+    Blob(Bytes),
+}
+
+/// One effect for each statement of a transaction, and none for a migration.
+pub(crate) type Output = Result<Vec<Effect>, Rejection>;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Effect {
+    pub(crate) rows_affected: u64,
+    pub(crate) last_insert_rowid: i64,
+    /// Empty if there are no rows.
+    pub(crate) columns: Vec<String>,
+    pub(crate) rows: Vec<Vec<Value>>,
+}
+
+/// Why a command has changed nothing. It is the same on all nodes. See [`Error`](crate::Error).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Rejection {
+    Constraint(Constraint, String),
+    UnexpectedRows {
+        index: usize,
+        expected: u64,
+        found: u64,
+    },
+    Sql(String),
+    Refused(String),
+    Limit(String),
+    EditedMigration(u32),
+}
+
+impl Rejection {
+    /// Begins the message with the part of the command that it is about.
+    pub(crate) fn within(mut self, part: &str) -> Self {
+        match &mut self {
+            Self::Constraint(_, message)
+            | Self::Sql(message)
+            | Self::Refused(message)
+            | Self::Limit(message) => *message = format!("{part}: {message}"),
+            Self::UnexpectedRows { .. } | Self::EditedMigration(_) => {}
+        }
+        self
+    }
+}
+
+impl Value {
+    pub(crate) fn as_sql(&self) -> ValueRef<'_> {
+        match self {
+            Self::Null => ValueRef::Null,
+            Self::Integer(integer) => ValueRef::Integer(*integer),
+            Self::Real(real) => ValueRef::Real(*real),
+            Self::Text(text) => ValueRef::Text(text),
+            Self::Blob(blob) => ValueRef::Blob(blob),
+        }
+    }
+}
+
+impl From<ValueRef<'_>> for Value {
+    fn from(value: ValueRef<'_>) -> Self {
+        match value {
+            ValueRef::Null => Self::Null,
+            ValueRef::Integer(integer) => Self::Integer(integer),
+            ValueRef::Real(real) => Self::Real(real),
+            ValueRef::Text(text) => Self::Text(Bytes::copy_from_slice(text)),
+            ValueRef::Blob(blob) => Self::Blob(Bytes::copy_from_slice(blob)),
+        }
+    }
+}
+
+/// At least the size of the encoded value, and of its share of the row.
+pub(crate) fn size_of_value(value: ValueRef<'_>) -> usize {
+    match value {
+        ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 12,
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => 12 + bytes.len(),
+    }
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("postcard encodes all types of this module")
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => Ok(value),
+        Ok(_) => Err("not in the format of raft-sqlite: there are bytes after the end".into()),
+        Err(error) => Err(format!("not in the format of raft-sqlite: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Debug;
+
+    use super::*;
+
+    #[track_caller]
+    fn assert_format<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T, bytes: &[u8]) {
+        assert_eq!(encode(&value), bytes);
+        assert_eq!(decode(bytes), Ok(value));
+        assert!(decode::<T>(&[bytes, b"\0"].concat()).is_err());
+    }
+
+    #[test]
+    fn commands_keep_their_format() {
+        let statement = BoundStatement {
+            sql: "S".into(),
+            params: vec![
+                Value::Null,
+                Value::Integer(-2),
+                Value::Real(2.0),
+                Value::Text("t".into()),
+                Value::Blob("u".into()),
+            ],
+            expected_rows: Some(7),
+        };
+        assert_format(
+            Work::Transaction(vec![statement]),
+            b"\0\x01\x01S\x05\0\x01\x03\x02\0\0\0\0\0\0\0\x40\x03\x01t\x04\x01u\x01\x07",
+        );
+
+        let command = Command {
+            work: Work::Migration {
+                number: 2,
+                script: "M".into(),
+            },
+            now_ms: 300,
+            seed: *b"0123456789abcdef",
+            steps_max: 9,
+        };
+        assert_format(command, b"\x01\x02\x01M\xac\x020123456789abcdef\x09");
+    }
+
+    #[test]
+    fn outputs_keep_their_format() {
+        let effect = Effect {
+            rows_affected: 1,
+            last_insert_rowid: 2,
+            columns: vec!["c".into()],
+            rows: vec![vec![Value::Null]],
+        };
+        assert_format::<Output>(Ok(vec![effect]), b"\0\x01\x01\x04\x01\x01c\x01\x01\0");
+
+        let unexpected = Rejection::UnexpectedRows {
+            index: 1,
+            expected: 2,
+            found: 3,
+        };
+        let constraint = Rejection::Constraint(Constraint::Check, "m".into());
+        assert_format::<Output>(Err(constraint), b"\x01\0\x03\x01m");
+        assert_format(unexpected, b"\x01\x01\x02\x03");
+        assert_format(Rejection::Sql("m".into()), b"\x02\x01m");
+        assert_format(Rejection::Refused("m".into()), b"\x03\x01m");
+        assert_format(Rejection::Limit("m".into()), b"\x04\x01m");
+        assert_format(Rejection::EditedMigration(4), b"\x05\x04");
+    }
+}

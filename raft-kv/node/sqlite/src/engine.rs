@@ -1,0 +1,81 @@
+//! SQLite as the database of a node.
+
+use std::path::{self, Path, PathBuf};
+
+use raft_node::Release;
+use raft_node::database::{Batch, Database, Fault, Image, Scan};
+
+use crate::command::{Command, decode};
+use crate::failure::Failure;
+use crate::reader::Reader;
+use crate::wal::{Files, MAIN_FILE};
+use crate::writer::Writer;
+use crate::{scan, schema};
+
+/// The fields are dropped in this order, see [`Files`].
+pub(crate) struct Engine {
+    writer: Writer,
+    files: Files,
+    main_file: PathBuf,
+}
+
+impl Engine {
+    pub(crate) fn open(dir: &Path) -> Result<Self, Failure> {
+        // SQLite would take a relative path that starts with `file:` for a URI.
+        let main_file = path::absolute(dir)?.join(MAIN_FILE);
+        let writer = Writer::open(&main_file)?;
+        Ok(Self {
+            writer,
+            files: Files::open(dir)?,
+            main_file,
+        })
+    }
+}
+
+impl Database for Engine {
+    type Reader = Reader;
+    type Error = Failure;
+
+    fn fault(error: &Failure) -> Fault {
+        error.fault
+    }
+
+    fn apply(&mut self, batch: Batch<'_>) -> Result<(), Failure> {
+        self.writer.apply(batch)?;
+        self.files.checkpoint_if_due(&self.writer.connection)
+    }
+
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
+        Ok(schema::records(&self.writer.connection)?)
+    }
+
+    fn sync(&mut self) -> Result<(), Failure> {
+        self.files.sync(&self.writer.connection)
+    }
+
+    fn image(&mut self) -> Result<Image, Failure> {
+        self.files.image(&self.writer.connection)
+    }
+
+    fn scan(&mut self) -> Result<Scan<Failure>, Failure> {
+        scan::begin(&self.main_file)
+    }
+
+    fn reader(&mut self) -> Result<Reader, Failure> {
+        Ok(Reader::new(self.main_file.clone()))
+    }
+
+    fn validate(command: &[u8]) -> Result<(), String> {
+        match decode::<Command>(command) {
+            Ok(_) => Ok(()),
+            Err(why) => Err(format!("the command is {why}")),
+        }
+    }
+
+    /// Operators see the version of SQLite in the status of each member.
+    fn release() -> Release {
+        let mut release = Release::default();
+        release.name = format!("{} (SQLite {})", release.name, rusqlite::version());
+        release
+    }
+}

@@ -1,0 +1,125 @@
+//! The errors that programs see.
+
+use std::fmt;
+
+use raft_node::NodeError;
+use serde::{Deserialize, Serialize};
+
+use crate::command::Rejection;
+
+/// Why a request has failed. The request has changed nothing, unless the error is
+/// [`Node`](Self::Node) and says otherwise.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// A statement would violate a constraint.
+    #[error("{message}")]
+    Constraint {
+        /// The kind of the constraint.
+        kind: Constraint,
+        /// SQLite's message, which names the constraint.
+        message: String,
+    },
+    /// A statement has not met [`expect_rows`](crate::Statement::expect_rows).
+    #[error(
+        "the statement at index {index} was expected to affect or select {expected} rows, but the \
+         number was {found}; the transaction has changed nothing"
+    )]
+    UnexpectedRows {
+        /// The position of the statement in its transaction, from 0.
+        index: usize,
+        /// The number that the statement has asked for.
+        expected: u64,
+        /// The number of rows that it has affected or selected.
+        found: u64,
+    },
+    /// SQLite cannot run the statement, for example because of its syntax or a missing table.
+    #[error("{0}")]
+    Sql(String),
+    /// The statement could differ between nodes, or reaches outside the database.
+    #[error("{0}")]
+    Refused(String),
+    /// The request takes too many [steps](crate::Sqlite::step_limit), or a value or the result is
+    /// too large.
+    #[error("{0}")]
+    Limit(String),
+    /// A migration differs from the one that the database has applied.
+    #[error(
+        "migration {number} differs from the one that was applied; put its text back, and append a \
+         new migration. The table raft_sqlite_migrations has the applied text"
+    )]
+    EditedMigration {
+        /// The position of the migration in the list, from 1.
+        number: u32,
+    },
+    /// [`query_one`](crate::Sqlite::query_one) has found no row.
+    #[error("the query has returned no row; if that is expected, use `query_optional`")]
+    NoRows,
+    /// A parameter or a column cannot be converted, or the function for the rows has failed.
+    #[error(transparent)]
+    Conversion(rusqlite::Error),
+    /// This node cannot read its database. Another node may be able to.
+    #[error("this node cannot read its database: {0}")]
+    Storage(String),
+    /// The cluster has not answered, or has refused the request.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+}
+
+/// The kind of a violated constraint.
+// The order of the variants is part of the format, see `command`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Constraint {
+    /// `UNIQUE` or `PRIMARY KEY`.
+    Unique,
+    /// `REFERENCES`.
+    ForeignKey,
+    /// `NOT NULL`.
+    NotNull,
+    /// `CHECK`.
+    Check,
+    /// `RAISE` in a trigger.
+    Trigger,
+    /// Another one, such as the type of a column in a `STRICT` table.
+    Other,
+}
+
+impl Error {
+    /// The kind of the violated constraint, if that is the error.
+    #[must_use]
+    pub fn constraint(&self) -> Option<Constraint> {
+        match self {
+            Self::Constraint { kind, .. } => Some(*kind),
+            _ => None,
+        }
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Constraint(kind, message) => Self::Constraint { kind, message },
+            Rejection::UnexpectedRows {
+                index,
+                expected,
+                found,
+            } => Self::UnexpectedRows {
+                index,
+                expected,
+                found,
+            },
+            Rejection::Sql(message) => Self::Sql(message),
+            Rejection::Refused(message) => Self::Refused(message),
+            Rejection::Limit(message) => Self::Limit(message),
+            Rejection::EditedMigration(number) => Self::EditedMigration { number },
+        }
+    }
+}
+
+/// Like `Display`, because this is what `main` and `unwrap` print.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

@@ -1,0 +1,175 @@
+//! Tells the errors of a statement from the failures of a node.
+//!
+//! An error becomes the output of a command only if all nodes get it. So those errors are listed,
+//! and any other one is a failure of this node.
+
+use std::io;
+
+use raft_node::database::Fault;
+use rusqlite::{ErrorCode, ffi};
+
+use crate::Constraint;
+use crate::command::Rejection;
+
+/// Messages quote SQL and values, which may be large.
+const MESSAGE_CHARS_MAX: usize = 1000;
+
+/// A failure of SQLite or of the disk, which other nodes need not have.
+#[derive(Debug, thiserror::Error)]
+#[error("{why}")]
+pub(crate) struct Failure {
+    pub(crate) fault: Fault,
+    why: String,
+}
+
+/// Why a statement has not succeeded.
+#[derive(Debug)]
+pub(crate) enum Abort {
+    Rejected(Rejection),
+    Failed(Failure),
+}
+
+impl Failure {
+    pub(crate) fn new(fault: Fault, why: impl Into<String>) -> Self {
+        let why = why.into();
+        Self { fault, why }
+    }
+}
+
+impl From<rusqlite::Error> for Failure {
+    fn from(error: rusqlite::Error) -> Self {
+        let extended = error.sqlite_extended_error_code();
+        let fault = match error.sqlite_error_code() {
+            Some(ErrorCode::DiskFull) => Fault::Full,
+            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => Fault::Damaged,
+            // The index of the WAL could not grow.
+            _ if extended == Some(ffi::SQLITE_IOERR_SHMSIZE) => Fault::Full,
+            _ => Fault::Other,
+        };
+
+        match extended {
+            Some(code) => Self::new(fault, format!("{error} (SQLite's error {code})")),
+            None => Self::new(fault, error.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::new(Fault::of_io(&error), error.to_string())
+    }
+}
+
+impl Abort {
+    /// For an error of the program's SQL.
+    pub(crate) fn of_statement(error: rusqlite::Error) -> Self {
+        match rejection(&error) {
+            Some(rejection) => Self::Rejected(rejection),
+            None => Self::Failed(error.into()),
+        }
+    }
+
+    /// See [`Rejection::within`].
+    pub(crate) fn within(self, part: &str) -> Self {
+        match self {
+            Self::Rejected(rejection) => Self::Rejected(rejection.within(part)),
+            Self::Failed(_) => self,
+        }
+    }
+}
+
+/// For an error of our own SQL.
+impl From<rusqlite::Error> for Abort {
+    fn from(error: rusqlite::Error) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+impl From<Rejection> for Abort {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+/// None unless the error follows from the statement and the content alone.
+pub(crate) fn rejection(error: &rusqlite::Error) -> Option<Rejection> {
+    use rusqlite::Error;
+
+    let why = match error {
+        Error::SqliteFailure(code, _) => return rejection_by_sqlite(code, &error.to_string()),
+        Error::SqlInputError { error, msg, .. } => return rejection_by_sqlite(error, msg),
+        Error::Empty => "the SQL contains no statement".into(),
+        Error::MultipleStatement => {
+            "the SQL contains several statements; pass each by itself, or use `migrate`".into()
+        }
+        Error::InvalidParameterCount(given, needed) => {
+            format!("the statement takes {needed} parameters, but has got {given}")
+        }
+        _ => return None,
+    };
+    Some(Rejection::Sql(why))
+}
+
+fn rejection_by_sqlite(error: &ffi::Error, message: &str) -> Option<Rejection> {
+    let message = shorten(message);
+    let code = error.extended_code.get();
+
+    match code & 0xff {
+        ffi::SQLITE_CONSTRAINT => Some(Rejection::Constraint(constraint(code), message)),
+        ffi::SQLITE_TOOBIG => Some(Rejection::Limit(message)),
+        // The authorizer is not asked about VACUUM, but all SQL runs in a transaction.
+        ffi::SQLITE_ERROR if message.starts_with("cannot VACUUM") => Some(Rejection::Refused(
+            "VACUUM is not allowed; SQLite reuses free pages, and `backup` saves a copy".into(),
+        )),
+        ffi::SQLITE_ERROR | ffi::SQLITE_MISMATCH | ffi::SQLITE_RANGE => {
+            Some(Rejection::Sql(message))
+        }
+        _ => None,
+    }
+}
+
+fn constraint(extended_code: i32) -> Constraint {
+    match extended_code {
+        ffi::SQLITE_CONSTRAINT_UNIQUE
+        | ffi::SQLITE_CONSTRAINT_PRIMARYKEY
+        | ffi::SQLITE_CONSTRAINT_ROWID => Constraint::Unique,
+        ffi::SQLITE_CONSTRAINT_FOREIGNKEY => Constraint::ForeignKey,
+        ffi::SQLITE_CONSTRAINT_NOTNULL => Constraint::NotNull,
+        ffi::SQLITE_CONSTRAINT_CHECK => Constraint::Check,
+        ffi::SQLITE_CONSTRAINT_TRIGGER => Constraint::Trigger,
+        _ => Constraint::Other,
+    }
+}
+
+pub(crate) fn shorten(text: &str) -> String {
+    text.chars().take(MESSAGE_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_of_one_node_never_become_outputs() {
+        let cases = [
+            (ffi::SQLITE_FULL, Fault::Full),
+            (ffi::SQLITE_CORRUPT, Fault::Damaged),
+            (ffi::SQLITE_NOTADB, Fault::Damaged),
+            (ffi::SQLITE_IOERR_READ, Fault::Other),
+            (ffi::SQLITE_IOERR_FSYNC, Fault::Other),
+            (ffi::SQLITE_NOMEM, Fault::Other),
+            (ffi::SQLITE_CANTOPEN, Fault::Other),
+            (ffi::SQLITE_BUSY, Fault::Other),
+            (ffi::SQLITE_READONLY, Fault::Other),
+        ];
+
+        for (code, fault) in cases {
+            let error = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
+            let abort = Abort::of_statement(error);
+            assert!(
+                matches!(&abort, Abort::Failed(failure) if failure.fault == fault),
+                "{abort:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! Replaces the SQL functions whose results would differ between nodes.
+//!
+//! Time and random numbers come from the command. Because the functions themselves are replaced,
+//! that also holds in defaults, triggers and views.
+//!
+//! No replacement is marked as deterministic. So SQLite refuses them in indexes and generated
+//! columns, where `'now'` in a row would corrupt the database.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rusqlite::functions::{Context, FunctionFlags};
+use rusqlite::types::{Assign, ValueRef};
+use rusqlite::{Connection, ToSql, ffi};
+use sha2::{Digest, Sha256};
+
+use crate::command::{Command, Rejection, Value};
+use crate::guard::Guard;
+use crate::params::evaluate;
+use crate::writer::VALUE_BYTES_MAX;
+
+/// Means any number of arguments.
+const ANY: i32 = -1;
+
+/// Functions that describe one node or reach outside the database, with their number of arguments.
+const REFUSED: [(&str, i32); 12] = [
+    ("fts3_tokenizer", 1),
+    ("fts3_tokenizer", 2),
+    ("fts5", 1),
+    ("fts5_source_id", 0),
+    ("load_extension", ANY),
+    ("rtreecheck", ANY),
+    ("sqlite_compileoption_get", 1),
+    ("sqlite_compileoption_used", 1),
+    ("sqlite_log", 2),
+    ("sqlite_source_id", 0),
+    ("sqlite_version", 0),
+    ("total_changes", 0),
+];
+
+/// A function for dates and times.
+#[derive(Clone, Copy)]
+struct TimeFunction {
+    name: &'static str,
+    arguments: i32,
+    /// SQLite's function that computes it.
+    builtin: &'static str,
+    /// The position of the first time. A format may come before it, and modifiers after it.
+    time_at: usize,
+    times: usize,
+}
+
+const TIME_FUNCTIONS: [TimeFunction; 10] = [
+    TimeFunction::with_modifiers("date", 0),
+    TimeFunction::with_modifiers("time", 0),
+    TimeFunction::with_modifiers("datetime", 0),
+    TimeFunction::with_modifiers("julianday", 0),
+    TimeFunction::with_modifiers("unixepoch", 0),
+    TimeFunction::with_modifiers("strftime", 1),
+    TimeFunction::keyword("current_date", "date"),
+    TimeFunction::keyword("current_time", "time"),
+    TimeFunction::keyword("current_timestamp", "datetime"),
+    TimeFunction {
+        name: "timediff",
+        arguments: 2,
+        builtin: "timediff",
+        time_at: 0,
+        times: 2,
+    },
+];
+
+/// The replaced functions of one connection.
+#[derive(Clone)]
+pub(crate) struct Functions {
+    inputs: Arc<Mutex<Inputs>>,
+    guard: Guard,
+}
+
+/// What the functions take from the present command.
+#[derive(Default)]
+struct Inputs {
+    now_ms: u64,
+    seed: [u8; 16],
+    blocks_used: u64,
+}
+
+impl Functions {
+    pub(crate) fn install(connection: &Connection, guard: &Guard) -> rusqlite::Result<Self> {
+        let functions = Self {
+            inputs: Arc::default(),
+            guard: guard.clone(),
+        };
+
+        functions.define(connection, "random", 0, |this, _| Ok(this.random()))?;
+        functions.define(connection, "randomblob", 1, Self::random_blob)?;
+        for function in TIME_FUNCTIONS {
+            let call = move |this: &Self, context: &Context<'_>| this.time(function, context);
+            functions.define(connection, function.name, function.arguments, call)?;
+        }
+        for (name, arguments) in REFUSED {
+            functions.define(connection, name, arguments, move |this, _| {
+                Err(this.refuse(format!(
+                    "{name}() is not allowed in a write, because it depends on the node"
+                )))
+            })?;
+        }
+        Ok(functions)
+    }
+
+    pub(crate) fn begin(&self, command: &Command) {
+        *self.inputs() = Inputs {
+            now_ms: command.now_ms,
+            seed: command.seed,
+            blocks_used: 0,
+        };
+    }
+
+    fn define(
+        &self,
+        connection: &Connection,
+        name: &str,
+        arguments: i32,
+        call: impl Fn(&Self, &Context<'_>) -> rusqlite::Result<Value> + Send + 'static,
+    ) -> rusqlite::Result<()> {
+        let this = self.clone();
+        let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
+        connection.create_scalar_function(name, arguments, flags, move |context| {
+            // SQLite would replace the code of an error that has a message. A lack of memory would
+            // then look like an error of the statement.
+            call(&this, context).map_err(|error| match error {
+                rusqlite::Error::SqliteFailure(code, _) => {
+                    rusqlite::Error::SqliteFailure(code, None)
+                }
+                error => error,
+            })
+        })
+    }
+
+    fn random(&self) -> Value {
+        let mut bytes = [0; 8];
+        self.inputs().fill(&mut bytes);
+        // Like SQLite, avoid the number for which abs() fails.
+        Value::Integer(i64::from_le_bytes(bytes).max(-i64::MAX))
+    }
+
+    fn random_blob(&self, context: &Context<'_>) -> rusqlite::Result<Value> {
+        let length = evaluate("SELECT CAST(? AS INTEGER)", &[&context.get_raw(0)])?;
+        let length = match length {
+            Value::Integer(length) if length > VALUE_BYTES_MAX.into() => {
+                return Err(error_with_code(ffi::SQLITE_TOOBIG));
+            }
+            Value::Integer(length) if length > 0 => length as usize,
+            _ => 1,
+        };
+
+        let mut bytes = vec![0; length];
+        self.inputs().fill(&mut bytes);
+        Ok(Value::Blob(bytes.into()))
+    }
+
+    /// Calls SQLite's function, with the time of the command for each way to say "now".
+    fn time(&self, function: TimeFunction, context: &Context<'_>) -> rusqlite::Result<Value> {
+        let arguments = (0..context.len()).map(|index| Value::from(context.get_raw(index)));
+        let mut arguments: Vec<Value> = arguments.collect();
+        if arguments.len() == function.time_at {
+            arguments.push(Value::Text("now".into()));
+        }
+
+        let mut modifiers = arguments.iter().skip(function.time_at + function.times);
+        if modifiers.any(|modifier| is_word(modifier, "localtime") || is_word(modifier, "utc")) {
+            let why = "the modifiers 'localtime' and 'utc' are not allowed in a write, because they \
+                       depend on the time zone of the node; store UTC, and convert it in queries";
+            return Err(self.refuse(why.into()));
+        }
+
+        let mut wants_subsec = false;
+        let times = arguments.iter_mut().skip(function.time_at);
+        for time in times.take(function.times) {
+            let is_subsec = is_word(time, "subsec") || is_word(time, "subsecond");
+            if is_subsec || is_word(time, "now") {
+                *time = self.now()?;
+            }
+            wants_subsec |= is_subsec;
+        }
+        if wants_subsec && function.arguments == ANY {
+            arguments.push(Value::Text("subsec".into()));
+        }
+
+        let placeholders = vec!["?"; arguments.len()].join(",");
+        let arguments: Vec<&dyn ToSql> = arguments.iter().map(|it| it as &dyn ToSql).collect();
+        let sql = format!("SELECT {}({placeholders})", function.builtin);
+        evaluate(&sql, &arguments)
+    }
+
+    fn now(&self) -> rusqlite::Result<Value> {
+        let seconds = self.inputs().now_ms as f64 / 1000.0;
+        evaluate("SELECT datetime(?, 'unixepoch', 'subsec')", &[&seconds])
+    }
+
+    fn refuse(&self, why: String) -> rusqlite::Error {
+        self.guard.object(Rejection::Refused(why));
+        error_with_code(ffi::SQLITE_ERROR)
+    }
+
+    fn inputs(&self) -> MutexGuard<'_, Inputs> {
+        self.inputs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Inputs {
+    /// Takes the next blocks. Block `n` is SHA-256 of the seed and of `n` as 8 bytes in little
+    /// endian. This is part of the format of commands.
+    fn fill(&mut self, bytes: &mut [u8]) {
+        for chunk in bytes.chunks_mut(32) {
+            let hash = Sha256::new_with_prefix(self.seed);
+            let block = hash.chain_update(self.blocks_used.to_le_bytes()).finalize();
+            self.blocks_used += 1;
+            chunk.copy_from_slice(block.split_at(chunk.len()).0);
+        }
+    }
+}
+
+impl TimeFunction {
+    const fn with_modifiers(name: &'static str, time_at: usize) -> Self {
+        Self {
+            name,
+            arguments: ANY,
+            builtin: name,
+            time_at,
+            times: 1,
+        }
+    }
+
+    const fn keyword(name: &'static str, builtin: &'static str) -> Self {
+        Self {
+            name,
+            arguments: 0,
+            builtin,
+            time_at: 0,
+            times: 1,
+        }
+    }
+}
+
+impl ToSql for Value {
+    fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
+        self.as_sql().to_sql(target)
+    }
+}
+
+/// Compares as SQLite's functions do: in any case, also in a blob, and up to a zero byte.
+fn is_word(value: &Value, word: &str) -> bool {
+    let (ValueRef::Text(bytes) | ValueRef::Blob(bytes)) = value.as_sql() else {
+        return false;
+    };
+    let text = bytes.split(|&byte| byte == 0).next().unwrap_or_default();
+    text.eq_ignore_ascii_case(word.as_bytes())
+}
+
+pub(crate) fn error_with_code(code: i32) -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(code), None)
+}

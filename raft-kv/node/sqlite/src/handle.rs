@@ -1,0 +1,276 @@
+//! The handle through which a program uses its database.
+
+use std::ops::Deref;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use raft_node::database::{DatabaseHandle, ReadError};
+use raft_node::{Node, NodeConfig, NodeControl, NodeError, StartError, Summary};
+use rusqlite::types::FromSql;
+use rusqlite::{Connection, Row};
+
+use crate::command::{Command, Output, Work, decode, encode};
+use crate::engine::Engine;
+use crate::failure::Failure;
+use crate::params::evaluate;
+use crate::reader::{Reader, select};
+use crate::{Error, Executed, Params, Statement, schema};
+
+/// Takes a few seconds.
+const DEFAULT_STEPS_MAX: u32 = 100_000_000;
+
+/// A replicated SQLite database, on one of the nodes of its cluster. Clones refer to the same node,
+/// which stops when the last one is dropped.
+///
+/// Every node accepts every request, and repeats it until it succeeds or its
+/// [time](Self::timeout) is over. That is safe: a write is applied at most once. If its future is
+/// dropped, it may still be applied.
+///
+/// It has all methods of [`NodeControl`] too, for the members and for the end of the node.
+#[derive(Clone, Debug)]
+pub struct Sqlite {
+    node: DatabaseHandle<Engine>,
+    steps_max: u32,
+}
+
+/// Starting, and settings.
+impl Sqlite {
+    /// Starts this node, and waits until the cluster is ready. For a new cluster, that is when all
+    /// nodes in [`NodeConfig::cluster`] have been started and have elected a leader. With
+    /// [`NodeConfig::joining`], it is when the node was added.
+    ///
+    /// The node logs with `tracing` what it waits for. If the future is dropped, the node stops.
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`].
+    pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
+        let node = Node::start_database(config, Engine::open).await?;
+        node.ready().await?;
+        Ok(Self {
+            node,
+            steps_max: DEFAULT_STEPS_MAX,
+        })
+    }
+
+    /// Returns a handle whose requests may take this long, all attempts together. The default is
+    /// 10 s. A statement that has begun is ended only by the [step limit](Self::step_limit).
+    #[must_use]
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self {
+            node: self.node.timeout(timeout),
+            steps_max: self.steps_max,
+        }
+    }
+
+    /// Returns a handle whose requests may take this many steps of SQLite's virtual machine. They
+    /// are counted in thousands, and equally on all nodes. A row takes about ten steps. The default
+    /// is 100 million, which takes a few seconds. All other writes wait while a write runs.
+    #[must_use]
+    pub fn step_limit(&self, steps: u32) -> Self {
+        Self {
+            node: self.node.clone(),
+            steps_max: steps,
+        }
+    }
+
+    /// Saves a backup to a new file. It contains all writes that were acknowledged before this
+    /// call. [`restore`](crate::restore) creates a new cluster from it.
+    ///
+    /// # Errors
+    /// See [`NodeError`]. Then there is no file.
+    pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, Error> {
+        Ok(self.node.backup(file).await?)
+    }
+}
+
+/// Writes.
+impl Sqlite {
+    /// Runs one statement on all nodes, exactly once.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn execute(&self, sql: &str, params: impl Into<Params>) -> Result<Executed, Error> {
+        let mut executed = self.transaction([Statement::new(sql, params)]).await?;
+        executed
+            .pop()
+            .ok_or_else(|| unreadable_output("empty".into()))
+    }
+
+    /// Runs all of the statements or none, and returns the result of each. No other write comes
+    /// between them. [`Statement::expect_rows`] makes the transaction depend on a condition.
+    ///
+    /// # Errors
+    /// The first error of a statement, see [`Error`].
+    pub async fn transaction(
+        &self,
+        statements: impl IntoIterator<Item = Statement>,
+    ) -> Result<Vec<Executed>, Error> {
+        let statements: Result<_, _> = statements.into_iter().map(Statement::bind).collect();
+        self.propose(Work::Transaction(statements?)).await
+    }
+
+    /// Applies those of the migrations that the database does not have yet, each in a transaction.
+    /// A migration is any number of statements, separated by semicolons. Call this at each start,
+    /// on all nodes, and only ever append to the list.
+    ///
+    /// The database may have more migrations than the list, as during a rolling upgrade. Foreign
+    /// keys are checked at the end of each migration, and their actions do not run. So a migration
+    /// can rebuild a table without deleting the rows that refer to it.
+    ///
+    /// # Errors
+    /// [`Error::EditedMigration`], or the error of a migration. Those before it stay applied.
+    pub async fn migrate(&self, migrations: &[&str]) -> Result<(), Error> {
+        let applied = self.read(schema::migrations).await?;
+        let mut applied = applied.iter();
+
+        for (number, script) in (1..).zip(migrations) {
+            let script = script.trim().to_owned();
+            match applied.next() {
+                Some(applied) if *applied == script => {}
+                Some(_) => return Err(Error::EditedMigration { number }),
+                None => {
+                    self.propose(Work::Migration { number, script }).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn propose(&self, work: Work) -> Result<Vec<Executed>, Error> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let command = Command {
+            work,
+            now_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+            seed: random_seed().map_err(Error::Conversion)?,
+            steps_max: self.steps_max,
+        };
+
+        let output = self.node.propose(encode(&command)).await?;
+        let effects = decode::<Output>(&output).map_err(unreadable_output)??;
+        Ok(effects.into_iter().map(Executed::new).collect())
+    }
+}
+
+/// Reads. They run on this node, on other threads and beside the writes.
+impl Sqlite {
+    /// Runs a query, and converts each row with `map`. The query is linearizable: it sees all writes
+    /// that were acknowledged on any node before this call.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn query<T: Send + 'static>(
+        &self,
+        sql: &str,
+        params: impl Into<Params>,
+        map: impl FnMut(&Row<'_>) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<Vec<T>, Error> {
+        let query = Statement::new(sql, params).bind()?;
+        self.read(move |connection| select(connection, &query, usize::MAX, map))
+            .await
+    }
+
+    /// Like [`query`](Self::query), but returns only the first row.
+    ///
+    /// # Errors
+    /// [`Error::NoRows`] if there is none.
+    pub async fn query_one<T: Send + 'static>(
+        &self,
+        sql: &str,
+        params: impl Into<Params>,
+        map: impl FnMut(&Row<'_>) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let row = self.query_optional(sql, params, map).await?;
+        row.ok_or(Error::NoRows)
+    }
+
+    /// Like [`query`](Self::query), but returns only the first row, if there is one.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn query_optional<T: Send + 'static>(
+        &self,
+        sql: &str,
+        params: impl Into<Params>,
+        map: impl FnMut(&Row<'_>) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<Option<T>, Error> {
+        let query = Statement::new(sql, params).bind()?;
+        let rows = self.read(move |connection| select(connection, &query, 1, map));
+        Ok(rows.await?.pop())
+    }
+
+    /// Like [`query`](Self::query), but may lack the newest writes. This asks no other node, so it
+    /// also works without a leader.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn query_local<T: Send + 'static>(
+        &self,
+        sql: &str,
+        params: impl Into<Params>,
+        map: impl FnMut(&Row<'_>) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<Vec<T>, Error> {
+        let query = Statement::new(sql, params).bind()?;
+        self.read_local(move |connection| select(connection, &query, usize::MAX, map))
+            .await
+    }
+
+    /// Lends a read-only connection, for several queries that see the same state, or for more rows
+    /// than fit in memory. It is linearizable like [`query`](Self::query). `read` must not change
+    /// the settings of the connection.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    ///
+    /// # Panics
+    /// If `read` panics. The node continues.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let steps_max = self.steps_max;
+        let read = move |reader: &Reader| reader.read(steps_max, read);
+        self.node.read(read).await.map_err(read_error)?
+    }
+
+    /// Like [`read`](Self::read), but may lack the newest writes, like
+    /// [`query_local`](Self::query_local).
+    ///
+    /// # Errors
+    /// See [`Error`].
+    ///
+    /// # Panics
+    /// If `read` panics. The node continues.
+    pub async fn read_local<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let steps_max = self.steps_max;
+        let read = move |reader: &Reader| reader.read(steps_max, read);
+        self.node.read_local(read).await.map_err(read_error)?
+    }
+}
+
+impl Deref for Sqlite {
+    type Target = NodeControl;
+
+    fn deref(&self) -> &NodeControl {
+        &self.node
+    }
+}
+
+/// SQLite's generator is a stream cipher with a key from the operating system.
+fn random_seed() -> rusqlite::Result<[u8; 16]> {
+    let seed = evaluate("SELECT randomblob(16)", &[])?;
+    Ok(FromSql::column_result(seed.as_sql())?)
+}
+
+fn unreadable_output(why: String) -> Error {
+    NodeError::Unknown(format!("the write was applied, but its output is {why}")).into()
+}
+
+fn read_error(error: ReadError<Failure>) -> Error {
+    match error {
+        ReadError::Node(error) => Error::Node(error),
+        ReadError::Database(failure) => Error::Storage(failure.to_string()),
+    }
+}

@@ -1,0 +1,113 @@
+//! Runs queries on a pool of read-only connections.
+//!
+//! A query runs on one node only, so it may use the clock and SQLite's own random numbers.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rusqlite::limits::Limit;
+use rusqlite::{Connection, OpenFlags, Row, ffi};
+
+use crate::Error;
+use crate::command::{BoundStatement, size_of_value};
+use crate::failure::{Failure, rejection};
+use crate::guard::{Guard, Role};
+use crate::writer::bind;
+
+/// The size of the largest value that a query computes, and of all its rows together.
+const RESULT_BYTES_MAX: i32 = 256 << 20;
+
+/// The node limits how many reads run at a time, and so the number of connections.
+pub(crate) struct Reader {
+    file: PathBuf,
+    idle: Mutex<Vec<(Connection, Guard)>>,
+}
+
+impl Reader {
+    pub(crate) fn new(file: PathBuf) -> Self {
+        let idle = Mutex::default();
+        Self { file, idle }
+    }
+
+    /// Runs `read` in a transaction. The outer error concerns the node, the inner one the program.
+    pub(crate) fn read<T>(
+        &self,
+        steps_max: u32,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+    ) -> Result<Result<T, Error>, Failure> {
+        let idle = self.idle().pop();
+        let (connection, guard) = match idle {
+            Some(idle) => idle,
+            None => self.connect()?,
+        };
+
+        connection.execute_batch("BEGIN")?;
+        let result = match guard.watch(&mut steps_max.into(), || read(&connection)) {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(error)) => Err(explain(error)?),
+            Err(objection) => Err(objection.into()),
+        };
+        if !connection.is_autocommit() {
+            connection.execute_batch("ROLLBACK")?;
+        }
+
+        self.idle().push((connection, guard));
+        Ok(result)
+    }
+
+    fn connect(&self) -> rusqlite::Result<(Connection, Guard)> {
+        let mut connection = open_read_only(&self.file)?;
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, RESULT_BYTES_MAX)?;
+        let guard = Guard::install(&mut connection, Role::Reader)?;
+        Ok((connection, guard))
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<(Connection, Guard)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) fn open_read_only(file: &Path) -> rusqlite::Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    Connection::open_with_flags(file, flags)
+}
+
+/// Converts the first rows of a query.
+pub(crate) fn select<T>(
+    connection: &Connection,
+    query: &BoundStatement,
+    rows_max: usize,
+    mut map: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+) -> rusqlite::Result<Vec<T>> {
+    let mut statement = connection.prepare_cached(&query.sql)?;
+    let mut rows = bind(&mut statement, &query.params)?;
+    let mut mapped = Vec::new();
+    let mut bytes = 0;
+
+    while mapped.len() < rows_max
+        && let Some(row) = rows.next()?
+    {
+        for column in 0..row.as_ref().column_count() {
+            bytes += size_of_value(row.get_ref(column)?);
+        }
+        if bytes > RESULT_BYTES_MAX as usize {
+            let why = "the result is larger than 256 MiB; add LIMIT, or go through it with `read`";
+            let code = ffi::Error::new(ffi::SQLITE_TOOBIG);
+            return Err(rusqlite::Error::SqliteFailure(code, Some(why.into())));
+        }
+        mapped.push(map(row)?);
+    }
+    Ok(mapped)
+}
+
+fn explain(error: rusqlite::Error) -> Result<Error, Failure> {
+    if let Some(rejection) = rejection(&error) {
+        return Ok(rejection.into());
+    }
+
+    match error {
+        rusqlite::Error::SqliteFailure(..) => Err(error.into()),
+        rusqlite::Error::QueryReturnedNoRows => Ok(Error::NoRows),
+        error => Ok(Error::Conversion(error)),
+    }
+}

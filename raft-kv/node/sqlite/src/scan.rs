@@ -1,0 +1,133 @@
+//! Verifies the database, and writes its content in a form that does not depend on its pages.
+//!
+//! The content is the schema and then each table, in the order of their names. Each of them is its
+//! rows in the order of their key, and a byte 0. A row is a byte 1 and its values. A value is a byte
+//! for its type, and 8 bytes for the number or for the length of the bytes that follow. Members
+//! compare hashes of this, so it must not change.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use raft_node::database::{Fault, Scan};
+use rusqlite::Connection;
+use rusqlite::types::ValueRef;
+
+use crate::failure::Failure;
+use crate::reader::open_read_only;
+use crate::schema;
+
+/// How often the check of the structure asks whether the scan is still needed.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(crate) fn begin(file: &Path) -> Result<Scan<Failure>, Failure> {
+    let mut connection = open_read_only(file)?;
+    // A CHECK that depends on the time may be false by now. That is no damage.
+    connection.execute_batch("PRAGMA ignore_check_constraints = ON; BEGIN")?;
+    // The first read fixes what the transaction sees.
+    let tables = schema::content_tables(&connection)?;
+
+    Ok(Scan::new(move |out| {
+        check_integrity(&mut connection, out)?;
+
+        let schema = "SELECT type, name, sql FROM sqlite_schema ORDER BY name, type";
+        write_rows(&connection, schema, out)?;
+        for table in tables {
+            write_rows(&connection, &select_all(&connection, &table)?, out)?;
+        }
+        Ok(())
+    }))
+}
+
+/// This is one call of SQLite, which may take minutes. It runs on another thread, so that this one
+/// can interrupt it when the node stops.
+fn check_integrity(connection: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
+    let interrupt = connection.get_interrupt_handle();
+    let (sender, receiver) = mpsc::channel();
+    let check = move || {
+        let verdict = connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0));
+        sender.send(verdict).ok();
+    };
+
+    let verdict: String = thread::scope(|scope| {
+        thread::Builder::new().spawn_scoped(scope, check)?;
+        loop {
+            match receiver.recv_timeout(POLL_INTERVAL) {
+                Ok(verdict) => return verdict.map_err(Failure::from),
+                Err(RecvTimeoutError::Timeout) if out.flush().is_err() => interrupt.interrupt(),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(error) => return Err(Failure::new(Fault::Other, error.to_string())),
+            }
+        }
+    })?;
+
+    if verdict != "ok" {
+        let why = format!("SQLite's integrity check has failed: {verdict}");
+        return Err(Failure::new(Fault::Damaged, why));
+    }
+    Ok(())
+}
+
+/// The query for all rows of a table, in the order in which they are stored.
+fn select_all(connection: &Connection, table: &str) -> rusqlite::Result<String> {
+    // Only a table WITHOUT ROWID is also an index.
+    let key = "SELECT name, coll, \"desc\" FROM pragma_index_xinfo(?) WHERE key ORDER BY seqno";
+    let mut key = connection.prepare(key)?;
+    let key = key.query_map([table], |row| {
+        let column = quote(&row.get::<_, String>(0)?);
+        let collation = quote(&row.get::<_, String>(1)?);
+        let direction = if row.get(2)? { "DESC" } else { "ASC" };
+        Ok(format!("{column} COLLATE {collation} {direction}"))
+    })?;
+    let key = key.collect::<rusqlite::Result<Vec<_>>>()?.join(", ");
+
+    let name = quote(table);
+    if !key.is_empty() {
+        return Ok(format!("SELECT * FROM {name} ORDER BY {key}"));
+    }
+
+    // Statements can see the rowid, unless columns hide all of its names.
+    let column = "SELECT 1 FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE";
+    let mut column = connection.prepare(column)?;
+    for rowid in ["rowid", "_rowid_", "oid"] {
+        if !column.exists([table, rowid])? {
+            return Ok(format!("SELECT {rowid}, * FROM {name} ORDER BY {rowid}"));
+        }
+    }
+    Ok(format!("SELECT * FROM {name} NOT INDEXED"))
+}
+
+fn write_rows(connection: &Connection, select: &str, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut select = connection.prepare(select)?;
+    let columns = select.column_count();
+
+    let mut rows = select.raw_query();
+    while let Some(row) = rows.next()? {
+        out.write_all(&[1])?;
+        for column in 0..columns {
+            write_value(row.get_ref(column)?, out)?;
+        }
+    }
+    Ok(out.write_all(&[0])?)
+}
+
+fn write_value(value: ValueRef<'_>, out: &mut dyn Write) -> io::Result<()> {
+    let (kind, number, bytes): (u8, u64, &[u8]) = match value {
+        ValueRef::Null => (0, 0, &[]),
+        ValueRef::Integer(integer) => (1, integer.cast_unsigned(), &[]),
+        ValueRef::Real(real) => (2, real.to_bits(), &[]),
+        ValueRef::Text(text) => (3, text.len() as u64, text),
+        ValueRef::Blob(blob) => (4, blob.len() as u64, blob),
+    };
+
+    out.write_all(&[kind])?;
+    out.write_all(&number.to_le_bytes())?;
+    out.write_all(bytes)
+}
+
+/// A name, as SQL.
+pub(crate) fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}

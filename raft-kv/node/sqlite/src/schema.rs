@@ -1,0 +1,123 @@
+//! Our own tables, and the statements that use them.
+//!
+//! Each cached statement of ours contains [`OWN_PREFIX`], which no write of the program may contain.
+//! Otherwise, the program could take such a statement from the cache, and so avoid the authorizer.
+
+use raft_node::database::Record;
+use rusqlite::{Connection, OptionalExtension, Result, StatementStatus};
+
+pub(crate) const OWN_PREFIX: &str = "raft_sqlite_";
+/// The only table of ours that belongs to the content.
+pub(crate) const MIGRATIONS: &str = "raft_sqlite_migrations";
+
+const TABLES: &str = "
+    BEGIN;
+    CREATE TABLE IF NOT EXISTS raft_sqlite_records (key INTEGER PRIMARY KEY, value BLOB NOT NULL);
+    CREATE TABLE IF NOT EXISTS raft_sqlite_migrations (
+        number INTEGER PRIMARY KEY,
+        script TEXT NOT NULL
+    );
+    CREATE TABLE IF NOT EXISTS raft_sqlite_zero (id INTEGER PRIMARY KEY);
+    CREATE TABLE IF NOT EXISTS raft_sqlite_probe (
+        id INTEGER PRIMARY KEY,
+        parent INTEGER REFERENCES raft_sqlite_probe DEFERRABLE INITIALLY DEFERRED
+    );
+    COMMIT;
+";
+
+pub(crate) fn create(connection: &Connection) -> Result<()> {
+    connection.execute_batch(TABLES)
+}
+
+pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
+    debug_assert!(sql.contains(OWN_PREFIX), "the program could run {sql}");
+    connection.prepare_cached(sql)?.execute([])?;
+    Ok(())
+}
+
+// Records. Their keys are less than 2⁶³.
+
+pub(crate) fn records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)>> {
+    let mut select = connection.prepare("SELECT key, value FROM raft_sqlite_records")?;
+    let records = select.query_map([], |row| {
+        Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
+    })?;
+    records.collect()
+}
+
+pub(crate) fn store_records(connection: &Connection, records: Vec<Record>) -> Result<()> {
+    let mut replace =
+        connection.prepare_cached("REPLACE INTO raft_sqlite_records VALUES (?, ?)")?;
+    let mut delete = connection.prepare_cached("DELETE FROM raft_sqlite_records WHERE key = ?")?;
+
+    for Record { key, value } in records {
+        let key = key.cast_signed();
+        match value {
+            Some(value) => replace.execute((key, value))?,
+            None => delete.execute([key])?,
+        };
+    }
+    Ok(())
+}
+
+// Migrations.
+
+pub(crate) fn migrations(connection: &Connection) -> Result<Vec<String>> {
+    let mut select =
+        connection.prepare("SELECT script FROM raft_sqlite_migrations ORDER BY number")?;
+    let scripts = select.query_map([], |row| row.get(0))?;
+    scripts.collect()
+}
+
+pub(crate) fn migration(connection: &Connection, number: u32) -> Result<Option<String>> {
+    let select = "SELECT script FROM raft_sqlite_migrations WHERE number = ?";
+    let script = connection.query_row(select, [number], |row| row.get(0));
+    script.optional()
+}
+
+pub(crate) fn add_migration(connection: &Connection, number: u32, script: &str) -> Result<()> {
+    let insert = "INSERT INTO raft_sqlite_migrations VALUES (?, ?)";
+    connection.execute(insert, (number, script))?;
+    Ok(())
+}
+
+// The state of the connection. rusqlite has no safe functions for it.
+
+/// Sets `last_insert_rowid()` and `changes()` to 0. This writes no page, because the row exists.
+pub(crate) fn reset_counters(connection: &Connection) -> Result<()> {
+    run_cached(connection, "REPLACE INTO raft_sqlite_zero VALUES (0)")?;
+    run_cached(connection, "DELETE FROM raft_sqlite_zero WHERE id = 1")
+}
+
+/// Whether a deferred foreign key is violated, so that `COMMIT` would fail.
+///
+/// SQLite counts such violations. Only while there are any does it search for the children of a new
+/// parent. So this inserts parents, and looks whether SQLite has searched.
+pub(crate) fn has_deferred_violation(connection: &Connection) -> Result<bool> {
+    let insert = "INSERT INTO raft_sqlite_probe (id) VALUES (1), (2), (3)";
+    let mut insert = connection.prepare_cached(insert)?;
+    insert.execute([])?;
+    let has_searched = insert.reset_status(StatementStatus::FullscanStep) > 0;
+
+    run_cached(connection, "DELETE FROM raft_sqlite_probe")?;
+    Ok(has_searched)
+}
+
+// The program's tables.
+
+pub(crate) fn may_have_deferred_keys(connection: &Connection) -> Result<bool> {
+    let select = "SELECT 1 FROM sqlite_schema
+                  WHERE type = 'table' AND sql LIKE '%deferred%' AND name != 'raft_sqlite_probe'";
+    connection.prepare(select)?.exists([])
+}
+
+/// The tables that make up the content, in the order of their names.
+pub(crate) fn content_tables(connection: &Connection) -> Result<Vec<String>> {
+    let select = "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name";
+    let mut select = connection.prepare(select)?;
+    let names = select.query_map([], |row| row.get(0))?;
+
+    let mut names = names.collect::<Result<Vec<String>>>()?;
+    names.retain(|name| !name.starts_with(OWN_PREFIX) || name == MIGRATIONS);
+    Ok(names)
+}

@@ -1,0 +1,151 @@
+//! The files of the database: checkpoints, syncs and images.
+//!
+//! A commit appends to SQLite's write-ahead log (WAL), and does not sync. Only a checkpoint writes
+//! to the main file, and only after a complete checkpoint does SQLite overwrite the WAL. This module
+//! starts all checkpoints. So while it starts none, the main file and the committed part of the WAL
+//! do not change, and an image needs no copy.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_node::database::{Fault, Image};
+use rusqlite::Connection;
+
+use crate::failure::Failure;
+
+pub(crate) const MAIN_FILE: &str = "data.sqlite";
+const WAL_FILE: &str = "data.sqlite-wal";
+
+const PAGE_BYTES: u64 = 4096;
+const WAL_HEADER_BYTES: u64 = 32;
+/// A page with its header.
+const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
+/// 8 MiB. This bounds what a restart has to read, and to write again.
+const CHECKPOINT_FRAMES: u64 = 2048;
+/// How long a checkpoint waits for reads. If it did not, overlapping reads would let the WAL grow.
+const CHECKPOINT_PATIENCE: Duration = Duration::from_millis(50);
+
+/// Must be dropped after all connections: closing any descriptor of the main file releases the
+/// POSIX locks that SQLite holds on it.
+pub(crate) struct Files {
+    main: Arc<File>,
+    wal: Arc<File>,
+    /// Each image has a clone.
+    pin: Arc<()>,
+    /// The length of the WAL when a read last blocked a checkpoint, or 0.
+    blocked_at: u64,
+}
+
+/// The committed frames of the WAL.
+struct Frames {
+    total: u64,
+    /// Those that the main file has.
+    copied: u64,
+    was_blocked: bool,
+}
+
+pub(crate) fn enable(connection: &Connection) -> Result<(), Failure> {
+    connection.pragma_update(None, "page_size", PAGE_BYTES.cast_signed())?;
+    let mode: String = connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
+    if mode != "wal" {
+        let why = "SQLite cannot use a write-ahead log here; put the data on a local file system";
+        return Err(Failure::new(Fault::Other, why));
+    }
+
+    connection.execute_batch(
+        "PRAGMA synchronous = NORMAL;
+         PRAGMA checkpoint_fullfsync = ON;
+         PRAGMA wal_autocheckpoint = 0;",
+    )?;
+    Ok(connection.busy_timeout(CHECKPOINT_PATIENCE)?)
+}
+
+impl Files {
+    /// The writer must be open, so that both files exist and stay.
+    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
+        let open = |name| File::options().read(true).write(true).open(dir.join(name));
+        let files = Self {
+            main: Arc::new(open(MAIN_FILE)?),
+            wal: Arc::new(open(WAL_FILE)?),
+            pin: Arc::default(),
+            blocked_at: 0,
+        };
+
+        // SQLite may just have created the WAL.
+        #[cfg(unix)]
+        File::open(dir)?.sync_all()?;
+        Ok(files)
+    }
+
+    /// Needs no checkpoint: each commit is in one of the files.
+    pub(crate) fn sync(&mut self, writer: &Connection) -> Result<(), Failure> {
+        // An image or a read may have ended since the last batch.
+        self.blocked_at = 0;
+        self.checkpoint_if_due(writer)?;
+
+        let synced = self.wal.sync_data().and_then(|()| self.main.sync_data());
+        synced.map_err(|error| Failure::new(Fault::Other, format!("cannot sync: {error}")))
+    }
+
+    pub(crate) fn checkpoint_if_due(&mut self, writer: &Connection) -> Result<(), Failure> {
+        let total = checkpoint(writer, "NOOP")?.total;
+        // A long read costs the wait only once for each 8 MiB.
+        if total < CHECKPOINT_FRAMES || total.abs_diff(self.blocked_at) < CHECKPOINT_FRAMES {
+            return Ok(());
+        }
+
+        // A WAL of the usual size is kept, because overwriting is faster than appending.
+        let is_large = self.wal.metadata()?.len() > 2 * CHECKPOINT_FRAMES * FRAME_BYTES;
+        self.try_checkpoint(writer, if is_large { "TRUNCATE" } else { "RESTART" })
+    }
+
+    pub(crate) fn image(&mut self, writer: &Connection) -> Result<Image, Failure> {
+        // Then the image is mostly one file, whose blocks are like those of earlier images.
+        self.try_checkpoint(writer, "TRUNCATE")?;
+
+        let image = Image::new()
+            .with_file(MAIN_FILE, self.main.clone(), self.main.metadata()?.len())
+            .with_guard(self.pin.clone());
+
+        // A WAL that was copied completely is not needed, and the next commit may overwrite it.
+        let frames = checkpoint(writer, "NOOP")?;
+        if frames.copied == frames.total {
+            return Ok(image);
+        }
+        let bytes = WAL_HEADER_BYTES + frames.total * FRAME_BYTES;
+        Ok(image.with_file(WAL_FILE, self.wal.clone(), bytes))
+    }
+
+    /// An image, a read or a full disk put the checkpoint off. The WAL still has all commits then.
+    fn try_checkpoint(&mut self, writer: &Connection, mode: &str) -> Result<(), Failure> {
+        let has_images = Arc::get_mut(&mut self.pin).is_none();
+        if has_images {
+            return Ok(());
+        }
+
+        match checkpoint(writer, mode) {
+            Ok(frames) if frames.was_blocked => self.blocked_at = frames.total,
+            Ok(_) => self.blocked_at = 0,
+            Err(failure) if failure.fault == Fault::Full => {}
+            Err(failure) => return Err(failure),
+        }
+        Ok(())
+    }
+}
+
+/// The mode `NOOP` only counts.
+fn checkpoint(writer: &Connection, mode: &str) -> Result<Frames, Failure> {
+    let frames = writer.query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| {
+        // The counts are -1 if another process is in the way.
+        let count = |column| row.get::<_, u32>(column).map(u64::from);
+        Ok(Frames {
+            was_blocked: row.get(0)?,
+            total: count(1)?,
+            copied: count(2)?,
+        })
+    });
+    Ok(frames?)
+}

@@ -1,0 +1,485 @@
+//! Applies batches of commands.
+//!
+//! A batch is one transaction, and each command a savepoint in it. The result of a command must not
+//! depend on where its batch begins, or on when the node has started. So each command finds the
+//! connection as a new one would be: with the counters at 0, the schema as it is read from the file,
+//! and no cached statement that SQLite would have to prepare again.
+
+use std::path::Path;
+
+use raft_node::database::{Batch, Fault};
+use rusqlite::config::DbConfig;
+use rusqlite::fallible_iterator::FallibleIterator;
+use rusqlite::limits::Limit;
+use rusqlite::{Connection, OpenFlags, OptionalExtension, StatementStatus};
+
+use crate::command::{
+    BoundStatement, Command, Effect, Output, Rejection, Value, Work, decode, encode, size_of_value,
+};
+use crate::failure::{Abort, Failure, shorten};
+use crate::functions::Functions;
+use crate::guard::{self, Guard, Role, STEPS_PER_REPORT, SchemaChange};
+use crate::{Constraint, schema};
+
+/// The size of the largest value, and of the largest row.
+pub(crate) const VALUE_BYTES_MAX: i32 = 8 << 20;
+/// Leaves space for the head of the output, within the 2 MiB that a node allows.
+const OUTPUT_BYTES_MAX: usize = (2 << 20) - 64;
+/// At least the size of an encoded effect without rows.
+const EFFECT_BYTES: usize = 32;
+/// Preparing has its own limit, because a node that has cached the statement takes no steps for it.
+const PREPARE_STEPS_MAX: u64 = 10_000_000;
+const CACHED_STATEMENTS: usize = 256;
+
+/// The only connection that writes.
+pub(crate) struct Writer {
+    pub(crate) connection: Connection,
+    guard: Guard,
+    functions: Functions,
+    may_have_deferred_keys: bool,
+    /// After a change of the schema, each rollback in the same batch lets SQLite forget the schema.
+    batch_has_changed_schema: bool,
+}
+
+/// What a command may still use, and what it has done to the connection.
+struct Progress {
+    steps_left: u64,
+    output_bytes_left: usize,
+    has_changed_schema: bool,
+}
+
+/// Batches.
+impl Writer {
+    pub(crate) fn open(file: &Path) -> Result<Self, Failure> {
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
+            | OpenFlags::SQLITE_OPEN_CREATE
+            | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let mut connection = Connection::open_with_flags(file, flags)?;
+        crate::wal::enable(&connection)?;
+
+        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
+        // Otherwise, SQLite would prepare statements again for the values of their parameters.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
+        connection.set_limit(Limit::SQLITE_LIMIT_TRIGGER_DEPTH, 100)?;
+        // A scan selects the rowid too, within SQLite's 2,000 columns.
+        connection.set_limit(Limit::SQLITE_LIMIT_COLUMN, 1999)?;
+
+        let guard = Guard::install(&mut connection, Role::Writer)?;
+        let functions = Functions::install(&connection, &guard)?;
+        schema::create(&connection)?;
+
+        let mut writer = Self {
+            connection,
+            guard,
+            functions,
+            may_have_deferred_keys: false,
+            batch_has_changed_schema: false,
+        };
+        writer.reload_schema()?;
+        Ok(writer)
+    }
+
+    pub(crate) fn apply(&mut self, batch: Batch<'_>) -> Result<(), Failure> {
+        let applied = self.apply_and_commit(batch);
+        if applied.is_err() {
+            self.roll_back()?;
+        }
+        applied
+    }
+
+    fn apply_and_commit(&mut self, batch: Batch<'_>) -> Result<(), Failure> {
+        self.begin()?;
+
+        let mut done = Vec::new();
+        let records = batch.run(|command| {
+            let output = match decode(command.bytes) {
+                Ok(command) => self.apply_command(command, &mut done)?,
+                Err(why) => Err(Rejection::Sql(format!("the command is {why}"))),
+            };
+            Ok::<_, Failure>(encode(&output))
+        })?;
+
+        schema::store_records(&self.connection, records)?;
+        Ok(self.commit()?)
+    }
+
+    /// `done` has the commands of this batch that have succeeded.
+    pub(crate) fn apply_command(
+        &mut self,
+        command: Command,
+        done: &mut Vec<Command>,
+    ) -> Result<Output, Failure> {
+        let mut progress = Progress::new(command.steps_max.into());
+        let rejection = match self.run(&command, &mut progress) {
+            Ok(effects) => {
+                done.push(command);
+                return Ok(Ok(effects));
+            }
+            Err(Abort::Rejected(rejection)) => rejection,
+            Err(Abort::Failed(failure)) if failure.fault == Fault::Full => {
+                let steps = u64::from(command.steps_max) - progress.steps_left;
+                if !self.is_full_without_disk(&command, steps, done)? {
+                    return Err(failure);
+                }
+                guard::out_of_rowids()
+            }
+            Err(Abort::Failed(failure)) => return Err(failure),
+        };
+
+        // An interrupt, `OR ROLLBACK` and `RAISE(ROLLBACK)` roll back the whole batch.
+        if self.connection.is_autocommit() {
+            self.redo(done)?;
+        }
+        Ok(Err(rejection))
+    }
+
+    /// SQLite also reports a full disk when `AUTOINCREMENT` has no further number. That happens on
+    /// all nodes, and waiting would not help. So this repeats the command in memory, as far as it
+    /// has come. It ends the transaction.
+    fn is_full_without_disk(
+        &mut self,
+        command: &Command,
+        steps: u64,
+        done: &[Command],
+    ) -> Result<bool, Failure> {
+        self.roll_back()?;
+        self.configure("PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY")?;
+
+        let mut progress = Progress::new(steps + u64::from(STEPS_PER_REPORT));
+        let repeated = self.redo(done).map(|()| self.run(command, &mut progress));
+
+        self.roll_back()?;
+        self.configure("PRAGMA cache_spill = ON; PRAGMA temp_store = DEFAULT")?;
+        match repeated? {
+            Err(Abort::Failed(failure)) if failure.fault == Fault::Full => Ok(true),
+            Err(Abort::Failed(failure)) => Err(failure),
+            Ok(_) | Err(Abort::Rejected(_)) => Ok(false),
+        }
+    }
+
+    /// Begins the transaction again, and repeats what it had done.
+    fn redo(&mut self, done: &[Command]) -> Result<(), Failure> {
+        self.begin()?;
+
+        for command in done {
+            match self.run(command, &mut Progress::new(command.steps_max.into())) {
+                Ok(_) => {}
+                Err(Abort::Failed(failure)) => return Err(failure),
+                Err(Abort::Rejected(rejection)) => {
+                    let why = format!("a command has failed when it was repeated: {rejection:?}");
+                    return Err(Failure::new(Fault::Other, why));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn begin(&mut self) -> rusqlite::Result<()> {
+        self.batch_has_changed_schema = false;
+        self.run_own("BEGIN IMMEDIATE TRANSACTION raft_sqlite_batch")
+    }
+
+    pub(crate) fn commit(&self) -> rusqlite::Result<()> {
+        self.run_own("COMMIT TRANSACTION raft_sqlite_batch")
+    }
+
+    fn roll_back(&mut self) -> rusqlite::Result<()> {
+        if !self.connection.is_autocommit() {
+            self.connection.execute_batch("ROLLBACK")?;
+        }
+        self.reload_schema()
+    }
+
+    fn configure(&mut self, pragmas: &str) -> rusqlite::Result<()> {
+        self.connection.execute_batch(pragmas)?;
+        self.reload_schema()
+    }
+
+    /// Reads the schema now, so that no command has to take steps for it.
+    fn reload_schema(&mut self) -> rusqlite::Result<()> {
+        self.connection.flush_prepared_statement_cache();
+        self.connection
+            .execute_batch("PRAGMA writable_schema = RESET")?;
+        self.may_have_deferred_keys = schema::may_have_deferred_keys(&self.connection)?;
+        Ok(())
+    }
+
+    fn run_own(&self, sql: &str) -> rusqlite::Result<()> {
+        schema::run_cached(&self.connection, sql)
+    }
+}
+
+/// Commands.
+impl Writer {
+    /// A rejected command changes nothing, but may have rolled back the whole batch.
+    fn run(&mut self, command: &Command, progress: &mut Progress) -> Result<Vec<Effect>, Abort> {
+        self.functions.begin(command);
+        schema::reset_counters(&self.connection)?;
+        self.run_own("SAVEPOINT raft_sqlite_command")?;
+
+        let result = match &command.work {
+            Work::Transaction(statements) => self.run_transaction(statements, progress),
+            Work::Migration { number, script } => (self.run_migration(*number, script, progress))
+                .map(|()| Vec::new())
+                .map_err(|abort| abort.within(&format!("migration {number}"))),
+        };
+        // A statement that has failed leaves its change with the guard.
+        progress.has_changed_schema |= self.guard.take_schema_change().is_some();
+
+        match &result {
+            Ok(_) => self.run_own("RELEASE raft_sqlite_command")?,
+            Err(Abort::Rejected(_)) if self.connection.is_autocommit() => {}
+            Err(Abort::Rejected(_)) => {
+                self.run_own("ROLLBACK TO raft_sqlite_command")?;
+                self.run_own("RELEASE raft_sqlite_command")?;
+            }
+            Err(Abort::Failed(_)) => return result,
+        }
+
+        self.batch_has_changed_schema |= progress.has_changed_schema;
+        if progress.has_changed_schema || (result.is_err() && self.batch_has_changed_schema) {
+            self.reload_schema()?;
+        }
+        result
+    }
+
+    fn run_transaction(
+        &self,
+        statements: &[BoundStatement],
+        progress: &mut Progress,
+    ) -> Result<Vec<Effect>, Abort> {
+        let mut effects = Vec::new();
+        for (index, statement) in statements.iter().enumerate() {
+            match self.run_statement(index, statement, progress) {
+                Ok(effect) => effects.push(effect),
+                Err(abort) if statements.len() == 1 => return Err(abort),
+                Err(abort) => return Err(abort.within(&format!("the statement at index {index}"))),
+            }
+        }
+
+        let may_be_violated = self.may_have_deferred_keys || progress.has_changed_schema;
+        if may_be_violated && schema::has_deferred_violation(&self.connection)? {
+            let why = "FOREIGN KEY constraint failed at the end of the transaction";
+            return Err(Rejection::Constraint(Constraint::ForeignKey, why.into()).into());
+        }
+        Ok(effects)
+    }
+
+    fn run_statement(
+        &self,
+        index: usize,
+        statement: &BoundStatement,
+        progress: &mut Progress,
+    ) -> Result<Effect, Abort> {
+        guard::check_text(&statement.sql)?;
+        let mut prepared = self.prepare(|| self.connection.prepare_cached(&statement.sql))?;
+        let effect = self.step(&mut prepared, &statement.params, progress)?;
+
+        let found = if prepared.readonly() {
+            effect.rows.len() as u64
+        } else {
+            effect.rows_affected
+        };
+        // This returns it to the cache, which may have to be emptied.
+        drop(prepared);
+        self.finish_schema_change(&statement.sql, progress)?;
+
+        match statement.expected_rows {
+            Some(expected) if expected != found => {
+                Err(Abort::Rejected(Rejection::UnexpectedRows {
+                    index,
+                    expected,
+                    found,
+                }))
+            }
+            _ => Ok(effect),
+        }
+    }
+
+    fn run_migration(
+        &self,
+        number: u32,
+        script: &str,
+        progress: &mut Progress,
+    ) -> Result<(), Abort> {
+        // Several nodes may propose the same migration.
+        match schema::migration(&self.connection, number)? {
+            Some(applied) if applied == script => return Ok(()),
+            Some(_) => return Err(Rejection::EditedMigration(number).into()),
+            None => guard::check_text(script)?,
+        }
+
+        // Unlike the pragma, this works in a transaction. It outdates all prepared statements.
+        let foreign_keys = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
+        progress.has_changed_schema = true;
+        self.connection.set_db_config(foreign_keys, false)?;
+        let ran = self.run_script(script, progress);
+        self.connection.set_db_config(foreign_keys, true)?;
+        ran?;
+
+        self.check_foreign_keys()?;
+        Ok(schema::add_migration(&self.connection, number, script)?)
+    }
+
+    fn run_script(&self, script: &str, progress: &mut Progress) -> Result<(), Abort> {
+        let mut statements = rusqlite::Batch::new(&self.connection, script);
+        while let Some(mut prepared) = self.prepare(|| statements.next())? {
+            self.step(&mut prepared, &[], progress)?;
+            let sql = prepared.expanded_sql().unwrap_or_default();
+            self.finish_schema_change(&sql, progress)?;
+        }
+        Ok(())
+    }
+
+    fn check_foreign_keys(&self) -> Result<(), Abort> {
+        let select = "SELECT parent FROM pragma_foreign_key_check(?)";
+        for table in schema::content_tables(&self.connection)? {
+            let parent = self
+                .connection
+                .query_row(select, [&table], |row| row.get(0));
+            let parent: Option<String> = parent.optional().map_err(Abort::of_statement)?;
+
+            if let Some(parent) = parent {
+                let why = format!(
+                    "FOREIGN KEY constraint failed: a row of {table} refers to none of {parent}"
+                );
+                return Err(Rejection::Constraint(Constraint::ForeignKey, shorten(&why)).into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Statements.
+impl Writer {
+    fn prepare<T>(&self, prepare: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, Abort> {
+        let mut steps_left = PREPARE_STEPS_MAX;
+        let prepared = self.guard.watch(&mut steps_left, prepare)?;
+        prepared.map_err(Abort::of_statement)
+    }
+
+    /// Runs a prepared statement to its end.
+    fn step(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        params: &[Value],
+        progress: &mut Progress,
+    ) -> Result<Effect, Abort> {
+        if statement.is_explain() != 0 {
+            let why = "EXPLAIN is not allowed in a write; use `query`";
+            return Err(Rejection::Refused(why.into()).into());
+        }
+
+        // The steps of ALTER TABLE depend on the pages of the file. It reads each row only once.
+        let mut unlimited = u64::MAX;
+        let steps_left = match self.guard.schema_change() {
+            Some(SchemaChange::AlterTable(_)) => &mut unlimited,
+            Some(SchemaChange::Other) | None => &mut progress.steps_left,
+        };
+        // SQLite would continue to count from the earlier runs of a cached statement.
+        statement.reset_status(StatementStatus::VmStep);
+
+        let changes_before = self.connection.total_changes();
+        let run = || collect_rows(statement, params, &mut progress.output_bytes_left);
+        let effect = self.guard.watch(steps_left, run)?;
+        let Some(mut effect) = effect.map_err(Abort::of_statement)? else {
+            let why = "the result is larger than 2 MiB; return fewer rows, or use `query`";
+            return Err(Rejection::Limit(why.into()).into());
+        };
+
+        // After a statement of another kind, `changes` still describes the one before it.
+        if self.connection.total_changes() != changes_before {
+            effect.rows_affected = self.connection.changes();
+        }
+        effect.last_insert_rowid = self.connection.last_insert_rowid();
+        Ok(effect)
+    }
+
+    fn finish_schema_change(&self, sql: &str, progress: &mut Progress) -> Result<(), Abort> {
+        let Some(change) = self.guard.take_schema_change() else {
+            return Ok(());
+        };
+        progress.has_changed_schema = true;
+        self.connection.flush_prepared_statement_cache();
+
+        // SQLite adds a generated column without computing it. If that fails for a row, so would
+        // each later scan of the database.
+        if let SchemaChange::AlterTable(table) = change
+            && guard::words(sql).any(|word| word.eq_ignore_ascii_case("AS"))
+            && self.connection.table_exists(None, table.as_str())?
+        {
+            let select = format!("SELECT * FROM {}", crate::scan::quote(&table));
+            let mut select = self
+                .connection
+                .prepare(&select)
+                .map_err(Abort::of_statement)?;
+            let mut rows = select.raw_query();
+            while rows.next().map_err(Abort::of_statement)?.is_some() {}
+        }
+        Ok(())
+    }
+}
+
+impl Progress {
+    fn new(steps_max: u64) -> Self {
+        Self {
+            steps_left: steps_max,
+            output_bytes_left: OUTPUT_BYTES_MAX,
+            has_changed_schema: false,
+        }
+    }
+}
+
+/// Returns none if the effect does not fit in `bytes_left`.
+fn collect_rows(
+    statement: &mut rusqlite::Statement<'_>,
+    params: &[Value],
+    bytes_left: &mut usize,
+) -> rusqlite::Result<Option<Effect>> {
+    let mut effect = Effect::default();
+    let mut bytes = EFFECT_BYTES;
+    let columns = statement.column_count();
+
+    let mut rows = bind(statement, params)?;
+    while let Some(row) = rows.next()? {
+        let mut values = Vec::with_capacity(columns);
+        for column in 0..columns {
+            let value = row.get_ref(column)?;
+            bytes += size_of_value(value);
+            if bytes > *bytes_left {
+                return Ok(None);
+            }
+            values.push(value.into());
+        }
+        effect.rows.push(values);
+    }
+    drop(rows);
+
+    if !effect.rows.is_empty() {
+        effect.columns = statement.column_names().map(str::to_owned).collect();
+        bytes += effect
+            .columns
+            .iter()
+            .map(|name| 4 + name.len())
+            .sum::<usize>();
+    }
+    let Some(left) = bytes_left.checked_sub(bytes) else {
+        return Ok(None);
+    };
+    *bytes_left = left;
+    Ok(Some(effect))
+}
+
+/// Unlike rusqlite, this reports how many parameters were given if there are too many.
+pub(crate) fn bind<'a>(
+    statement: &'a mut rusqlite::Statement<'_>,
+    params: &[Value],
+) -> rusqlite::Result<rusqlite::Rows<'a>> {
+    let needed = statement.parameter_count();
+    if params.len() != needed {
+        return Err(rusqlite::Error::InvalidParameterCount(params.len(), needed));
+    }
+    statement.query(rusqlite::params_from_iter(params.iter().map(Value::as_sql)))
+}
