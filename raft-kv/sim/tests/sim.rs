@@ -10,7 +10,8 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv_sim::linearizability::Model;
 use raft_kv_sim::{
-    Fault, Faults, Occurrence, Report, Setup, Workload, run_kv, run_workload, shrink,
+    Chain, Fault, Faults, Occurrence, Report, Setup, Workload, run_database, run_kv, run_workload,
+    shrink,
 };
 use raft_node_machine::{
     AnyMachine, ApplyError, EntryReply, Machine, SessionSettings, Sessions, State, StateMachine,
@@ -303,4 +304,18 @@ fn a_wrong_answer_is_found_and_the_run_is_shrunk() {
     assert_eq!((small.setup.nodes, small.setup.clients), (1, 1));
     assert!(small.setup.horizon < setup.horizon / 2, "{:?}", small.setup);
     assert_eq!(run(&small.setup).hash, small.hash);
+}
+
+#[test]
+fn a_database_survives_power_cuts_and_is_the_same_run_twice() {
+    let setup = Setup {
+        nodes: 3,
+        faults: Faults::NONE.with(Fault::Power).with(Fault::FullDisk),
+        ..short(2)
+    };
+
+    let report = run_database(&setup, Chain, false);
+    assert_eq!(report.violation, None, "{}", report.setup.command());
+    assert!(!report.occurrences.is_empty());
+    assert_eq!(run_database(&setup, Chain, false).hash, report.hash);
 }

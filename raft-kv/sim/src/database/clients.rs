@@ -36,6 +36,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// The time after which it repeats one that has failed.
 const BACKOFF: Duration = Duration::from_millis(30);
+/// The age at which a resting client gives up its request. Damage may stop a cluster for good.
+const PATIENCE: Duration = Duration::from_secs(15);
 
 enum Request<W: DatabaseWorkload> {
     OpenSession,
@@ -53,6 +55,8 @@ struct Client<W: DatabaseWorkload> {
     /// The number of requests that have ended.
     finished: u64,
     request: Option<Request<W>>,
+    /// The time at which that request began.
+    began: Time,
     /// The time of the next request or retry.
     due: Time,
     /// The node that has answered the last command.
@@ -93,6 +97,7 @@ impl<W: DatabaseWorkload> Clients<W> {
             sequence: 0,
             finished: 0,
             request: None,
+            began: Time::ZERO,
             due: Time::ZERO,
             leader: number % setup.nodes,
             hint: None,
@@ -112,6 +117,7 @@ impl<W: DatabaseWorkload> Clients<W> {
 
     fn begin_request(&mut self, number: usize, sim: &mut Sim<'_, Self>) {
         let client = &mut self.all[number];
+        client.began = sim.now;
         client.hint = Some(client.leader);
 
         client.request = Some(match sim.rng.u8(0..50) {
@@ -304,6 +310,9 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
         if is_idle {
             self.begin_request(client, sim);
+        } else if self.resting && sim.now > self.all[client].began + PATIENCE {
+            self.all[client].session = None;
+            return self.finish_request(client, sim);
         }
         self.send(client, sim);
     }

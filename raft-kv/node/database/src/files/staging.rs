@@ -78,10 +78,12 @@ impl Survey {
             .filter(|block| block.hash == *hash)
     }
 
-    /// The hashes of the staged file for an entry. None if it is too long: it cannot be truncated.
+    /// The hashes of the staged file for an entry. None if it has to be created again: it is too
+    /// long, or has a bad sector.
     fn staged_hashes(&self, entry: &FileEntry) -> Option<&[Option<Hash>]> {
         let (bytes, hashes) = self.staged.get(&entry.name)?;
-        (*bytes <= entry.bytes).then_some(hashes)
+        let is_readable = hashes.iter().all(Option::is_some);
+        (*bytes <= entry.bytes && is_readable).then_some(hashes)
     }
 }
 
